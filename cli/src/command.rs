@@ -9,9 +9,8 @@ use crate::admin::{auth, bucket, cert, init, invite, node, rebalance};
 use crate::inspect::{diag, hints, repair, ring, stats, status, tasks, tombstones, top, why};
 use crate::keys::dump::{export, import};
 use crate::keys::{conflicts, crdt, delete, delete_prefix, get, ls, put, stat, uploads};
-use crate::lab::bench::command as bench;
 use crate::lab::chaos::command as chaos;
-use crate::lab::{demo, dev, sim};
+use crate::lab::{bench, demo, dev, sim};
 use crate::terminal::encoding::inert;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome, without_secrets};
@@ -289,13 +288,7 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Bucket(verb) => wait(bucket::run(verb, output)),
         Verb::Cert(verb) => wait(cert::run(&verb, output)),
         Verb::Auth(verb) => wait(auth::run(verb, output)),
-        Verb::Bench(bench::BenchVerb::Run(options)) => wait(bench::run(&options, output)),
-        Verb::Bench(bench::BenchVerb::Overload(options)) => wait(bench::overload(&options, output)),
-        Verb::Bench(bench::BenchVerb::Large(options)) => wait(bench::large::run(&options, output)),
-        Verb::Bench(bench::BenchVerb::Beside(options)) => {
-            wait(bench::beside::run(&options, output))
-        }
-        Verb::Bench(bench::BenchVerb::Failover(options)) => wait(bench::failover(&options, output)),
+        Verb::Bench(verb) => wait(bench::run(&verb, output)),
         Verb::Diag(options) => wait(diag::run(&options, output)),
     }
 }

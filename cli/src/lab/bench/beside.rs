@@ -10,64 +10,138 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use clap::Args;
 use kvorum_client::Bucket;
 use kvorum_client::large::Progress;
 use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::lab::bench::command::RunArguments;
-use crate::lab::bench::command::beside::TurnArguments;
+use crate::lab::bench::arguments::{
+    ClusterArguments, KeyArguments, LoadArguments, Place, RunArguments, SECONDS_MIN,
+};
+use crate::lab::bench::dataset::{Bench, Check, check};
 use crate::lab::bench::large::{failed, key, random_value};
-use crate::lab::bench::site::Site;
-use crate::lab::bench::worker::{Load, Phase};
-use crate::lab::bench::{Bench, Check, alone, check, load, own_thread};
+use crate::lab::bench::recorder::median;
+use crate::lab::bench::report::Header;
+use crate::lab::bench::site::{Site, at_site};
+use crate::lab::bench::threads::own_thread;
+use crate::lab::bench::worker::{Load, Phase, alone};
+use crate::lab::bench::workload::Workload;
+use crate::terminal::args::{ConnectionArguments, duration};
+use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::output::{Output, Step, units};
+use crate::terminal::output::{Align, Output, Step, Table, units};
 
-/// The version of what `--json` prints.
-const FORMAT: u32 = 1;
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kv bench beside --nodes 3                      small puts at 40 % of their peak, without and with an upload
+  kv bench beside get --nodes 3 --through-node
+  kv bench beside --endpoint 127.0.0.1:7401 --part 10 --json
+
+Small requests run in an open loop, so latency counts from their scheduled time. The upload runs as fast as the nodes
+allow, and needs disk space for the whole run. Its keys start with bench/large/ and are deleted at the end.
+";
+
+/// Arguments of `kv bench beside`.
+#[derive(Debug, Clone, Args)]
+#[command(mut_arg("transport", |transport| transport.default_value("tls")))]
+pub(crate) struct BesideArguments {
+    /// Workload of the small requests
+    #[arg(value_enum, value_name = "WORKLOAD", default_value = "put")]
+    workload: Workload,
+    #[command(flatten)]
+    turns: TurnArguments,
+    #[command(flatten)]
+    keys: KeyArguments,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+impl BesideArguments {
+    /// Validates the arguments and converts them for the load generator.
+    fn small(&self) -> Outcome<RunArguments> {
+        let TurnArguments { in_flight, time, .. } = self.turns;
+        if time.as_secs() < SECONDS_MIN {
+            return Err(Failure::usage(format!("--time must be at least {SECONDS_MIN}s")));
+        }
+        let load = LoadArguments::phased(in_flight, 1, 1);
+        let place = Place { cluster: &self.cluster, connection: &self.connection };
+        RunArguments::single(self.workload, load, &self.keys, place)
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Load")]
+struct TurnArguments {
+    /// Rate of small requests, as a percentage of their peak
+    #[arg(long, value_name = "PERCENT", default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=100))]
+    part: u32,
+    /// Maximum number of concurrent small requests
+    #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    in_flight: u32,
+    /// How long each measurement takes
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    time: Duration,
+    /// Number of measurement pairs, each without and with the upload
+    #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    turns: u32,
+    /// Size of each large value, in MiB
+    #[arg(long, value_name = "MIB", default_value_t = 128, value_parser = clap::value_parser!(u64).range(2..=100_000))]
+    value_mib: u64,
+    /// Upload through a node instead of directly to the fragment holders
+    #[arg(long)]
+    through_node: bool,
+}
+
+/// Measures, and says what the upload has cost.
+pub(crate) async fn run(options: &BesideArguments, output: Output) -> Outcome<ExitCode> {
+    let small = options.small()?;
+    let report = at_site(small.place(), output, async |site| {
+        measure(&site, &options.turns, &small, output).await
+    });
+    let report = report.await?;
+    say(&report, output)?;
+    report.check.judge().map(|()| ExitCode::Success)
+}
 
 const WARMUP: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct BesideReport {
-    pub(crate) format: u32,
-    pub(crate) cluster: String,
-    pub(crate) nodes: usize,
-    pub(crate) transport: String,
+struct BesideReport {
+    #[serde(flatten)]
+    header: Header,
     /// Small requests a second in a closed loop.
-    pub(crate) peak_per_s: f64,
+    peak_per_s: f64,
     /// Small requests a second offered in each turn.
-    pub(crate) offered_per_s: u64,
+    offered_per_s: u64,
     /// Upload throughput without small requests.
-    pub(crate) upload_alone_mb_per_s: f64,
-    pub(crate) turns: Vec<Turn>,
-    pub(crate) check: Check,
+    upload_alone_mb_per_s: f64,
+    turns: Vec<Turn>,
+    check: Check,
 }
 
 /// The small requests without an upload, and right afterwards with one.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Turn {
-    pub(crate) alone: Phase,
-    pub(crate) beside: Phase,
-    pub(crate) upload_mb_per_s: f64,
+struct Turn {
+    alone: Phase,
+    beside: Phase,
+    upload_mb_per_s: f64,
 }
 
 /// Measures both alone, and then the turns.
 ///
 /// # Errors
 /// Unavailable when keys or a large value cannot be written, or no small request succeeds.
-pub(crate) async fn run(
+async fn measure(
     site: &Site<'_>,
     options: &TurnArguments,
     arguments: &RunArguments,
     output: Output,
 ) -> Outcome<BesideReport> {
-    let bench = Arc::new(Bench::new(site.connect(1, |config| config).await?, arguments)?);
-    if !arguments.keys.no_load {
-        load(&bench, output).await?;
-    }
+    let bench = Bench::prepare(site, arguments, output).await?;
     let client = site.connect(1, |config| config.direct(!options.through_node)).await?.remove(0);
     let uploader = Uploader {
         thread: own_thread("upload").map_err(|error| Failure::unavailable(error.to_string()))?,
@@ -92,12 +166,9 @@ pub(crate) async fn run(
         turns.push(Turn { alone, beside: beside?, upload_mb_per_s });
     }
     uploader.delete().await?;
-    let topology = client.topology();
+
     Ok(BesideReport {
-        format: FORMAT,
-        cluster: topology.cluster.to_string(),
-        nodes: topology.nodes.len(),
-        transport: site.transport().to_owned(),
+        header: Header::of(site, &client),
         peak_per_s,
         offered_per_s,
         upload_alone_mb_per_s,
@@ -151,4 +222,48 @@ impl Uploader {
         }
         Ok(())
     }
+}
+
+fn say(report: &BesideReport, output: Output) -> Outcome<()> {
+    if output.is_json() {
+        return output.json(report);
+    }
+    output.line(&format!(
+        "{}: {} small requests a second (peak: {})",
+        report.header.text(output),
+        units::count(report.offered_per_s),
+        units::count(report.peak_per_s as u64),
+    ))?;
+    output.table(&turns(&report.turns))?;
+    let of_turns = |figure: fn(&Turn) -> f64| median(report.turns.iter().map(figure).collect());
+    output.line(&format!(
+        "median of all turns: the upload multiplies p99 by {:.2} ({:.2} in a typical second) and reaches {} of its standalone {:.0} MB/s",
+        of_turns(|turn| turn.beside.p99_ms / turn.alone.p99_ms),
+        of_turns(|turn| usual_p99_ms(&turn.beside) / usual_p99_ms(&turn.alone)),
+        units::percent(of_turns(|turn| turn.upload_mb_per_s) / report.upload_alone_mb_per_s),
+        report.upload_alone_mb_per_s,
+    ))
+}
+
+fn turns(turns: &[Turn]) -> Table {
+    let columns =
+        ["p99 ms alone", "with upload", "typical second", "with upload", "upload MB/s", "failed"];
+    let mut table = Table::new(&columns.map(|name| (name, Align::Right)));
+    for Turn { alone, beside, upload_mb_per_s } in turns {
+        let figures = [
+            alone.p99_ms,
+            beside.p99_ms,
+            usual_p99_ms(alone),
+            usual_p99_ms(beside),
+            *upload_mb_per_s,
+        ];
+        let figures = figures.map(|figure| format!("{figure:.1}"));
+        table.row([&figures[..], &[units::count(alone.failed() + beside.failed())]].concat());
+    }
+    table
+}
+
+/// The p99 of the median second. A single stall dominates the p99 of a whole turn and would hide the upload's effect.
+fn usual_p99_ms(phase: &Phase) -> f64 {
+    median(phase.seconds.iter().map(|second| second.p99_ms).collect())
 }

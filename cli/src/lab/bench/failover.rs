@@ -8,12 +8,15 @@
 //!
 //! **Invariant:** the report contains only what nodes reported or a client observed.
 
+mod convergence;
+
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use clap::Args;
 use kvorum_client::{Bucket, Client};
 use kvorum_protocol::message::GetOutcome;
 use kvorum_protocol::{Dot, Key};
@@ -21,17 +24,132 @@ use kvorum_ring::NodeId;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::lab::bench::command::{FailoverArguments, RunArguments};
-use crate::lab::bench::site::Site;
-use crate::lab::bench::worker::{KEY_MISSING, Load, NOT_CERTAIN, Phase, Running};
+use crate::lab::bench::arguments::{
+    Carrier, ClusterArguments, KeyArguments, LoadArguments, Place, RunArguments,
+};
+use crate::lab::bench::dataset::{Bench, Check, check, kind};
+use crate::lab::bench::failover::convergence::{Course, Together};
+use crate::lab::bench::report::FORMAT;
+use crate::lab::bench::site::{Site, with_several};
+use crate::lab::bench::worker::{KEY_MISSING, Load, NOT_CERTAIN, Phase, Running, alone};
 use crate::lab::bench::workload::Workload;
-use crate::lab::bench::{Bench, Check, check, kind, load};
 use crate::lab::local::LocalCluster;
 use crate::lab::local::process::wait_until_ready;
-use crate::state::metrics::{Metrics, Moment};
+use crate::terminal::args::{ConnectionArguments, duration};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Table, units};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kv bench failover                              three temporary nodes, one of them killed for 20 s
+  kv bench failover --nodes 5 --away 60s --json  one of five, for a script
+  kv bench failover --wipe --part 40 --keys 1000000
+                                                 the node restarts with an empty disk, at 40 % of the peak
+
+By default, 64 connections work on 100,000 keys. One node is killed (SIGKILL) and restarted after --away. The report
+shows the longest time without a write, failed and hung requests, false not-found replies, and the time the node took
+to catch up. Finally the other nodes are killed, and the restarted node is read alone.
+The exit code is 7 if a key is lost, missing on that node, or wrongly reported as not found; 4 if there are siblings;
+and 3 if the replicas do not converge within --patience.
+";
+
+/// Arguments of `kv bench failover`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct FailoverArguments {
+    /// Workload to run
+    #[arg(value_enum, value_name = "WORKLOAD", default_value = "mixed")]
+    workload: Workload,
+    #[command(flatten)]
+    push: FailureArguments,
+    #[command(flatten)]
+    keys: KeyArguments,
+    #[command(flatten)]
+    cluster: OwnCluster,
+    /// How long an operation may take, retries included
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = duration)]
+    timeout: Duration,
+}
+
+impl FailoverArguments {
+    /// The maximum duration of the load after the restart.
+    fn longest_return(&self) -> Duration {
+        match self.push.wipe {
+            true => self.push.back.max(self.push.patience),
+            false => self.push.back,
+        }
+    }
+
+    /// Validates the arguments and converts them for the load generator.
+    fn generator(&self) -> Outcome<RunArguments> {
+        let OwnCluster { nodes, transport, dir, port_base } = self.cluster.clone();
+        let cluster = &ClusterArguments { nodes: Some(nodes), transport, dir, port_base };
+        let (endpoints, timeout) = (Vec::new(), self.timeout);
+        let connection =
+            &ConnectionArguments { endpoints, config: None, token_file: None, timeout };
+        let FailureArguments { in_flight, seed, .. } = self.push;
+        let load = LoadArguments::phased(in_flight, in_flight as u16, seed);
+        RunArguments::single(self.workload, load, &self.keys, Place { cluster, connection })
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Temporary cluster")]
+struct OwnCluster {
+    /// Start this many local nodes for the run, and remove them afterwards
+    #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(2..=50))]
+    nodes: u16,
+    /// Client transport to those nodes
+    #[arg(long, value_enum, value_name = "NAME", default_value = "quic")]
+    transport: Carrier,
+    /// Data directory of those nodes [default: a temporary directory, removed at the end]
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// First port of those nodes; 0 picks free ports
+    #[arg(long, value_name = "PORT", default_value_t = 0)]
+    port_base: u16,
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Load and failure")]
+struct FailureArguments {
+    /// How long to measure before the failure; with --part, also how long to measure the peak
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    calm: Duration,
+    /// How long the node stays down
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
+    away: Duration,
+    /// How long the load continues after the restart; with --wipe, at least until the node is rebuilt
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration)]
+    back: Duration,
+    /// How long to wait for the replicas to converge
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
+    patience: Duration,
+    /// Delete the node's data before restarting it
+    #[arg(long)]
+    wipe: bool,
+    /// Offer this percentage of the peak at a fixed rate, instead of saturating the nodes
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
+    part: Option<u32>,
+    /// Connections to each node, and maximum number of concurrent operations
+    #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    in_flight: u32,
+    /// Random seed
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    seed: u64,
+}
+
+/// Kills a node under load.
+pub(crate) async fn run(options: &FailoverArguments, output: Output) -> Outcome<ExitCode> {
+    let arguments = options.generator()?;
+    let places = [arguments.place()];
+    let report = with_several(&places, options.cluster.nodes, async |clusters| {
+        measure(&mut clusters[0], options, &arguments, output).await
+    });
+    let report = report.await?;
+    say(&report, output)?;
+    report.judge().map(|()| ExitCode::Success)
+}
 
 const WARMUP: Duration = Duration::from_secs(2);
 
@@ -41,19 +159,15 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// When keys cannot be loaded or read again, a node does not start, or nothing succeeds at all.
-pub(crate) async fn run(
+async fn measure(
     cluster: &mut LocalCluster,
     options: &FailoverArguments,
     arguments: &RunArguments,
     output: Output,
 ) -> Outcome<FailoverReport> {
     let site = Site::of(cluster, arguments.place(), output);
-    let (transport, connections) = (site.transport().to_owned(), options.push.in_flight as usize);
-    let clients = site.connect(connections, |config| config).await?;
-    let bench = Arc::new(Bench::new(clients, arguments)?);
-    if !options.keys.no_load {
-        load(&bench, output).await?;
-    }
+    let transport = site.transport().to_owned();
+    let bench = Bench::prepare(&site, arguments, output).await?;
     // In the middle: neither the first nor the last one that clients try.
     let victim = cluster.nodes().len() / 2;
     let (name, client) = (cluster.nodes()[victim].name.clone(), bench.clients[0].clone());
@@ -139,12 +253,7 @@ impl Failover<'_> {
     }
 
     async fn phase(&self, name: &str, load: Load, time: Duration) -> Outcome<Phase> {
-        let step = Step::begin(self.output, name, (WARMUP + time).as_secs());
-        let running = Running::begin(self.bench, load, load.earliest(), WARMUP, time);
-        running.wait(&step, Duration::ZERO).await;
-        let phase = running.finish().await;
-        step.end(&format!("{}/s", units::count(phase.good_per_second() as u64)));
-        phase.with_successes(name)
+        alone(name, self.bench, load, WARMUP, time, self.output).await
     }
 
     /// Continues the load for its minimum time, and until a wiped node is rebuilt.
@@ -213,13 +322,13 @@ const NAMED: usize = 20;
 
 /// The result of reading the restarted node alone.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
-pub(crate) struct Alone {
+struct Alone {
     /// Keys compared. The node owns all of them.
-    pub(crate) keys: u64,
+    keys: u64,
     /// Keys that differ from a read of all owners.
-    pub(crate) lacking: u64,
+    lacking: u64,
     /// The first of them.
-    pub(crate) first_lacking: Vec<String>,
+    first_lacking: Vec<String>,
 }
 
 impl Alone {
@@ -227,7 +336,7 @@ impl Alone {
     ///
     /// # Errors
     /// When keys cannot be read.
-    pub(super) async fn compare(
+    async fn compare(
         bench: &Arc<Bench>,
         cluster: &mut LocalCluster,
         node: usize,
@@ -314,225 +423,39 @@ async fn read(
     Ok(dots)
 }
 
-/// Replicas have converged after this many anti-entropy rounds per pair of nodes without a difference.
-const ROUNDS: f64 = 2.0;
-
-/// A rebuild counts as finished after this long with negligible transfers. It exceeds the anti-entropy interval.
-const DRIED_UP: Duration = Duration::from_secs(12);
-
-/// Negligible transfers: this fraction of all transferred records, plus this many records.
-const HARDLY: (f64, f64) = (0.001, 10.0);
-
-/// The timeout for a node's metrics.
-const PATIENCE: Duration = Duration::from_secs(2);
-
-/// Metrics summed over all nodes.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-struct Told {
-    /// Hints, and deliveries in flight.
-    held: f64,
-    /// Records transferred by hinted handoff, anti-entropy and rebuilds.
-    given: f64,
-    /// Completed anti-entropy rounds.
-    exchanges: f64,
-    /// Nodes that are rebuilding.
-    filling: f64,
-}
-
-impl Told {
-    fn of(nodes: &[&Metrics]) -> Told {
-        let sum = |names: &[&str]| {
-            let of_one = |metrics: &&Metrics| {
-                names.iter().filter_map(|name| metrics.sum(name, &[])).sum::<f64>()
-            };
-            nodes.iter().map(of_one).sum::<f64>()
-        };
-        Told {
-            held: sum(&["kvorum_hints", "kvorum_hint_deliveries"]),
-            given: sum(&[
-                "kvorum_hints_delivered_total",
-                "kvorum_exchange_given_total",
-                "kvorum_exchange_taken_total",
-                "kvorum_refilled_records_total",
-            ]),
-            exchanges: sum(&["kvorum_exchanges_total"]),
-            filling: sum(&["kvorum_store_refilling"]),
-        }
-    }
-}
-
-/// The progress of recovery, in seconds since the node's restart.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub(crate) struct Course {
-    /// Until the last record was transferred; `None` if the replicas did not converge.
-    pub(crate) complete_seconds: Option<f64>,
-    /// Until 99.9 % of the records were transferred.
-    pub(crate) nearly_seconds: Option<f64>,
-    /// Until a wiped node reported the end of its rebuild, if it did.
-    pub(crate) filled_seconds: Option<f64>,
-    /// Records transferred.
-    pub(crate) given: u64,
-    /// The highest transfer rate over five seconds.
-    pub(crate) most_given_per_second: f64,
-}
-
-/// Detects from the nodes' metrics when the replicas have converged.
-#[derive(Debug)]
-struct Together {
-    pairs: f64,
-    nodes: usize,
-    /// Records transferred before the restart.
-    before: f64,
-    /// Records transferred since the restart, with the time of each increase.
-    given: Vec<(Duration, f64)>,
-    /// The number of completed anti-entropy rounds when a transfer or a hint was last seen.
-    since: f64,
-    filled_at: Option<Duration>,
-    last: Told,
-    is_heard: bool,
-    heard_at: Duration,
-}
-
-impl Together {
-    /// Takes the baseline. Call this before restarting the node.
-    pub(crate) async fn begin(client: &Client) -> Together {
-        let nodes = client.topology().nodes.len();
-        let mut together = Together::of(nodes);
-        let moment = Moment::ask(client, None, PATIENCE).await;
-        let told: Vec<&Metrics> =
-            moment.nodes.iter().filter_map(|told| told.metrics.as_ref().ok()).collect();
-        together.before = Told::of(&told).given;
-        together
-    }
-
-    fn of(nodes: usize) -> Together {
-        Together {
-            pairs: (nodes * nodes.saturating_sub(1) / 2) as f64,
-            nodes,
-            before: 0.0,
-            given: Vec::new(),
-            since: 0.0,
-            filled_at: None,
-            last: Told::default(),
-            is_heard: false,
-            heard_at: Duration::ZERO,
-        }
-    }
-
-    /// Polls all nodes. The sample is discarded if one does not answer.
-    pub(crate) async fn look(&mut self, client: &Client, at: Duration) {
-        let moment = Moment::ask(client, None, PATIENCE).await;
-        let told: Vec<&Metrics> =
-            moment.nodes.iter().filter_map(|told| told.metrics.as_ref().ok()).collect();
-        if told.len() == self.nodes {
-            self.hear(at, Told::of(&told));
-        }
-    }
-
-    fn hear(&mut self, at: Duration, told: Told) {
-        let given = (told.given - self.before).max(0.0);
-        if !self.is_heard
-            || told.held > 0.0
-            || self.given.last().is_none_or(|(_, last)| given > *last)
-        {
-            self.since = told.exchanges;
-        }
-        if self.given.last().is_none_or(|(_, last)| given > *last) {
-            self.given.push((at, given));
-        }
-        if told.filling == 0.0 && self.filled_at.is_none() {
-            self.filled_at = Some(at);
-        }
-        (self.last, self.is_heard, self.heard_at) = (told, true, at);
-    }
-
-    /// Whether all rebuilds have finished, as far as that can be detected under load.
-    pub(crate) fn is_filled(&self) -> bool {
-        self.is_heard && (self.filled_at.is_some() || self.has_dried_up())
-    }
-
-    fn has_dried_up(&self) -> bool {
-        let Some(earlier) = self.heard_at.checked_sub(DRIED_UP) else { return false };
-        let all = self.given.last().map_or(0.0, |(_, given)| *given);
-        let before = self.given.iter().rev().find(|(at, _)| *at <= earlier);
-        let (part, records) = HARDLY;
-        before.is_some_and(|(_, before)| all - before <= all * part + records)
-    }
-
-    /// Whether there is certainly nothing left to deliver.
-    pub(crate) fn is_certain(&self) -> bool {
-        self.is_heard
-            && self.last.held == 0.0
-            && self.last.exchanges >= self.since + ROUNDS * self.pairs
-    }
-
-    /// Text for the progress bar.
-    pub(crate) fn said(&self) -> String {
-        let given = self.given.last().map_or(0.0, |(_, given)| *given);
-        format!("{} records transferred", units::count(given as u64))
-    }
-
-    pub(crate) fn told(&self, is_together: bool) -> Course {
-        let all = self.given.last().map_or(0.0, |(_, given)| *given);
-        let reached = |share: f64| {
-            let first = self.given.iter().find(|(_, given)| *given >= all * share);
-            first.map(|(at, _)| at.as_secs_f64()).filter(|_| is_together)
-        };
-        Course {
-            complete_seconds: reached(1.0),
-            nearly_seconds: reached(0.999),
-            filled_seconds: self.filled_at.map(|at| at.as_secs_f64()),
-            given: all as u64,
-            most_given_per_second: self.fastest(),
-        }
-    }
-
-    fn fastest(&self) -> f64 {
-        const OVER: Duration = Duration::from_secs(5);
-        let rate = |(position, (at, given)): (usize, &(Duration, f64))| {
-            let earlier = self.given[..position].iter().rev().find(|(then, _)| *then + OVER <= *at);
-            earlier.map(|(then, before)| (given - before) / (*at - *then).as_secs_f64())
-        };
-        self.given.iter().enumerate().filter_map(rate).fold(0.0, f64::max)
-    }
-}
-
-/// The version of what `--json` prints.
-pub(super) const FORMAT: u32 = 1;
-
 /// A client that waits longer than this for an answer counts as hanging, in milliseconds.
 const HUNG_MS: f64 = 10_000.0;
 
 /// The `--json` document.
 #[derive(Debug, Serialize)]
-pub(crate) struct FailoverReport {
-    pub(crate) format: u32,
-    pub(crate) nodes: usize,
-    pub(crate) transport: String,
-    pub(crate) workload: Workload,
+struct FailoverReport {
+    format: u32,
+    nodes: usize,
+    transport: String,
+    workload: Workload,
     /// Keys that were loaded.
-    pub(crate) keys: u64,
+    keys: u64,
     /// Connections to each node, and operations in flight.
-    pub(crate) connections: u32,
+    connections: u32,
     /// The node lost its data.
-    pub(crate) wiped: bool,
+    wiped: bool,
     /// The node's name.
-    pub(crate) killed: String,
+    killed: String,
     /// Measured only with `--part`.
-    pub(crate) peak: Option<Phase>,
-    pub(crate) before: Phase,
-    pub(crate) away: Phase,
-    pub(crate) back: Phase,
+    peak: Option<Phase>,
+    before: Phase,
+    away: Phase,
+    back: Phase,
     /// From the restart until the node answered.
-    pub(crate) ready_seconds: f64,
-    pub(crate) together: Course,
-    pub(crate) check: Check,
-    pub(crate) alone: Alone,
+    ready_seconds: f64,
+    together: Course,
+    check: Check,
+    alone: Alone,
 }
 
 impl FailoverReport {
     /// Fails if keys are lost, were reported as not found, have siblings, or have not reached the restarted node.
-    pub(crate) fn judge(&self) -> Outcome<()> {
+    fn judge(&self) -> Outcome<()> {
         self.check.judge()?;
         let damaged = |message| Err(Failure::new(ExitCode::Damaged, message));
         if self.wrong_not_founds() > 0 {
@@ -596,7 +519,7 @@ impl FailoverReport {
     }
 }
 
-pub(crate) fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
+fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }
@@ -674,62 +597,4 @@ fn phases(report: &FailoverReport) -> Table {
         ]);
     }
     table
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::{Together, Told};
-
-    const fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
-
-    #[test]
-    fn nodes_are_together_only_when_exchanges_find_nothing_for_long_enough() {
-        let mut together = Together::of(3);
-        let told = |given, exchanges| Told { given, exchanges, ..Told::default() };
-        together.hear(at(1), Told { held: 4.0, ..told(0.0, 10.0) });
-        together.hear(at(2), told(1_000.0, 20.0));
-        assert!(!together.is_certain());
-        together.hear(at(7), told(6_000.0, 21.0));
-        together.hear(at(8), told(6_001.0, 22.0));
-        together.hear(at(20), told(6_001.0, 27.0));
-        assert!(!together.is_certain(), "two rounds of three pairs are needed");
-        together.hear(at(30), told(6_001.0, 28.0));
-        assert!(together.is_certain());
-        let course = together.told(true);
-        assert_eq!((course.complete_seconds, course.nearly_seconds), (Some(8.0), Some(7.0)));
-        assert_eq!((course.given, course.most_given_per_second), (6_001, 1_000.0));
-        assert_eq!(together.told(false).complete_seconds, None);
-    }
-
-    #[test]
-    fn a_node_that_is_held_for_is_not_together_with_others() {
-        let mut together = Together::of(2);
-        together.hear(at(1), Told { held: 1.0, exchanges: 9.0, ..Told::default() });
-        together.hear(at(2), Told { held: 1.0, exchanges: 99.0, ..Told::default() });
-        assert!(!together.is_certain());
-        together.hear(at(3), Told { exchanges: 101.0, ..Told::default() });
-        assert!(together.is_certain());
-    }
-
-    #[test]
-    fn a_node_is_filled_when_it_says_so_or_when_hardly_anything_is_given() {
-        let mut together = Together::of(2);
-        let told = |given, filling| Told { given, filling, ..Told::default() };
-        together.hear(at(1), told(0.0, 1.0));
-        together.hear(at(5), told(20_000.0, 1.0));
-        together.hear(at(16), told(20_020.0, 1.0));
-        assert!(!together.is_filled(), "only eleven of twelve quiet seconds");
-        together.hear(at(18), told(20_030.0, 1.0));
-        assert!(together.is_filled());
-        assert_eq!(together.told(true).filled_seconds, None);
-        together.hear(at(19), told(30_000.0, 1.0));
-        assert!(!together.is_filled());
-        together.hear(at(20), told(30_000.0, 0.0));
-        assert!(together.is_filled());
-        assert_eq!(together.told(true).filled_seconds, Some(20.0));
-    }
 }

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::Instant;
 
 use bytes::Bytes;
+use clap::Args;
 use kvorum_client::{Bucket, Client, OperationError};
 use kvorum_protocol::BucketName;
 use rand::rngs::SmallRng;
@@ -11,58 +12,99 @@ use rand::{Rng, SeedableRng};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::lab::bench::command::large::WorkArguments;
+use crate::lab::bench::arguments::{ClusterArguments, Place};
 use crate::lab::bench::plain_copy::PlainCopy;
-use crate::lab::bench::report::Costs;
-use crate::lab::bench::site::Site;
-use crate::lab::bench::{PATIENCE, own_cpu};
+use crate::lab::bench::report::{Costs, Header, PATIENCE, number};
+use crate::lab::bench::site::{Site, at_site};
+use crate::lab::bench::threads::own_cpu;
 use crate::state::metrics::Moment;
+use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::output::{Output, Step, units};
+use crate::terminal::output::{Align, Output, Step, Table, units};
 
-/// The version of what `--json` prints.
-const FORMAT: u32 = 1;
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kv bench large --nodes 3                       sixteen values of 64 MiB, four at a time
+  kv bench large --nodes 6 --value-mib 1000 --count 2 --in-flight 1
+  kv bench large --endpoint 127.0.0.1:7401 --json
+
+Values are transferred first through a node, then directly to and from the fragment holders. The default is TCP, which
+clients prefer for large values. With --nodes and an encrypted transport, the same bytes are also copied to and from
+plain files on the same disk, as a baseline without replication. Every byte read is verified.
+Keys start with bench/large/ and are deleted at the end.
+";
+
+/// Arguments of `kv bench large`.
+#[derive(Debug, Clone, Args)]
+#[command(mut_arg("transport", |transport| transport.default_value("tls")))]
+pub(crate) struct LargeArguments {
+    #[command(flatten)]
+    work: WorkArguments,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Values")]
+struct WorkArguments {
+    /// Size of each value, in MiB
+    #[arg(long, value_name = "MIB", default_value_t = 64, value_parser = clap::value_parser!(u64).range(2..=100_000))]
+    value_mib: u64,
+    /// How many values are stored, and then read
+    #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    count: u64,
+    /// Number of concurrent transfers
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=100))]
+    in_flight: u64,
+    /// Bucket to use
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    bucket: String,
+}
+
+/// Stores the values, reads them, and says how fast that was.
+pub(crate) async fn run(options: &LargeArguments, output: Output) -> Outcome<ExitCode> {
+    let place = Place { cluster: &options.cluster, connection: &options.connection };
+    let report = at_site(place, output, async |site| measure(&site, &options.work, output).await);
+    say(&report.await?, output)?;
+    Ok(ExitCode::Success)
+}
 
 const MIB: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct LargeReport {
-    pub(crate) format: u32,
-    pub(crate) cluster: String,
-    pub(crate) nodes: usize,
-    pub(crate) transport: String,
-    pub(crate) value_bytes: u64,
-    pub(crate) values: u64,
+struct LargeReport {
+    #[serde(flatten)]
+    header: Header,
+    value_bytes: u64,
+    values: u64,
     /// Through a node.
-    pub(crate) put: Speed,
-    pub(crate) get: Speed,
+    put: Speed,
+    get: Speed,
     /// Directly to and from the fragment holders.
-    pub(crate) direct_put: Speed,
-    pub(crate) direct_get: Speed,
+    direct_put: Speed,
+    direct_get: Speed,
 }
 
 /// The throughput and CPU cost of one kind of transfer.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Speed {
+struct Speed {
     /// Millions of bytes a second.
-    pub(crate) mb_per_s: f64,
+    mb_per_s: f64,
     /// The throughput of a plain file copy on the same disk.
-    pub(crate) plain_copy_mb_per_s: Option<f64>,
+    plain_copy_mb_per_s: Option<f64>,
     /// Summed over all nodes.
-    pub(crate) nodes_cpu_s_per_gb: Option<f64>,
-    pub(crate) client_cpu_s_per_gb: f64,
+    nodes_cpu_s_per_gb: Option<f64>,
+    client_cpu_s_per_gb: f64,
 }
 
 /// Stores and reads the values.
 ///
 /// # Errors
 /// Unavailable if a value cannot be stored or read; damaged if it reads back differently.
-pub(crate) async fn run(
-    site: &Site<'_>,
-    work: &WorkArguments,
-    output: Output,
-) -> Outcome<LargeReport> {
+async fn measure(site: &Site<'_>, work: &WorkArguments, output: Output) -> Outcome<LargeReport> {
     let client = site.connect(1, |config| config).await?.remove(0);
     let through_node = site.connect(1, |config| config.direct(false)).await?.remove(0);
     let plain = site.plain_copy().await?;
@@ -81,12 +123,9 @@ pub(crate) async fn run(
         let deleted = bucket.delete(key(number)).send().await;
         deleted.map_err(|error| failed("delete", number, &error))?;
     }
-    let topology = client.topology();
+
     Ok(LargeReport {
-        format: FORMAT,
-        cluster: topology.cluster.to_string(),
-        nodes: topology.nodes.len(),
-        transport: site.transport().to_owned(),
+        header: Header::of(site, &client),
         value_bytes: work.value_mib * MIB,
         values: work.count,
         put: Speed { plain_copy_mb_per_s: put_plain, ..put },
@@ -211,4 +250,76 @@ fn another(number: u64) -> Failure {
         ExitCode::Damaged,
         format!("{} differs from the value that was stored", key(number)),
     )
+}
+
+fn say(report: &LargeReport, output: Output) -> Outcome<()> {
+    if output.is_json() {
+        return output.json(report);
+    }
+
+    output.line(&format!(
+        "{}: {} of {}",
+        report.header.text(output),
+        units::plural(report.values, "value"),
+        units::bytes(report.value_bytes)
+    ))?;
+    output.table(&speeds(report))
+}
+
+fn speeds(report: &LargeReport) -> Table {
+    let mut table = Table::new(&[
+        ("operation", Align::Left),
+        ("MB/s", Align::Right),
+        ("plain copy", Align::Right),
+        ("ratio", Align::Right),
+        ("nodes' CPU s/GB", Align::Right),
+        ("client's", Align::Right),
+    ]);
+    for (name, speed) in [
+        ("put through a node", &report.put),
+        ("get through a node", &report.get),
+        ("put directly", &report.direct_put),
+        ("get directly", &report.direct_get),
+    ] {
+        let Speed { mb_per_s, plain_copy_mb_per_s, nodes_cpu_s_per_gb, client_cpu_s_per_gb } =
+            speed;
+        let share = plain_copy_mb_per_s.map(|plain| units::percent(mb_per_s / plain));
+        table.row(vec![
+            name.to_owned(),
+            number(Some(*mb_per_s), 0),
+            number(*plain_copy_mb_per_s, 0),
+            share.unwrap_or_default(),
+            number(*nodes_cpu_s_per_gb, 2),
+            number(Some(*client_cpu_s_per_gb), 2),
+        ]);
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Header, LargeReport, Speed, speeds};
+    use crate::terminal::output::Style;
+
+    #[test]
+    fn a_speed_is_told_beside_the_plain_copy_where_there_was_one() {
+        let speed = |plain_copy_mb_per_s| Speed {
+            mb_per_s: 150.0,
+            plain_copy_mb_per_s,
+            nodes_cpu_s_per_gb: None,
+            client_cpu_s_per_gb: 2.0,
+        };
+        let report = LargeReport {
+            header: Header::default(),
+            value_bytes: 1,
+            values: 1,
+            put: speed(Some(300.0)),
+            get: speed(None),
+            direct_put: speed(None),
+            direct_get: speed(None),
+        };
+        let lines = speeds(&report).lines(Style::plain());
+        assert!(lines[1].starts_with("put") && lines[1].contains("50"), "{lines:?}");
+        assert!(lines[2].starts_with("get") && lines[2].contains("not known"), "{lines:?}");
+    }
 }

@@ -9,31 +9,133 @@
 //! All phases use the same small number of connections, so that many requests share a packet. With many connections, the overload would
 //! mostly measure the cost of packets.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
-
-use kvorum_client::limits::ANSWER_GRACE;
-use kvorum_client::{Client, Config};
-use serde::Serialize;
-use tokio::join;
-use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval};
-
-use crate::lab::bench::command::{OverloadArguments, PushArguments, RunArguments};
-use crate::lab::bench::overload::verdict::{Course, flaw, judge};
-use crate::lab::bench::site::Site;
-use crate::lab::bench::worker::{Load, Phase, Running};
-use crate::lab::bench::{Bench, PATIENCE, alone, check, load};
-use crate::state::metrics::Moment;
-use crate::terminal::failure::Outcome;
-use crate::terminal::output::{Output, Step, units};
-
+mod memory;
 #[cfg(target_os = "linux")]
 mod processors;
 mod verdict;
 
-pub(crate) use verdict::{OverloadReport, say};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::Config;
+use kvorum_client::limits::ANSWER_GRACE;
+use tokio::join;
+
+use crate::lab::bench::arguments::{
+    ClusterArguments, KeyArguments, LoadArguments, Place, RunArguments, SECONDS_MIN,
+};
+use crate::lab::bench::dataset::{Bench, check};
+use crate::lab::bench::overload::memory::Watch;
+use crate::lab::bench::overload::verdict::{Course, OverloadReport, flaw, judge, say};
+use crate::lab::bench::report::Header;
+use crate::lab::bench::site::{Site, at_site};
+use crate::lab::bench::worker::{Load, Phase, Running, alone};
+use crate::lab::bench::workload::Workload;
+use crate::terminal::args::{ConnectionArguments, duration};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, Step, units};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  kv bench overload --nodes 3                    three temporary nodes, 30 s at twice their peak
+  kv bench overload --nodes 3 --time 5m --json   five minutes, for a script
+  kv bench overload get --endpoint 127.0.0.1:7401 --factor 4
+
+The run first measures peak throughput: the best of several closed loops, each after a warm-up. It then offers 40 % of
+the peak, --factor times the peak for --time, and 40 % again. These phases are open loops without retries. An operation
+is good if it succeeds within --deadline of its scheduled time.
+The run passes (exit code 0) if excess requests were promptly rejected as overloaded, memory stayed within its bound,
+goodput was at least 80 % of the peak, and the nodes recovered within 5 s. Otherwise the exit code is 13. It is also 13
+if the nodes were not overloaded or the load generator fell behind.
+";
+
+/// Arguments of `kv bench overload`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct OverloadArguments {
+    /// Workload to run
+    #[arg(value_enum, value_name = "WORKLOAD", default_value = "put")]
+    workload: Workload,
+    #[command(flatten)]
+    push: PushArguments,
+    #[command(flatten)]
+    keys: KeyArguments,
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+impl OverloadArguments {
+    /// Validates the arguments and converts them for the load generator.
+    fn generator(&self) -> Outcome<RunArguments> {
+        let least = Duration::from_secs(SECONDS_MIN);
+        if self.push.calm < least || self.push.time < least {
+            let message = format!(
+                "--time and --calm must be at least {SECONDS_MIN}s, because results are compared second by second"
+            );
+            return Err(Failure::usage(message));
+        }
+        let push = &self.push;
+        let load = LoadArguments::phased(push.most_in_flight(), push.connections, push.seed);
+        let place = Place { cluster: &self.cluster, connection: &self.connection };
+        RunArguments::single(self.workload, load, &self.keys, place)
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Load")]
+struct PushArguments {
+    /// How long the overload lasts
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
+    time: Duration,
+    /// How long normal load (40 % of the peak) is measured before and after the overload. Each peak measurement takes half as long, which
+    /// should cover one or two index flushes
+    #[arg(long, value_name = "TIME", default_value = "40s", value_parser = duration)]
+    calm: Duration,
+    /// Offered load as a multiple of the peak
+    #[arg(long, value_name = "TIMES", default_value_t = 2, value_parser = clap::value_parser!(u32).range(2..=20))]
+    factor: u32,
+    /// Maximum latency at which an operation still counts as good
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
+    deadline: Duration,
+    /// Concurrency levels at which to measure the peak; the best result counts
+    #[arg(long, value_name = "COUNT,...", value_delimiter = ',', default_values_t = [64, 256, 1_024], value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    in_flight: Vec<u32>,
+    /// Connections to each node
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    connections: u16,
+    /// Random seed
+    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
+    seed: u64,
+}
+
+impl PushArguments {
+    fn most_in_flight(&self) -> u32 {
+        self.in_flight.iter().copied().max().unwrap_or(1)
+    }
+
+    fn warmup(&self) -> Duration {
+        self.calm / 4
+    }
+
+    /// How long each measurement of the peak takes: whole seconds, and enough for a mean.
+    fn peak_time(&self) -> Duration {
+        Duration::from_secs((self.calm.as_secs() / 2).max(SECONDS_MIN))
+    }
+}
+
+/// Overloads the nodes.
+pub(crate) async fn run(options: &OverloadArguments, output: Output) -> Outcome<ExitCode> {
+    let arguments = options.generator()?;
+    let report = at_site(arguments.place(), output, async |site| {
+        measure(&site, options, &arguments, output).await
+    });
+    let report = report.await?;
+    say(&report, output)?;
+    report.judge().map(|()| ExitCode::Success)
+}
 
 /// Normal load, as a fraction of the peak.
 const USUAL: f64 = 0.4;
@@ -45,7 +147,7 @@ const MOST_IN_FLIGHT: u64 = 100_000;
 ///
 /// # Errors
 /// When it cannot be reached, keys cannot be loaded or read again, or nothing succeeds at all.
-pub(crate) async fn run(
+async fn measure(
     site: &Site<'_>,
     options: &OverloadArguments,
     arguments: &RunArguments,
@@ -53,12 +155,7 @@ pub(crate) async fn run(
 ) -> Outcome<OverloadReport> {
     let push = &options.push;
     let connections = usize::from(push.connections);
-    let clients = site.connect(connections, |config| config).await?;
-    let bench = Arc::new(Bench::new(clients, arguments)?);
-    let topology = bench.clients[0].topology();
-    if !options.keys.no_load {
-        load(&bench, output).await?;
-    }
+    let bench = Bench::prepare(site, arguments, output).await?;
     #[cfg(target_os = "linux")]
     processors::part(site.pids().into_values());
     let watch = Watch::begin(bench.clients[0].clone(), site.pids());
@@ -95,10 +192,7 @@ pub(crate) async fn run(
     let check = check(&bench, output).await?;
     let course = Course { peak: per_second, before, during, after, memory };
     Ok(OverloadReport {
-        format: verdict::FORMAT,
-        cluster: topology.cluster.to_string(),
-        nodes: topology.nodes.len(),
-        transport: site.transport().to_owned(),
+        header: Header::of(site, &bench.clients[0]),
         workload: options.workload,
         factor: push.factor,
         deadline_seconds: push.deadline.as_secs_f64(),
@@ -127,170 +221,4 @@ async fn peaks(bench: &Arc<Bench>, push: &PushArguments, output: Output) -> Outc
         peaks.push(alone(&name, bench, load, warmup, time, output).await?);
     }
     Ok(peaks)
-}
-
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The peak memory of each node so far, by name.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Most(BTreeMap<String, Mark>);
-
-#[derive(Debug, Clone, Copy, Default)]
-struct Mark {
-    bytes: Option<u64>,
-    /// The number of samples that the node reported.
-    answers: u64,
-    /// Whether the kernel's high-water mark is included.
-    by_kernel: bool,
-}
-
-/// The memory of one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct Held {
-    /// Peak bytes before the overload.
-    pub(crate) before: u64,
-    /// Peak bytes over the whole run.
-    pub(crate) most: u64,
-    /// Samples reported during the overload; `None` if the kernel's high-water mark was available.
-    pub(crate) answers: Option<u64>,
-}
-
-impl Mark {
-    fn raise(&mut self, bytes: u64) {
-        self.bytes = self.bytes.max(Some(bytes));
-    }
-}
-
-impl Most {
-    fn note(&mut self, node: &str, bytes: Option<u64>) {
-        let mark = self.0.entry(node.to_owned()).or_default();
-        if let Some(bytes) = bytes {
-            mark.raise(bytes);
-            mark.answers += 1;
-        }
-    }
-
-    fn note_by_kernel(&mut self, node: &str, bytes: u64) {
-        let mark = self.0.entry(node.to_owned()).or_default();
-        mark.raise(bytes);
-        mark.by_kernel = true;
-    }
-
-    /// Compares each node's final peak with the snapshots from the start and end of the overload. `None` if a value is unknown.
-    pub(crate) fn since(&self, begin: &Most, end: &Most) -> BTreeMap<String, Option<Held>> {
-        let of = |most: &Most, node: &str| most.0.get(node).copied().unwrap_or_default();
-        let held = |(node, last): (&String, &Mark)| {
-            let (begin, end) = (of(begin, node), of(end, node));
-            let held = begin.bytes.zip(last.bytes).map(|(before, most)| Held {
-                before,
-                most,
-                answers: (!(begin.by_kernel && last.by_kernel))
-                    .then(|| end.answers - begin.answers),
-            });
-            (node.clone(), held)
-        };
-        self.0.iter().map(held).collect()
-    }
-}
-
-/// Polls the nodes' memory in the background.
-pub(crate) struct Watch {
-    most: Arc<Mutex<Most>>,
-    task: JoinHandle<()>,
-    client: Client,
-    /// Processes of nodes on this machine.
-    pids: BTreeMap<String, u32>,
-}
-
-impl Watch {
-    /// Starts polling. For the nodes in `pids`, the kernel's high-water mark is used as well.
-    pub(crate) fn begin(client: Client, pids: BTreeMap<String, u32>) -> Watch {
-        let most = Arc::new(Mutex::new(Most::default()));
-        let task = tokio::spawn({
-            let (client, most) = (client.clone(), Arc::clone(&most));
-            async move {
-                let mut ticks = interval(INTERVAL);
-                ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-                loop {
-                    ticks.tick().await;
-                    ask(&client, &most).await;
-                }
-            }
-        });
-        Watch { most, task, client, pids }
-    }
-
-    pub(crate) fn most(&self) -> Most {
-        let mut most = self.most.lock().unwrap_or_else(PoisonError::into_inner);
-        for (node, pid) in &self.pids {
-            if let Some(bytes) = high_water(*pid) {
-                most.note_by_kernel(node, bytes);
-            }
-        }
-        most.clone()
-    }
-
-    /// Takes a final sample and stops polling.
-    pub(crate) async fn end(self) -> Most {
-        self.task.abort();
-        ask(&self.client, &self.most).await;
-        self.most()
-    }
-}
-
-async fn ask(client: &Client, most: &Mutex<Most>) {
-    for told in Moment::ask(client, None, PATIENCE).await.nodes {
-        let metrics = told.metrics.ok();
-        let bytes = metrics.and_then(|all| all.sum("process_resident_memory_bytes", &[]));
-        let mut most = most.lock().unwrap_or_else(PoisonError::into_inner);
-        most.note(&told.name, bytes.map(|bytes| bytes as u64));
-    }
-}
-
-/// The peak resident memory of a process, on systems with `/proc`.
-fn high_water(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib * 1024)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{Held, Most};
-
-    #[test]
-    fn the_most_is_kept_for_each_node_and_compared_with_what_it_was() {
-        let mut most = Most::default();
-        [5, 9, 7].into_iter().for_each(|bytes| most.note("n1", Some(bytes)));
-        let begin = most.clone();
-        most.note("n1", Some(20));
-        most.note("n1", None);
-        most.note("n2", Some(1));
-        let end = most.clone();
-        most.note("n1", Some(8));
-        let held = most.since(&begin, &end);
-        assert_eq!(held["n1"], Some(Held { before: 9, most: 20, answers: Some(1) }));
-        assert_eq!(held["n2"], None, "nobody knows what it held before");
-    }
-
-    #[test]
-    fn what_nobody_answered_during_the_overload_the_kernel_may_know() {
-        let mut most = Most::default();
-        most.note("n1", Some(5));
-        most.note("n2", Some(5));
-        most.note_by_kernel("n2", 6);
-        let begin = most.clone();
-        most.note_by_kernel("n2", 30);
-        let held = most.since(&begin, &most);
-        assert_eq!(held["n1"], Some(Held { before: 5, most: 5, answers: Some(0) }));
-        assert_eq!(held["n2"], Some(Held { before: 6, most: 30, answers: None }));
-    }
-
-    #[test]
-    #[cfg(target_os = "linux")]
-    fn the_kernel_knows_the_most_that_a_process_had() {
-        let most = crate::lab::bench::overload::high_water(std::process::id());
-        assert!(most > Some(1 << 20), "{most:?}");
-        assert_eq!(crate::lab::bench::overload::high_water(u32::MAX), None);
-    }
 }

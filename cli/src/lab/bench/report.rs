@@ -8,21 +8,64 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep_until;
 
-use crate::lab::bench::Check;
-use crate::lab::bench::command::RunArguments;
+use crate::lab::bench::arguments::RunArguments;
+use crate::lab::bench::dataset::Check;
 use crate::lab::bench::recorder::{Second, Tally, histogram, ms};
+use crate::lab::bench::site::Site;
 use crate::lab::bench::worker::Work;
 use crate::lab::bench::workload::{Distribution, Operation, Workload};
 use crate::state::metrics::figures::Figures;
 use crate::state::metrics::{Buckets, Interval, Metrics, Moment};
+use crate::terminal::output::{Output, units};
+
+/// The timeout for a node's metrics.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The version of what `--json` prints.
+pub(super) const FORMAT: u32 = 1;
+
+pub(super) fn read_again(check: &Check) -> String {
+    format!(
+        "{} of {} read back: {}, {} missing",
+        units::count(check.read),
+        units::plural(check.keys, "key"),
+        units::plural(check.siblings, "sibling"),
+        units::count(check.missing)
+    )
+}
+
+/// Formats a metric that may be unknown.
+pub(super) fn number(value: Option<f64>, digits: usize) -> String {
+    value.map_or_else(|| "not known".to_owned(), |value| format!("{value:.digits$}"))
+}
+
+/// The first fields of a report on one cluster.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct Header {
+    format: u32,
+    cluster: String,
+    nodes: usize,
+    transport: &'static str,
+}
+
+impl Header {
+    pub(crate) fn of(site: &Site<'_>, client: &Client) -> Header {
+        let topology = client.topology();
+        let (cluster, nodes) = (topology.cluster.to_string(), topology.nodes.len());
+        Header { format: FORMAT, cluster, nodes, transport: site.transport() }
+    }
+
+    pub(crate) fn text(&self, output: Output) -> String {
+        let nodes = units::plural(self.nodes as u64, "node");
+        format!("cluster {} of {nodes}, {}", output.style().name(&self.cluster), self.transport)
+    }
+}
 
 /// The `--json` document.
 #[derive(Debug, Serialize)]
 pub(crate) struct RunReport {
-    pub(crate) format: u32,
-    pub(crate) cluster: String,
-    pub(crate) nodes: usize,
-    pub(crate) transport: String,
+    #[serde(flatten)]
+    pub(crate) header: Header,
     /// The workloads, in the order in which they ran.
     pub(crate) workloads: Vec<Report>,
     pub(crate) check: Check,
@@ -258,7 +301,7 @@ pub(crate) mod samples {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use super::{Check, Report, RunReport, Settings};
+    use super::{Check, Header, Report, RunReport, Settings};
     use crate::lab::bench::recorder::{Second, Tally};
     use crate::lab::bench::report::{Look, Use};
     use crate::lab::bench::workload::{Distribution, Operation, Workload};
@@ -311,10 +354,7 @@ pub(crate) mod samples {
     /// A run of that one workload.
     pub(crate) fn run() -> RunReport {
         RunReport {
-            format: 1,
-            cluster: "test <&>".to_owned(),
-            nodes: 3,
-            transport: "quic".to_owned(),
+            header: Header { cluster: "test <&>".to_owned(), ..Header::default() },
             workloads: vec![report()],
             check: Check { keys: 1_000, read: 1_000, siblings: 0, missing: 0 },
         }

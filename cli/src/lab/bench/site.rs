@@ -5,23 +5,13 @@ use std::collections::BTreeMap;
 use kvorum_client::{Client, Config, Transport};
 
 use crate::connect::connect_with;
-use crate::lab::bench::command::{Carrier, ClusterArguments};
+use crate::lab::bench::arguments::{Carrier, Place};
 use crate::lab::bench::plain_copy::PlainCopy;
 use crate::lab::local::process::{await_free, wait_until_ready};
 use crate::lab::local::{Access, LocalCluster, Plan, Sizing};
-use crate::terminal::args::ConnectionArguments;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
 use crate::terminal::signals::Signals;
-
-/// Where a run happens, as its arguments say.
-#[derive(Clone, Copy)]
-pub(crate) struct Place<'a> {
-    /// The cluster to start for it.
-    pub(crate) cluster: &'a ClusterArguments,
-    /// The cluster that is there.
-    pub(crate) connection: &'a ConnectionArguments,
-}
 
 /// A running cluster.
 pub(crate) struct Site<'a> {
@@ -43,30 +33,7 @@ pub(crate) async fn at_site<T>(
     let Some(nodes) = place.cluster.nodes else {
         return work(Site { own: None, place, output }).await;
     };
-    with_own(place, nodes, async |cluster| work(Site::of(cluster, place, output)).await).await
-}
-
-/// Starts a cluster of so many nodes, runs `work` in it, and stops it, even after an error.
-///
-/// # Errors
-/// The nodes do not start or stop, or `work` fails.
-pub(crate) async fn with_own<T>(
-    place: Place<'_>,
-    nodes: u16,
-    work: impl AsyncFnOnce(&mut LocalCluster) -> Outcome<T>,
-) -> Outcome<T> {
-    let mut signals = Signals::watch()?;
-    let mut cluster = LocalCluster::open(&plan(place, nodes))?;
-    let outcome = tokio::select! {
-        () = signals.first() => Err(Failure::unavailable("interrupted")),
-        outcome = async {
-            start(&mut cluster).await?;
-            work(&mut cluster).await
-        } => outcome,
-    };
-    let stopped = cluster.stop(signals.first()).await;
-    let outcome = outcome?;
-    stopped.map(|_| outcome)
+    with_several(&[place], nodes, async |own| work(Site::of(&own[0], place, output)).await).await
 }
 
 /// Starts a cluster of `nodes` nodes for each place, runs `work` on them, and stops them, even after an error.
@@ -76,7 +43,7 @@ pub(crate) async fn with_own<T>(
 pub(crate) async fn with_several<T>(
     places: &[Place<'_>],
     nodes: u16,
-    work: impl AsyncFnOnce(&[LocalCluster]) -> Outcome<T>,
+    work: impl AsyncFnOnce(&mut [LocalCluster]) -> Outcome<T>,
 ) -> Outcome<T> {
     let mut signals = Signals::watch()?;
     let mut clusters = Vec::new();
@@ -88,7 +55,7 @@ pub(crate) async fn with_several<T>(
                 clusters.push(LocalCluster::open(&plan(*place, nodes))?);
                 start(&mut clusters[position]).await?;
             }
-            work(&clusters).await
+            work(&mut clusters).await
         } => outcome,
     };
     for cluster in clusters {

@@ -19,12 +19,13 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
-use crate::lab::bench::command::KeyArguments;
+use crate::lab::bench::arguments::KeyArguments;
+use crate::lab::bench::dataset::{Bench, kind, put_request};
 use crate::lab::bench::recorder::{Recorder, Second, histogram, ms};
+use crate::lab::bench::threads::own_cpu;
 use crate::lab::bench::workload::{Distribution, Keys, Known, Mix, Operation, Workload};
-use crate::lab::bench::{Bench, kind, own_cpu};
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::output::Step;
+use crate::terminal::output::{Output, Step, units};
 
 /// How often the progress bar moves.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -430,18 +431,6 @@ impl NotRead {
     }
 }
 
-/// Builds a put with the run's quorum options.
-pub(crate) fn put_request(
-    bucket: &Bucket,
-    key: String,
-    value: Bytes,
-    options: &KeyArguments,
-) -> PutRequest {
-    let put = bucket.put(key, value);
-    let put = if options.strict { put.strict() } else { put };
-    options.w.into_iter().fold(put, PutRequest::w)
-}
-
 /// The tick of an open loop when latencies are measured.
 pub(crate) const FINE: Duration = Duration::from_micros(100);
 
@@ -601,6 +590,23 @@ fn run_clock(
 fn before(time: Duration, rate: u64) -> u64 {
     let number = (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000);
     u64::try_from(number).unwrap_or(u64::MAX)
+}
+
+/// Runs one phase from its warm-up to its end. Fails if no operation succeeds.
+pub(crate) async fn alone(
+    name: &str,
+    bench: &Bench,
+    load: Load,
+    warmup: Duration,
+    time: Duration,
+    output: Output,
+) -> Outcome<Phase> {
+    let step = Step::begin(output, name, (warmup + time).as_secs());
+    let running = Running::begin(bench, load, load.earliest(), warmup, time);
+    running.wait(&step, Duration::ZERO).await;
+    let phase = running.finish().await;
+    step.end(&format!("{}/s", units::count(phase.good_per_second() as u64)));
+    phase.with_successes(name)
 }
 
 #[cfg(test)]

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::lab::bench::Check;
-use crate::lab::bench::overload::Held;
+use crate::lab::bench::dataset::Check;
+use crate::lab::bench::overload::memory::Held;
 use crate::lab::bench::recorder::{Second, median};
+use crate::lab::bench::report::Header;
 use crate::lab::bench::worker::Phase;
 use crate::lab::bench::workload::Workload;
 use crate::terminal::exit_code::ExitCode;
@@ -201,19 +202,14 @@ impl Usual {
     }
 }
 
-/// The version of what `--json` prints.
-pub(super) const FORMAT: u32 = 1;
-
 /// Rows of the table over time; `--json` has every second.
 const ROWS: usize = 30;
 
 /// The `--json` document.
 #[derive(Debug, Serialize)]
 pub(crate) struct OverloadReport {
-    pub(crate) format: u32,
-    pub(crate) cluster: String,
-    pub(crate) nodes: usize,
-    pub(crate) transport: String,
+    #[serde(flatten)]
+    pub(crate) header: Header,
     pub(crate) workload: Workload,
     /// The offered load as a multiple of the peak.
     pub(crate) factor: u32,
@@ -255,10 +251,8 @@ pub(crate) fn say(report: &OverloadReport, output: Output) -> Outcome<()> {
     }
     let style = output.style();
     output.line(&format!(
-        "cluster {} of {}, {}: {} at {} times its peak",
-        style.name(&report.cluster),
-        units::plural(report.nodes as u64, "node"),
-        report.transport,
+        "{}: {} at {} times its peak",
+        report.header.text(output),
         report.workload.name(),
         report.factor
     ))?;
@@ -338,7 +332,7 @@ mod tests {
     use std::time::Duration;
 
     use super::{Course, flaw, judge};
-    use crate::lab::bench::overload::Held;
+    use crate::lab::bench::overload::memory::Held;
     use crate::lab::bench::recorder::Second;
     use crate::lab::bench::worker::{Load, Phase};
 
