@@ -5,126 +5,30 @@
 
 mod caveats;
 mod grids;
+pub(super) mod run;
 mod sentences;
 mod story;
+pub(super) mod variation;
 
 use std::fs::{self, OpenOptions};
 use std::path::Path;
-use std::time::Duration;
 
-use kvorum_simulations::run::{RunError, watch};
-use kvorum_simulations::scenario::{
-    Change, Deed, Expect, Figures, Look, Moment, Record, Scenario, Script, moments,
-};
-use kvorum_simulations::violation::Property;
+use kvorum_simulations::scenario::{Figures, Look, Moment, Scenario, moments};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::lab::answer::grids::{ALL, Agreement, Grid, what_agrees};
+use crate::lab::answer::run::{Named, Run, Span, Stage, spans, time};
+use crate::lab::answer::story::Broken;
+use crate::lab::answer::variation::Variation;
 use crate::terminal::encoding::inert;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{is_standard, write_text};
-use crate::terminal::output::{Align, Output, Table, units};
-use grids::{Agreement, Grid};
-use story::Broken;
+use crate::terminal::output::{Align, Output, Table};
 
 /// The version of the JSON document. Increase it when a field changes its meaning, not when one is added.
 const FORMAT: u32 = 1;
-
-#[derive(Debug, Clone)]
-pub(crate) struct Named {
-    /// The name shown in reports.
-    pub(crate) name: String,
-    /// The built-in name or the file name, quoted for a shell.
-    pub(crate) argument: String,
-    pub(crate) scenario: Scenario,
-}
-
-/// Where a scenario ran.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Stage {
-    Simulator,
-    Processes,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct Run {
-    pub(crate) script: Script,
-    pub(crate) record: Record,
-    pub(crate) figures: Figures,
-}
-
-impl Run {
-    pub(crate) fn of(scenario: &Scenario, script: Script, record: Record) -> Run {
-        Run { figures: Figures::of(scenario, &script, &record), script, record }
-    }
-
-    /// Runs a scenario in the simulator.
-    pub(crate) fn simulated(
-        scenario: &Scenario,
-        seed: u64,
-        planted: Option<&str>,
-    ) -> Result<Run, RunError> {
-        let script = Script::of(scenario, seed);
-        let record = watch(scenario.plan(&script), planted)?;
-        Ok(Run::of(scenario, script, record))
-    }
-
-    /// The summary that is kept when many seeds run.
-    pub(crate) fn variation(&self, scenario: &Scenario) -> Variation {
-        Variation {
-            seed: self.script.seed,
-            violated: self.record.violation.as_ref().map(|violation| violation.property),
-            unmet: sentences::unmet(scenario, self),
-            figures: self.figures.clone(),
-            excess: self.excess(scenario.expect),
-        }
-    }
-
-    /// The largest amount by which a result exceeds its expected bound, in thousandths of that bound.
-    fn excess(&self, expect: Expect) -> u64 {
-        let figures = &self.figures;
-        let bounded = [
-            (figures.refused + figures.unknown, expect.failed),
-            (figures.late, expect.late),
-            (figures.stale, expect.stale),
-            (figures.lost, Some(expect.lost)),
-            (figures.gap_us, expect.gap_us),
-            (figures.complete_us.unwrap_or(0), expect.complete_us),
-        ];
-        let excess =
-            |(is, most): (u64, Option<u64>)| Some(is.checked_sub(most?)? * 1_000 / most?.max(1));
-        bounded.into_iter().filter_map(excess).max().unwrap_or(0)
-    }
-}
-
-/// The result of one seed among many.
-#[derive(Debug, Clone, Serialize)]
-pub(crate) struct Variation {
-    pub(crate) seed: u64,
-    violated: Option<Property>,
-    unmet: Vec<String>,
-    figures: Figures,
-    #[serde(skip)]
-    excess: u64,
-}
-
-impl Variation {
-    /// Orders runs so that the one most worth investigating is the greatest.
-    pub(crate) fn badness(&self) -> impl Ord + use<> {
-        let Figures { refused, unknown, gap_us, .. } = self.figures;
-        (self.violated.is_some(), !self.unmet.is_empty(), self.excess, refused + unknown, gap_us)
-    }
-}
-
-/// An incident on the timeline.
-#[derive(Debug, Clone, Serialize)]
-struct Span {
-    words: String,
-    at_us: u64,
-    until_us: u64,
-}
 
 /// The report of one scenario.
 #[derive(Debug, Clone, Serialize)]
@@ -153,16 +57,6 @@ pub(crate) struct Answer {
     grids: Vec<Grid>,
     moments: Vec<Moment>,
     looks: Vec<Look>,
-}
-
-/// Formats a duration.
-pub(crate) fn time(us: u64) -> String {
-    units::duration(Duration::from_micros(us))
-}
-
-/// Formats a time since the start of the run.
-fn moment(us: u64) -> String {
-    format!("{} s", (us as f64 / 1e3).round() / 1e3)
 }
 
 impl Answer {
@@ -274,26 +168,6 @@ impl Answer {
     }
 }
 
-/// The incidents that began before the run ended. A layout change lasts until the first poll that finds none in progress.
-fn spans(run: &Run) -> Vec<Span> {
-    let looks = &run.record.looks;
-    let ended_us = run.record.violation.as_ref().map_or(u64::MAX, |it| it.at_ns / 1_000);
-    let spans = run.script.incidents.iter().filter(|it| it.at_us <= ended_us).map(|incident| {
-        let rest = looks.iter().find(|look| look.at_us > incident.at_us && !look.is_changing);
-        let until_us = match incident.deed {
-            Deed::Change(_) => {
-                rest.or(looks.last()).map_or(0, |look| look.at_us).max(incident.at_us)
-            }
-            _ => incident.until_us,
-        };
-        let is_left_out = run.record.left_out.iter().any(|(at_us, _)| *at_us == incident.at_us);
-        let loses = matches!(incident.deed, Deed::Wipe | Deed::Change(Change { lost: true, .. }));
-        let remark = if is_left_out && loses { " (partly skipped)" } else { "" };
-        Span { words: format!("{}{remark}", incident.words), at_us: incident.at_us, until_us }
-    });
-    spans.collect()
-}
-
 /// Checks before a run that its output file can be written, without changing the file.
 pub(crate) fn check_writable(path: Option<&Path>) -> Outcome<()> {
     let Some(path) = path.filter(|path| !is_standard(path)) else { return Ok(()) };
@@ -312,7 +186,7 @@ pub(crate) fn conclude(
     let failed = answers.iter().filter(|answer| answer.code() != ExitCode::Success);
     let worst = failed.min_by_key(|answer| answer.code().number());
     let code = worst.map_or(ExitCode::Success, Answer::code);
-    let overview = (answers.len() > 1).then(|| grids::overview(answers));
+    let overview = (answers.len() > 1).then(|| overview(answers));
     let document = json!({
         "format": FORMAT, "result": code.name(), "findings": findings, "overview": overview, "answers": answers,
     });
@@ -353,5 +227,32 @@ impl Grid {
         let mut table = Table::new(&columns.collect::<Vec<_>>());
         self.rows.iter().for_each(|row| table.row(row.clone()));
         [table.lines(style), self.notes.clone()].concat()
+    }
+}
+
+fn overview(answers: &[Answer]) -> Grid {
+    let changes = answers.iter().all(|answer| answer.figures.changing_us.is_some());
+    let is_compared = answers.iter().any(|answer| !answer.simulated.is_empty());
+    let row = |answer: &Answer| {
+        let mut row = vec![answer.name.clone()];
+        row.extend(answer.figures.changing_us.filter(|_| changes).map(time));
+        row.extend(ALL.iter().map(|shown| {
+            let simulated = answer.simulated.iter().find(|it| it.figure == shown.key);
+            let simulated = simulated.map(|it| {
+                format!(" ({}{})", shown.cell(it.simulated), if it.agrees { "" } else { " !" })
+            });
+            shown.cell((shown.of)(&answer.figures)) + &simulated.unwrap_or_default()
+        }));
+        row.push(answer.verdict());
+        row
+    };
+    let columns = std::iter::once("").chain(changes.then_some("change"));
+    let key = "Simulated results are in parentheses; ! marks a disagreement.".to_owned();
+    Grid {
+        title: "Overview".to_owned(),
+        columns: columns.chain(ALL.map(|shown| shown.name)).chain([""]).collect(),
+        rows: answers.iter().map(row).collect(),
+        is_of_words: false,
+        notes: if is_compared { [vec![key], what_agrees()].concat() } else { Vec::new() },
     }
 }

@@ -6,150 +6,115 @@
 //!
 //! Each scenario gets a new local cluster. The user's settings are never read, so no other cluster can be affected.
 
-pub(crate) mod command;
 mod director;
 mod ledger;
 mod load;
 mod operator;
 mod relay;
 mod site;
+mod state;
 mod watch;
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
+use std::panic::resume_unwind;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::Duration;
 
+use clap::{Args, Subcommand};
 use kvorum_client::Client;
-use kvorum_node::engine::planted::Planted;
-use kvorum_protocol::{BucketName, BucketSettings, Key, MergeRule};
-use kvorum_simulations::scenario::{Deed, Kind, Record, Scenario, Script};
-use kvorum_simulations::violation::Violation;
-use tokio::task::LocalSet;
+use kvorum_protocol::{BucketSettings, MergeRule};
+use kvorum_simulations::scenario::{Kind, Record, Scenario, Script};
+use tokio::task::{LocalSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
-use crate::lab::answer::{Named, Run};
-use crate::lab::local::process::end_of;
+use crate::admin::node::BugArguments;
+use crate::lab::answer::run::{Named, Run, Stage};
+use crate::lab::answer::{Answer, check_writable, conclude};
+use crate::lab::chaos::director::Director;
+use crate::lab::chaos::state::{Scene, Setup};
+use crate::lab::chaos::watch::Watch;
+use crate::lab::local::ready::end_of;
+use crate::lab::sim::runner::refused;
+use crate::lab::sim::scenario::{FIRST_SEED, find};
+use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, Step};
 use crate::terminal::signals::Signals;
-use director::Director;
-use ledger::Ledger;
-use watch::Watch;
 
-/// Each node is a process with a dozen threads, and the relay needs a socket for each pair of nodes.
-const MAX_NODES: usize = 16;
+const EXAMPLES: &str = "\
+Examples:
+  kv chaos run zone-lost                       a built-in scenario (see kv sim scenarios)
+  kv chaos run mine.toml --html run.html
+  kv chaos run rolling-upgrade --from ./kv-old
+  kv chaos run all
 
-const BUCKET: &str = "chaos";
+The nodes run in a temporary directory (TMPDIR), which is kept if a property is violated. No other cluster is touched.
+";
+
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum ChaosVerb {
+    /// Run a scenario on a new local cluster and compare the results with its simulation
+    #[command(after_help = EXAMPLES)]
+    Run(RunArguments),
+}
+
+/// Arguments of `kv chaos run`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RunArguments {
+    /// A scenario file, the name of a built-in scenario, or all
+    scenario: String,
+    /// Random seed for requests and steps. Results still vary between runs on real processes
+    #[arg(long, default_value_t = FIRST_SEED)]
+    seed: u64,
+    /// An older kv binary that each node runs until a step upgrades it
+    #[arg(long, value_name = "PROGRAM")]
+    from: Option<PathBuf>,
+    /// Write an HTML report to this file
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
+    html: Option<PathBuf>,
+    #[command(flatten)]
+    bug: BugArguments,
+}
+
+pub(crate) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
+    let (all, html) = (find(&options.scenario)?, options.html.as_deref());
+    let from = options.from.as_deref().map(|program| {
+        program.canonicalize().map_err(|error| Failure::file("find", program, &error))
+    });
+    let setup =
+        Setup { seed: options.seed, from: from.transpose()?, planted: options.bug.in_engine()? };
+    all.iter().try_for_each(|named| setup.check(named))?;
+    check_writable(html)?;
+    let mut signals = Signals::watch()?;
+    let mut answers = Vec::new();
+    for named in &all {
+        let real = play(named, &setup, &mut signals, output).await?;
+        let (scenario, seed) = (named.scenario.clone(), options.seed);
+        let simulated = tokio::select! {
+            () = signals.first() => return Err(Failure::unavailable("interrupted")),
+            run = spawn_blocking(move || Run::simulated(&scenario, seed, None)) => run,
+        };
+        let simulated =
+            simulated.unwrap_or_else(|error| resume_unwind(error.into_panic())).map_err(refused)?;
+        let mut answer = Answer::of(named, Stage::Processes, &real);
+        answer.replay.extend(options.from.iter().map(|it| format!(" --from {}", it.display())));
+        let answer = answer.planted(options.bug.name().as_deref()).beside(&simulated);
+        if all.len() == 1 || output.is_verbose() {
+            answer.say(output)?;
+        }
+        answers.push(answer);
+    }
+    conclude((&answers, &[]), html, output)
+}
 
 /// Creating a bucket with a non-default n fails until the nodes know each other's releases.
 const BUCKET_ATTEMPTS: u32 = 20;
-
-/// Options that apply to all scenarios of a command.
-#[derive(Debug, Clone)]
-pub(crate) struct Setup {
-    pub(crate) seed: u64,
-    /// The program that a node runs until it is upgraded.
-    pub(crate) from: Option<PathBuf>,
-    pub(crate) planted: Option<Planted>,
-}
-
-impl Setup {
-    /// Checks that the scenario can run with these options.
-    pub(crate) fn check(&self, Named { name, scenario, .. }: &Named) -> Outcome<()> {
-        if scenario.nodes.len() > MAX_NODES {
-            let failure = Failure::usage(format!("{name} has more than {MAX_NODES} nodes"));
-            return Err(failure.advise("Simulate it with kv sim run."));
-        }
-        let script = Script::of(scenario, self.seed);
-        if self.from.is_some() && !script.incidents.iter().any(|it| it.deed == Deed::Upgrade) {
-            return Err(Failure::usage(format!("--from: no step of {name} upgrades a node")));
-        }
-        Ok(())
-    }
-}
-
-/// The state that the director has put a node in.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Running,
-    Paused,
-    Down,
-    /// The node has left the cluster or was declared lost.
-    Gone,
-}
-
-/// State shared by the director, the load and the watch.
-struct Scene {
-    scenario: Scenario,
-    bucket: BucketName,
-    /// Time zero of the script: the end of the initial load.
-    zero: Cell<Instant>,
-    ledger: RefCell<Ledger>,
-    standings: RefCell<Vec<Standing>>,
-    /// How often each node's disk was wiped.
-    wipes: RefCell<Vec<u32>>,
-    /// Layout changes that were requested and have not finished.
-    changes: Cell<usize>,
-    /// The script destroys disks, so the nodes may be right to refuse a layout change permanently.
-    destroys: bool,
-    /// The error message of such a refusal.
-    refusal: RefCell<Option<String>>,
-    violation: RefCell<Option<Violation>>,
-}
-
-impl Scene {
-    fn new(scenario: &Scenario, script: &Script) -> Scene {
-        let nodes = scenario.nodes.len();
-        Scene {
-            scenario: scenario.clone(),
-            bucket: BUCKET.parse().expect("the name is valid"),
-            zero: Cell::new(Instant::now()),
-            ledger: RefCell::new(Ledger::new(scenario, script)),
-            standings: RefCell::new(vec![Standing::Running; nodes]),
-            wipes: RefCell::new(vec![0; nodes]),
-            changes: Cell::new(0),
-            destroys: script.lost_disks() > 0,
-            refusal: RefCell::new(None),
-            violation: RefCell::new(None),
-        }
-    }
-
-    /// Time since the start of the script.
-    fn now_us(&self) -> u64 {
-        self.zero.get().elapsed().as_micros() as u64
-    }
-
-    fn instant(&self, at_us: u64) -> Instant {
-        self.zero.get() + Duration::from_micros(at_us)
-    }
-
-    /// Keeps the first violation.
-    fn report(&self, violation: Violation) {
-        let at_ns = self.now_us() * 1_000;
-        self.violation.borrow_mut().get_or_insert(Violation { at_ns, ..violation });
-    }
-
-    /// Whether the run must stop.
-    fn is_broken(&self) -> bool {
-        self.violation.borrow().is_some() || self.refusal.borrow().is_some()
-    }
-}
-
-fn key(number: u16) -> Key {
-    Key::new(format!("k{number}").into_bytes()).expect("the key is short and not empty")
-}
 
 /// Runs a scenario on a new cluster. Stops the cluster afterwards, even after an error.
 ///
 /// # Errors
 /// The cluster does not start, the keys cannot be loaded, or a signal interrupts the run.
-pub(crate) async fn play(
-    named: &Named,
-    setup: &Setup,
-    signals: &mut Signals,
-    output: Output,
-) -> Outcome<Run> {
+async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Output) -> Outcome<Run> {
     let (scenario, script) = (&named.scenario, Script::of(&named.scenario, setup.seed));
     let step = Step::measured(output, &named.name, scenario.time_us);
     let scene = Rc::new(Scene::new(scenario, &script));

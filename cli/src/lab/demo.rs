@@ -4,12 +4,16 @@
 //! under write load, and every write is verified. The node restarts and catches up. If a check fails, the demo exits with a non-zero code
 //! and keeps the nodes' logs.
 
+mod client;
+mod crash;
+mod tree;
+
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Bucket, Client, Config, OperationError};
+use kvorum_client::OperationError;
 use kvorum_protocol::Context;
 use serde::Serialize;
 use serde_json::json;
@@ -17,10 +21,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::connect::explain;
+use crate::lab::demo::client::{Demo, broken};
 use crate::lab::demo::crash::{Account, Crash, RepairReport, each};
 use crate::lab::demo::tree::{Sample, Skipped, Tree};
-use crate::lab::local::process::wait_until_ready;
-use crate::lab::local::{Access, LocalCluster, Plan, Sizing};
+use crate::lab::local::process::Access;
+use crate::lab::local::ready::wait_until_ready;
+use crate::lab::local::{LocalCluster, Plan, Sizing};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, Step, units};
@@ -44,25 +50,8 @@ pub(crate) struct DemoArguments {
     pub(crate) nodes: u16,
 }
 
-mod crash;
-mod tree;
-
-/// The bucket that everything is stored in; every cluster has it.
-const BUCKET: &str = "default";
-
-/// How long one request may take, retries included.
-const DEADLINE: Duration = Duration::from_secs(8);
-
 /// How long the demo may take: twice what it should ever need.
 const PATIENCE: Duration = Duration::from_secs(120);
-
-/// A client of the demo's cluster.
-#[derive(Debug, Clone)]
-struct Demo {
-    client: Client,
-    bucket: Bucket,
-    output: Output,
-}
 
 pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<ExitCode> {
     let begun = Instant::now();
@@ -155,27 +144,6 @@ async fn play(
         account,
         repair,
     })
-}
-
-impl Demo {
-    async fn open(cluster: &LocalCluster, output: Output) -> Outcome<Demo> {
-        let config = Config::new(cluster.endpoints()).deadline(DEADLINE);
-        let client = Client::connect(config).await;
-        let client = client.map_err(|error| Failure::unavailable(error.to_string()))?;
-        let bucket = client.bucket(BUCKET).map_err(|error| Failure::usage(error.to_string()))?;
-        Ok(Demo { client, bucket, output })
-    }
-
-    fn say(&self, text: &str) {
-        if !self.output.is_json() {
-            self.output.remark(&format!("      {text}"));
-        }
-    }
-}
-
-/// The failure for a violated guarantee.
-fn broken(message: impl Into<String>) -> Failure {
-    Failure::new(ExitCode::Damaged, message)
 }
 
 /// Formats a size and a throughput: `12.0 MiB, 40.0 MiB/s`.

@@ -11,8 +11,9 @@ use kvorum_node::config::LogConfig;
 use serde_json::json;
 
 use crate::connect::Environment;
-use crate::lab::local::process::{await_free, how_it_ended, wait_until_ready};
-use crate::lab::local::{Access, DEFAULT_PORT_BASE, LocalCluster, Plan, Sizing, Stopped};
+use crate::lab::local::process::{Access, await_free, how_it_ended};
+use crate::lab::local::ready::wait_until_ready;
+use crate::lab::local::{DEFAULT_PORT_BASE, LocalCluster, Plan, Sizing, Stopped};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table};

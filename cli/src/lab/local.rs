@@ -3,7 +3,9 @@
 //! Each node is a `kv node start` process with its own directory, optionally with a plaintext client port on loopback. The cluster's
 //! directory holds `cluster.toml`, a directory and a log for each node, the CA, and a client directory.
 
+pub(crate) mod cluster_file;
 pub(crate) mod process;
+pub(crate) mod ready;
 
 use std::fs;
 use std::future::{Future, poll_fn};
@@ -16,8 +18,7 @@ use std::time::Duration;
 use kvorum_client::{Config, Endpoint, Transport};
 use kvorum_node::config::StoreConfig;
 use kvorum_node::runtime::GONE_FILE;
-use kvorum_ring::{NodeId, Weight, Zone};
-use serde::{Deserialize, Serialize};
+use kvorum_ring::{Weight, Zone};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
@@ -25,25 +26,10 @@ use crate::admin::create::{CLIENT_DIRECTORY, Creation, create};
 use crate::admin::init::NodeSpec;
 use crate::admin::node::temporary::{keep, mark};
 use crate::connect::config_file::ClientConfig;
-use crate::lab::local::process::{Launch, NodeProcess};
+use crate::lab::local::cluster_file::{ClusterFile, LocalNode};
+use crate::lab::local::process::{Access, Launch, NodeProcess};
 use crate::terminal::encoding::quoted;
 use crate::terminal::failure::{Failure, Outcome};
-
-/// How clients connect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Access {
-    /// With the certificate in the client directory over QUIC, or in plaintext over TCP on loopback.
-    Plaintext,
-    /// Only with the certificate, over QUIC and TLS, as on separate machines.
-    Certificates,
-}
-
-impl Access {
-    /// The corresponding option of `kv node start`.
-    fn node_option(self) -> Option<&'static str> {
-        (self == Access::Plaintext).then_some("--plaintext-loopback")
-    }
-}
 
 /// The size of each node's store.
 #[derive(Debug, Clone)]
@@ -384,126 +370,4 @@ fn made(plan: &Plan, founders: Vec<Founder>, directory: &Path) -> Outcome<Cluste
     let file = ClusterFile::new("dev", nodes);
     file.write(directory)?;
     Ok(file)
-}
-
-/// The file's name in the cluster's directory.
-pub(crate) const NAME: &str = "cluster.toml";
-
-/// The version of the file's format.
-const FORMAT: u32 = 1;
-
-/// The contents of `cluster.toml`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ClusterFile {
-    pub(crate) format: u32,
-    pub(crate) name: String,
-    #[serde(rename = "node")]
-    pub(crate) nodes: Vec<LocalNode>,
-}
-
-/// One node of a cluster on this machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct LocalNode {
-    /// Its name, and that of its directory beside `cluster.toml`.
-    pub(crate) name: String,
-    /// Its id, 32 hex digits.
-    pub(crate) id: String,
-    /// Its UDP port for peers.
-    pub(crate) peer_port: u16,
-    /// Its TCP and UDP port for clients.
-    pub(crate) client_port: u16,
-    /// Its TCP port for administration.
-    pub(crate) admin_port: u16,
-}
-
-impl LocalNode {
-    /// A node with three consecutive ports, starting at `base`.
-    pub(crate) fn at(name: String, id: NodeId, base: u16) -> LocalNode {
-        LocalNode {
-            name,
-            id: id.to_string(),
-            peer_port: base,
-            client_port: base + 1,
-            admin_port: base + 2,
-        }
-    }
-
-    /// Where clients of this machine reach it in plaintext.
-    pub(crate) fn endpoint(&self) -> Endpoint {
-        Endpoint::loopback(self.client_port)
-    }
-}
-
-impl ClusterFile {
-    pub(crate) fn new(name: &str, nodes: Vec<LocalNode>) -> ClusterFile {
-        ClusterFile { format: FORMAT, name: name.to_owned(), nodes }
-    }
-
-    /// Reads the file in `directory`; `None` when there is none.
-    ///
-    /// # Errors
-    /// A usage failure when it is invalid.
-    pub(crate) fn read(directory: &Path) -> Outcome<Option<ClusterFile>> {
-        let path = directory.join(NAME);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Failure::file("read", &path, &error)),
-        };
-        let file: ClusterFile = toml::from_str(&text)
-            .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
-        if file.format != FORMAT || file.nodes.is_empty() {
-            let problem = format!(
-                "{}: format {} is not supported, or the file lists no nodes",
-                path.display(),
-                file.format
-            );
-            return Err(Failure::usage(problem));
-        }
-        Ok(Some(file))
-    }
-
-    /// Writes the file into `directory` atomically.
-    ///
-    /// # Errors
-    /// A failure that names the file.
-    pub(crate) fn write(&self, directory: &Path) -> Outcome<()> {
-        let path = directory.join(NAME);
-        let body = toml::to_string(self)
-            .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
-        let text = format!(
-            "# Written by kv dev. The nodes are the directories beside this file.\n\n{body}"
-        );
-        let fresh = directory.join(format!("{NAME}.new"));
-        let written = fs::write(&fresh, text).and_then(|()| fs::rename(&fresh, &path));
-        written.map_err(|error| Failure::file("write", &path, &error))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use kvorum_ring::NodeId;
-
-    use super::{ClusterFile, LocalNode, NAME};
-
-    #[test]
-    fn a_cluster_file_reads_back_and_a_missing_one_is_none() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        assert_eq!(ClusterFile::read(directory.path()), Ok(None));
-        let file = ClusterFile::new("dev", vec![LocalNode::at("n1".to_owned(), NodeId(7), 7400)]);
-        file.write(directory.path()).expect("written");
-        assert_eq!(ClusterFile::read(directory.path()), Ok(Some(file)));
-    }
-
-    #[test]
-    fn an_unknown_format_is_refused() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        fs::write(directory.path().join(NAME), "format = 9\nname = \"dev\"\nnode = []")
-            .expect("written");
-        assert!(ClusterFile::read(directory.path()).is_err());
-    }
 }

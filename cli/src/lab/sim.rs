@@ -5,29 +5,28 @@
 mod consistency;
 mod corpus;
 mod rehearse;
+pub(super) mod runner;
 mod scale;
 pub(super) mod scenario;
 
-use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use kvorum_simulations::limits::SHRINK_RUNS;
-use kvorum_simulations::plan::Plan;
 use kvorum_simulations::run::{
     RunError, RunOptions, RunReport, Source, run as run_once, twins as run_twins,
 };
 use kvorum_simulations::swarm::{Swarm, SwarmOptions, SwarmReport};
-use kvorum_simulations::violation::{FailureClass, Violation};
+use kvorum_simulations::violation::FailureClass;
 
 use crate::admin::node::BugArguments;
+use crate::lab::sim::runner::{code_of, cores, describe, read_plan, refused};
+use crate::lab::sim::scenario::RunArguments;
 use crate::terminal::encoding::quoted;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::read_text_up_to;
 use crate::terminal::output::{Align, Output, Step, Table, units};
 
 const RUN_EXAMPLES: &str = "\
@@ -86,34 +85,6 @@ pub(crate) enum SimVerb {
     /// Measure how the traffic per node grows with cluster size
     #[command(after_help = scale::EXAMPLES)]
     Scale(scale::ScaleArguments),
-}
-
-/// Arguments of `kv sim run`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RunArguments {
-    /// A scenario file, the name of a built-in scenario, or all
-    #[arg(conflicts_with_all = ["plan", "trace", "shrink"])]
-    scenario: Option<String>,
-    /// Random seed [default with a scenario: 1]
-    #[arg(long, required_unless_present_any = ["plan", "scenario"], conflicts_with = "plan")]
-    pub(crate) seed: Option<u64>,
-    /// Run the scenario with this many seeds, starting at --seed, and report the worst
-    #[arg(long, value_name = "COUNT", requires = "scenario", value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    seeds: Option<u64>,
-    /// Write an HTML report to this file
-    #[arg(long, value_name = "FILE", requires = "scenario", help_heading = "Output")]
-    html: Option<PathBuf>,
-    /// Run this saved plan instead of generating one
-    #[arg(long, value_name = "FILE")]
-    pub(crate) plan: Option<PathBuf>,
-    /// Print the full trace, even if the run passes
-    #[arg(long)]
-    pub(crate) trace: bool,
-    /// After a violation, write the smallest plan that reproduces it to this file
-    #[arg(long, value_name = "FILE")]
-    pub(crate) shrink: Option<PathBuf>,
-    #[command(flatten)]
-    bug: BugArguments,
 }
 
 /// Arguments of `kv sim swarm`.
@@ -207,39 +178,6 @@ fn one(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
     Ok(code_of(report.class))
 }
 
-/// The longest plan file: room for all requests of the largest scenario.
-const PLAN_BYTES: u64 = 256 << 20;
-
-fn read_plan(path: &Path) -> Outcome<Plan> {
-    let text = read_text_up_to(path, PLAN_BYTES)?;
-    Plan::from_json(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
-}
-
-/// Does `work` for each of the items, on all cores, and returns the results in their order.
-fn on_all_cores<Item: Sync, Done: Send>(
-    items: &[Item],
-    (output, title): (Output, &str),
-    work: impl Fn(&Item) -> Done + Sync,
-) -> Vec<Done> {
-    let (next, step) = (AtomicUsize::new(0), Step::begin(output, title, items.len() as u64));
-    let share = || {
-        let places = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-        let done = places.map_while(|place| Some((place, work(items.get(place)?))));
-        done.inspect(|_| step.advance(1)).collect::<Vec<_>>()
-    };
-    let mut done: Vec<(usize, Done)> = thread::scope(|scope| {
-        let workers: Vec<_> = (0..cores()).map(|_| scope.spawn(share)).collect();
-        let shares = workers.into_iter().map(|worker| worker.join());
-        shares.flat_map(|share| share.unwrap_or_else(|panic| resume_unwind(panic))).collect()
-    });
-    done.sort_by_key(|(place, _)| *place);
-    done.into_iter().map(|(_, done)| done).collect()
-}
-
-fn cores() -> usize {
-    thread::available_parallelism().map_or(1, usize::from)
-}
-
 fn twins(options: &TwinsArguments, output: Output) -> Outcome<ExitCode> {
     let mut reports = Vec::new();
     for number in 0..options.count {
@@ -312,17 +250,6 @@ fn code_of_swarm(report: &SwarmReport) -> ExitCode {
     }
 }
 
-fn code_of(class: Option<FailureClass>) -> ExitCode {
-    class.map_or(ExitCode::Success, ExitCode::from)
-}
-
-pub(super) fn refused(error: RunError) -> Failure {
-    match &error {
-        RunError::Violated(it) => Failure::new(it.property.class().into(), error.to_string()),
-        _ => Failure::usage(error.to_string()),
-    }
-}
-
 fn say_run(report: &RunReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
@@ -355,22 +282,6 @@ fn say_run(report: &RunReport, output: Output) -> Outcome<()> {
             output.line(&format!("run it again: {}", style.name(&report.replay)))
         }
     }
-}
-
-/// Property, time and place, and what was seen.
-fn describe(violation: &Violation) -> String {
-    let mut text = format!(
-        "{:?} at {}",
-        violation.property,
-        units::duration(Duration::from_nanos(violation.at_ns))
-    );
-    if let Some(node) = violation.node {
-        text.push_str(&format!(", node {node}"));
-    }
-    if let Some(key) = violation.key {
-        text.push_str(&format!(", key {key}"));
-    }
-    format!("{text}: {}", violation.what)
 }
 
 fn say_swarm(

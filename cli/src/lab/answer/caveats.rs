@@ -2,8 +2,8 @@
 
 use kvorum_simulations::scenario::{Deed, Kind, Scenario, Script};
 
-use super::grids::FACTOR;
-use super::{Stage, time};
+use crate::lab::answer::grids::FACTOR;
+use crate::lab::answer::run::{Stage, time};
 
 pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<String> {
     let has = |is_one: fn(&Deed) -> bool| script.incidents.iter().any(|it| is_one(&it.deed));

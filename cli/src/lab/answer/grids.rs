@@ -4,7 +4,8 @@ use kvorum_simulations::limits::{CLIENT_PATIENCE_US, LOOK_EVERY_US};
 use kvorum_simulations::scenario::Figures;
 use serde::Serialize;
 
-use super::{Answer, Variation, time};
+use crate::lab::answer::run::time;
+use crate::lab::answer::variation::Variation;
 use crate::terminal::output::units::{count, plural};
 
 /// A simulation agrees with real processes when their times differ by this factor at most.
@@ -33,19 +34,19 @@ pub(super) struct Grid {
 /// Compares one metric between a simulation and real processes.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Agreement {
-    figure: &'static str,
-    simulated: Option<u64>,
-    real: Option<u64>,
+    pub(super) figure: &'static str,
+    pub(super) simulated: Option<u64>,
+    pub(super) real: Option<u64>,
     /// The larger value divided by the smaller one, if both are known.
-    factor: Option<f64>,
-    agrees: bool,
+    pub(super) factor: Option<f64>,
+    pub(super) agrees: bool,
 }
 
-struct Shown {
-    key: &'static str,
-    name: &'static str,
-    of: fn(&Figures) -> Option<u64>,
-    told: fn(u64) -> String,
+pub(super) struct Shown {
+    pub(super) key: &'static str,
+    pub(super) name: &'static str,
+    pub(super) of: fn(&Figures) -> Option<u64>,
+    pub(super) told: fn(u64) -> String,
 }
 
 const FAILED: Shown =
@@ -63,14 +64,14 @@ const COMPLETE: Shown = Shown {
     of: |it| it.complete_us,
     told: |us| if us == 0 { "0 s".to_owned() } else { time(us) },
 };
-const ALL: [Shown; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
+pub(super) const ALL: [Shown; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
 
 /// The compared metrics, each with its rounding floor and the factor within which it agrees.
 const COMPARED: [(Shown, u64, u64); 3] =
     [(GAP, LEAST_GAP_US, FACTOR), (COMPLETE, LEAST_COMPLETE_US, FACTOR), (COPIES, 0, 1)];
 
 impl Shown {
-    fn cell(&self, figure: Option<u64>) -> String {
+    pub(super) fn cell(&self, figure: Option<u64>) -> String {
         figure.map_or_else(|| "-".to_owned(), self.told)
     }
 }
@@ -116,7 +117,7 @@ pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Gri
     }
 }
 
-fn what_agrees() -> Vec<String> {
+pub(super) fn what_agrees() -> Vec<String> {
     vec![
         format!(
             "Copies agree if they are equal, and times if they are within a factor of {FACTOR}. Both runs use the same timeouts, but reconnections, anti-entropy and retries happen at random times, and a real machine adds pauses."
@@ -168,32 +169,5 @@ pub(super) fn spread(variations: &[Variation], worst: u64) -> Grid {
         rows: ALL.iter().map(row).collect(),
         is_of_words: false,
         notes: notes.into_iter().flatten().collect(),
-    }
-}
-
-pub(super) fn overview(answers: &[Answer]) -> Grid {
-    let changes = answers.iter().all(|answer| answer.figures.changing_us.is_some());
-    let is_compared = answers.iter().any(|answer| !answer.simulated.is_empty());
-    let row = |answer: &Answer| {
-        let mut row = vec![answer.name.clone()];
-        row.extend(answer.figures.changing_us.filter(|_| changes).map(time));
-        row.extend(ALL.iter().map(|shown| {
-            let simulated = answer.simulated.iter().find(|it| it.figure == shown.key);
-            let simulated = simulated.map(|it| {
-                format!(" ({}{})", shown.cell(it.simulated), if it.agrees { "" } else { " !" })
-            });
-            shown.cell((shown.of)(&answer.figures)) + &simulated.unwrap_or_default()
-        }));
-        row.push(answer.verdict());
-        row
-    };
-    let columns = std::iter::once("").chain(changes.then_some("change"));
-    let key = "Simulated results are in parentheses; ! marks a disagreement.".to_owned();
-    Grid {
-        title: "Overview".to_owned(),
-        columns: columns.chain(ALL.map(|shown| shown.name)).chain([""]).collect(),
-        rows: answers.iter().map(row).collect(),
-        is_of_words: false,
-        notes: if is_compared { [vec![key], what_agrees()].concat() } else { Vec::new() },
     }
 }

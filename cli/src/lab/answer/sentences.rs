@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kvorum_simulations::scenario::{Deed, Expect, Figures, Incident, Kind, Scenario, Work};
 
-use super::{Run, Span, moment, time};
+use crate::lab::answer::run::{Run, Span, moment, time};
 use crate::terminal::output::units::{bytes, count, percent, plural};
 
 /// Incidents that are listed one by one.

@@ -5,8 +5,8 @@ use kvorum_simulations::scenario::{Kind, Record, Scenario, Sighting};
 use kvorum_simulations::violation::Property;
 use serde::Serialize;
 
-use super::grids::Grid;
-use super::{moment, time};
+use crate::lab::answer::grids::Grid;
+use crate::lab::answer::run::{moment, time};
 use crate::terminal::output::units::plural;
 
 /// How many of the key's last requests are shown.

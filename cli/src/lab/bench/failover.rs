@@ -34,7 +34,7 @@ use crate::lab::bench::site::{Site, with_several};
 use crate::lab::bench::worker::{KEY_MISSING, Load, NOT_CERTAIN, Phase, Running, alone};
 use crate::lab::bench::workload::Workload;
 use crate::lab::local::LocalCluster;
-use crate::lab::local::process::wait_until_ready;
+use crate::lab::local::ready::wait_until_ready;
 use crate::terminal::args::{ConnectionArguments, duration};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};

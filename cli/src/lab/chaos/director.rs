@@ -17,11 +17,13 @@ use rustix::process::Signal;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-use super::relay::{Link, Relay};
-use super::site::Site;
-use super::{Scene, Setup, Standing, operator};
+use crate::lab::chaos::operator;
+use crate::lab::chaos::relay::{Link, Relay};
+use crate::lab::chaos::site::Site;
+use crate::lab::chaos::state::{Scene, Setup, Standing};
 use crate::lab::local::LocalCluster;
-use crate::lab::local::process::{Launch, how_it_ended, wait_until_ready};
+use crate::lab::local::process::{Launch, how_it_ended};
+use crate::lab::local::ready::wait_until_ready;
 use crate::state::health::Health;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};

@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::ledger::{Ended, Found, Shown, Written};
-use super::{Scene, key};
+use crate::lab::chaos::ledger::{Ended, Found, Shown, Written};
+use crate::lab::chaos::state::{Scene, key};
 use crate::terminal::failure::{Failure, Outcome};
 
 /// Concurrent requests during the initial load and the final read.

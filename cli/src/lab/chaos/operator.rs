@@ -7,9 +7,9 @@ use kvorum_simulations::violation::{Property, Violation};
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use super::Scene;
-use super::watch::COMPLETE_WITHIN;
 use crate::admin::create::CLIENT_DIRECTORY;
+use crate::lab::chaos::state::Scene;
+use crate::lab::chaos::watch::COMPLETE_WITHIN;
 use crate::lab::local::LocalCluster;
 use crate::lab::local::process::own_binary;
 use crate::terminal::failure::Outcome;

@@ -11,10 +11,12 @@ use kvorum_ring::{NodeId, Weight};
 use kvorum_simulations::limits::SEGMENT_MIB;
 use kvorum_simulations::scenario::{Node, Scenario};
 
-use super::relay::Relay;
 use crate::admin::cert::{authority, refused};
 use crate::admin::create::AUTHORITY_DIRECTORY;
-use crate::lab::local::{Access, Founder, LocalCluster, LocalNode, Plan, Sizing, process};
+use crate::lab::chaos::relay::Relay;
+use crate::lab::local::cluster_file::LocalNode;
+use crate::lab::local::process::Access;
+use crate::lab::local::{Founder, LocalCluster, Plan, Sizing, process};
 use crate::terminal::failure::{Failure, Outcome};
 
 /// A cluster whose nodes have not been started.

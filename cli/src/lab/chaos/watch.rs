@@ -15,8 +15,8 @@ use kvorum_simulations::scenario::{Look, Record, Work};
 use kvorum_simulations::violation::{Property, Violation};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Scene, Standing, key};
 use crate::connect::together;
+use crate::lab::chaos::state::{Scene, Standing, key};
 use crate::state::metrics::{Metrics, Moment};
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Step;

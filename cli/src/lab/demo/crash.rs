@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::connect::explain;
-use crate::lab::demo::{Demo, broken};
+use crate::lab::demo::client::{Demo, broken};
 use crate::lab::local::LocalCluster;
-use crate::lab::local::process::wait_until_ready;
+use crate::lab::local::ready::wait_until_ready;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Step, units};
 

@@ -1,14 +1,13 @@
 //! The node processes of a local cluster: allocating their ports, starting them and stopping them.
 
 use std::ffi::OsStr;
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use kvorum_client::Client;
 use kvorum_node::runtime::handicap::Handicap;
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
@@ -16,10 +15,24 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep};
 
-use crate::lab::local::{Access, LocalCluster, LocalNode};
-use crate::state::health::{Health, NodeHealth};
-use crate::terminal::exit_code::ExitCode;
+use crate::lab::local::cluster_file::LocalNode;
 use crate::terminal::failure::{Failure, Outcome};
+
+/// How clients connect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// With the certificate in the client directory over QUIC, or in plaintext over TCP on loopback.
+    Plaintext,
+    /// Only with the certificate, over QUIC and TLS, as on separate machines.
+    Certificates,
+}
+
+impl Access {
+    /// The corresponding option of `kv node start`.
+    fn node_option(self) -> Option<&'static str> {
+        (self == Access::Plaintext).then_some("--plaintext-loopback")
+    }
+}
 
 /// Overrides for starting a node.
 #[derive(Debug, Clone, Default)]
@@ -235,112 +248,18 @@ pub(crate) fn free(nodes: u16) -> Outcome<Vec<u16>> {
     Ok(held.iter().map(|held| held.base).collect())
 }
 
-/// How long a cluster may take to get ready: a second or two on an idle machine, much longer on a busy one.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// The pause between two checks.
-const INTERVAL: Duration = Duration::from_millis(50);
-
-/// How long one check may take.
-const LOOK: Duration = Duration::from_secs(2);
-
-/// Lines of a dead node's log that are shown.
-const LOG_LINES: usize = 8;
-
-/// Waits until these nodes are ready. When they are all nodes of the cluster, each must see every other one.
-///
-/// # Errors
-/// A failure with the end of the log when a node dies meanwhile, or with what is missing when it takes too long.
-pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]) -> Outcome<()> {
-    let begun = Instant::now();
-    loop {
-        // A node that was declared lost while it was down finds out now, and exits.
-        let dead = cluster.dead();
-        let is_excused = |node: &usize| nodes.len() > 1 && cluster.is_gone(*node);
-        let nodes: Vec<usize> = nodes.iter().copied().filter(|node| !is_excused(node)).collect();
-        if let Some((node, status)) = dead.iter().find(|(node, _)| !is_excused(node)) {
-            let name = &cluster.nodes()[*node].name;
-            let message = format!("node {name} did not start: {}", how_it_ended(*status));
-            return Err(with_log(
-                Failure::new(ExitCode::Unavailable, message),
-                &cluster.log(*node),
-            ));
-        }
-        let missing = match look(cluster, &nodes).await {
-            Ok(()) => return Ok(()),
-            Err(missing) => missing,
-        };
-        if begun.elapsed() > PATIENCE {
-            let seconds = PATIENCE.as_secs();
-            return Err(Failure::unavailable(format!(
-                "the cluster is not ready after {seconds} s: {missing}"
-            )));
-        }
-        sleep(INTERVAL).await;
-    }
-}
-
-/// Checks readiness once. The error says what is missing.
-async fn look(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
-    let config =
-        cluster.client_config(nodes, None).map_err(|failure| failure.message().to_owned())?;
-    let client = Client::connect(config.deadline(LOOK)).await;
-    let client = client.map_err(|error| error.to_string())?;
-    let health = Health::ask(&client).await;
-    let wanted: Vec<&str> = nodes.iter().map(|node| cluster.nodes()[*node].name.as_str()).collect();
-    let whole = wanted.len() == cluster.present().len();
-    for name in wanted {
-        let Some(node) = health.nodes.iter().find(|node| node.name == name) else {
-            return Err(format!("{name} is not a member yet"));
-        };
-        check_ready(node, if whole { nodes.len() } else { 1 })?;
-    }
-    Ok(())
-}
-
-/// Checks that a node answers and sees `members` nodes, including itself.
-fn check_ready(node: &NodeHealth, members: usize) -> Result<(), String> {
-    let name = &node.name;
-    match &node.status {
-        Err(error) => Err(format!("{name} does not answer: {error}")),
-        Ok(status) => {
-            let seen =
-                status.peers.iter().filter(|peer| peer.up && peer.node != node.id).count() + 1;
-            if seen >= members {
-                Ok(())
-            } else {
-                Err(format!("{name} sees {seen} of {members} nodes"))
-            }
-        }
-    }
-}
-
-/// Appends the end of a node's log to a failure.
-fn with_log(failure: Failure, log: &Path) -> Failure {
-    let failure = end_of(log).into_iter().fold(failure, Failure::advise);
-    failure.advise(format!("Full log: {}", log.display()))
-}
-
-/// The last lines of a node's log.
-pub(crate) fn end_of(log: &Path) -> Vec<String> {
-    let text = fs::read_to_string(log).unwrap_or_default();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].iter().map(|line| (*line).to_owned()).collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::fs;
+
     use std::net::{Ipv4Addr, TcpListener};
     use std::os::unix::process::ExitStatusExt;
     use std::process::ExitStatus;
 
     use kvorum_ring::NodeId;
 
-    use super::{await_free, check_free, fixed, free, how_it_ended, with_log};
-    use crate::lab::local::LocalNode;
+    use super::{await_free, check_free, fixed, free, how_it_ended};
+    use crate::lab::local::cluster_file::LocalNode;
     use crate::terminal::exit_code::ExitCode;
-    use crate::terminal::failure::Failure;
 
     #[test]
     fn the_end_of_a_process_is_said_in_words() {
@@ -379,16 +298,5 @@ mod tests {
     #[test]
     fn bases_beyond_the_last_port_are_refused() {
         assert_eq!(fixed(65_530, 2).expect_err("too high").code(), ExitCode::Usage);
-    }
-
-    #[test]
-    fn a_node_that_died_shows_the_end_of_its_log() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
-        let log = directory.path().join("n1.log");
-        let lines: Vec<String> = (0..20).map(|number| format!("line {number}")).collect();
-        fs::write(&log, lines.join("\n")).expect("written");
-        let failure = with_log(Failure::unavailable("dead"), &log);
-        assert_eq!(failure.advice()[0], "line 12");
-        assert_eq!(failure.advice().len(), 9);
     }
 }

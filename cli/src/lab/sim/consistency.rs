@@ -8,8 +8,8 @@ use kvorum_simulations::scenario::parse_time;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{on_all_cores, refused};
-use crate::lab::answer::time;
+use crate::lab::answer::run::time;
+use crate::lab::sim::runner::{on_all_cores, refused};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::read_text;

@@ -12,8 +12,9 @@ use kvorum_simulations::violation::Violation;
 use serde::Serialize;
 use serde_json::json;
 
-use super::scenario::{FIRST_SEED, find};
-use super::{BugArguments, code_of, describe, on_all_cores, read_plan, refused};
+use crate::admin::node::BugArguments;
+use crate::lab::sim::runner::{code_of, describe, on_all_cores, read_plan, refused};
+use crate::lab::sim::scenario::{FIRST_SEED, find};
 use crate::terminal::encoding::quoted;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};

@@ -16,9 +16,10 @@ use kvorum_simulations::scenario::{Node, Scenario};
 use tokio::time::sleep;
 use toml::{Table, Value, toml};
 
-use super::scenario::{FIRST_SEED, answer};
 use crate::connect::connect;
-use crate::lab::answer::{Answer, Named, check_writable, conclude, time};
+use crate::lab::answer::run::{Named, time};
+use crate::lab::answer::{Answer, check_writable, conclude};
+use crate::lab::sim::scenario::{FIRST_SEED, answer};
 use crate::state::cost::{BYTES_PER_S, RECORDS_PER_S};
 use crate::state::metrics::figures::Figures;
 use crate::state::metrics::{Interval, Moment};

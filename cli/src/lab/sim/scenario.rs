@@ -1,17 +1,49 @@
 //! `kv sim scenarios` and `kv sim run SCENARIO`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use kvorum_simulations::scenario::{BUILT_IN, Scenario};
 use serde_json::json;
 
-use super::{RunArguments, on_all_cores, refused};
-use crate::lab::answer::{Answer, Named, Run, Stage, Variation, check_writable, conclude};
+use crate::admin::node::BugArguments;
+use crate::lab::answer::run::{Named, Run, Stage};
+use crate::lab::answer::variation::Variation;
+use crate::lab::answer::{Answer, check_writable, conclude};
+use crate::lab::sim::runner::{on_all_cores, refused};
 use crate::terminal::encoding::quoted;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{is_standard, read_text_up_to};
 use crate::terminal::output::{Align, Output, Table};
+
+/// Arguments of `kv sim run`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RunArguments {
+    /// A scenario file, the name of a built-in scenario, or all
+    #[arg(conflicts_with_all = ["plan", "trace", "shrink"])]
+    pub(super) scenario: Option<String>,
+    /// Random seed [default with a scenario: 1]
+    #[arg(long, required_unless_present_any = ["plan", "scenario"], conflicts_with = "plan")]
+    pub(crate) seed: Option<u64>,
+    /// Run the scenario with this many seeds, starting at --seed, and report the worst
+    #[arg(long, value_name = "COUNT", requires = "scenario", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    pub(super) seeds: Option<u64>,
+    /// Write an HTML report to this file
+    #[arg(long, value_name = "FILE", requires = "scenario", help_heading = "Output")]
+    pub(super) html: Option<PathBuf>,
+    /// Run this saved plan instead of generating one
+    #[arg(long, value_name = "FILE")]
+    pub(crate) plan: Option<PathBuf>,
+    /// Print the full trace, even if the run passes
+    #[arg(long)]
+    pub(crate) trace: bool,
+    /// After a violation, write the smallest plan that reproduces it to this file
+    #[arg(long, value_name = "FILE")]
+    pub(crate) shrink: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) bug: BugArguments,
+}
 
 pub(super) const LIST_EXAMPLES: &str = "\
 Examples:

@@ -1,0 +1,115 @@
+//! The options of a chaos run, and the state that its tasks share.
+
+use std::cell::{Cell, RefCell};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use kvorum_node::engine::planted::Planted;
+use kvorum_protocol::{BucketName, Key};
+use kvorum_simulations::scenario::{Deed, Scenario, Script};
+use kvorum_simulations::violation::Violation;
+use tokio::time::Instant;
+
+use crate::lab::answer::run::Named;
+use crate::lab::chaos::ledger::Ledger;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// Each node is a process with a dozen threads, and the relay needs a socket for each pair of nodes.
+const MAX_NODES: usize = 16;
+
+const BUCKET: &str = "chaos";
+
+/// Options that apply to all scenarios of a command.
+#[derive(Debug, Clone)]
+pub(crate) struct Setup {
+    pub(crate) seed: u64,
+    /// The program that a node runs until it is upgraded.
+    pub(crate) from: Option<PathBuf>,
+    pub(crate) planted: Option<Planted>,
+}
+
+impl Setup {
+    /// Checks that the scenario can run with these options.
+    pub(crate) fn check(&self, Named { name, scenario, .. }: &Named) -> Outcome<()> {
+        if scenario.nodes.len() > MAX_NODES {
+            let failure = Failure::usage(format!("{name} has more than {MAX_NODES} nodes"));
+            return Err(failure.advise("Simulate it with kv sim run."));
+        }
+        let script = Script::of(scenario, self.seed);
+        if self.from.is_some() && !script.incidents.iter().any(|it| it.deed == Deed::Upgrade) {
+            return Err(Failure::usage(format!("--from: no step of {name} upgrades a node")));
+        }
+        Ok(())
+    }
+}
+
+/// The state that the director has put a node in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    Running,
+    Paused,
+    Down,
+    /// The node has left the cluster or was declared lost.
+    Gone,
+}
+
+/// State shared by the director, the load and the watch.
+pub(super) struct Scene {
+    pub(super) scenario: Scenario,
+    pub(super) bucket: BucketName,
+    /// Time zero of the script: the end of the initial load.
+    pub(super) zero: Cell<Instant>,
+    pub(super) ledger: RefCell<Ledger>,
+    pub(super) standings: RefCell<Vec<Standing>>,
+    /// How often each node's disk was wiped.
+    pub(super) wipes: RefCell<Vec<u32>>,
+    /// Layout changes that were requested and have not finished.
+    pub(super) changes: Cell<usize>,
+    /// The script destroys disks, so the nodes may be right to refuse a layout change permanently.
+    pub(super) destroys: bool,
+    /// The error message of such a refusal.
+    pub(super) refusal: RefCell<Option<String>>,
+    pub(super) violation: RefCell<Option<Violation>>,
+}
+
+impl Scene {
+    pub(super) fn new(scenario: &Scenario, script: &Script) -> Scene {
+        let nodes = scenario.nodes.len();
+        Scene {
+            scenario: scenario.clone(),
+            bucket: BUCKET.parse().expect("the name is valid"),
+            zero: Cell::new(Instant::now()),
+            ledger: RefCell::new(Ledger::new(scenario, script)),
+            standings: RefCell::new(vec![Standing::Running; nodes]),
+            wipes: RefCell::new(vec![0; nodes]),
+            changes: Cell::new(0),
+            destroys: script.lost_disks() > 0,
+            refusal: RefCell::new(None),
+            violation: RefCell::new(None),
+        }
+    }
+
+    /// Time since the start of the script.
+    pub(super) fn now_us(&self) -> u64 {
+        self.zero.get().elapsed().as_micros() as u64
+    }
+
+    pub(super) fn instant(&self, at_us: u64) -> Instant {
+        self.zero.get() + Duration::from_micros(at_us)
+    }
+
+    /// Keeps the first violation.
+    pub(super) fn report(&self, violation: Violation) {
+        let at_ns = self.now_us() * 1_000;
+        self.violation.borrow_mut().get_or_insert(Violation { at_ns, ..violation });
+    }
+
+    /// Whether the run must stop.
+    pub(super) fn is_broken(&self) -> bool {
+        self.violation.borrow().is_some() || self.refusal.borrow().is_some()
+    }
+}
+
+pub(super) fn key(number: u16) -> Key {
+    Key::new(format!("k{number}").into_bytes()).expect("the key is short and not empty")
+}
