@@ -7,6 +7,7 @@
 //! Each scenario gets a new local cluster. The user's settings are never read, so no other cluster can be affected.
 
 mod director;
+mod durability;
 mod ledger;
 mod load;
 mod operator;
@@ -178,15 +179,18 @@ async fn perform(
     };
     let (played, ()) = tokio::join!(playing, watch.keep(|| is_over.get(), step));
     played?;
+    let mut replicas = Vec::new();
     tokio::select! {
         () = director.mind() => {}
         () = async {
             watch.until_complete(step).await;
             step.reach_saying(scene.scenario.time_us, "reading every key".to_owned());
-            watch.compare_owners().await;
+            replicas = watch.compare_owners().await;
             load::read_all(&client, scene).await;
         } => {}
     }
+    step.reach_saying(scene.scenario.time_us, "checking each node alone".to_owned());
+    durability::check(director, scene, &replicas).await?;
     let (sightings, lost) = scene.ledger.borrow().sum_up();
     let left_out = std::mem::take(&mut director.left_out);
     Ok(Record { sightings, lost, left_out, ..watch.into_record() })

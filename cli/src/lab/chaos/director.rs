@@ -70,6 +70,17 @@ impl Director {
         Ok(self.cluster.client_config(&all, None)?.direct(false))
     }
 
+    /// Kills all nodes at once, starts this one, and returns a client configuration for it.
+    pub(super) async fn restart_alone(&mut self, node: usize) -> Outcome<Config> {
+        let all = 0..self.launches.len();
+        all.clone().for_each(|other| self.signal(other, Signal::KILL, Standing::Down));
+        for other in all {
+            self.cluster.kill(other).await?;
+        }
+        self.start_again(node, &Deed::Kill).await?;
+        self.cluster.client_config(&[node], None)
+    }
+
     pub(super) fn dismiss(self) -> LocalCluster {
         self.cluster
     }

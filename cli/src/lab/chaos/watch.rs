@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use kvorum_client::Client;
-use kvorum_protocol::message::{KeptCopy, LeafSum, StatusDone, Testimony};
+use kvorum_protocol::message::{KeptCopy, KeptRecord, LeafSum, StatusDone, Testimony};
 use kvorum_protocol::{BucketName, Clock};
 use kvorum_ring::NodeId;
 use kvorum_simulations::limits::{KEYS_WATCHED, LOOK_EVERY_US, SETTLED_US};
@@ -34,7 +34,15 @@ const KEYS_SAMPLED: usize = 32;
 const PATIENCE: Duration = Duration::from_millis(150);
 
 /// The timeout before and after the script, when no fault is active but the machine may be busy.
-const LAST_PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const LAST_PATIENCE: Duration = Duration::from_secs(5);
+
+/// One owner's durable record of a key.
+pub(super) struct Replica {
+    pub(super) node: NodeId,
+    pub(super) key: u16,
+    pub(super) digest: LeafSum,
+    pub(super) clock: Clock,
+}
 
 /// The reports of a key's owners and fallbacks.
 #[derive(Debug, Default)]
@@ -76,6 +84,17 @@ impl Hearing {
         hearing.has_gaps |=
             hearing.testimonies.iter().any(|it| matches!(it.owned, KeptCopy::Unread { .. }));
         hearing
+    }
+
+    fn owners_records(&self) -> impl Iterator<Item = (NodeId, &KeptRecord)> {
+        self.testimonies.iter().filter_map(|it| match &it.owned {
+            KeptCopy::Record(record) if self.owners.contains(&it.node) => Some((it.node, record)),
+            _ => None,
+        })
+    }
+
+    fn has_converged(&self) -> bool {
+        self.is_unanimous() && self.owners_records().all(|(_, record)| record.synced)
     }
 
     /// Whether all owners have answered with the same digest.
@@ -195,29 +214,31 @@ impl Watch {
         self.count_work(LAST_PATIENCE).await;
     }
 
-    /// Waits until the replicas of every key are equal. A timeout violates P2.
-    pub(super) async fn compare_owners(&self) {
+    /// Waits until the replicas of every key are equal and synced, and returns them. A timeout violates P2.
+    pub(super) async fn compare_owners(&self) -> Vec<Replica> {
         let keys: Vec<u16> = (0..self.scene.scenario.workload.keys).collect();
-        let end = Instant::now() + COMPLETE_WITHIN;
+        let (end, mut replicas) = (Instant::now() + COMPLETE_WITHIN, Vec::new());
         for keys in keys.chunks(KEYS_SAMPLED).take_while(|_| !self.scene.is_broken()) {
-            loop {
-                let hearings = self.hear(keys, LAST_PATIENCE).await;
-                let Some(at) = hearings.iter().position(|it| !it.is_unanimous()) else {
-                    for (key, Hearing { testimonies, .. }) in keys.iter().zip(&hearings) {
-                        let all = testimonies
-                            .iter()
-                            .fold(Clock::default(), |all, it| all.merge(&clock_of(it)));
-                        self.scene.ledger.borrow_mut().note_clock(*key, &all);
-                    }
-                    break;
-                };
+            let mut hearings = self.hear(keys, LAST_PATIENCE).await;
+            while let Some(at) = hearings.iter().position(|it| !it.has_converged()) {
                 if Instant::now() > end {
                     let what = "the replicas did not converge".to_owned();
-                    return self.scene.report(Violation::new(Property::P2, what).on_key(keys[at]));
+                    self.scene.report(Violation::new(Property::P2, what).on_key(keys[at]));
+                    return replicas;
                 }
                 sleep(EVERY).await;
+                hearings = self.hear(keys, LAST_PATIENCE).await;
+            }
+            for (&key, hearing) in keys.iter().zip(&hearings) {
+                let clocks = hearing.testimonies.iter().map(clock_of);
+                let all = clocks.fold(Clock::default(), |all, clock| all.merge(&clock));
+                self.scene.ledger.borrow_mut().note_clock(key, &all);
+                for (node, KeptRecord { digest, clock, .. }) in hearing.owners_records() {
+                    replicas.push(Replica { node, key, digest: *digest, clock: clock.clone() });
+                }
             }
         }
+        replicas
     }
 
     async fn take_look(&mut self, patience: Duration) {
