@@ -92,17 +92,12 @@ impl Dev {
     pub(crate) fn places(&self) -> Vec<(String, u16)> {
         let nodes = self.ready["nodes"].as_array().expect("a list of nodes");
         let id = |node: &Value| node["id"].as_str().expect("an id").to_owned();
-        nodes.iter().map(id).zip(self.peer_ports()).collect()
+        nodes.iter().map(id).zip(self.ports("peer_port")).collect()
     }
 
     /// The admin port of each node, in order.
     pub(crate) fn admin_ports(&self) -> Vec<u16> {
         self.ports("admin_port")
-    }
-
-    /// The port of each node for other nodes, in order.
-    pub(crate) fn peer_ports(&self) -> Vec<u16> {
-        self.ports("peer_port")
     }
 
     fn ports(&self, name: &str) -> Vec<u16> {

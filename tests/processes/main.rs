@@ -24,7 +24,6 @@ mod documents;
 mod failures;
 mod files;
 mod finding;
-mod five;
 mod hints;
 #[cfg(target_os = "linux")]
 mod hostile;
@@ -36,9 +35,10 @@ mod listings;
 mod memory;
 mod merging;
 mod metrics;
+mod outages;
 mod overload;
+#[cfg(target_os = "linux")]
 mod pace;
-mod relay;
 mod repair;
 mod scenarios;
 mod scripts;

@@ -9,7 +9,7 @@ use crate::dev::{Dev, directory};
 use crate::kv::{self, Run};
 
 /// Runs `kv` in `home`, with `text` as the file `mine.toml`. Temporary files go there too.
-fn with_scenario(home: &Path, text: &str, words: &str) -> Run {
+pub(crate) fn with_scenario(home: &Path, text: &str, words: &str) -> Run {
     std::fs::write(home.join("mine.toml"), text).expect("written");
     let mut command = kv::command(home);
     command.args(words.split(' ')).current_dir(home).env("TMPDIR", home);
