@@ -117,7 +117,7 @@ fn too_few_keys_are_refused_before_anything_starts() {
 }
 
 #[test]
-fn a_failover_tells_what_users_saw_and_that_the_node_has_everything_again() {
+fn a_failover_reports_the_effect_on_clients_and_the_recovery() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());
     kv.env("TMPDIR", home.path());
@@ -136,7 +136,7 @@ fn a_failover_tells_what_users_saw_and_that_the_node_has_everything_again() {
 }
 
 #[test]
-fn a_wiped_node_is_filled_under_load() {
+fn a_wiped_node_is_rebuilt_under_load() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());
     kv.env("TMPDIR", home.path());

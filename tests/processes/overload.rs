@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::kv::{command, run};
 
 #[test]
-fn an_overloaded_cluster_loses_nothing_and_is_judged() {
+fn an_overload_loses_no_write_and_the_exit_code_matches_the_verdict() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());
     kv.args(["bench", "overload", "--nodes", "3", "--keys", "20000", "--factor", "4", "--json"]);

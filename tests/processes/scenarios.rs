@@ -51,7 +51,7 @@ fn an_unmet_expectation_has_its_exit_code_its_page_and_a_command_that_repeats_it
 }
 
 #[test]
-fn what_is_wrong_is_refused_before_anything_is_played() {
+fn invalid_input_is_refused_before_anything_runs() {
     let home = directory();
     for (text, words, told) in [
         ("nodes = 0", "chaos run mine.toml", "mine.toml: nodes: must be from 1 to 64"),
@@ -70,7 +70,7 @@ fn what_is_wrong_is_refused_before_anything_is_played() {
 }
 
 #[test]
-fn what_violates_nothing_is_not_shrunk_and_saved_plans_are_replayed() {
+fn a_passing_run_is_not_shrunk_and_saved_plans_are_replayed() {
     let home = directory();
     with_scenario(home.path(), KILL, "sim shrink mine.toml --out small.json").expect(1);
     assert_eq!(files(home.path()), 1);
@@ -115,7 +115,7 @@ fn real_processes_come_through_every_kind_of_step() {
 }
 
 #[test]
-fn a_real_disk_that_is_full_or_slow_is_felt() {
+fn a_full_or_slow_disk_affects_real_requests() {
     let text = r#"
         nodes = 1
         time = "3s"
@@ -128,7 +128,7 @@ fn a_real_disk_that_is_full_or_slow_is_felt() {
 }
 
 #[test]
-fn elements_that_go_with_their_only_disk_are_told_as_lost_and_no_other_cluster_is_asked() {
+fn elements_on_a_wiped_only_replica_count_as_lost_and_no_other_cluster_is_contacted() {
     let text = r#"
         nodes = 3
         n = 1
@@ -152,7 +152,7 @@ fn elements_that_go_with_their_only_disk_are_told_as_lost_and_no_other_cluster_i
 }
 
 #[test]
-fn a_rehearsal_takes_the_likeness_of_a_cluster_and_changes_nothing_there() {
+fn a_rehearsal_models_a_cluster_without_changing_it() {
     let home = directory();
     let dev = Dev::start(home.path(), 3);
     let saved = home.path().join("saved.toml").display().to_string();

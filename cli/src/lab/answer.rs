@@ -19,7 +19,7 @@ use serde_json::json;
 
 use crate::lab::answer::grids::{ALL, Agreement, Grid, what_agrees};
 use crate::lab::answer::run::{Named, Run, Span, Stage, spans, time};
-use crate::lab::answer::story::Broken;
+use crate::lab::answer::story::ViolationReport;
 use crate::lab::answer::variation::Variation;
 use crate::terminal::encoding::inert;
 use crate::terminal::exit_code::ExitCode;
@@ -44,7 +44,7 @@ pub(crate) struct Answer {
     clients: Vec<String>,
     cluster: Vec<String>,
     pub(crate) caveats: Vec<String>,
-    violation: Option<Broken>,
+    violation: Option<ViolationReport>,
     /// The expectations that the run missed.
     pub(crate) unmet: Vec<String>,
     /// The command that repeats the run.
@@ -74,7 +74,7 @@ impl Answer {
             clients: sentences::clients(scenario, &run.figures),
             cluster: sentences::cluster(scenario, run),
             caveats: caveats::of(scenario, stage, &run.script),
-            violation: Broken::of(scenario, &run.record),
+            violation: ViolationReport::of(scenario, &run.record),
             unmet: sentences::unmet(scenario, run),
             replay: format!("kv {verb} run {} --seed {seed}", named.argument),
             variations: Vec::new(),
@@ -116,7 +116,7 @@ impl Answer {
     }
 
     /// Prints the report as text. Does nothing with `--json`.
-    pub(crate) fn say(&self, output: Output) -> Outcome<()> {
+    pub(crate) fn print(&self, output: Output) -> Outcome<()> {
         if output.is_json() {
             return Ok(());
         }
@@ -130,7 +130,7 @@ impl Answer {
                 .map(|it| inert(it).into_owned()),
         );
         let parts = [
-            ("What happened", &sentences::happenings(&self.incidents)),
+            ("What happened", &sentences::timeline(&self.incidents)),
             ("What clients saw", &self.clients),
             ("What the cluster did", &self.cluster),
             ("Limitations", &self.caveats),

@@ -32,7 +32,7 @@ use crate::admin::node::BugArguments;
 use crate::lab::answer::run::{Named, Run, Stage};
 use crate::lab::answer::{Answer, check_writable, conclude};
 use crate::lab::chaos::director::Director;
-use crate::lab::chaos::state::{Scene, Setup};
+use crate::lab::chaos::state::{RunState, Setup};
 use crate::lab::chaos::watch::Watch;
 use crate::lab::local::ready::end_of;
 use crate::lab::sim::runner::refused;
@@ -101,7 +101,7 @@ pub(crate) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
         answer.replay.extend(options.from.iter().map(|it| format!(" --from {}", it.display())));
         let answer = answer.planted(options.bug.name().as_deref()).beside(&simulated);
         if all.len() == 1 || output.is_verbose() {
-            answer.say(output)?;
+            answer.print(output)?;
         }
         answers.push(answer);
     }
@@ -118,22 +118,22 @@ const BUCKET_ATTEMPTS: u32 = 20;
 async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Output) -> Outcome<Run> {
     let (scenario, script) = (&named.scenario, Script::of(&named.scenario, setup.seed));
     let step = Step::measured(output, &named.name, scenario.time_us);
-    let scene = Rc::new(Scene::new(scenario, &script));
-    let mut director = Director::new(site::make(scenario, setup.seed)?, &scene, setup);
+    let state = Rc::new(RunState::new(scenario, &script));
+    let mut director = Director::new(site::make(scenario, setup.seed)?, &state, setup);
     let tasks = LocalSet::new();
     let played = tokio::select! {
         () = signals.first() => Err(Failure::unavailable("interrupted")),
-        record = tasks.run_until(perform(&mut director, &scene, &script, &step)) => record,
+        record = tasks.run_until(perform(&mut director, &state, &script, &step)) => record,
     };
     drop(tasks);
-    let mut cluster = director.dismiss();
-    let violation = scene.violation.take();
+    let mut cluster = director.into_cluster();
+    let violation = state.violation.take();
     let log =
         violation.iter().flat_map(|it| it.node).flat_map(|node| end_of(&cluster.log(node.into())));
     let last_events = log.collect();
     let kept = violation.as_ref().and_then(|_| cluster.keep());
     let stopped = cluster.stop(std::future::ready(())).await;
-    let record = Record { violation, last_events, refusal: scene.refusal.take(), ..played? };
+    let record = Record { violation, last_events, refusal: state.refusal.take(), ..played? };
     stopped?;
     match record.violation.as_ref().zip(kept) {
         None => step.end("done"),
@@ -150,28 +150,28 @@ async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Outpu
 
 async fn perform(
     director: &mut Director,
-    scene: &Rc<Scene>,
+    state: &Rc<RunState>,
     script: &Script,
     step: &Step,
 ) -> Outcome<Record> {
     step.reach_saying(0, "starting".to_owned());
-    let config = load::configure(director.start().await?, scene);
+    let config = load::configure(director.start().await?, state);
     let connect = async || {
         let client = Client::connect(config.clone()).await;
         client
             .map_err(|error| Failure::unavailable(format!("cannot reach the new cluster: {error}")))
     };
-    create_bucket(&connect().await?, scene).await?;
+    create_bucket(&connect().await?, state).await?;
     let (client, mut watch) =
-        (connect().await?, Watch::new(connect().await?, scene, director.ids()));
+        (connect().await?, Watch::new(connect().await?, state, director.ids()));
     step.reach_saying(0, "loading keys".to_owned());
-    load::fill(&client, scene, &script.loading).await?;
+    load::fill(&client, state, &script.loading).await?;
     watch.settle().await?;
-    scene.zero.set(Instant::now());
+    state.zero.set(Instant::now());
     let is_over = Cell::new(false);
     let playing = async {
         let directed = tokio::try_join!(director.direct(&client, &script.incidents), async {
-            load::run(&client, scene, &script.requests).await;
+            load::run(&client, state, &script.requests).await;
             Ok(())
         });
         is_over.set(true);
@@ -181,23 +181,23 @@ async fn perform(
     played?;
     let mut replicas = Vec::new();
     tokio::select! {
-        () = director.mind() => {}
+        () = director.supervise() => {}
         () = async {
             watch.until_complete(step).await;
-            step.reach_saying(scene.scenario.time_us, "reading every key".to_owned());
+            step.reach_saying(state.scenario.time_us, "reading every key".to_owned());
             replicas = watch.compare_owners().await;
-            load::read_all(&client, scene).await;
+            load::read_all(&client, state).await;
         } => {}
     }
-    step.reach_saying(scene.scenario.time_us, "checking each node alone".to_owned());
-    durability::check(director, scene, &replicas).await?;
-    let (sightings, lost) = scene.ledger.borrow().sum_up();
+    step.reach_saying(state.scenario.time_us, "checking each node alone".to_owned());
+    durability::check(director, state, &replicas).await?;
+    let (sightings, lost) = state.ledger.borrow().sum_up();
     let left_out = std::mem::take(&mut director.left_out);
     Ok(Record { sightings, lost, left_out, ..watch.into_record() })
 }
 
-async fn create_bucket(client: &Client, scene: &Scene) -> Outcome<()> {
-    let Scenario { n, r, w, workload, .. } = scene.scenario;
+async fn create_bucket(client: &Client, state: &RunState) -> Outcome<()> {
+    let Scenario { n, r, w, workload, .. } = state.scenario;
     let rule = match workload.kind {
         Kind::Register | Kind::Large => MergeRule::Siblings,
         Kind::Set => MergeRule::Set,
@@ -206,15 +206,15 @@ async fn create_bucket(client: &Client, scene: &Scene) -> Outcome<()> {
     let settings = BucketSettings { rule, r: Some(r), w: Some(w), ..BucketSettings::default() };
     let settings = settings.with_n(n).map_err(|error| Failure::usage(error.to_string()))?;
     let mut attempts = 1;
-    while let Err(error) = client.create_bucket(scene.bucket.clone(), settings.clone()).await {
-        if client.show_bucket(scene.bucket.clone()).await.is_ok() {
+    while let Err(error) = client.create_bucket(state.bucket.clone(), settings.clone()).await {
+        if client.show_bucket(state.bucket.clone()).await.is_ok() {
             break;
         }
         if attempts == BUCKET_ATTEMPTS {
             return Err(Failure::unavailable(format!("cannot create the bucket: {error}")));
         }
         attempts += 1;
-        sleep(watch::EVERY).await;
+        sleep(watch::INTERVAL).await;
     }
     Ok(())
 }

@@ -51,7 +51,7 @@ pub(crate) struct DemoArguments {
 }
 
 /// How long the demo may take: twice what it should ever need.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<ExitCode> {
     let begun = Instant::now();
@@ -71,9 +71,9 @@ pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<Exit
     let mut cluster = LocalCluster::open(&plan)?;
     let outcome = tokio::select! {
         () = signals.first() => Err(interrupted()),
-        played = timeout(PATIENCE, play(&mut cluster, sample, options, output)) => match played {
+        played = timeout(TIMEOUT, play(&mut cluster, sample, options, output)) => match played {
             Ok(outcome) => outcome,
-            Err(_) => Err(Failure::unavailable(format!("the demo did not end within {} s", PATIENCE.as_secs()))),
+            Err(_) => Err(Failure::unavailable(format!("the demo did not end within {} s", TIMEOUT.as_secs()))),
         },
     };
     let is_failed_check =
@@ -82,7 +82,7 @@ pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<Exit
     cluster.stop(signals.first()).await?;
     match outcome {
         Ok(summary) => {
-            summary.say(begun.elapsed(), output)?;
+            summary.print(begun.elapsed(), output)?;
             Ok(ExitCode::Success)
         }
         Err(failure) => Err(match kept {
@@ -105,11 +105,11 @@ async fn take_sample(root: &Path, output: Output) -> Outcome<Sample> {
         output.remark(&format!("Reading a sample of the files in {}", shown.display()));
     }
     let root = root.to_owned();
-    match timeout(PATIENCE, spawn_blocking(move || Tree::walk(&root).map(Tree::read))).await {
+    match timeout(TIMEOUT, spawn_blocking(move || Tree::walk(&root).map(Tree::read))).await {
         Ok(sample) => sample.expect("reading does not panic"),
         Err(_) => {
             let message =
-                format!("{} was not read within {} s", shown.display(), PATIENCE.as_secs());
+                format!("{} was not read within {} s", shown.display(), TIMEOUT.as_secs());
             Err(Failure::unavailable(message).advise("Name another directory: kv demo PATH"))
         }
     }
@@ -174,7 +174,7 @@ async fn store_and_compare(demo: &Demo, root: &Path, sample: Sample) -> Outcome<
     let Sample { files, skipped } = sample;
     let bytes = files.iter().map(|(_, value)| value.len() as u64).sum();
     store(demo, &files, bytes).await?;
-    demo.say(&skipped.in_words());
+    demo.print(&skipped.in_words());
     let identical = compare(demo, &files, bytes).await?;
     let stored = files.len() as u64;
     let report =
@@ -284,8 +284,8 @@ async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
         return Err(broken(format!("a write that had read both siblings left {resolved:?}")));
     }
     step.end("two clients wrote with the same context: both values are kept");
-    demo.say(&format!("siblings: {:?} and {:?}", siblings[0], siblings[1]));
-    demo.say(&format!("a write with the context of both leaves {merged:?}"));
+    demo.print(&format!("siblings: {:?} and {:?}", siblings[0], siblings[1]));
+    demo.print(&format!("a write with the context of both leaves {merged:?}"));
     let report = SiblingsReport { siblings, resolved: merged.to_owned() };
     Ok(Siblings { key: KEY, report })
 }
@@ -314,7 +314,7 @@ struct Summary {
 }
 
 impl Summary {
-    pub(super) fn say(&self, time: Duration, output: Output) -> Outcome<()> {
+    pub(super) fn print(&self, time: Duration, output: Output) -> Outcome<()> {
         let Summary { nodes, files, siblings, killed, account, repair } = self;
         if output.is_json() {
             return output.json(&json!({

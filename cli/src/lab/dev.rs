@@ -62,10 +62,10 @@ pub(crate) async fn run(options: &DevArguments, output: Output) -> Outcome<ExitC
     let nodes = chosen(&cluster, options.only.as_deref())?;
     let outcome = serve(&mut cluster, &nodes, &mut signals, output).await;
     if outcome.is_ok() {
-        say_stopping(output);
+        print_stopping(output);
     }
     // A second Ctrl-C kills the nodes.
-    say_stopped(cluster.stop(signals.first()).await?, output);
+    print_stopped(cluster.stop(signals.first()).await?, output);
     outcome.map(|()| ExitCode::Success)
 }
 
@@ -103,16 +103,16 @@ async fn serve(
         started = wait_until_ready(cluster, nodes) => started?,
     }
     let ready: Vec<usize> = nodes.iter().copied().filter(|node| !cluster.is_gone(*node)).collect();
-    say_ready(cluster, &ready, output)?;
+    print_ready(cluster, &ready, output)?;
     loop {
         tokio::select! {
             () = signals.first() => return Ok(()),
-            (node, status) = cluster.next_death() => say_death(cluster, node, status, output),
+            (node, status) = cluster.next_exit() => print_exit(cluster, node, status, output),
         }
     }
 }
 
-fn say_ready(cluster: &LocalCluster, nodes: &[usize], output: Output) -> Outcome<()> {
+fn print_ready(cluster: &LocalCluster, nodes: &[usize], output: Output) -> Outcome<()> {
     let chosen = nodes.iter().map(|node| (&cluster.nodes()[*node], cluster.pid(*node)));
     if output.is_json() {
         let endpoints: Vec<String> =
@@ -166,7 +166,7 @@ fn say_ready(cluster: &LocalCluster, nodes: &[usize], output: Output) -> Outcome
     output.line("  kv put greeting hello\n  kv get greeting\n  kv status")
 }
 
-fn say_stopping(output: Output) {
+fn print_stopping(output: Output) {
     if output.is_json() {
         output.remark(&json!({ "event": "stopping" }).to_string());
     } else {
@@ -174,7 +174,7 @@ fn say_stopping(output: Output) {
     }
 }
 
-fn say_stopped(stopped: Stopped, output: Output) {
+fn print_stopped(stopped: Stopped, output: Output) {
     let why = match stopped {
         Stopped::Cleanly => return,
         Stopped::Hurried => "a second signal",
@@ -187,7 +187,7 @@ fn say_stopped(stopped: Stopped, output: Output) {
     }
 }
 
-fn say_death(cluster: &LocalCluster, node: usize, status: Option<ExitStatus>, output: Output) {
+fn print_exit(cluster: &LocalCluster, node: usize, status: Option<ExitStatus>, output: Output) {
     let name = &cluster.nodes()[node].name;
     if cluster.is_gone(node) {
         return output.remark(&match output.is_json() {

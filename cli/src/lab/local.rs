@@ -53,7 +53,7 @@ impl Sizing {
 }
 
 /// How long the nodes may take to stop before they are killed: a little longer than their own limit.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 const DEFAULT_NODES: u16 = 5;
 
@@ -75,7 +75,7 @@ pub(crate) struct Plan {
 }
 
 /// The name, zone and weight of a node of a new cluster.
-pub(crate) type Founder = (String, Zone, Weight);
+pub(crate) type InitialMember = (String, Zone, Weight);
 
 /// A cluster on this machine, its processes running or not.
 #[derive(Debug)]
@@ -94,8 +94,8 @@ impl LocalCluster {
     /// # Errors
     /// A port is in use, or the plan and the directory disagree.
     pub(crate) fn open(plan: &Plan) -> Outcome<LocalCluster> {
-        let founder = |number| (format!("n{number}"), Zone::default(), Weight::default());
-        let founders = (1..=plan.nodes.unwrap_or(DEFAULT_NODES)).map(founder).collect();
+        let member = |number| (format!("n{number}"), Zone::default(), Weight::default());
+        let founders = (1..=plan.nodes.unwrap_or(DEFAULT_NODES)).map(member).collect();
         LocalCluster::open_with(plan, founders)
     }
 
@@ -103,7 +103,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// As for [`LocalCluster::open`].
-    pub(crate) fn open_with(plan: &Plan, founders: Vec<Founder>) -> Outcome<LocalCluster> {
+    pub(crate) fn open_with(plan: &Plan, founders: Vec<InitialMember>) -> Outcome<LocalCluster> {
         let (directory, temporary) = match &plan.directory {
             Some(directory) => {
                 fs::create_dir_all(directory)
@@ -120,7 +120,7 @@ impl LocalCluster {
         };
         let file = match ClusterFile::read(&directory)? {
             Some(file) => reopened(file, plan, &directory)?,
-            None => made(plan, founders, &directory)?,
+            None => create_new(plan, founders, &directory)?,
         };
         if temporary.is_some() {
             mark(&directory)?;
@@ -244,7 +244,7 @@ impl LocalCluster {
     }
 
     /// Waits until a node ends unexpectedly; never returns when none runs.
-    pub(crate) async fn next_death(&mut self) -> (usize, Option<ExitStatus>) {
+    pub(crate) async fn next_exit(&mut self) -> (usize, Option<ExitStatus>) {
         let (node, status) = {
             let running = self.processes.iter_mut().enumerate();
             let mut waits: Vec<_> = running
@@ -284,7 +284,7 @@ impl LocalCluster {
         let stopped = tokio::select! {
             all = self.all_ended() => all.map(|()| Stopped::Cleanly)?,
             () = hurry => Stopped::Hurried,
-            () = sleep(STOP_PATIENCE) => Stopped::TooSlow,
+            () = sleep(STOP_TIMEOUT) => Stopped::TooSlow,
         };
         if stopped != Stopped::Cleanly {
             self.kill_all().await?;
@@ -301,7 +301,7 @@ impl LocalCluster {
     }
 
     async fn kill_all(&mut self) -> Outcome<()> {
-        self.processes.iter_mut().flatten().for_each(NodeProcess::ask_to_die);
+        self.processes.iter_mut().flatten().for_each(NodeProcess::start_kill);
         self.all_ended().await
     }
 
@@ -343,7 +343,7 @@ fn reopened(file: ClusterFile, plan: &Plan, directory: &Path) -> Outcome<Cluster
 }
 
 /// Makes a new cluster in an empty directory.
-fn made(plan: &Plan, founders: Vec<Founder>, directory: &Path) -> Outcome<ClusterFile> {
+fn create_new(plan: &Plan, founders: Vec<InitialMember>, directory: &Path) -> Outcome<ClusterFile> {
     let nodes = founders.len() as u16;
     let bases = match plan.port_base.unwrap_or(DEFAULT_PORT_BASE) {
         0 => process::free(nodes)?,

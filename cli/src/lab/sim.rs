@@ -172,9 +172,9 @@ fn one(options: &RunArguments, output: Output) -> Outcome<ExitCode> {
     if let Some(path) = &options.shrink
         && let Some(shrunk) = corpus::write_shrunk(&options_of_run, SHRINK_RUNS, path)?
     {
-        output.remark(&corpus::told(&shrunk, path));
+        output.remark(&corpus::summary(&shrunk, path));
     }
-    say_run(&report, output)?;
+    print_run(&report, output)?;
     Ok(code_of(report.class))
 }
 
@@ -185,7 +185,7 @@ fn twins(options: &TwinsArguments, output: Output) -> Outcome<ExitCode> {
         let options = RunOptions { source, planted: options.bug.name(), trace: false };
         let report = run_twins(&options).map_err(refused)?;
         if report.violation.is_some() {
-            say_run(&report, output)?;
+            print_run(&report, output)?;
             return Ok(code_of(report.class));
         }
         if !output.is_json() {
@@ -231,7 +231,7 @@ fn swarm(options: &SwarmArguments, output: Output) -> Outcome<ExitCode> {
     outcomes.into_iter().collect::<Result<(), RunError>>().map_err(refused)?;
     let elapsed = begun.elapsed();
     let report = swarm.report(elapsed.as_millis() as u64).map_err(refused)?;
-    say_swarm(&report, elapsed, threads, output)?;
+    print_swarm(&report, elapsed, threads, output)?;
     if let Some(directory) = &options.corpus {
         corpus::add(directory, &report.violations, options.bug.name(), output)?;
     }
@@ -250,7 +250,7 @@ fn code_of_swarm(report: &SwarmReport) -> ExitCode {
     }
 }
 
-fn say_run(report: &RunReport, output: Output) -> Outcome<()> {
+fn print_run(report: &RunReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }
@@ -284,7 +284,7 @@ fn say_run(report: &RunReport, output: Output) -> Outcome<()> {
     }
 }
 
-fn say_swarm(
+fn print_swarm(
     report: &SwarmReport,
     elapsed: Duration,
     threads: usize,
@@ -344,7 +344,7 @@ fn say_swarm(
                 style.bad("violated"),
                 seeds.join(", ")
             ))?;
-            say_run(first, output)
+            print_run(first, output)
         }
     }
 }
@@ -359,7 +359,7 @@ mod tests {
     use crate::terminal::exit_code::ExitCode;
 
     #[test]
-    fn a_violation_is_told_with_its_place() {
+    fn a_violation_names_its_time_node_and_key() {
         let violation = Violation {
             at_ns: 1_500_000_000,
             node: Some(2),

@@ -42,42 +42,43 @@ pub(super) struct Agreement {
     pub(super) agrees: bool,
 }
 
-pub(super) struct Shown {
+pub(super) struct Metric {
     pub(super) key: &'static str,
     pub(super) name: &'static str,
     pub(super) of: fn(&Figures) -> Option<u64>,
-    pub(super) told: fn(u64) -> String,
+    pub(super) format: fn(u64) -> String,
 }
 
-const FAILED: Shown =
-    Shown { key: "failed", name: "failed", of: |it| Some(it.refused + it.unknown), told: count };
-const LATE: Shown = Shown { key: "late", name: "late", of: |it| Some(it.late), told: count };
-const STALE: Shown = Shown { key: "stale", name: "stale", of: |it| Some(it.stale), told: count };
-const LOST: Shown = Shown { key: "lost", name: "lost", of: |it| Some(it.lost), told: count };
-const GAP: Shown =
-    Shown { key: "gap_us", name: "gap in writes", of: |it| Some(it.gap_us), told: time };
-const COPIES: Shown =
-    Shown { key: "copies", name: "fewest copies", of: |it| Some(it.copies.into()), told: count };
-const COMPLETE: Shown = Shown {
+const FAILED: Metric =
+    Metric { key: "failed", name: "failed", of: |it| Some(it.refused + it.unknown), format: count };
+const LATE: Metric = Metric { key: "late", name: "late", of: |it| Some(it.late), format: count };
+const STALE: Metric =
+    Metric { key: "stale", name: "stale", of: |it| Some(it.stale), format: count };
+const LOST: Metric = Metric { key: "lost", name: "lost", of: |it| Some(it.lost), format: count };
+const GAP: Metric =
+    Metric { key: "gap_us", name: "gap in writes", of: |it| Some(it.gap_us), format: time };
+const COPIES: Metric =
+    Metric { key: "copies", name: "fewest copies", of: |it| Some(it.copies.into()), format: count };
+const COMPLETE: Metric = Metric {
     key: "complete_us",
     name: "until complete",
     of: |it| it.complete_us,
-    told: |us| if us == 0 { "0 s".to_owned() } else { time(us) },
+    format: |us| if us == 0 { "0 s".to_owned() } else { time(us) },
 };
-pub(super) const ALL: [Shown; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
+pub(super) const ALL: [Metric; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
 
 /// The compared metrics, each with its rounding floor and the factor within which it agrees.
-const COMPARED: [(Shown, u64, u64); 3] =
+const COMPARED: [(Metric, u64, u64); 3] =
     [(GAP, LEAST_GAP_US, FACTOR), (COMPLETE, LEAST_COMPLETE_US, FACTOR), (COPIES, 0, 1)];
 
-impl Shown {
+impl Metric {
     pub(super) fn cell(&self, figure: Option<u64>) -> String {
-        figure.map_or_else(|| "-".to_owned(), self.told)
+        figure.map_or_else(|| "-".to_owned(), self.format)
     }
 }
 
 pub(super) fn agreements(simulated: &Figures, real: &Figures) -> Vec<Agreement> {
-    let compare = |(shown, least, most): &(Shown, u64, u64)| {
+    let compare = |(shown, least, most): &(Metric, u64, u64)| {
         let (simulated, real) = ((shown.of)(simulated), (shown.of)(real));
         let both = simulated
             .zip(real)
@@ -101,7 +102,7 @@ pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Gri
         let [simulated, real] = both.map(|figures| shown.cell((shown.of)(figures)));
         vec![shown.name.to_owned(), simulated, real, String::new(), String::new()]
     });
-    let row = |((shown, least, _), it): (&(Shown, u64, u64), &Agreement)| {
+    let row = |((shown, least, _), it): (&(Metric, u64, u64), &Agreement)| {
         let mark = if it.simulated.min(it.real) < Some(*least) { "*" } else { "" };
         let factor =
             it.factor.map_or_else(|| "-".to_owned(), |factor| format!("{mark}{factor:.1}"));
@@ -131,7 +132,7 @@ pub(super) fn what_agrees() -> Vec<String> {
 }
 
 pub(super) fn spread(variations: &[Variation], worst: u64) -> Grid {
-    let row = |shown: &Shown| {
+    let row = |shown: &Metric| {
         let figures = variations.iter().map(|it| ((shown.of)(&it.figures), it.seed));
         let mut figures: Vec<(Option<u64>, u64)> = figures.collect();
         figures.sort_by_key(|(figure, _)| figure.unwrap_or(u64::MAX));

@@ -35,12 +35,12 @@ pub(super) fn setting(scenario: &Scenario) -> String {
     )
 }
 
-pub(super) fn happenings(spans: &[Span]) -> Vec<String> {
-    let told = |Span { words, at_us, until_us }: &Span| {
+pub(super) fn timeline(spans: &[Span]) -> Vec<String> {
+    let format = |Span { words, at_us, until_us }: &Span| {
         format!("{} to {}: {words}", moment(*at_us), moment(*until_us))
     };
     let more = spans.len().checked_sub(LISTED + 1).map(|more| format!("and {} more", more + 1));
-    spans.iter().take(LISTED).map(told).chain(more).collect()
+    spans.iter().take(LISTED).map(format).chain(more).collect()
 }
 
 /// Formats a count with its percentage, or as "none".
@@ -63,7 +63,7 @@ pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
         plural(requests, "request"),
         some(refused + unknown, requests)
     );
-    let mut said = vec![match (refused, unknown) {
+    let mut lines = vec![match (refused, unknown) {
         (0, 0) => failed,
         (_, 0) => format!("{failed} None of those was applied."),
         _ => {
@@ -71,7 +71,7 @@ pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
         }
     }];
     if refused + unknown < requests {
-        said.push(format!(
+        lines.push(format!(
             "Median latency was {} and p99 was {}; {} took longer than {}.",
             time(figures.p50_us),
             time(figures.p99_us),
@@ -80,27 +80,27 @@ pub(super) fn clients(scenario: &Scenario, figures: &Figures) -> Vec<String> {
         ));
     }
     if figures.writes > 0 {
-        said.push(format!(
+        lines.push(format!(
             "The longest time for which a key could not be written was {}.",
             time(figures.gap_us)
         ));
     }
     if reads > 0 {
         let (stale, reads) = (some(stale, reads), plural(reads, "answered read"));
-        said.push(format!("Of {reads}, {stale} missed a previously acknowledged write."));
+        lines.push(format!("Of {reads}, {stale} missed a previously acknowledged write."));
     }
     if with_siblings > 0 {
         let reads = plural(with_siblings, "read");
-        said.push(format!(
+        lines.push(format!(
             "{reads} showed siblings: concurrent values, which the application has to merge."
         ));
     }
-    said
+    lines
 }
 
 pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     let figures = &run.figures;
-    let mut said = vec![match figures.copies {
+    let mut lines = vec![match figures.copies {
         fewest if fewest >= scenario.n => {
             format!("Every key had {} throughout.", copies(scenario.n))
         }
@@ -113,19 +113,19 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     }];
     if figures.most_behind > 0.0 {
         let behind = percent(figures.most_behind);
-        said.push(format!(
+        lines.push(format!(
             "At worst {behind} of the keys had an owner that lacked their latest write."
         ));
     }
     if figures.most_hints > 0 {
         let keys = plural(figures.most_hints, "key");
-        said.push(format!("Fallbacks held hints for up to {keys} at a time."));
+        lines.push(format!("Fallbacks held hints for up to {keys} at a time."));
     }
-    said.push(work(scenario, figures.work));
-    said.extend(figures.changing_us.map(|us| format!("Layout changes took {}.", time(us))));
+    lines.push(work(scenario, figures.work));
+    lines.extend(figures.changing_us.map(|us| format!("Layout changes took {}.", time(us))));
     if figures.lost > 0 {
         let keys = plural(figures.lost, "key");
-        said.push(format!(
+        lines.push(format!(
             "{keys} lost an acknowledged write: the scenario destroyed every disk that had it."
         ));
     }
@@ -137,7 +137,7 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
         Some(_) => "the last step ended".to_owned(),
         None => "the run began".to_owned(),
     };
-    said.push(match figures.complete_us {
+    lines.push(match figures.complete_us {
         _ if run.record.violation.is_some() => "The run ended at the violation.".to_owned(),
         None => "The cluster did not fully recover before the run ended.".to_owned(),
         Some(0) => format!("The cluster was complete when {since}: nothing was left to repair."),
@@ -146,7 +146,7 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
             time(us)
         ),
     });
-    said
+    lines
 }
 
 fn work(scenario: &Scenario, work: Work) -> String {
@@ -182,9 +182,9 @@ fn work(scenario: &Scenario, work: Work) -> String {
 pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
     let Expect { failed, late, stale, lost, gap_us, copies: fewest, complete_us } = scenario.expect;
     let figures = &run.figures;
-    let over = |name: &str, is: u64, most: Option<u64>, told: fn(u64) -> String| {
+    let over = |name: &str, is: u64, most: Option<u64>, format: fn(u64) -> String| {
         let most = most.filter(|most| is > *most)?;
-        Some(format!("{name} is {}, and at most {} is expected", told(is), told(most)))
+        Some(format!("{name} is {}, and at most {} is expected", format(is), format(most)))
     };
     let left_out = run.record.left_out.iter().map(|(at_us, node)| {
         let (name, at) = (&scenario.nodes[usize::from(*node)].name, moment(*at_us));
@@ -215,6 +215,6 @@ pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
         .record
         .refusal
         .iter()
-        .map(|said| format!("too many nodes were destroyed for a change: {said}"));
+        .map(|error| format!("too many nodes were destroyed for a change: {error}"));
     left_out.chain(refusal).chain(unmet.into_iter().flatten()).collect()
 }

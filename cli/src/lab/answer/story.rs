@@ -10,10 +10,10 @@ use crate::lab::answer::run::{moment, time};
 use crate::terminal::output::units::plural;
 
 /// How many of the key's last requests are shown.
-const TOLD: usize = 30;
+const SHOWN: usize = 30;
 
 #[derive(Debug, Clone, Serialize)]
-pub(super) struct Broken {
+pub(super) struct ViolationReport {
     pub(super) property: Property,
     at_us: u64,
     node: Option<String>,
@@ -25,8 +25,8 @@ pub(super) struct Broken {
     pub(super) last_events: Vec<String>,
 }
 
-impl Broken {
-    pub(super) fn of(scenario: &Scenario, record: &Record) -> Option<Broken> {
+impl ViolationReport {
+    pub(super) fn of(scenario: &Scenario, record: &Record) -> Option<ViolationReport> {
         let violation = record.violation.as_ref()?;
         let (property, key, at_us) = (violation.property, violation.key, violation.at_ns / 1_000);
         let node = violation.node.map(|node| name(scenario, node));
@@ -34,7 +34,7 @@ impl Broken {
         place.extend(node.iter().map(|node| format!(" on {node}")));
         place.extend(key.map(|key| format!(", key k{key}")));
         let what = with_names(scenario, &violation.what);
-        Some(Broken {
+        Some(ViolationReport {
             property,
             at_us,
             sentence: format!("{property:?} ({}) {place}: {what}", property.promise()),
@@ -65,9 +65,9 @@ fn with_names(scenario: &Scenario, text: &str) -> String {
 }
 
 fn story(scenario: &Scenario, record: &Record, (key, until_us): (u16, u64)) -> Grid {
-    let is_told = |one: &&Sighting| one.key == key && one.begun_us <= until_us as i64;
-    let sightings: Vec<&Sighting> = record.sightings.iter().filter(is_told).collect();
-    let earlier = sightings.len().saturating_sub(TOLD);
+    let is_shown = |one: &&Sighting| one.key == key && one.begun_us <= until_us as i64;
+    let sightings: Vec<&Sighting> = record.sightings.iter().filter(is_shown).collect();
+    let earlier = sightings.len().saturating_sub(SHOWN);
     let row = |one: &&Sighting| {
         let is_timed = one.outcome != Outcome::Pending && one.begun_us >= 0;
         vec![

@@ -103,8 +103,8 @@ pub(crate) async fn run(options: &BesideArguments, output: Output) -> Outcome<Ex
         measure(&site, &options.turns, &small, output).await
     });
     let report = report.await?;
-    say(&report, output)?;
-    report.check.judge().map(|()| ExitCode::Success)
+    print(&report, output)?;
+    report.check.verify().map(|()| ExitCode::Success)
 }
 
 const WARMUP: Duration = Duration::from_secs(1);
@@ -224,7 +224,7 @@ impl Uploader {
     }
 }
 
-fn say(report: &BesideReport, output: Output) -> Outcome<()> {
+fn print(report: &BesideReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }

@@ -183,7 +183,7 @@ const BATCH: usize = 100;
 const CHECKS_IN_FLIGHT: usize = 8;
 
 /// The maximum number of keys read back. Larger data sets are sampled at random.
-const MOST: u64 = 1_000_000;
+const MAX_KEYS: u64 = 1_000_000;
 
 /// Attempts of a batch, and of a key in it.
 const CHECK_TRIES: u32 = 10;
@@ -203,7 +203,7 @@ pub(crate) struct Check {
 
 impl Check {
     /// Fails if keys are missing or have siblings.
-    pub(crate) fn judge(&self) -> Outcome<()> {
+    pub(crate) fn verify(&self) -> Outcome<()> {
         if self.missing > 0 {
             let missing = units::plural(self.missing, "acknowledged key");
             return Err(Failure::new(ExitCode::Damaged, format!("{missing} cannot be found")));
@@ -225,12 +225,12 @@ impl Check {
 /// Unavailable when keys cannot be read.
 pub(crate) async fn check(bench: &Arc<Bench>, output: Output) -> Outcome<Check> {
     let given = bench.keys.given();
-    let wanted: Vec<u64> = if given <= MOST {
+    let wanted: Vec<u64> = if given <= MAX_KEYS {
         (0..given).collect()
     } else {
         let mut random = SmallRng::seed_from_u64(bench.options.load.seed);
         let mut drawn = BTreeSet::new();
-        while (drawn.len() as u64) < MOST {
+        while (drawn.len() as u64) < MAX_KEYS {
             drawn.insert(random.random_range(0..given));
         }
         drawn.into_iter().collect()
@@ -318,8 +318,8 @@ mod tests {
     #[test]
     fn siblings_and_missing_keys_fail_a_run() {
         let check = Check { keys: 3, read: 3, siblings: 0, missing: 0 };
-        assert!(check.judge().is_ok());
-        let code = |check: Check| check.judge().expect_err("it fails").code();
+        assert!(check.verify().is_ok());
+        let code = |check: Check| check.verify().expect_err("it fails").code();
         assert_eq!(code(Check { siblings: 1, ..check }), ExitCode::Conflict);
         assert_eq!(code(Check { siblings: 1, missing: 1, ..check }), ExitCode::Damaged);
     }

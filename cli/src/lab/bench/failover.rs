@@ -28,9 +28,9 @@ use crate::lab::bench::arguments::{
     Carrier, ClusterArguments, KeyArguments, LoadArguments, Place, RunArguments,
 };
 use crate::lab::bench::dataset::{Bench, Check, check, kind};
-use crate::lab::bench::failover::convergence::{Course, Together};
+use crate::lab::bench::failover::convergence::{Convergence, Recovery};
 use crate::lab::bench::report::FORMAT;
-use crate::lab::bench::site::{Site, with_several};
+use crate::lab::bench::site::{Site, with_clusters};
 use crate::lab::bench::worker::{KEY_MISSING, Load, NOT_CERTAIN, Phase, Running, alone};
 use crate::lab::bench::workload::Workload;
 use crate::lab::local::LocalCluster;
@@ -143,17 +143,17 @@ struct FailureArguments {
 pub(crate) async fn run(options: &FailoverArguments, output: Output) -> Outcome<ExitCode> {
     let arguments = options.generator()?;
     let places = [arguments.place()];
-    let report = with_several(&places, options.cluster.nodes, async |clusters| {
+    let report = with_clusters(&places, options.cluster.nodes, async |clusters| {
         measure(&mut clusters[0], options, &arguments, output).await
     });
     let report = report.await?;
-    say(&report, output)?;
-    report.judge().map(|()| ExitCode::Success)
+    print(&report, output)?;
+    report.verify().map(|()| ExitCode::Success)
 }
 
 const WARMUP: Duration = Duration::from_secs(2);
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Runs all phases on a cluster that was started for this benchmark.
 ///
@@ -187,19 +187,19 @@ async fn measure(
         wipe(&cluster.directory().join(&name))?;
     }
 
-    let mut together = Together::begin(&client).await;
+    let mut together = Convergence::begin(&client).await;
     let begun = Instant::now();
     let back = course.begin(load, options.longest_return());
     cluster.start(victim)?;
     wait_until_ready(cluster, &[victim]).await?;
     let ready = begun.elapsed();
     let step = Step::begin(output, &format!("{name} is back"), options.longest_return().as_secs());
-    let back = course.until_filled(back, &client, &mut together, &step).await;
+    let back = course.until_rebuilt(back, &client, &mut together, &step).await;
     step.end(&format!("{} failed", units::count(back.failed())));
 
     let step = Step::begin(output, "waiting for convergence", options.push.patience.as_secs());
-    let is_together = watch(&client, &mut together, begun, options.push.patience).await;
-    step.end(if is_together { "converged" } else { "NOT converged" });
+    let has_converged = watch(&client, &mut together, begun, options.push.patience).await;
+    step.end(if has_converged { "converged" } else { "NOT converged" });
     let check = check(&bench, output).await?;
     let alone = Alone::compare(&bench, cluster, victim, output).await?;
     Ok(FailoverReport {
@@ -216,7 +216,7 @@ async fn measure(
         away,
         back,
         ready_seconds: ready.as_secs_f64(),
-        together: together.told(is_together),
+        together: together.summary(has_converged),
         check,
         alone,
     })
@@ -257,19 +257,19 @@ impl Failover<'_> {
     }
 
     /// Continues the load for its minimum time, and until a wiped node is rebuilt.
-    async fn until_filled(
+    async fn until_rebuilt(
         &self,
         mut running: Running,
         client: &Client,
-        together: &mut Together,
+        together: &mut Convergence,
         step: &Step,
     ) -> Phase {
         let (begun, push) = (Instant::now(), &self.options.push);
         while begun.elapsed() < self.options.longest_return() {
-            sleep(LOOK_EVERY).await;
-            together.look(client, begun.elapsed()).await;
-            step.reach_saying(begun.elapsed().as_secs(), together.said());
-            if begun.elapsed() >= push.back && (!push.wipe || together.is_filled()) {
+            sleep(POLL_INTERVAL).await;
+            together.poll(client, begun.elapsed()).await;
+            step.reach_saying(begun.elapsed().as_secs(), together.progress());
+            if begun.elapsed() >= push.back && (!push.wipe || together.is_rebuilt()) {
                 break;
             }
         }
@@ -281,7 +281,7 @@ impl Failover<'_> {
 /// Polls until the replicas have converged. Returns false on timeout.
 async fn watch(
     client: &Client,
-    together: &mut Together,
+    together: &mut Convergence,
     begun: Instant,
     patience: Duration,
 ) -> bool {
@@ -290,8 +290,8 @@ async fn watch(
         if together.is_certain() {
             return true;
         }
-        sleep(LOOK_EVERY).await;
-        together.look(client, begun.elapsed()).await;
+        sleep(POLL_INTERVAL).await;
+        together.poll(client, begun.elapsed()).await;
     }
     false
 }
@@ -309,10 +309,10 @@ fn wipe(directory: &Path) -> Outcome<()> {
 const BATCH: usize = 100;
 
 /// The maximum number of keys compared. Their dots are kept in memory.
-const MOST: u64 = 1_000_000;
+const MAX_KEYS: u64 = 1_000_000;
 
 /// How long a batch is retried. A node needs some seconds to notice that it is alone.
-const ALONE_PATIENCE: Duration = Duration::from_secs(30);
+const ALONE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause before a retry.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -351,13 +351,13 @@ impl Alone {
         let client = Site::of(cluster, bench.options.place(), output).connect_to(&[node]).await?;
         let alone = read(&client.bucket_named(bench.bucket.clone()), &owned, 1, &step).await?;
         let lacking = || owned.iter().filter(|key| together.get(*key) != alone.get(*key));
-        let told = Alone {
+        let summary = Alone {
             keys: owned.len() as u64,
             lacking: lacking().count() as u64,
             first_lacking: lacking().take(NAMED).map(shown).collect(),
         };
-        step.end(&format!("lacks {}", units::count(told.lacking)));
-        Ok(told)
+        step.end(&format!("lacks {}", units::count(summary.lacking)));
+        Ok(summary)
     }
 }
 
@@ -371,7 +371,7 @@ fn owned(bench: &Bench, cluster: &LocalCluster, node: usize) -> Outcome<Vec<Key>
     let id = id.map_err(|error| Failure::usage(error.to_string()))?;
     let client: &Client = &bench.clients[0];
     let topology = client.topology();
-    let keys = (0..bench.keys.given().min(MOST))
+    let keys = (0..bench.keys.given().min(MAX_KEYS))
         .filter_map(|number| Key::new(bench.keys.name(number).into_bytes()).ok());
     let is_owned = |key: &Key| {
         let place = topology.place_of(&bench.bucket, key);
@@ -390,7 +390,7 @@ async fn read(
     let mut dots = BTreeMap::new();
     for batch in keys.chunks(BATCH) {
         let mut left = batch.to_vec();
-        let deadline = Instant::now() + ALONE_PATIENCE;
+        let deadline = Instant::now() + ALONE_TIMEOUT;
         let mut reason = String::new();
         while !left.is_empty() {
             if Instant::now() > deadline {
@@ -448,15 +448,15 @@ struct FailoverReport {
     back: Phase,
     /// From the restart until the node answered.
     ready_seconds: f64,
-    together: Course,
+    together: Recovery,
     check: Check,
     alone: Alone,
 }
 
 impl FailoverReport {
     /// Fails if keys are lost, were reported as not found, have siblings, or have not reached the restarted node.
-    fn judge(&self) -> Outcome<()> {
-        self.check.judge()?;
+    fn verify(&self) -> Outcome<()> {
+        self.check.verify()?;
         let damaged = |message| Err(Failure::new(ExitCode::Damaged, message));
         if self.wrong_not_founds() > 0 {
             let times = units::plural(self.wrong_not_founds(), "time");
@@ -476,12 +476,12 @@ impl FailoverReport {
     }
 
     /// The phases during and after the outage.
-    fn hard(&self) -> [&Phase; 2] {
+    fn disrupted(&self) -> [&Phase; 2] {
         [&self.away, &self.back]
     }
 
     fn failures(&self, kind: &str) -> u64 {
-        self.hard().iter().filter_map(|phase| phase.failures.get(kind)).sum()
+        self.disrupted().iter().filter_map(|phase| phase.failures.get(kind)).sum()
     }
 
     fn wrong_not_founds(&self) -> u64 {
@@ -495,11 +495,13 @@ impl FailoverReport {
 
     /// A one-line summary of the effect on clients.
     fn row(&self) -> String {
-        let gap = self.hard().iter().map(|phase| phase.write_gap_ms).fold(0.0, f64::max);
-        let failed: u64 = self.hard().iter().map(|phase| phase.failed()).sum();
-        let operations: u64 = self.hard().iter().map(|phase| phase.operations()).sum();
-        let hung = self.hard().iter().map(|phase| phase.waited_longer(HUNG_MS)).max().unwrap_or(0);
-        let longest = self.hard().into_iter().filter_map(|phase| phase.waits_ms.last()).copied();
+        let gap = self.disrupted().iter().map(|phase| phase.write_gap_ms).fold(0.0, f64::max);
+        let failed: u64 = self.disrupted().iter().map(|phase| phase.failed()).sum();
+        let operations: u64 = self.disrupted().iter().map(|phase| phase.operations()).sum();
+        let hung =
+            self.disrupted().iter().map(|phase| phase.waited_longer(HUNG_MS)).max().unwrap_or(0);
+        let longest =
+            self.disrupted().into_iter().filter_map(|phase| phase.waits_ms.last()).copied();
         let complete = match self.together.complete_seconds {
             Some(seconds) => format!("the restarted node caught up after {seconds:.1} s"),
             None => "the restarted node did not catch up".to_owned(),
@@ -519,7 +521,7 @@ impl FailoverReport {
     }
 }
 
-fn say(report: &FailoverReport, output: Output) -> Outcome<()> {
+fn print(report: &FailoverReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }

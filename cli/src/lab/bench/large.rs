@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::lab::bench::arguments::{ClusterArguments, Place};
 use crate::lab::bench::plain_copy::PlainCopy;
-use crate::lab::bench::report::{Costs, Header, PATIENCE, number};
+use crate::lab::bench::report::{Costs, Header, TIMEOUT, number};
 use crate::lab::bench::site::{Site, at_site};
 use crate::lab::bench::threads::own_cpu;
 use crate::state::metrics::Moment;
@@ -68,7 +68,7 @@ struct WorkArguments {
 pub(crate) async fn run(options: &LargeArguments, output: Output) -> Outcome<ExitCode> {
     let place = Place { cluster: &options.cluster, connection: &options.connection };
     let report = at_site(place, output, async |site| measure(&site, &options.work, output).await);
-    say(&report.await?, output)?;
+    print(&report.await?, output)?;
     Ok(ExitCode::Success)
 }
 
@@ -156,9 +156,9 @@ impl Run<'_> {
     where
         F: Future<Output = Outcome<()>> + Send + 'static,
     {
-        let (before, own) = (Moment::ask(self.client, None, PATIENCE).await, own_cpu());
+        let (before, own) = (Moment::ask(self.client, None, TIMEOUT).await, own_cpu());
         let mb_per_s = self.all(title, operation).await?;
-        let (after, own) = (Moment::ask(self.client, None, PATIENCE).await, own_cpu() - own);
+        let (after, own) = (Moment::ask(self.client, None, TIMEOUT).await, own_cpu() - own);
         let costs = Costs::between(&before, &after, mb_per_s);
         let gigabytes = (self.work.count * self.work.value_mib * MIB) as f64 / 1e9;
         Ok(Speed {
@@ -252,7 +252,7 @@ fn another(number: u64) -> Failure {
     )
 }
 
-fn say(report: &LargeReport, output: Output) -> Outcome<()> {
+fn print(report: &LargeReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }
@@ -302,7 +302,7 @@ mod tests {
     use crate::terminal::output::Style;
 
     #[test]
-    fn a_speed_is_told_beside_the_plain_copy_where_there_was_one() {
+    fn throughput_is_compared_with_the_plain_copy_if_there_is_one() {
         let speed = |plain_copy_mb_per_s| Speed {
             mb_per_s: 150.0,
             plain_copy_mb_per_s,

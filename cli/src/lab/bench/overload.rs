@@ -27,7 +27,7 @@ use crate::lab::bench::arguments::{
 };
 use crate::lab::bench::dataset::{Bench, check};
 use crate::lab::bench::overload::memory::Watch;
-use crate::lab::bench::overload::verdict::{Course, OverloadReport, flaw, judge, say};
+use crate::lab::bench::overload::verdict::{Measurements, OverloadReport, flaw, print, verify};
 use crate::lab::bench::report::Header;
 use crate::lab::bench::site::{Site, at_site};
 use crate::lab::bench::worker::{Load, Phase, Running, alone};
@@ -58,7 +58,7 @@ pub(crate) struct OverloadArguments {
     #[arg(value_enum, value_name = "WORKLOAD", default_value = "put")]
     workload: Workload,
     #[command(flatten)]
-    push: PushArguments,
+    push: OverloadLoad,
     #[command(flatten)]
     keys: KeyArguments,
     #[command(flatten)]
@@ -86,7 +86,7 @@ impl OverloadArguments {
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Load")]
-struct PushArguments {
+struct OverloadLoad {
     /// How long the overload lasts
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
     time: Duration,
@@ -111,7 +111,7 @@ struct PushArguments {
     seed: u64,
 }
 
-impl PushArguments {
+impl OverloadLoad {
     fn most_in_flight(&self) -> u32 {
         self.in_flight.iter().copied().max().unwrap_or(1)
     }
@@ -133,15 +133,15 @@ pub(crate) async fn run(options: &OverloadArguments, output: Output) -> Outcome<
         measure(&site, options, &arguments, output).await
     });
     let report = report.await?;
-    say(&report, output)?;
-    report.judge().map(|()| ExitCode::Success)
+    print(&report, output)?;
+    report.verify().map(|()| ExitCode::Success)
 }
 
 /// Normal load, as a fraction of the peak.
 const USUAL: f64 = 0.4;
 
 /// Bounds the generator's memory: each operation in flight takes a few KiB.
-const MOST_IN_FLIGHT: u64 = 100_000;
+const MAX_IN_FLIGHT: u64 = 100_000;
 
 /// Overloads a cluster.
 ///
@@ -157,7 +157,7 @@ async fn measure(
     let connections = usize::from(push.connections);
     let bench = Bench::prepare(site, arguments, output).await?;
     #[cfg(target_os = "linux")]
-    processors::part(site.pids().into_values());
+    processors::pin(site.pids().into_values());
     let watch = Watch::begin(bench.clients[0].clone(), site.pids());
 
     let peaks = peaks(&bench, push, output).await?;
@@ -167,7 +167,7 @@ async fn measure(
         Load { rate: Some((rate as u64).max(1)), in_flight, within: push.deadline }
     };
     // All operations may be in flight on one connection. Rejecting the excess is the node's job.
-    let one_go = |config: Config| config.attempts(1).in_flight(MOST_IN_FLIGHT as usize);
+    let one_go = |config: Config| config.attempts(1).in_flight(MAX_IN_FLIGHT as usize);
     let eager = site.connect(connections, |config| one_go(config).deadline(push.deadline)).await?;
     let eager = Arc::new(bench.over(eager, push.deadline));
     let usual = open(per_second * USUAL);
@@ -190,7 +190,7 @@ async fn measure(
     let after = after.finish().await;
 
     let check = check(&bench, output).await?;
-    let course = Course { peak: per_second, before, during, after, memory };
+    let course = Measurements { peak: per_second, before, during, after, memory };
     Ok(OverloadReport {
         header: Header::of(site, &bench.clients[0]),
         workload: options.workload,
@@ -198,21 +198,21 @@ async fn measure(
         deadline_seconds: push.deadline.as_secs_f64(),
         peaks,
         flaw: flaw(&course),
-        criteria: judge(&course),
+        criteria: verify(&course),
         course,
         check,
     })
 }
 
 /// The concurrency limit of an open loop: all operations scheduled within one deadline.
-fn in_flight(push: &PushArguments, rate: f64) -> u64 {
+fn in_flight(push: &OverloadLoad, rate: f64) -> u64 {
     let lasts = push.deadline + ANSWER_GRACE;
     let due = (rate * lasts.as_secs_f64()) as u64 + u64::from(push.most_in_flight());
-    due.min(MOST_IN_FLIGHT)
+    due.min(MAX_IN_FLIGHT)
 }
 
 /// Runs a closed loop at each concurrency level, because the best level is not known in advance.
-async fn peaks(bench: &Arc<Bench>, push: &PushArguments, output: Output) -> Outcome<Vec<Phase>> {
+async fn peaks(bench: &Arc<Bench>, push: &OverloadLoad, output: Output) -> Outcome<Vec<Phase>> {
     let mut peaks = Vec::new();
     for in_flight in &push.in_flight {
         let load = Load { rate: None, in_flight: *in_flight, within: push.deadline };

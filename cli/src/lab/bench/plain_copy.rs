@@ -63,8 +63,8 @@ impl PlainCopy {
         let started = async {
             let credentials = Credentials::load(certificates)?;
             std::fs::create_dir_all(&directory)?;
-            let keeper = Keeper { thread: own_thread("plain-copy")?, node, credentials, directory };
-            if transport == Transport::Quic { keeper.quic().await } else { keeper.tls().await }
+            let server = Server { thread: own_thread("plain-copy")?, node, credentials, directory };
+            if transport == Transport::Quic { server.quic().await } else { server.tls().await }
         };
         started.await.map_err(|error| failed("cannot be started", &*error))
     }
@@ -104,16 +104,16 @@ fn failed(how: &str, error: &dyn Error) -> Failure {
 }
 
 /// The server. The client detects its failures when a stream ends without a reply.
-struct Keeper {
+struct Server {
     thread: Handle,
     node: NodeId,
     credentials: Credentials,
     directory: PathBuf,
 }
 
-impl Keeper {
+impl Server {
     async fn quic(self) -> Done<PlainCopy> {
-        let Keeper { thread, node, credentials, directory } = self;
+        let Server { thread, node, credentials, directory } = self;
         let mut transport = TransportConfig::default();
         // The connection is idle while the nodes are measured.
         transport.max_idle_timeout(None);
@@ -143,7 +143,7 @@ impl Keeper {
     }
 
     async fn tls(self) -> Done<PlainCopy> {
-        let Keeper { thread, node, credentials, directory } = self;
+        let Server { thread, node, credentials, directory } = self;
         let accepting = TlsAcceptor::from(Arc::new(identity::accept_clients(&credentials)?));
         let listener = thread.spawn(TcpListener::bind(ANY_PORT)).await??;
         let address = listener.local_addr()?;

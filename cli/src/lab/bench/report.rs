@@ -19,7 +19,7 @@ use crate::state::metrics::{Buckets, Interval, Metrics, Moment};
 use crate::terminal::output::{Output, units};
 
 /// The timeout for a node's metrics.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The version of what `--json` prints.
 pub(super) const FORMAT: u32 = 1;
@@ -478,10 +478,10 @@ impl Span {
 }
 
 /// The time between two samples.
-const EVERY: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// One day of samples.
-const MOST_LOOKS: usize = 86_400;
+const MAX_SAMPLES: usize = 86_400;
 
 /// One node in one second.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
@@ -530,13 +530,13 @@ impl Look {
 /// Samples the nodes every second until it is dropped. Seconds without an answer of a node are left out.
 pub(crate) async fn follow(client: &Client, from: Instant, first: &Moment, looks: &mut Vec<Look>) {
     let mut earlier = first.clone();
-    let mut next = from + EVERY;
-    while looks.len() < MOST_LOOKS {
+    let mut next = from + INTERVAL;
+    while looks.len() < MAX_SAMPLES {
         sleep_until(next.into()).await;
-        let later = Moment::ask(client, None, EVERY).await;
+        let later = Moment::ask(client, None, INTERVAL).await;
         looks.push(Look::between(from, &earlier, &later));
         earlier = later;
-        next = (next + EVERY).max(Instant::now());
+        next = (next + INTERVAL).max(Instant::now());
     }
     std::future::pending().await
 }
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_is_of_the_time_since_the_one_before_and_leaves_out_who_is_silent() {
+    fn a_sample_covers_its_interval_and_omits_silent_nodes() {
         let from = Instant::now();
         let earlier = Moment::sample(from, [Some(metrics(10)), Some(metrics(10))]);
         let later = Moment::sample(from + Duration::from_secs(2), [Some(metrics(12)), None]);

@@ -12,7 +12,7 @@ use crate::lab::bench::arguments::RunArguments;
 use crate::lab::bench::dataset::{Bench, check};
 use crate::lab::bench::recorder::Recorder;
 use crate::lab::bench::report::{
-    Cost, Costs, Header, PATIENCE, Report, RunReport, Settings, follow, number, read_again,
+    Cost, Costs, Header, Report, RunReport, Settings, TIMEOUT, follow, number, read_again,
 };
 use crate::lab::bench::site::{Site, at_site};
 use crate::lab::bench::threads::own_cpu;
@@ -50,8 +50,8 @@ pub(crate) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
         write_text(path, &report.page())?;
         output.remark(&format!("the page is in {}", path.display()));
     }
-    say(&report, output)?;
-    report.check.judge().map(|()| ExitCode::Success)
+    print(&report, output)?;
+    report.check.verify().map(|()| ExitCode::Success)
 }
 
 async fn measure(site: &Site<'_>, options: &RunArguments, output: Output) -> Outcome<RunReport> {
@@ -97,13 +97,13 @@ pub(crate) async fn run_workload(
     }
     let client = &bench.clients[0];
     sleep_until(from.into()).await;
-    let (before, own) = (Moment::ask(client, None, PATIENCE).await, own_cpu());
+    let (before, own) = (Moment::ask(client, None, TIMEOUT).await, own_cpu());
     let (mut looks, name) = (Vec::new(), workload.name());
     tokio::select! {
         () = wait(&mut workers, &work, until, &name, output) => {}
         () = follow(client, from, &before, &mut looks) => {}
     }
-    let (after, own) = (Moment::ask(client, None, PATIENCE).await, own_cpu() - own);
+    let (after, own) = (Moment::ask(client, None, TIMEOUT).await, own_cpu() - own);
     let unbegun = drain(&mut workers, &work).await;
 
     let settings = Settings::of(&bench.options, workload, &work, bench.value.len());
@@ -211,7 +211,7 @@ async fn wait(
     }
 }
 
-fn say(report: &RunReport, output: Output) -> Outcome<()> {
+fn print(report: &RunReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }

@@ -34,14 +34,14 @@ pub(crate) async fn at_site<T>(
     let Some(nodes) = place.cluster.nodes else {
         return work(Site { own: None, place, output }).await;
     };
-    with_several(&[place], nodes, async |own| work(Site::of(&own[0], place, output)).await).await
+    with_clusters(&[place], nodes, async |own| work(Site::of(&own[0], place, output)).await).await
 }
 
 /// Starts a cluster of `nodes` nodes for each place, runs `work` on them, and stops them, even after an error.
 ///
 /// # Errors
 /// The nodes do not start or stop, or `work` fails.
-pub(crate) async fn with_several<T>(
+pub(crate) async fn with_clusters<T>(
     places: &[Place<'_>],
     nodes: u16,
     work: impl AsyncFnOnce(&mut [LocalCluster]) -> Outcome<T>,

@@ -10,7 +10,7 @@ use crate::lab::bench::dataset::{Bench, Check, check};
 use crate::lab::bench::recorder::median;
 use crate::lab::bench::report::{FORMAT, Report, number, read_again};
 use crate::lab::bench::run::run_workload;
-use crate::lab::bench::site::{Site, with_several};
+use crate::lab::bench::site::{Site, with_clusters};
 use crate::lab::bench::workload::Workload;
 use crate::lab::local::LocalCluster;
 use crate::terminal::exit_code::ExitCode;
@@ -137,13 +137,13 @@ pub(super) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
     let each: Vec<_> = options.keys.sizes.iter().map(|keys| of_size(options, *keys)).collect();
     let places: Vec<_> = each.iter().map(RunArguments::place).collect();
     let report =
-        with_several(&places, nodes, async |clusters| measure(clusters, &each, output).await);
+        with_clusters(&places, nodes, async |clusters| measure(clusters, &each, output).await);
     let report = report.await?;
-    say(&report, output)?;
+    print(&report, output)?;
     // Missing keys take precedence over siblings, across all sizes.
     let checks = report.sizes.iter().map(|size| size.check);
     let worst = checks.max_by_key(|check| (check.missing, check.siblings));
-    worst.unwrap_or_default().judge().map(|()| ExitCode::Success)
+    worst.unwrap_or_default().verify().map(|()| ExitCode::Success)
 }
 
 /// Checks that the arguments allow a comparison, and returns the number of nodes per cluster.
@@ -180,7 +180,7 @@ fn of_size(options: &RunArguments, keys: u64) -> RunArguments {
     options
 }
 
-fn say(report: &SizesReport, output: Output) -> Outcome<()> {
+fn print(report: &SizesReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }

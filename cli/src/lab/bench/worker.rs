@@ -222,7 +222,7 @@ impl Running {
 const SCAN_KEYS: u32 = 100;
 
 /// How much longer than its deadline a write counts as in flight: the time to send and read it on overloaded machines.
-const ON_ITS_WAY: Duration = Duration::from_secs(1);
+const IN_FLIGHT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The failure kind of a definite not-found for an acknowledged key.
 pub(crate) const KEY_MISSING: &str = "KeyMissing";
@@ -240,7 +240,7 @@ pub(crate) struct Work {
     /// How many owners a key has.
     owners: Option<u8>,
     /// How long a key is not written after a write with unknown outcome.
-    rest: Duration,
+    cooldown: Duration,
     pub(crate) pace: Pace,
     pub(crate) recorder: Recorder,
     /// Reads that were needed before a write, because the last reply of the key was not known.
@@ -264,7 +264,7 @@ impl Work {
             value: bench.value.clone(),
             options: bench.options.keys.clone(),
             owners: bench.owners(),
-            rest: bench.deadline + ON_ITS_WAY,
+            cooldown: bench.deadline + IN_FLIGHT_MARGIN,
             pace,
             recorder,
             read_again: AtomicU64::new(0),
@@ -385,7 +385,7 @@ impl Work {
         match error.class() {
             ErrorClass::Unavailable => self.keys.written(key, Known::Context(context)),
             _ if error.is_not_applied() => self.keys.written(key, Known::Nothing),
-            _ => self.keys.rest(key, Instant::now() + self.rest),
+            _ => self.keys.cooldown(key, Instant::now() + self.cooldown),
         }
         Err(kind(&error))
     }

@@ -163,7 +163,7 @@ impl Known {
 }
 
 /// At most one in this many keys cools down at a time. Half of the keys may have a write in flight, and some must remain writable.
-const RESTING: usize = 4;
+const COOLING_SHARE: usize = 4;
 
 #[derive(Debug, Default)]
 struct State {
@@ -172,11 +172,11 @@ struct State {
     /// Keys that have a write in flight or are cooling down.
     busy: BTreeSet<u64>,
     /// Keys that cool down after an indeterminate write, ordered by the end of the cooldown.
-    resting: VecDeque<(Instant, u64)>,
+    cooling: VecDeque<(Instant, u64)>,
     /// The number of keys allocated, including the initial ones.
     given: u64,
     /// New keys that are not acknowledged yet.
-    coming: BTreeSet<u64>,
+    pending: BTreeSet<u64>,
     /// New keys whose put failed: they may be there or not.
     doubtful: BTreeSet<u64>,
     redrawn: u64,
@@ -219,7 +219,7 @@ impl Keys {
         distribution.draw(readable.max(1), random)
     }
 
-    /// Reserves a key for an overwrite, until [`Keys::written`] or [`Keys::rest`] releases it.
+    /// Reserves a key for an overwrite, until [`Keys::written`] or [`Keys::cooldown`] releases it.
     pub(crate) fn take(
         &self,
         distribution: Distribution,
@@ -247,12 +247,12 @@ impl Keys {
 
     /// Blocks writes to a key until `until`, because an indeterminate write may still be in flight. If too many keys are blocked, the
     /// oldest is released early, at the risk of a sibling.
-    pub(crate) fn rest(&self, key: u64, until: Instant) {
+    pub(crate) fn cooldown(&self, key: u64, until: Instant) {
         let mut state = self.state();
         state.known[key as usize] = Known::Doubt;
-        state.resting.push_back((until, key));
-        if state.resting.len() > state.known.len() / RESTING
-            && let Some((_, early)) = state.resting.pop_front()
+        state.cooling.push_back((until, key));
+        if state.cooling.len() > state.known.len() / COOLING_SHARE
+            && let Some((_, early)) = state.cooling.pop_front()
         {
             state.busy.remove(&early);
         }
@@ -270,14 +270,14 @@ impl Keys {
         let mut state = self.state();
         let key = state.given;
         state.given += 1;
-        state.coming.insert(key);
+        state.pending.insert(key);
         key
     }
 
     /// A new key's put has ended.
     pub(crate) fn inserted(&self, key: u64, is_certain: bool) {
         let mut state = self.state();
-        state.coming.remove(&key);
+        state.pending.remove(&key);
         if !is_certain {
             state.doubtful.insert(key);
         }
@@ -296,24 +296,24 @@ impl Keys {
     /// Whether the key of a given number must be there.
     pub(crate) fn is_certain(&self, key: u64) -> bool {
         let state = self.state();
-        !state.doubtful.contains(&key) && !state.coming.contains(&key)
+        !state.doubtful.contains(&key) && !state.pending.contains(&key)
     }
 }
 
 impl State {
     /// Releases the keys whose cooldown is over.
     fn wake(&mut self, now: Instant) {
-        while let Some((until, key)) = self.resting.front().copied()
+        while let Some((until, key)) = self.cooling.front().copied()
             && until <= now
         {
-            self.resting.pop_front();
+            self.cooling.pop_front();
             self.busy.remove(&key);
         }
     }
 
     /// Keys below this number have been acknowledged, or have failed.
     fn readable(&self) -> u64 {
-        self.coming.first().copied().unwrap_or(self.given)
+        self.pending.first().copied().unwrap_or(self.given)
     }
 }
 
@@ -405,21 +405,21 @@ mod tests {
     }
 
     #[test]
-    fn a_key_whose_write_may_still_be_on_its_way_rests_and_is_in_doubt_then() {
+    fn an_indeterminate_write_blocks_its_key_until_the_cooldown_ends() {
         let keys = Keys::new(8, true);
         let mut random = SmallRng::seed_from_u64(3);
         let now = Instant::now();
         let after = |ms| now + Duration::from_millis(ms);
         let mut take = |at| keys.take(Distribution::Uniform, &mut random, at);
         let first = take(now).0;
-        keys.rest(first, after(10));
+        keys.cooldown(first, after(10));
         let others: BTreeSet<u64> = (0..7).map(|_| take(after(9)).0).collect();
         assert!(!others.contains(&first), "{others:?}");
         let (key, known) = take(after(10));
         assert_eq!(key, first);
         assert!(matches!(known, Known::Doubt));
         for key in 0..3 {
-            keys.rest(key, after(20));
+            keys.cooldown(key, after(20));
         }
         let (key, known) = take(after(11));
         assert_eq!(key, 0, "the first of too many");

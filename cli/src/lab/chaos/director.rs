@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use crate::lab::chaos::operator;
 use crate::lab::chaos::relay::{Link, Relay};
 use crate::lab::chaos::site::Site;
-use crate::lab::chaos::state::{Scene, Setup, Standing};
+use crate::lab::chaos::state::{NodeState, RunState, Setup};
 use crate::lab::local::LocalCluster;
 use crate::lab::local::process::{Launch, how_it_ended};
 use crate::lab::local::ready::wait_until_ready;
@@ -29,12 +29,12 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// Time allowed for a clean shutdown: slightly more than the node's own limit.
-const STOP_PATIENCE: Duration = Duration::from_secs(12);
+const STOP_TIMEOUT: Duration = Duration::from_secs(12);
 
 pub(super) struct Director {
     cluster: LocalCluster,
     relay: Relay,
-    scene: Rc<Scene>,
+    state: Rc<RunState>,
     /// How each node is started next.
     launches: Vec<Launch>,
     /// The most recent layout change. The next one waits for it.
@@ -46,12 +46,16 @@ pub(super) struct Director {
 }
 
 impl Director {
-    pub(super) fn new(Site { cluster, relay }: Site, scene: &Rc<Scene>, setup: &Setup) -> Director {
+    pub(super) fn new(
+        Site { cluster, relay }: Site,
+        state: &Rc<RunState>,
+        setup: &Setup,
+    ) -> Director {
         let options = setup.planted.map(|bug| vec!["--planted".to_owned(), bug.name().to_owned()]);
         let launch = Launch { program: setup.from.clone(), options: options.unwrap_or_default() };
         let launches = vec![launch; cluster.nodes().len()];
-        let (scene, (change, disks, left_out)) = (Rc::clone(scene), Default::default());
-        Director { cluster, relay, scene, launches, change, disks, left_out }
+        let (state, (change, disks, left_out)) = (Rc::clone(state), Default::default());
+        Director { cluster, relay, state, launches, change, disks, left_out }
     }
 
     pub(super) fn ids(&self) -> Vec<NodeId> {
@@ -61,8 +65,8 @@ impl Director {
     /// Starts the initial members, then the gateway nodes, and returns the client configuration.
     pub(super) async fn start(&mut self) -> Outcome<Config> {
         let all: Vec<usize> = (0..self.launches.len()).collect();
-        let (founders, doors) = all.split_at(self.scene.scenario.founders());
-        for (nodes, ready) in [(founders, founders), (doors, &all)] {
+        let (founders, gateways) = all.split_at(self.state.scenario.founders());
+        for (nodes, ready) in [(founders, founders), (gateways, &all)] {
             nodes.iter().try_for_each(|node| self.cluster.launch(*node, &self.launches[*node]))?;
             wait_until_ready(&mut self.cluster, ready).await?;
         }
@@ -73,7 +77,7 @@ impl Director {
     /// Kills all nodes at once, starts this one, and returns a client configuration for it.
     pub(super) async fn restart_alone(&mut self, node: usize) -> Outcome<Config> {
         let all = 0..self.launches.len();
-        all.clone().for_each(|other| self.signal(other, Signal::KILL, Standing::Down));
+        all.clone().for_each(|other| self.signal(other, Signal::KILL, NodeState::Down));
         for other in all {
             self.cluster.kill(other).await?;
         }
@@ -81,7 +85,7 @@ impl Director {
         self.cluster.client_config(&[node], None)
     }
 
-    pub(super) fn dismiss(self) -> LocalCluster {
+    pub(super) fn into_cluster(self) -> LocalCluster {
         self.cluster
     }
 
@@ -89,18 +93,18 @@ impl Director {
     pub(super) async fn direct(&mut self, client: &Client, incidents: &[Incident]) -> Outcome<()> {
         let mut moments: Vec<u64> =
             incidents.iter().flat_map(|it| [it.at_us, it.until_us]).collect();
-        moments.push(self.scene.scenario.time_us);
+        moments.push(self.state.scenario.time_us);
         moments.sort_unstable();
         moments.dedup();
-        let mut lasting: Vec<&Incident> = Vec::new();
+        let mut active: Vec<&Incident> = Vec::new();
         for at_us in moments {
-            let due = self.scene.instant(at_us);
-            while !self.disks.is_empty() && Instant::now() < due && !self.scene.is_broken() {
-                self.replace_disk(client, due, &lasting).await?;
+            let due = self.state.instant(at_us);
+            while !self.disks.is_empty() && Instant::now() < due && !self.state.has_failed() {
+                self.replace_disk(client, due, &active).await?;
             }
             tokio::select! {
                 () = sleep_until(due) => {}
-                () = self.mind() => return Ok(()),
+                () = self.supervise() => return Ok(()),
             }
             for incident in incidents.iter().filter(|it| it.until_us == at_us) {
                 self.end(incident).await?;
@@ -108,8 +112,8 @@ impl Director {
             for incident in incidents.iter().filter(|it| it.at_us == at_us) {
                 self.begin(incident).await?;
             }
-            lasting = incidents.iter().filter(|it| it.lasts_at(at_us)).collect();
-            self.set_conditions(&lasting).await;
+            active = incidents.iter().filter(|it| it.lasts_at(at_us)).collect();
+            self.set_conditions(&active).await;
         }
         Ok(())
     }
@@ -119,70 +123,72 @@ impl Director {
         &mut self,
         client: &Client,
         due: Instant,
-        lasting: &[&Incident],
+        active: &[&Incident],
     ) -> Outcome<()> {
         let health = timeout_at(due, Health::ask(client)).await;
         if health.is_ok_and(|health| health.code() == ExitCode::Success)
             && let Some(node) = self.disks.pop_front()
-            && self.standing(node) == Standing::Running
+            && self.node_state(node) == NodeState::Running
         {
             self.wipe(node);
             self.start_again(node, &Deed::Wipe).await?;
-            self.set_conditions(lasting).await;
+            self.set_conditions(active).await;
         }
-        let _ = timeout_at(due.min(Instant::now() + super::watch::EVERY), self.mind()).await;
+        let _ =
+            timeout_at(due.min(Instant::now() + super::watch::INTERVAL), self.supervise()).await;
         Ok(())
     }
 
     fn wipe(&mut self, node: usize) {
-        self.signal(node, Signal::KILL, Standing::Down);
-        self.scene.wipes.borrow_mut()[node] += 1;
+        self.signal(node, Signal::KILL, NodeState::Down);
+        self.state.wipes.borrow_mut()[node] += 1;
     }
 
     /// Reports unexpected process exits as crashes. Returns only when the run has failed.
-    pub(super) async fn mind(&mut self) {
-        while !self.scene.is_broken() {
-            let Ok((node, status)) = timeout(super::watch::EVERY, self.cluster.next_death()).await
+    pub(super) async fn supervise(&mut self) {
+        while !self.state.has_failed() {
+            let Ok((node, status)) =
+                timeout(super::watch::INTERVAL, self.cluster.next_exit()).await
             else {
                 continue;
             };
             if self.cluster.is_gone(node) {
-                self.stand(node, Standing::Gone);
-            } else if self.standing(node) != Standing::Down {
+                self.set_state(node, NodeState::Gone);
+            } else if self.node_state(node) != NodeState::Down {
                 let how = status.map_or_else(|| "unknown cause".to_owned(), how_it_ended);
                 let violation = Violation::new(
                     Property::Crash,
                     format!("the process exited unexpectedly: {how}"),
                 );
-                self.scene.report(Violation { node: Some(node as u16), ..violation });
+                self.state.report(Violation { node: Some(node as u16), ..violation });
             }
         }
     }
 
-    fn standing(&self, node: usize) -> Standing {
-        self.scene.standings.borrow()[node]
+    fn node_state(&self, node: usize) -> NodeState {
+        self.state.node_states.borrow()[node]
     }
 
-    fn stand(&self, node: usize, standing: Standing) {
-        self.scene.standings.borrow_mut()[node] = standing;
+    fn set_state(&self, node: usize, node_state: NodeState) {
+        self.state.node_states.borrow_mut()[node] = node_state;
     }
 
-    fn signal(&mut self, node: usize, signal: Signal, standing: Standing) {
+    fn signal(&mut self, node: usize, signal: Signal, node_state: NodeState) {
         self.cluster.process(node).into_iter().for_each(|process| process.signal(signal));
-        self.stand(node, standing);
+        self.set_state(node, node_state);
     }
 
     fn nodes_of(&self, incident: &Incident) -> Vec<usize> {
         let nodes = incident.nodes.iter().map(|node| usize::from(*node));
-        nodes.filter(|node| self.standing(*node) != Standing::Gone).collect()
+        nodes.filter(|node| self.node_state(*node) != NodeState::Gone).collect()
     }
 
     async fn begin(&mut self, incident: &Incident) -> Outcome<()> {
         for node in self.nodes_of(incident) {
             match incident.deed {
-                Deed::Kill => self.signal(node, Signal::KILL, Standing::Down),
-                Deed::Restart | Deed::Upgrade => self.signal(node, Signal::TERM, Standing::Down),
-                Deed::Pause => self.signal(node, Signal::STOP, Standing::Paused),
+                Deed::Kill => self.signal(node, Signal::KILL, NodeState::Down),
+                Deed::Restart | Deed::Upgrade => self.signal(node, Signal::TERM, NodeState::Down),
+                Deed::Pause => self.signal(node, Signal::STOP, NodeState::Paused),
                 Deed::Wipe => self.wipe(node),
                 Deed::ReplaceDisks => self.disks.push_back(node),
                 _ => {}
@@ -196,19 +202,19 @@ impl Director {
 
     async fn order(&mut self, change: &Change, words: &str) -> Outcome<()> {
         for node in change.leave.iter().filter(|_| change.lost).map(|node| usize::from(*node)) {
-            self.stand(node, Standing::Gone);
+            self.set_state(node, NodeState::Gone);
             self.cluster.kill(node).await?;
         }
         let command = operator::command(&self.cluster, words)?;
-        let (earlier, scene) = (self.change.take(), Rc::clone(&self.scene));
-        scene.changes.set(scene.changes.get() + 1);
+        let (earlier, state) = (self.change.take(), Rc::clone(&self.state));
+        state.changes.set(state.changes.get() + 1);
         self.change = Some(spawn_local(async move {
             if let Some(earlier) = earlier {
                 // A panic has already been printed.
                 let _ = earlier.await;
             }
-            operator::insist(command, &scene).await;
-            scene.changes.set(scene.changes.get() - 1);
+            operator::retry(command, &state).await;
+            state.changes.set(state.changes.get() - 1);
         }));
         Ok(())
     }
@@ -216,7 +222,7 @@ impl Director {
     async fn end(&mut self, incident: &Incident) -> Outcome<()> {
         for node in self.nodes_of(incident) {
             if incident.deed == Deed::Pause {
-                self.signal(node, Signal::CONT, Standing::Running);
+                self.signal(node, Signal::CONT, NodeState::Running);
             } else if incident.deed == Deed::ReplaceDisks && self.disks.contains(&node) {
                 self.disks.retain(|other| *other != node);
                 self.left_out.push((incident.until_us, node as u16));
@@ -229,11 +235,11 @@ impl Director {
 
     async fn start_again(&mut self, node: usize, deed: &Deed) -> Outcome<()> {
         if let Some(process) = self.cluster.process(node)
-            && timeout(STOP_PATIENCE, process.ended()).await.is_err()
+            && timeout(STOP_TIMEOUT, process.ended()).await.is_err()
         {
             let violation =
                 Violation::new(Property::P19, "the node did not shut down in time".to_owned());
-            self.scene.report(Violation { node: Some(node as u16), ..violation });
+            self.state.report(Violation { node: Some(node as u16), ..violation });
             return Ok(());
         }
         let is_new = *deed == Deed::Upgrade && self.launches[node].program.take().is_some();
@@ -248,20 +254,20 @@ impl Director {
             let gone = if path.exists() { fs::remove_dir_all(&path) } else { Ok(()) };
             gone.map_err(|error| Failure::file("remove", &path, &error))?;
         }
-        self.stand(node, Standing::Running);
+        self.set_state(node, NodeState::Running);
         self.cluster.launch(node, &self.launches[node])
     }
 
     /// Sets the network, disk and clock faults from the scenario's `[machines]` and the active incidents.
-    async fn set_conditions(&mut self, lasting: &[&Incident]) {
-        let (machines, nodes) = (self.scene.scenario.machines, self.launches.len());
+    async fn set_conditions(&mut self, active: &[&Incident]) {
+        let (machines, nodes) = (self.state.scenario.machines, self.launches.len());
         // The relay's timer has a resolution of one millisecond.
         let usual_us = machines.network_us.filter(|us| *us >= 1_000).unwrap_or(0);
         let mut links =
             vec![vec![Link { loss: 0.0, delay: Duration::from_micros(usual_us) }; nodes]; nodes];
         let sync_us = machines.disk_us.unwrap_or(0);
-        let mut handicaps = vec![Handicap { sync_us, ..Handicap::default() }; nodes];
-        for incident in lasting {
+        let mut faults = vec![Handicap { sync_us, ..Handicap::default() }; nodes];
+        for incident in active {
             for (from, to) in incident.links(nodes as u16) {
                 let link = &mut links[usize::from(from)][usize::from(to)];
                 match incident.deed {
@@ -271,7 +277,7 @@ impl Director {
                 }
             }
             for node in &incident.nodes {
-                let handicap = &mut handicaps[usize::from(*node)];
+                let handicap = &mut faults[usize::from(*node)];
                 match incident.deed {
                     Deed::SlowDisk { us } => handicap.sync_us = sync_us + us,
                     Deed::FillDisk => handicap.is_full = true,
@@ -280,15 +286,15 @@ impl Director {
                 }
             }
         }
-        for (node, (links, handicap)) in links.into_iter().zip(handicaps).enumerate() {
+        for (node, (links, handicap)) in links.into_iter().zip(faults).enumerate() {
             links
                 .into_iter()
                 .enumerate()
                 .for_each(|(to, link)| self.relay.set(&[node], &[to], link));
-            if self.standing(node) == Standing::Running
+            if self.node_state(node) == NodeState::Running
                 && let Some(process) = self.cluster.process(node)
             {
-                process.impose(handicap).await;
+                process.inject(handicap).await;
             }
         }
     }

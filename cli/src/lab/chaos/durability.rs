@@ -12,8 +12,8 @@ use kvorum_simulations::violation::{Property, Violation};
 use tokio::time::{sleep, timeout};
 
 use crate::lab::chaos::director::Director;
-use crate::lab::chaos::state::{Scene, key};
-use crate::lab::chaos::watch::{COMPLETE_WITHIN, LAST_PATIENCE, Replica};
+use crate::lab::chaos::state::{RunState, key};
+use crate::lab::chaos::watch::{COMPLETE_WITHIN, FINAL_TIMEOUT, Replica};
 use crate::terminal::failure::Outcome;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -21,18 +21,18 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Restarts each node alone and checks it against the `replicas` that it held before.
 pub(super) async fn check(
     director: &mut Director,
-    scene: &Scene,
+    state: &RunState,
     replicas: &[Replica],
 ) -> Outcome<()> {
     for (position, id) in director.ids().into_iter().enumerate() {
         let own: Vec<&Replica> = replicas.iter().filter(|replica| replica.node == id).collect();
-        if own.is_empty() || scene.is_broken() {
+        if own.is_empty() || state.has_failed() {
             continue;
         }
         let config = director.restart_alone(position).await?;
         let lost = tokio::select! {
-            () = director.mind() => break,
-            lost = timeout(COMPLETE_WITHIN, first_lost(config, &scene.bucket, &own)) => lost,
+            () = director.supervise() => break,
+            lost = timeout(COMPLETE_WITHIN, first_lost(config, &state.bucket, &own)) => lost,
         };
         let (property, key, what) = match lost {
             Ok(None) => continue,
@@ -40,7 +40,7 @@ pub(super) async fn check(
             Err(_) => (Property::P19, None, "restarted alone, the node does not answer"),
         };
         let node = Some(position as u16);
-        scene.report(Violation { node, key, ..Violation::new(property, what.to_owned()) });
+        state.report(Violation { node, key, ..Violation::new(property, what.to_owned()) });
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ async fn first_lost(config: Config, bucket: &BucketName, replicas: &[&Replica]) 
     for replica in replicas {
         loop {
             let about = (bucket.clone(), key(replica.key));
-            let reply = client.why_of(replica.node, about, LAST_PATIENCE).await;
+            let reply = client.why_of(replica.node, about, FINAL_TIMEOUT).await;
             let mut reports = reply.into_iter().flat_map(|reply| reply.testimonies);
             match reports.find(|report| report.node == replica.node).map(|report| report.owned) {
                 None | Some(KeptCopy::Unread { .. }) => sleep(RETRY_PAUSE).await,

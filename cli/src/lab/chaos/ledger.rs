@@ -64,17 +64,17 @@ struct Write {
 }
 
 #[derive(Debug, Default)]
-struct Account {
+struct KeyHistory {
     writes: BTreeMap<WriteId, Write>,
     /// The context of the last reply, with the versions that came with it.
     context: Option<(Context, Vec<Dot>)>,
 }
 
-impl Account {
+impl KeyHistory {
     fn acknowledged_before(&self, at_us: i64) -> impl Iterator<Item = (WriteId, &Write)> {
         let writes = self.writes.iter().map(|(id, write)| (*id, write));
         writes.filter(move |(_, write)| {
-            write.acknowledged.is_some_and(|(heard_us, _)| heard_us < at_us)
+            write.acknowledged.is_some_and(|(acked_us, _)| acked_us < at_us)
         })
     }
 }
@@ -94,7 +94,7 @@ pub(super) struct Ledger {
     forbids_stale_reads: bool,
     /// The scenario destroys enough disks to lose every copy of a write.
     may_lose: bool,
-    accounts: Vec<Account>,
+    histories: Vec<KeyHistory>,
     /// Every request, with the time at which it was sent.
     sightings: BTreeMap<WriteId, (Sighting, i64)>,
     lost: BTreeSet<u16>,
@@ -106,7 +106,7 @@ impl Ledger {
             workload: scenario.workload,
             forbids_stale_reads: scenario.forbids_stale_reads(),
             may_lose: script.lost_disks() >= scenario.w.into(),
-            accounts: (0..scenario.workload.keys).map(|_| Account::default()).collect(),
+            histories: (0..scenario.workload.keys).map(|_| KeyHistory::default()).collect(),
             sightings: BTreeMap::new(),
             lost: BTreeSet::new(),
         }
@@ -133,7 +133,7 @@ impl Ledger {
         };
         self.sightings.insert(id, (sighting, sent_us));
         if is_write {
-            self.accounts[usize::from(key)]
+            self.histories[usize::from(key)]
                 .writes
                 .insert(id, Write { sent_us, ..Write::default() });
         }
@@ -141,15 +141,15 @@ impl Ledger {
 
     /// The context to send with a write.
     pub(super) fn context_for(&mut self, request: Request) -> Option<Context> {
-        let account = &mut self.accounts[usize::from(request.key)];
-        let (context, dots) = account.context.clone().filter(|_| request.has_context)?;
-        account.writes.get_mut(&request.id)?.replaces = dots;
+        let history = &mut self.histories[usize::from(request.key)];
+        let (context, dots) = history.context.clone().filter(|_| request.has_context)?;
+        history.writes.get_mut(&request.id)?.replaces = dots;
         Some(context)
     }
 
     /// The dot of the last write of a key that was acknowledged before a time.
     pub(super) fn latest(&self, key: u16, at_us: i64) -> Option<Dot> {
-        let writes = self.accounts[usize::from(key)].acknowledged_before(at_us);
+        let writes = self.histories[usize::from(key)].acknowledged_before(at_us);
         writes.filter_map(|(_, write)| write.acknowledged).max().map(|(_, dot)| dot)
     }
 
@@ -168,12 +168,12 @@ impl Ledger {
             Ended::Failed { .. } => Outcome::Failed,
             _ => Outcome::Ok,
         };
-        let (sent_us, account) = (*sent_us, &mut self.accounts[usize::from(request.key)]);
-        match (ended, account.writes.get_mut(&request.id)) {
+        let (sent_us, history) = (*sent_us, &mut self.histories[usize::from(request.key)]);
+        match (ended, history.writes.get_mut(&request.id)) {
             (Ended::Written(Written { dot, was_repeated, context }), Some(write)) => {
                 (write.acknowledged, write.was_repeated) = (Some((at_us, dot)), was_repeated);
-                account.context =
-                    context.map(|context| (context, vec![dot])).or(account.context.take());
+                history.context =
+                    context.map(|context| (context, vec![dot])).or(history.context.take());
                 Ok(())
             }
             (Ended::Failed { is_certain: true }, Some(write)) => {
@@ -197,7 +197,7 @@ impl Ledger {
         let Reading { lacks, is_certain } = reading?;
         if let (Some(context), Shown::Values(values)) = (&found.context, &found.shown) {
             let dots = values.iter().map(|(dot, _)| *dot).collect();
-            self.accounts[usize::from(request.key)].context = Some((context.clone(), dots));
+            self.histories[usize::from(request.key)].context = Some((context.clone(), dots));
         }
         let Some(lacks) = lacks.filter(|_| is_certain && !self.may_lose) else { return Ok(()) };
         let is_denied =
@@ -212,7 +212,7 @@ impl Ledger {
     }
 
     /// Checks the final read of a key from all its owners.
-    pub(super) fn judge_last(&mut self, key: u16, found: &Found) -> Result<(), Violation> {
+    pub(super) fn check_final(&mut self, key: u16, found: &Found) -> Result<(), Violation> {
         let Reading { lacks, is_certain } = self.read(key, i64::MAX, &found.shown)?;
         match lacks.filter(|_| is_certain) {
             Some(_) if self.may_lose => drop(self.lost.insert(key)),
@@ -227,7 +227,7 @@ impl Ledger {
     /// Checks the owners' final vector clock, which reveals a lost write even if a later write has replaced it.
     pub(super) fn note_clock(&mut self, key: u16, clock: &Clock) {
         let mut dots =
-            self.accounts[usize::from(key)].writes.values().filter_map(|it| it.acknowledged);
+            self.histories[usize::from(key)].writes.values().filter_map(|it| it.acknowledged);
         if self.may_lose && dots.any(|(_, dot)| !clock.covers(dot)) {
             self.lost.insert(key);
         }
@@ -235,10 +235,10 @@ impl Ledger {
 
     /// Checks the properties that even a stale read must satisfy.
     fn read(&mut self, key: u16, sent_us: i64, shown: &Shown) -> Result<Reading, Violation> {
-        let account = &self.accounts[usize::from(key)];
+        let history = &self.histories[usize::from(key)];
         let must: BTreeSet<WriteId> =
-            account.acknowledged_before(sent_us).map(|(id, _)| id).collect();
-        let may = account.writes.iter().filter(|(_, write)| !write.was_refused).map(|(id, _)| *id);
+            history.acknowledged_before(sent_us).map(|(id, _)| id).collect();
+        let may = history.writes.iter().filter(|(_, write)| !write.was_refused).map(|(id, _)| *id);
         let (may, none): (BTreeSet<WriteId>, _) = (may.collect(), BTreeSet::new());
         let lacks = match shown {
             Shown::Values(values) => return self.read_values(key, sent_us, values),
@@ -271,14 +271,14 @@ impl Ledger {
         sent_us: i64,
         values: &[(Dot, Bytes)],
     ) -> Result<Reading, Violation> {
-        let account = &mut self.accounts[usize::from(key)];
+        let history = &mut self.histories[usize::from(key)];
         let property =
             if self.workload.kind == Kind::Large { Property::P15 } else { Property::P13 };
         let mut shown = Vec::new();
         for (_, bytes) in values {
             let is_whole = bytes.len() == self.workload.value_bytes as usize;
             let id = p13_integrity::check(bytes).ok().filter(|_| is_whole);
-            let Some((id, write)) = id.and_then(|id| Some((id, account.writes.get_mut(&id)?)))
+            let Some((id, write)) = id.and_then(|id| Some((id, history.writes.get_mut(&id)?)))
             else {
                 let what = format!(
                     "a read returned {} bytes that were never written to this key",
@@ -295,11 +295,11 @@ impl Ledger {
             shown.push(id);
         }
         let Some((owed, last)) =
-            account.acknowledged_before(sent_us).max_by_key(|(_, it)| it.sent_us)
+            history.acknowledged_before(sent_us).max_by_key(|(_, it)| it.sent_us)
         else {
             return Ok(Reading::default());
         };
-        let writes = || shown.iter().map(|id| &account.writes[id]);
+        let writes = || shown.iter().map(|id| &history.writes[id]);
         let is_older =
             |write: &Write| write.acknowledged.is_some_and(|(at_us, _)| at_us < last.sent_us);
         let lacks = writes().all(is_older).then(|| format!("write {owed}, which was acknowledged"));
@@ -397,18 +397,18 @@ mod tests {
 
     #[test]
     fn a_write_that_is_missing_in_the_end_is_a_violation_unless_its_disks_were_destroyed() {
-        assert_eq!(written("").judge_last(0, &values(&[2])), Ok(()));
-        assert_eq!(written("").judge_last(0, &values(&[1])).unwrap_err().property, Property::P1);
+        assert_eq!(written("").check_final(0, &values(&[2])), Ok(()));
+        assert_eq!(written("").check_final(0, &values(&[1])).unwrap_err().property, Property::P1);
         let wiping = |nodes| format!("[[step]]\nat = \"1s\"\ndo = \"wipe {nodes}\"");
-        assert!(written(&wiping("n1")).judge_last(0, &values(&[1])).is_err());
+        assert!(written(&wiping("n1")).check_final(0, &values(&[1])).is_err());
         let mut ledger = written(&wiping("n1,n2"));
-        assert_eq!(ledger.judge_last(0, &values(&[1])), Ok(()));
+        assert_eq!(ledger.check_final(0, &values(&[1])), Ok(()));
         assert_eq!(ledger.sum_up().1, 1);
     }
 
     #[test]
     fn counters_and_sets_include_each_acknowledged_write_once() {
-        let last = |shown| written("").judge_last(0, &found(shown)).err().map(|it| it.property);
+        let last = |shown| written("").check_final(0, &found(shown)).err().map(|it| it.property);
         let counter =
             |ids: &[u32]| Shown::Counter(ids.iter().map(|id| i128::from(amount(*id))).sum());
         let set = |ids: &[u32]| {

@@ -19,21 +19,21 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::lab::chaos::ledger::{Ended, Found, Shown, Written};
-use crate::lab::chaos::state::{Scene, key};
+use crate::lab::chaos::state::{RunState, key};
 use crate::terminal::failure::{Failure, Outcome};
 
 /// Concurrent requests during the initial load and the final read.
 const AT_ONCE: usize = 64;
 
 /// The deadline of those requests.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request that exceeds its deadline by this much has hung. A piece of a large value may be in flight for a minute.
 const HANGS_AFTER: Duration = Duration::from_secs(120);
 
 /// How a request is sent.
 #[derive(Clone, Copy)]
-struct Terms {
+struct SendOptions {
     deadline: Duration,
     r: u8,
     strict: bool,
@@ -43,34 +43,34 @@ struct Terms {
 
 /// Applies the deadline and strictness to a request of any type.
 macro_rules! on {
-    ($terms:expr, $request:expr) => {{
-        let request = $request.deadline($terms.deadline);
-        if $terms.strict { request.strict() } else { request }
+    ($options:expr, $request:expr) => {{
+        let request = $request.deadline($options.deadline);
+        if $options.strict { request.strict() } else { request }
     }};
 }
 
 /// Splits values into two parts if puts are interrupted, so that one part is stored before the interruption.
-pub(super) fn configure(config: Config, scene: &Scene) -> Config {
-    match scene.scenario.workload.resume_us {
-        Some(_) => config.cut(Cut { part_bytes: part_bytes(scene), ..Cut::default() }),
+pub(super) fn configure(config: Config, state: &RunState) -> Config {
+    match state.scenario.workload.resume_us {
+        Some(_) => config.cut(Cut { part_bytes: part_bytes(state), ..Cut::default() }),
         None => config,
     }
 }
 
-fn part_bytes(scene: &Scene) -> u32 {
-    scene.scenario.workload.value_bytes.div_ceil(2)
+fn part_bytes(state: &RunState) -> u32 {
+    state.scenario.workload.value_bytes.div_ceil(2)
 }
 
 /// Interrupts a put in its second part, and resumes it after a pause.
 async fn resumed(
     bucket: &Bucket,
-    scene: &Scene,
+    state: &RunState,
     request: Request,
-    (terms, pause): (Terms, Duration),
+    (options, pause): (SendOptions, Duration),
 ) -> Result<(NodeId, Written), OperationError> {
-    let value = Bytes::from(value_of(request.id, scene.scenario.workload.value_bytes));
-    let put = || on!(terms, bucket.put_from(key(request.key).to_bytes(), value.clone())).resume();
-    let (interrupt, first_part) = (Arc::new(Notify::new()), u64::from(part_bytes(scene)));
+    let value = Bytes::from(value_of(request.id, state.scenario.workload.value_bytes));
+    let put = || on!(options, bucket.put_from(key(request.key).to_bytes(), value.clone())).resume();
+    let (interrupt, first_part) = (Arc::new(Notify::new()), u64::from(part_bytes(state)));
     let signal = Arc::clone(&interrupt);
     let first = put().watch(move |progress| {
         if matches!(progress, Progress::Stored { bytes } if bytes > first_part) {
@@ -98,20 +98,21 @@ async fn resumed(
 
 async fn write(
     bucket: &Bucket,
-    scene: &Scene,
+    state: &RunState,
     request: Request,
-    terms: Terms,
+    options: SendOptions,
 ) -> Result<(NodeId, Written), OperationError> {
-    let (workload, name) = (scene.scenario.workload, key(request.key).as_bytes().to_vec());
-    if let Some(pause) = terms.resume {
-        return resumed(bucket, scene, request, (terms, pause)).await;
+    let (workload, name) = (state.scenario.workload, key(request.key).as_bytes().to_vec());
+    if let Some(pause) = options.resume {
+        return resumed(bucket, state, request, (options, pause)).await;
     }
     let change = match workload.kind {
         Kind::Set => Operation::Add { elements: vec![request.id.to_be_bytes().to_vec().into()] },
         Kind::Counter => Operation::Increment { by: amount(request.id) },
         Kind::Register | Kind::Large => {
-            let mut put = on!(terms, bucket.put(name, value_of(request.id, workload.value_bytes)));
-            if let Some(context) = scene.ledger.borrow_mut().context_for(request) {
+            let mut put =
+                on!(options, bucket.put(name, value_of(request.id, workload.value_bytes)));
+            if let Some(context) = state.ledger.borrow_mut().context_for(request) {
                 put = put.context(context);
             }
             if let Some(ttl_us) = workload.ttl_us {
@@ -124,19 +125,19 @@ async fn write(
             return Ok((done.node, Written { dot, was_repeated, context }));
         }
     };
-    let done = on!(terms, bucket.update(name, change)).send().await?;
+    let done = on!(options, bucket.update(name, change)).send().await?;
     Ok((done.node, Written { dot: done.dot, was_repeated: done.attempts > 1, context: None }))
 }
 
 async fn read(
     bucket: &Bucket,
-    scene: &Scene,
+    state: &RunState,
     number: u16,
-    terms: Terms,
+    options: SendOptions,
 ) -> Result<(NodeId, Found), OperationError> {
     let name = Bytes::copy_from_slice(key(number).as_bytes());
-    if matches!(scene.scenario.workload.kind, Kind::Set | Kind::Counter) {
-        let done = on!(terms, bucket.read(name).r(terms.r)).send().await?;
+    if matches!(state.scenario.workload.kind, Kind::Set | Kind::Counter) {
+        let done = on!(options, bucket.read(name).r(options.r)).send().await?;
         let (node, is_complete) = (done.node, done.complete);
         let shown = match done.answer.value {
             Some(Joined::Counter { negative, magnitude }) => {
@@ -147,7 +148,7 @@ async fn read(
         };
         return Ok((node, Found { shown, is_complete, context: None }));
     }
-    let done = on!(terms, bucket.get(name.clone()).any_size().r(terms.r)).send().await?;
+    let done = on!(options, bucket.get(name.clone()).any_size().r(options.r)).send().await?;
     let mut values = Vec::new();
     for value in &done.values {
         values.push(bytes_of(bucket, name.clone(), value).await?);
@@ -175,50 +176,55 @@ async fn bytes_of(
 /// Sends a request that was scheduled for `due_us`, and checks its result in the ledger.
 async fn send(
     client: Client,
-    scene: Rc<Scene>,
+    state: Rc<RunState>,
     request: Request,
     due_us: i64,
-    terms: Terms,
+    options: SendOptions,
 ) -> Result<(), OperationError> {
-    let bucket = client.bucket_named(scene.bucket.clone());
-    let now_us = || if due_us < 0 { due_us } else { scene.now_us() as i64 };
-    scene.ledger.borrow_mut().begin(request, due_us, now_us());
+    let bucket = client.bucket_named(state.bucket.clone());
+    let now_us = || if due_us < 0 { due_us } else { state.now_us() as i64 };
+    state.ledger.borrow_mut().begin(request, due_us, now_us());
     let asked = async {
         match request.is_write {
-            true => write(&bucket, &scene, request, terms)
+            true => write(&bucket, &state, request, options)
                 .await
                 .map(|(node, it)| (node, Ended::Written(it))),
-            false => read(&bucket, &scene, request.key, terms)
+            false => read(&bucket, &state, request.key, options)
                 .await
                 .map(|(node, it)| (node, Ended::Found(it))),
         }
     };
-    let Ok(asked) = timeout(terms.deadline + HANGS_AFTER, asked).await else {
+    let Ok(asked) = timeout(options.deadline + HANGS_AFTER, asked).await else {
         let what = format!("request {} is still pending long after its deadline", request.id);
-        scene.report(Violation::new(Property::P19, what).on_key(request.key));
+        state.report(Violation::new(Property::P19, what).on_key(request.key));
         return Ok(());
     };
     let (node, ended, error) = match asked {
         Ok((node, ended)) => (Some(client.topology().name_of(node)), ended, None),
         Err(error) => (None, Ended::Failed { is_certain: error.is_not_applied() }, Some(error)),
     };
-    let node = scene.scenario.nodes.iter().position(|it| Some(&it.name) == node.as_ref());
+    let node = state.scenario.nodes.iter().position(|it| Some(&it.name) == node.as_ref());
     let judged =
-        scene.ledger.borrow_mut().end(request, now_us(), node.map(|node| node as u16), ended);
-    judged.unwrap_or_else(|violation| scene.report(violation.on_key(request.key)));
+        state.ledger.borrow_mut().end(request, now_us(), node.map(|node| node as u16), ended);
+    judged.unwrap_or_else(|violation| state.report(violation.on_key(request.key)));
     error.map_or(Ok(()), Err)
 }
 
 /// Writes each key once, when every node knows the bucket.
-pub(super) async fn fill(client: &Client, scene: &Rc<Scene>, loading: &[Request]) -> Outcome<()> {
+pub(super) async fn fill(
+    client: &Client,
+    state: &Rc<RunState>,
+    loading: &[Request],
+) -> Outcome<()> {
     // A node that does not know the bucket yet would refuse its writes.
     sleep(Duration::from_secs(1)).await;
-    let terms = Terms { deadline: PATIENCE, r: scene.scenario.r, strict: false, resume: None };
-    let at_once = if scene.scenario.workload.kind == Kind::Large { 1 } else { AT_ONCE };
+    let options =
+        SendOptions { deadline: TIMEOUT, r: state.scenario.r, strict: false, resume: None };
+    let at_once = if state.scenario.workload.kind == Kind::Large { 1 } else { AT_ONCE };
     for requests in loading.chunks(at_once) {
         let mut sending = JoinSet::new();
         for request in requests {
-            sending.spawn_local(send(client.clone(), Rc::clone(scene), *request, -1, terms));
+            sending.spawn_local(send(client.clone(), Rc::clone(state), *request, -1, options));
         }
         let sent: Result<(), OperationError> = sending.join_all().await.into_iter().collect();
         sent.map_err(|error| Failure::unavailable(format!("cannot load the keys: {error}")))?;
@@ -227,22 +233,22 @@ pub(super) async fn fill(client: &Client, scene: &Rc<Scene>, loading: &[Request]
 }
 
 /// Sends the requests of the script, and waits for the last one.
-pub(super) async fn run(client: &Client, scene: &Rc<Scene>, requests: &[Request]) {
-    let (scenario, mut sending) = (&scene.scenario, JoinSet::new());
+pub(super) async fn run(client: &Client, state: &Rc<RunState>, requests: &[Request]) {
+    let (scenario, mut sending) = (&state.scenario, JoinSet::new());
     let deadline = Duration::from_micros(scenario.workload.timeout_us);
     let resume = scenario.workload.resume_us.map(Duration::from_micros);
-    for request in requests.iter().take_while(|_| !scene.is_broken()) {
-        let due = scene.instant(request.at_us);
-        if request.at_us > scene.now_us() {
+    for request in requests.iter().take_while(|_| !state.has_failed()) {
+        let due = state.instant(request.at_us);
+        if request.at_us > state.now_us() {
             sleep_until(due).await;
         }
-        let terms = Terms { deadline, r: scenario.r, strict: scenario.strict, resume };
+        let options = SendOptions { deadline, r: scenario.r, strict: scenario.strict, resume };
         sending.spawn_local(send(
             client.clone(),
-            Rc::clone(scene),
+            Rc::clone(state),
             *request,
             request.at_us as i64,
-            terms,
+            options,
         ));
         while sending.try_join_next().is_some() {}
     }
@@ -250,22 +256,23 @@ pub(super) async fn run(client: &Client, scene: &Rc<Scene>, requests: &[Request]
 }
 
 /// Reads every key from all its owners. Nothing that was acknowledged may be missing.
-pub(super) async fn read_all(client: &Client, scene: &Rc<Scene>) {
-    let terms = Terms { deadline: PATIENCE, r: scene.scenario.n, strict: true, resume: None };
-    let keys: Vec<u16> = (0..scene.scenario.workload.keys).collect();
-    for keys in keys.chunks(AT_ONCE).take_while(|_| !scene.is_broken()) {
+pub(super) async fn read_all(client: &Client, state: &Rc<RunState>) {
+    let options =
+        SendOptions { deadline: TIMEOUT, r: state.scenario.n, strict: true, resume: None };
+    let keys: Vec<u16> = (0..state.scenario.workload.keys).collect();
+    for keys in keys.chunks(AT_ONCE).take_while(|_| !state.has_failed()) {
         let mut reading = JoinSet::new();
         for number in keys.iter().copied() {
-            let (bucket, scene) = (client.bucket_named(scene.bucket.clone()), Rc::clone(scene));
+            let (bucket, state) = (client.bucket_named(state.bucket.clone()), Rc::clone(state));
             reading.spawn_local(async move {
-                let judged = match read(&bucket, &scene, number, terms).await {
-                    Ok((_, found)) => scene.ledger.borrow_mut().judge_last(number, &found),
+                let judged = match read(&bucket, &state, number, options).await {
+                    Ok((_, found)) => state.ledger.borrow_mut().check_final(number, &found),
                     Err(error) => Err(Violation::new(
                         Property::P19,
                         format!("the final read failed: {error}"),
                     )),
                 };
-                judged.unwrap_or_else(|violation| scene.report(violation.on_key(number)));
+                judged.unwrap_or_else(|violation| state.report(violation.on_key(number)));
             });
         }
         reading.join_all().await;

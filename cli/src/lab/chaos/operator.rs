@@ -8,14 +8,14 @@ use tokio::process::Command;
 use tokio::time::sleep;
 
 use crate::admin::create::CLIENT_DIRECTORY;
-use crate::lab::chaos::state::Scene;
+use crate::lab::chaos::state::RunState;
 use crate::lab::chaos::watch::COMPLETE_WITHIN;
 use crate::lab::local::LocalCluster;
 use crate::lab::local::process::own_binary;
 use crate::terminal::failure::Outcome;
 
 /// The pause before a retry. A node that the change needs may be down, or its failure may not have been detected yet.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Builds the command for this cluster, overriding any cluster in the user's settings.
 pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
@@ -31,8 +31,8 @@ pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
 }
 
 /// Retries the command until it succeeds. A refusal long after the last fault violates P10, unless the script has destroyed disks.
-pub(super) async fn insist(mut command: Command, scene: &Scene) {
-    let end_us = scene.scenario.time_us + COMPLETE_WITHIN.as_micros() as u64 / 2;
+pub(super) async fn retry(mut command: Command, state: &RunState) {
+    let end_us = state.scenario.time_us + COMPLETE_WITHIN.as_micros() as u64 / 2;
     loop {
         let said = match command.output().await {
             Ok(output) if output.status.success() => return,
@@ -43,15 +43,15 @@ pub(super) async fn insist(mut command: Command, scene: &Scene) {
                 .to_owned(),
             Err(error) => error.to_string(),
         };
-        if scene.now_us() > end_us && scene.destroys {
-            return drop(scene.refusal.replace(Some(said)));
+        if state.now_us() > end_us && state.destroys {
+            return drop(state.refusal.replace(Some(said)));
         }
-        if scene.now_us() > end_us {
-            return scene.report(Violation::new(
+        if state.now_us() > end_us {
+            return state.report(Violation::new(
                 Property::P10,
                 format!("a layout change keeps failing: {said}"),
             ));
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_PAUSE).await;
     }
 }

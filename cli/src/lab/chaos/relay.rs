@@ -60,16 +60,16 @@ impl Relay {
         let addresses = {
             let _entered = runtime.enter();
             let open = |to| {
-                let ways = Ways {
+                let routes = Routes {
                     nodes: nodes.clone(),
                     links: Arc::clone(&links),
                     to,
-                    door: socket()?,
+                    inbound: socket()?,
                     seed,
                 };
                 let sockets = nodes.iter().map(|_| socket()).collect::<io::Result<_>>()?;
-                let address = ways.door.local_addr()?;
-                runtime.spawn(ways.carry(sockets));
+                let address = routes.inbound.local_addr()?;
+                runtime.spawn(routes.carry(sockets));
                 Ok((ports[to], address))
             };
             (0..nodes.len()).map(open).collect::<io::Result<_>>()
@@ -127,55 +127,55 @@ fn socket() -> io::Result<Arc<UdpSocket>> {
 }
 
 /// The routes to one node and back.
-struct Ways {
+struct Routes {
     nodes: Vec<SocketAddr>,
     links: Links,
     to: usize,
     /// Receives the packets addressed to the node.
-    door: Arc<UdpSocket>,
+    inbound: Arc<UdpSocket>,
     seed: u64,
 }
 
-impl Ways {
+impl Routes {
     /// Forwards packets. `sockets` has one socket per sender.
     async fn carry(self, sockets: Vec<Arc<UdpSocket>>) {
         for (from, socket) in sockets.iter().enumerate() {
-            let way = self.way(self.to, from, Arc::clone(&self.door));
-            tokio::spawn(back(Arc::clone(socket), way));
+            let route = self.route(self.to, from, Arc::clone(&self.inbound));
+            tokio::spawn(back(Arc::clone(socket), route));
         }
-        let mut ways: Vec<Way> = sockets
+        let mut routes: Vec<Route> = sockets
             .into_iter()
             .enumerate()
-            .map(|(from, socket)| self.way(from, self.to, socket))
+            .map(|(from, socket)| self.route(from, self.to, socket))
             .collect();
         let mut packet = vec![0; PACKET_BYTES];
         loop {
-            let Ok((length, sender)) = self.door.recv_from(&mut packet).await else { continue };
+            let Ok((length, sender)) = self.inbound.recv_from(&mut packet).await else { continue };
             if let Some(from) = self.nodes.iter().position(|node| *node == sender) {
-                ways[from].pass(&packet[..length]).await;
+                routes[from].pass(&packet[..length]).await;
             }
         }
     }
 
-    fn way(&self, from: usize, to: usize, socket: Arc<UdpSocket>) -> Way {
+    fn route(&self, from: usize, to: usize, socket: Arc<UdpSocket>) -> Route {
         let number = (from * self.nodes.len() + to) as u64;
         // A link has two routes, depending on which of its nodes dialled.
         let random = SmallRng::seed_from_u64(self.seed ^ number << 1 ^ u64::from(to == self.to));
-        Way { from, to, address: self.nodes[to], socket, links: Arc::clone(&self.links), random }
+        Route { from, to, address: self.nodes[to], socket, links: Arc::clone(&self.links), random }
     }
 }
 
 /// Forwards a node's replies to the peer that dialled it.
-async fn back(socket: Arc<UdpSocket>, mut way: Way) {
+async fn back(socket: Arc<UdpSocket>, mut route: Route) {
     let mut packet = vec![0; PACKET_BYTES];
     loop {
         let Ok((length, _)) = socket.recv_from(&mut packet).await else { continue };
-        way.pass(&packet[..length]).await;
+        route.pass(&packet[..length]).await;
     }
 }
 
 /// One direction between two nodes.
-struct Way {
+struct Route {
     from: usize,
     to: usize,
     address: SocketAddr,
@@ -185,7 +185,7 @@ struct Way {
     random: SmallRng,
 }
 
-impl Way {
+impl Route {
     async fn pass(&mut self, packet: &[u8]) {
         let Link { loss, delay } =
             self.links.lock().unwrap_or_else(PoisonError::into_inner)[self.from][self.to];

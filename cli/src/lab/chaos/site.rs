@@ -16,7 +16,7 @@ use crate::admin::create::AUTHORITY_DIRECTORY;
 use crate::lab::chaos::relay::Relay;
 use crate::lab::local::cluster_file::LocalNode;
 use crate::lab::local::process::Access;
-use crate::lab::local::{Founder, LocalCluster, Plan, Sizing, process};
+use crate::lab::local::{InitialMember, LocalCluster, Plan, Sizing, process};
 use crate::terminal::failure::{Failure, Outcome};
 
 /// A cluster whose nodes have not been started.
@@ -25,7 +25,7 @@ pub(super) struct Site {
     pub(super) relay: Relay,
 }
 
-fn founder(node: &Node) -> Founder {
+fn member(node: &Node) -> InitialMember {
     let zone = node.zone.as_ref().and_then(|zone| zone.parse().ok());
     let weight = node.weight.and_then(|weight| Weight::new(weight).ok());
     (node.name.clone(), zone.unwrap_or_default(), weight.unwrap_or_default())
@@ -41,8 +41,8 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
         access: Access::Plaintext,
         sizing: Sizing { partitions: scenario.partitions, store },
     };
-    let (founders, doors) = scenario.nodes.split_at(scenario.founders());
-    let mut cluster = LocalCluster::open_with(&plan, founders.iter().map(founder).collect())?;
+    let (founders, gateways) = scenario.nodes.split_at(scenario.founders());
+    let mut cluster = LocalCluster::open_with(&plan, founders.iter().map(member).collect())?;
     let mut ports: Vec<u16> = cluster.nodes().iter().map(|node| node.peer_port).collect();
     while ports.len() < scenario.nodes.len() {
         // The other nodes' ports also look free until those nodes run.
@@ -57,8 +57,8 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
         let settings = cluster.directory().join(&node.name).join(CONFIG_FILE);
         relay.introduce(&settings).map_err(|error| Failure::file("rewrite", &settings, &error))?;
     }
-    for (door, position) in doors.iter().zip(founders.len()..) {
-        invite(&mut cluster, door, (ports[position], relay.address(position)))?;
+    for (gateway, position) in gateways.iter().zip(founders.len()..) {
+        invite(&mut cluster, gateway, (ports[position], relay.address(position)))?;
     }
     Ok(Site { cluster, relay })
 }
@@ -66,27 +66,27 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
 /// Creates the directory of a node whose ports start at `base`, and whose peers reach it at `relayed`.
 fn invite(
     cluster: &mut LocalCluster,
-    door: &Node,
+    gateway: &Node,
     (base, relayed): (u16, SocketAddr),
 ) -> Outcome<()> {
     let (home, now) = (cluster.directory(), SystemTime::now());
     let first =
         Config::load(&home.join(&cluster.nodes()[0].name)).map_err(|error| refused(&error))?;
     let authority = authority(&home.join(AUTHORITY_DIRECTORY), now)?;
-    let ((name, zone, weight), id) = (founder(door), NodeId(rand::random()));
+    let ((name, zone, weight), id) = (member(gateway), NodeId(rand::random()));
     let guest = Guest { id, name: name.clone(), zone, weight };
     let members = ClusterConfig { joined: true, ..first.cluster };
     let invitation = Invitation::new(members, (guest, None), (&authority, None), now);
     let invitation = invitation.map_err(|error| refused(&error))?;
     let [peers, clients, admin] =
         [0, 1, 2].map(|at| SocketAddr::from((Ipv4Addr::LOCALHOST, base + at)));
-    let told = NodeAddresses {
+    let addresses = NodeAddresses {
         peers: relayed.to_string(),
         clients: clients.to_string(),
         admin: admin.to_string(),
     };
     let config =
-        invitation.settings(told, ListenConfig { peers, clients, admin, dev_plaintext: true });
+        invitation.settings(addresses, ListenConfig { peers, clients, admin, dev_plaintext: true });
     let config = Config { store: first.store, ..config.map_err(|error| refused(&error))? };
     write_invited(&home.join(&name), &invitation, &config).map_err(|error| refused(&error))?;
     cluster.adopt(LocalNode::at(name, id, base))

@@ -45,7 +45,7 @@ impl Setup {
 
 /// The state that the director has put a node in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum NodeState {
     Running,
     Paused,
     Down,
@@ -54,13 +54,13 @@ pub(super) enum Standing {
 }
 
 /// State shared by the director, the load and the watch.
-pub(super) struct Scene {
+pub(super) struct RunState {
     pub(super) scenario: Scenario,
     pub(super) bucket: BucketName,
     /// Time zero of the script: the end of the initial load.
     pub(super) zero: Cell<Instant>,
     pub(super) ledger: RefCell<Ledger>,
-    pub(super) standings: RefCell<Vec<Standing>>,
+    pub(super) node_states: RefCell<Vec<NodeState>>,
     /// How often each node's disk was wiped.
     pub(super) wipes: RefCell<Vec<u32>>,
     /// Layout changes that were requested and have not finished.
@@ -72,15 +72,15 @@ pub(super) struct Scene {
     pub(super) violation: RefCell<Option<Violation>>,
 }
 
-impl Scene {
-    pub(super) fn new(scenario: &Scenario, script: &Script) -> Scene {
+impl RunState {
+    pub(super) fn new(scenario: &Scenario, script: &Script) -> RunState {
         let nodes = scenario.nodes.len();
-        Scene {
+        RunState {
             scenario: scenario.clone(),
             bucket: BUCKET.parse().expect("the name is valid"),
             zero: Cell::new(Instant::now()),
             ledger: RefCell::new(Ledger::new(scenario, script)),
-            standings: RefCell::new(vec![Standing::Running; nodes]),
+            node_states: RefCell::new(vec![NodeState::Running; nodes]),
             wipes: RefCell::new(vec![0; nodes]),
             changes: Cell::new(0),
             destroys: script.lost_disks() > 0,
@@ -105,7 +105,7 @@ impl Scene {
     }
 
     /// Whether the run must stop.
-    pub(super) fn is_broken(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.violation.borrow().is_some() || self.refusal.borrow().is_some()
     }
 }

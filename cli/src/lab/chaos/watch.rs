@@ -16,13 +16,13 @@ use kvorum_simulations::violation::{Property, Violation};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::connect::together;
-use crate::lab::chaos::state::{Scene, Standing, key};
+use crate::lab::chaos::state::{NodeState, RunState, key};
 use crate::state::metrics::{Metrics, Moment};
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Step;
 
 /// The polling interval.
-pub(super) const EVERY: Duration = Duration::from_micros(LOOK_EVERY_US);
+pub(super) const INTERVAL: Duration = Duration::from_micros(LOOK_EVERY_US);
 
 /// Time allowed for recovery after the last fault. It usually takes seconds, but a failed hint delivery backs off for up to 30 s.
 pub(super) const COMPLETE_WITHIN: Duration = Duration::from_secs(90);
@@ -31,10 +31,10 @@ pub(super) const COMPLETE_WITHIN: Duration = Duration::from_secs(90);
 const KEYS_SAMPLED: usize = 32;
 
 /// The timeout of a poll while the script runs.
-const PATIENCE: Duration = Duration::from_millis(150);
+const TIMEOUT: Duration = Duration::from_millis(150);
 
 /// The timeout before and after the script, when no fault is active but the machine may be busy.
-pub(super) const LAST_PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const FINAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One owner's durable record of a key.
 pub(super) struct Replica {
@@ -46,44 +46,44 @@ pub(super) struct Replica {
 
 /// The reports of a key's owners and fallbacks.
 #[derive(Debug, Default)]
-struct Hearing {
+struct KeyReport {
     owners: Vec<NodeId>,
     testimonies: Vec<Testimony>,
     /// A running node that may hold the key has not answered.
     has_gaps: bool,
 }
 
-impl Hearing {
+impl KeyReport {
     /// Queries one running node, and then directly each node that it could not reach.
     async fn of(
         client: Client,
         about: (BucketName, u16),
         running: Vec<NodeId>,
         patience: Duration,
-    ) -> Hearing {
+    ) -> KeyReport {
         let ask = |node: NodeId| {
             let (client, about) = (client.clone(), (about.0.clone(), key(about.1)));
             async move { timeout(patience, client.why_of(node, about, patience / 2)).await.ok()?.ok() }
         };
         let Some(first) = running.get(usize::from(about.1) % running.len().max(1)) else {
-            return Hearing::default();
+            return KeyReport::default();
         };
-        let Some(told) = ask(*first).await else {
-            return Hearing { has_gaps: true, ..Hearing::default() };
+        let Some(reply) = ask(*first).await else {
+            return KeyReport { has_gaps: true, ..KeyReport::default() };
         };
         let silent: Vec<NodeId> =
-            told.silent.iter().map(|it| it.node).filter(|it| running.contains(it)).collect();
-        let mut hearing =
-            Hearing { owners: told.owners, testimonies: told.testimonies, has_gaps: false };
-        for (node, told) in silent.iter().zip(together(silent.iter().copied().map(ask)).await) {
+            reply.silent.iter().map(|it| it.node).filter(|it| running.contains(it)).collect();
+        let mut report =
+            KeyReport { owners: reply.owners, testimonies: reply.testimonies, has_gaps: false };
+        for (node, reply) in silent.iter().zip(together(silent.iter().copied().map(ask)).await) {
             let own =
-                told.and_then(|told| told.testimonies.into_iter().find(|it| it.node == *node));
-            hearing.has_gaps |= own.is_none();
-            hearing.testimonies.extend(own);
+                reply.and_then(|reply| reply.testimonies.into_iter().find(|it| it.node == *node));
+            report.has_gaps |= own.is_none();
+            report.testimonies.extend(own);
         }
-        hearing.has_gaps |=
-            hearing.testimonies.iter().any(|it| matches!(it.owned, KeptCopy::Unread { .. }));
-        hearing
+        report.has_gaps |=
+            report.testimonies.iter().any(|it| matches!(it.owned, KeptCopy::Unread { .. }));
+        report
     }
 
     fn owners_records(&self) -> impl Iterator<Item = (NodeId, &KeptRecord)> {
@@ -111,9 +111,8 @@ impl Hearing {
 }
 
 /// The merged vector clock of a node's replica and hint for a key.
-fn clock_of(testimony: &Testimony) -> Clock {
-    [&testimony.owned, &testimony.hinted].into_iter().fold(Clock::default(), |all, copy| match copy
-    {
+fn clock_of(replica: &Testimony) -> Clock {
+    [&replica.owned, &replica.hinted].into_iter().fold(Clock::default(), |all, copy| match copy {
         KeptCopy::Record(record) => all.merge(&record.clock),
         _ => all,
     })
@@ -133,7 +132,7 @@ fn work_of(metrics: &Metrics) -> Work {
 
 pub(super) struct Watch {
     client: Client,
-    scene: Rc<Scene>,
+    state: Rc<RunState>,
     ids: Vec<NodeId>,
     /// The last vector clock of each sampled key on each node, with the node's wipe count at that time.
     held: BTreeMap<(NodeId, u16), (Clock, u32)>,
@@ -145,20 +144,20 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    pub(super) fn new(client: Client, scene: &Rc<Scene>, ids: Vec<NodeId>) -> Watch {
+    pub(super) fn new(client: Client, state: &Rc<RunState>, ids: Vec<NodeId>) -> Watch {
         let (held, counted, record) = Default::default();
-        Watch { client, scene: Rc::clone(scene), ids, held, counted, trouble: None, record }
+        Watch { client, state: Rc::clone(state), ids, held, counted, trouble: None, record }
     }
 
     pub(super) fn into_record(self) -> Record {
         self.record
     }
 
-    fn those(&self, is_one: impl Fn(Standing) -> bool) -> Vec<NodeId> {
-        let standings = self.scene.standings.borrow();
+    fn nodes_where(&self, is_one: impl Fn(NodeState) -> bool) -> Vec<NodeId> {
+        let node_states = self.state.node_states.borrow();
         self.ids
             .iter()
-            .zip(standings.iter())
+            .zip(node_states.iter())
             .filter(|(_, it)| is_one(**it))
             .map(|(id, _)| *id)
             .collect()
@@ -171,35 +170,35 @@ impl Watch {
     /// Waits until the initial load is fully replicated, then resets the record.
     pub(super) async fn settle(&mut self) -> Outcome<()> {
         let end = Instant::now() + COMPLETE_WITHIN;
-        while self.look(KEYS_SAMPLED, LAST_PATIENCE).await.is_none_or(|look| !look.is_complete) {
+        while self.look(KEYS_SAMPLED, FINAL_TIMEOUT).await.is_none_or(|look| !look.is_complete) {
             if let Some(trouble) = self.trouble.as_ref().filter(|_| Instant::now() > end) {
                 return Err(Failure::unavailable(format!(
                     "the new cluster did not become stable: {}",
                     trouble.what
                 )));
             }
-            sleep(EVERY).await;
+            sleep(INTERVAL).await;
         }
-        self.count_work(LAST_PATIENCE).await;
+        self.count_work(FINAL_TIMEOUT).await;
         self.record = Record::default();
         Ok(())
     }
 
     /// Polls until `is_over`.
     pub(super) async fn keep(&mut self, is_over: impl Fn() -> bool, step: &Step) {
-        while !is_over() && !self.scene.is_broken() {
-            let now_us = self.scene.now_us();
+        while !is_over() && !self.state.has_failed() {
+            let now_us = self.state.now_us();
             step.reach_saying(now_us, format!("{} s", now_us / 1_000_000));
-            self.take_look(PATIENCE).await;
+            self.poll(TIMEOUT).await;
         }
     }
 
     /// Polls until the cluster has recovered and replicated the last writes. A timeout is a violation.
     pub(super) async fn until_complete(&mut self, step: &Step) {
-        let time_us = self.scene.scenario.time_us;
+        let time_us = self.state.scenario.time_us;
         step.reach_saying(time_us, "waiting for repairs".to_owned());
         let (is_fresh_us, end) =
-            (self.scene.now_us() + SETTLED_US, Instant::now() + COMPLETE_WITHIN);
+            (self.state.now_us() + SETTLED_US, Instant::now() + COMPLETE_WITHIN);
         while !self.record.looks.last().is_some_and(|it| it.is_complete && it.at_us > is_fresh_us) {
             if let Some(trouble) = self.trouble.clone().filter(|_| Instant::now() > end) {
                 let what = format!(
@@ -207,33 +206,33 @@ impl Watch {
                     trouble.what,
                     COMPLETE_WITHIN.as_secs()
                 );
-                return self.scene.report(Violation { what, ..trouble });
+                return self.state.report(Violation { what, ..trouble });
             }
-            self.take_look(LAST_PATIENCE).await;
+            self.poll(FINAL_TIMEOUT).await;
         }
-        self.count_work(LAST_PATIENCE).await;
+        self.count_work(FINAL_TIMEOUT).await;
     }
 
     /// Waits until the replicas of every key are equal and synced, and returns them. A timeout violates P2.
     pub(super) async fn compare_owners(&self) -> Vec<Replica> {
-        let keys: Vec<u16> = (0..self.scene.scenario.workload.keys).collect();
+        let keys: Vec<u16> = (0..self.state.scenario.workload.keys).collect();
         let (end, mut replicas) = (Instant::now() + COMPLETE_WITHIN, Vec::new());
-        for keys in keys.chunks(KEYS_SAMPLED).take_while(|_| !self.scene.is_broken()) {
-            let mut hearings = self.hear(keys, LAST_PATIENCE).await;
-            while let Some(at) = hearings.iter().position(|it| !it.has_converged()) {
+        for keys in keys.chunks(KEYS_SAMPLED).take_while(|_| !self.state.has_failed()) {
+            let mut reports = self.query(keys, FINAL_TIMEOUT).await;
+            while let Some(at) = reports.iter().position(|it| !it.has_converged()) {
                 if Instant::now() > end {
                     let what = "the replicas did not converge".to_owned();
-                    self.scene.report(Violation::new(Property::P2, what).on_key(keys[at]));
+                    self.state.report(Violation::new(Property::P2, what).on_key(keys[at]));
                     return replicas;
                 }
-                sleep(EVERY).await;
-                hearings = self.hear(keys, LAST_PATIENCE).await;
+                sleep(INTERVAL).await;
+                reports = self.query(keys, FINAL_TIMEOUT).await;
             }
-            for (&key, hearing) in keys.iter().zip(&hearings) {
-                let clocks = hearing.testimonies.iter().map(clock_of);
+            for (&key, report) in keys.iter().zip(&reports) {
+                let clocks = report.testimonies.iter().map(clock_of);
                 let all = clocks.fold(Clock::default(), |all, clock| all.merge(&clock));
-                self.scene.ledger.borrow_mut().note_clock(key, &all);
-                for (node, KeptRecord { digest, clock, .. }) in hearing.owners_records() {
+                self.state.ledger.borrow_mut().note_clock(key, &all);
+                for (node, KeptRecord { digest, clock, .. }) in report.owners_records() {
                     replicas.push(Replica { node, key, digest: *digest, clock: clock.clone() });
                 }
             }
@@ -241,8 +240,8 @@ impl Watch {
         replicas
     }
 
-    async fn take_look(&mut self, patience: Duration) {
-        let next = self.scene.instant((self.scene.now_us() / LOOK_EVERY_US + 1) * LOOK_EVERY_US);
+    async fn poll(&mut self, patience: Duration) {
+        let next = self.state.instant((self.state.now_us() / LOOK_EVERY_US + 1) * LOOK_EVERY_US);
         let mut look = self.look(KEYS_SAMPLED, patience).await;
         // The sample would usually miss the last few keys that need repair.
         let was_repairing = self.record.looks.last().is_some_and(|it| !it.is_complete);
@@ -256,71 +255,72 @@ impl Watch {
         sleep_until(next).await;
     }
 
-    async fn hear(&self, keys: &[u16], patience: Duration) -> Vec<Hearing> {
-        let running = self.those(|it| it == Standing::Running);
-        let about = |key: &u16| (self.scene.bucket.clone(), *key);
-        let hear = |key| Hearing::of(self.client.clone(), about(key), running.clone(), patience);
-        let mut hearings = Vec::new();
+    async fn query(&self, keys: &[u16], patience: Duration) -> Vec<KeyReport> {
+        let running = self.nodes_where(|it| it == NodeState::Running);
+        let about = |key: &u16| (self.state.bucket.clone(), *key);
+        let query = |key| KeyReport::of(self.client.clone(), about(key), running.clone(), patience);
+        let mut reports = Vec::new();
         for keys in keys.chunks(KEYS_SAMPLED) {
-            hearings.extend(together(keys.iter().map(hear)).await);
+            reports.extend(together(keys.iter().map(query)).await);
         }
-        hearings
+        reports
     }
 
     /// Samples up to `most` keys. Returns `None` if a node stopped or started meanwhile, or no key could be queried.
     async fn look(&mut self, most: usize, patience: Duration) -> Option<Look> {
-        let (at_us, running) = (self.scene.now_us(), self.those(|it| it == Standing::Running));
-        let keys = self.scene.scenario.workload.keys;
+        let (at_us, running) =
+            (self.state.now_us(), self.nodes_where(|it| it == NodeState::Running));
+        let keys = self.state.scenario.workload.keys;
         let keys: Vec<u16> = (0..keys).step_by(usize::from(keys).div_ceil(most)).collect();
         let statuses = together(running.iter().map(|node| {
             let (client, node) = (self.client.clone(), *node);
             async move { timeout(patience, client.status_of(node)).await.ok()?.ok() }
         }));
-        let (statuses, hearings) = tokio::join!(statuses, self.hear(&keys, patience));
-        if running != self.those(|it| it == Standing::Running) {
+        let (statuses, reports) = tokio::join!(statuses, self.query(&keys, patience));
+        if running != self.nodes_where(|it| it == NodeState::Running) {
             return None;
         }
         let settled_us = (at_us as i64 - SETTLED_US as i64).max(0);
-        let heard =
-            keys.iter().zip(&hearings).filter_map(|(key, it)| self.copies(*key, it, settled_us));
-        let heard: Vec<(u16, u8, bool)> = heard.collect();
+        let sampled =
+            keys.iter().zip(&reports).filter_map(|(key, it)| self.copies(*key, it, settled_us));
+        let sampled: Vec<(u16, u8, bool)> = sampled.collect();
         let behind: Vec<u16> =
-            heard.iter().filter(|(.., is_behind)| *is_behind).map(|(key, ..)| *key).collect();
+            sampled.iter().filter(|(.., is_behind)| *is_behind).map(|(key, ..)| *key).collect();
         self.trouble = self.find_trouble(&running, &statuses, &behind);
         let is_silent = statuses.contains(&None)
-            && running.len() == self.those(|it| it != Standing::Gone).len();
+            && running.len() == self.nodes_where(|it| it != NodeState::Gone).len();
         let was_complete = self.record.looks.last().is_some_and(|look| look.is_complete);
         // A node that is briefly slow has lost no data.
-        let is_hiccup = is_silent && was_complete && patience < LAST_PATIENCE;
+        let is_hiccup = is_silent && was_complete && patience < FINAL_TIMEOUT;
         Some(Look {
             at_us,
-            copies: heard.iter().map(|(_, copies, _)| *copies).min().filter(|_| !is_hiccup)?,
-            behind: behind.len() as f64 / heard.len() as f64,
+            copies: sampled.iter().map(|(_, copies, _)| *copies).min().filter(|_| !is_hiccup)?,
+            behind: behind.len() as f64 / sampled.len() as f64,
             hints: statuses.iter().flatten().map(|status| status.node.hinted_keys).sum(),
-            is_changing: self.scene.changes.get() > 0,
+            is_changing: self.state.changes.get() > 0,
             is_complete: self.trouble.is_none(),
         })
     }
 
     /// Counts the running nodes that hold a key's latest settled write. The flag says that an owner lacks it and can still get it.
-    fn copies(&mut self, key: u16, hearing: &Hearing, settled_us: i64) -> Option<(u16, u8, bool)> {
-        let wipes = self.scene.wipes.borrow().clone();
-        for testimony in hearing.testimonies.iter().filter(|_| !hearing.has_gaps) {
-            let held = (clock_of(testimony), wipes[self.position(testimony.node)]);
-            self.held.insert((testimony.node, key), held);
+    fn copies(&mut self, key: u16, report: &KeyReport, settled_us: i64) -> Option<(u16, u8, bool)> {
+        let wipes = self.state.wipes.borrow().clone();
+        for replica in report.testimonies.iter().filter(|_| !report.has_gaps) {
+            let held = (clock_of(replica), wipes[self.position(replica.node)]);
+            self.held.insert((replica.node, key), held);
         }
         let dot =
-            self.scene.ledger.borrow().latest(key, settled_us).filter(|_| !hearing.has_gaps)?;
+            self.state.ledger.borrow().latest(key, settled_us).filter(|_| !report.has_gaps)?;
         let holds = |node: &NodeId| {
             let held = self.held.get(&(*node, key));
             held.is_some_and(|(clock, wiped)| {
                 clock.covers(dot) && *wiped == wipes[self.position(*node)]
             })
         };
-        let gone = self.those(|it| it == Standing::Gone);
-        let lacks = hearing.owners.iter().any(|owner| !holds(owner) && !gone.contains(owner));
-        let copies = hearing.testimonies.iter().filter(|testimony| holds(&testimony.node)).count();
-        Some((key, copies as u8, lacks && !hearing.is_unanimous()))
+        let gone = self.nodes_where(|it| it == NodeState::Gone);
+        let lacks = report.owners.iter().any(|owner| !holds(owner) && !gone.contains(owner));
+        let copies = report.testimonies.iter().filter(|replica| holds(&replica.node)).count();
+        Some((key, copies as u8, lacks && !report.is_unanimous()))
     }
 
     fn find_trouble(
@@ -329,7 +329,7 @@ impl Watch {
         statuses: &[Option<StatusDone>],
         behind: &[u16],
     ) -> Option<Violation> {
-        let present = self.those(|it| it != Standing::Gone);
+        let present = self.nodes_where(|it| it != NodeState::Gone);
         let of_node = |node: &NodeId| {
             let status = running
                 .iter()
@@ -358,7 +358,7 @@ impl Watch {
                 ..Violation::new(Property::P19, what)
             })
         };
-        let changing = (self.scene.changes.get() > 0)
+        let changing = (self.state.changes.get() > 0)
             .then(|| Violation::new(Property::P10, "a layout change is unfinished".to_owned()));
         let lacking = behind.first().map(|key| {
             Violation::new(Property::P2, "an owner still lacks its latest write".to_owned())
@@ -369,16 +369,17 @@ impl Watch {
 
     /// Accumulates the increase of the nodes' counters. The last half second of a killed process is not counted.
     async fn count_work(&mut self, patience: Duration) {
-        let asked = together(self.those(|it| it == Standing::Running).into_iter().map(|node| {
-            let client = self.client.clone();
-            async move { Moment::ask(&client, Some(node), patience).await }
-        }));
-        for told in asked.await.iter().flat_map(|moment| &moment.nodes) {
-            let Ok(metrics) = &told.metrics else { continue };
+        let asked =
+            together(self.nodes_where(|it| it == NodeState::Running).into_iter().map(|node| {
+                let client = self.client.clone();
+                async move { Moment::ask(&client, Some(node), patience).await }
+            }));
+        for reply in asked.await.iter().flat_map(|moment| &moment.nodes) {
+            let Ok(metrics) = &reply.metrics else { continue };
             let (starts, now) =
                 (metrics.sum("kvorum_starts_total", &[]).unwrap_or(0.0) as u64, work_of(metrics));
             let before =
-                self.counted.insert(told.node, (starts, now)).filter(|(then, _)| *then == starts);
+                self.counted.insert(reply.node, (starts, now)).filter(|(then, _)| *then == starts);
             let gained = now.with(before.unwrap_or_default().1, u64::saturating_sub);
             self.record.work = self.record.work.with(gained, u64::saturating_add);
         }

@@ -32,7 +32,7 @@ impl Demo {
         Ok(Demo { client, bucket, output })
     }
 
-    pub(super) fn say(&self, text: &str) {
+    pub(super) fn print(&self, text: &str) {
         if !self.output.is_json() {
             self.output.remark(&format!("      {text}"));
         }

@@ -46,7 +46,7 @@ pub(super) struct Crash {
 struct Write {
     key: Bytes,
     value: Bytes,
-    told: Told,
+    reply: Reply,
     attempts: u32,
 }
 
@@ -115,7 +115,7 @@ impl Crash {
         };
         let enter = |(seen, write): (Seen, Write)| {
             step.advance(1);
-            account.enter(write.told, seen, write.attempts);
+            account.enter(write.reply, seen, write.attempts);
             Ok(())
         };
         each(self.writes.clone(), look, enter).await?;
@@ -133,7 +133,7 @@ impl Crash {
             units::count(account.acknowledged()),
             self.victim_name,
         ));
-        demo.say(&format!(
+        demo.print(&format!(
             "{} reported as not applied (none found), {} uncertain ({} of them found), {} needed a retry",
             units::count(account.not_applied()),
             units::count(account.uncertain()),
@@ -145,7 +145,7 @@ impl Crash {
 
     /// The keys whose writes were acknowledged, with their values.
     pub(super) fn acknowledged(&self) -> impl Iterator<Item = (Bytes, Bytes)> + '_ {
-        let writes = self.writes.iter().filter(|write| write.told == Told::Acknowledged);
+        let writes = self.writes.iter().filter(|write| write.reply == Reply::Acknowledged);
         writes.map(|write| (write.key.clone(), write.value.clone()))
     }
 }
@@ -153,12 +153,12 @@ impl Crash {
 /// One write, and what its client was told.
 async fn write(demo: &Demo, key: String, value: String) -> Write {
     let (key, value) = (Bytes::from(key), Bytes::from(value));
-    let (told, attempts) = match demo.bucket.put(key.clone(), value.clone()).send().await {
-        Ok(reply) => (Told::Acknowledged, reply.attempts),
-        Err(error) if error.is_not_applied() => (Told::NotApplied, error.attempts),
-        Err(error) => (Told::Uncertain, error.attempts),
+    let (reply, attempts) = match demo.bucket.put(key.clone(), value.clone()).send().await {
+        Ok(reply) => (Reply::Acknowledged, reply.attempts),
+        Err(error) if error.is_not_applied() => (Reply::NotApplied, error.attempts),
+        Err(error) => (Reply::Uncertain, error.attempts),
     };
-    Write { key, value, told, attempts }
+    Write { key, value, reply, attempts }
 }
 
 /// What a read of a write's key sees. Keys are written once, so anything but the value or nothing is wrong.
@@ -176,7 +176,7 @@ async fn seen(demo: &Demo, write: &Write) -> Outcome<Seen> {
 
 /// What the client was told about a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum Reply {
     /// Durable on as many nodes as asked.
     Acknowledged,
     /// Not applied anywhere.
@@ -217,17 +217,17 @@ pub(crate) struct Account {
 
 impl Account {
     /// Counts one write.
-    fn enter(&mut self, told: Told, seen: Seen, attempts: u32) {
+    fn enter(&mut self, reply: Reply, seen: Seen, attempts: u32) {
         self.writes += 1;
         self.retried += u64::from(attempts > 1);
-        let column = match (told, seen) {
+        let column = match (reply, seen) {
             (_, Seen::Other) => &mut self.wrong_bytes,
-            (Told::Acknowledged, Seen::Same) => &mut self.acknowledged_found,
-            (Told::Acknowledged, Seen::Absent) => &mut self.acknowledged_lost,
-            (Told::NotApplied, Seen::Same) => &mut self.refused_found,
-            (Told::NotApplied, Seen::Absent) => &mut self.refused_absent,
-            (Told::Uncertain, Seen::Same) => &mut self.uncertain_found,
-            (Told::Uncertain, Seen::Absent) => &mut self.uncertain_absent,
+            (Reply::Acknowledged, Seen::Same) => &mut self.acknowledged_found,
+            (Reply::Acknowledged, Seen::Absent) => &mut self.acknowledged_lost,
+            (Reply::NotApplied, Seen::Same) => &mut self.refused_found,
+            (Reply::NotApplied, Seen::Absent) => &mut self.refused_absent,
+            (Reply::Uncertain, Seen::Same) => &mut self.uncertain_found,
+            (Reply::Uncertain, Seen::Absent) => &mut self.uncertain_absent,
         };
         *column += 1;
     }
@@ -256,7 +256,7 @@ impl Account {
 }
 
 /// How long the last repairs may take after the last read was answered.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How often the node is asked.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -333,7 +333,7 @@ async fn held(demo: &Demo, node: NodeId) -> Outcome<u64> {
     loop {
         match demo.client.status_of(node).await {
             Ok(status) => return Ok(status.node.keys),
-            Err(error) if begun.elapsed() > PATIENCE => {
+            Err(error) if begun.elapsed() > TIMEOUT => {
                 return Err(explain::operation("ask the node", &error, &demo.client.topology()));
             }
             Err(_) => sleep(INTERVAL).await,
@@ -385,7 +385,7 @@ async fn wait_until_held(demo: &Demo, node: NodeId, owns: u64) -> Outcome<u64> {
         if held >= owns {
             return Ok(held);
         }
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             let missing = units::count(owns - held);
             return Err(broken(format!(
                 "after every key was read the node still lacks {missing} of them"
@@ -427,15 +427,15 @@ where
 
 #[cfg(test)]
 mod tests {
-    use super::{Account, Seen, Told, each};
+    use super::{Account, Reply, Seen, each};
     use crate::terminal::failure::Failure;
 
     #[test]
     fn every_write_is_in_exactly_one_column() {
         let mut account = Account::default();
-        for told in [Told::Acknowledged, Told::NotApplied, Told::Uncertain] {
+        for reply in [Reply::Acknowledged, Reply::NotApplied, Reply::Uncertain] {
             for seen in [Seen::Same, Seen::Other, Seen::Absent] {
-                account.enter(told, seen, 1);
+                account.enter(reply, seen, 1);
             }
         }
         assert_eq!((account.writes, account.accounted()), (9, 9));
@@ -443,17 +443,17 @@ mod tests {
 
     #[test]
     fn a_lost_write_a_phantom_and_wrong_bytes_each_break_the_promise() {
-        let kept = |told, seen| {
+        let kept = |reply, seen| {
             let mut account = Account::default();
-            account.enter(told, seen, 2);
+            account.enter(reply, seen, 2);
             account.is_kept()
         };
-        assert!(kept(Told::Acknowledged, Seen::Same));
-        assert!(kept(Told::NotApplied, Seen::Absent));
-        assert!(kept(Told::Uncertain, Seen::Same) && kept(Told::Uncertain, Seen::Absent));
-        assert!(!kept(Told::Acknowledged, Seen::Absent));
-        assert!(!kept(Told::NotApplied, Seen::Same));
-        assert!(!kept(Told::Uncertain, Seen::Other));
+        assert!(kept(Reply::Acknowledged, Seen::Same));
+        assert!(kept(Reply::NotApplied, Seen::Absent));
+        assert!(kept(Reply::Uncertain, Seen::Same) && kept(Reply::Uncertain, Seen::Absent));
+        assert!(!kept(Reply::Acknowledged, Seen::Absent));
+        assert!(!kept(Reply::NotApplied, Seen::Same));
+        assert!(!kept(Reply::Uncertain, Seen::Other));
     }
 
     #[tokio::test]

@@ -112,7 +112,7 @@ impl NodeProcess {
     }
 
     /// Replaces the node's injected disk and clock faults.
-    pub(crate) async fn impose(&mut self, handicap: Handicap) {
+    pub(crate) async fn inject(&mut self, handicap: Handicap) {
         if let Some(lifeline) = &mut self.lifeline {
             // A process that has ended is noticed elsewhere.
             let _ = lifeline.write_all(format!("{}\n", json!(handicap)).as_bytes()).await;
@@ -125,7 +125,7 @@ impl NodeProcess {
     }
 
     /// Kills the process, without waiting for its end.
-    pub(crate) fn ask_to_die(&mut self) {
+    pub(crate) fn start_kill(&mut self) {
         // It may have ended already.
         let _ = self.child.start_kill();
     }
@@ -159,7 +159,7 @@ const MAX_ATTEMPTS: usize = 200;
 const FREE_PORTS: std::ops::Range<u16> = 10_000..32_000;
 
 /// How long a killed process may take to release its ports.
-const LEAVING: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before a port in use is tried again.
 const PORT_INTERVAL: Duration = Duration::from_millis(50);
@@ -201,7 +201,7 @@ pub(crate) fn fixed(first: u16, nodes: u16) -> Outcome<Vec<u16>> {
 /// # Errors
 /// A failure that names the taken port and the node that needs it.
 pub(crate) async fn await_free<'a>(nodes: impl Iterator<Item = &'a LocalNode>) -> Outcome<()> {
-    let end = Instant::now() + LEAVING;
+    let end = Instant::now() + RELEASE_TIMEOUT;
     for node in nodes {
         while let Err(port) = hold(node.peer_port).map(drop) {
             if Instant::now() >= end {

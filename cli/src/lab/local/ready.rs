@@ -14,13 +14,13 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// How long a cluster may take to get ready: a second or two on an idle machine, much longer on a busy one.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause between two checks.
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long one check may take.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lines of a dead node's log that are shown.
 const LOG_LINES: usize = 8;
@@ -44,12 +44,12 @@ pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]
                 &cluster.log(*node),
             ));
         }
-        let missing = match look(cluster, &nodes).await {
+        let missing = match probe(cluster, &nodes).await {
             Ok(()) => return Ok(()),
             Err(missing) => missing,
         };
-        if begun.elapsed() > PATIENCE {
-            let seconds = PATIENCE.as_secs();
+        if begun.elapsed() > TIMEOUT {
+            let seconds = TIMEOUT.as_secs();
             return Err(Failure::unavailable(format!(
                 "the cluster is not ready after {seconds} s: {missing}"
             )));
@@ -59,10 +59,10 @@ pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]
 }
 
 /// Checks readiness once. The error says what is missing.
-async fn look(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
+async fn probe(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
     let config =
         cluster.client_config(nodes, None).map_err(|failure| failure.message().to_owned())?;
-    let client = Client::connect(config.deadline(LOOK)).await;
+    let client = Client::connect(config.deadline(PROBE_TIMEOUT)).await;
     let client = client.map_err(|error| error.to_string())?;
     let health = Health::ask(&client).await;
     let wanted: Vec<&str> = nodes.iter().map(|node| cluster.nodes()[*node].name.as_str()).collect();

@@ -138,7 +138,7 @@ pub(super) fn run(options: &ConsistencyArguments, output: Output) -> Outcome<Exi
         time(options.disk),
     ))?;
     match &settings[..] {
-        [setting] => say_one(setting, output)?,
+        [setting] => print_one(setting, output)?,
         _ => output.table(&table(&settings))?,
     }
     output.line(&format!(
@@ -158,7 +158,7 @@ fn after(us: u64) -> String {
     if us == 0 { "at once".to_owned() } else { time(us) }
 }
 
-fn say_one(setting: &Setting<'_>, output: Output) -> Outcome<()> {
+fn print_one(setting: &Setting<'_>, output: Output) -> Outcome<()> {
     let Question { n, r, w, .. } = setting.question;
     let heads = ["after the acknowledgement", "stale by the model", "simulated"];
     let mut table = Table::new(&heads.map(|head| (head, Align::Right)));

@@ -93,7 +93,7 @@ pub(super) fn shrink(options: &ShrinkArguments, output: Output) -> Outcome<ExitC
         true => output.json(
             &json!({ "file": options.out.to_string_lossy(), "property": plan.expect, "events": plan.events.len() }),
         )?,
-        false => output.line(&told(&plan, &options.out))?,
+        false => output.line(&summary(&plan, &options.out))?,
     }
     Ok(ExitCode::Success)
 }
@@ -109,7 +109,7 @@ pub(super) fn write_shrunk(options: &RunOptions, runs: u32, path: &Path) -> Outc
     Ok(Some(plan))
 }
 
-pub(super) fn told(plan: &Plan, path: &Path) -> String {
+pub(super) fn summary(plan: &Plan, path: &Path) -> String {
     let events = units::plural(plan.events.len() as u64, "event");
     format!("shrunk to {events}: kv sim run --plan {}", quoted(path.as_os_str().as_encoded_bytes()))
 }
@@ -127,7 +127,7 @@ pub(super) fn add(
         let path = directory.join(format!("found-{:?}-{seed}.json", violation.property));
         let options =
             RunOptions { source: Source::Seed(*seed), planted: planted.clone(), trace: false };
-        Ok(write_shrunk(&options, SHRINK_RUNS, &path)?.map(|plan| told(&plan, &path)))
+        Ok(write_shrunk(&options, SHRINK_RUNS, &path)?.map(|plan| summary(&plan, &path)))
     });
     let written: Vec<Option<String>> = written.into_iter().collect::<Outcome<_>>()?;
     written.iter().flatten().for_each(|line| output.remark(line));

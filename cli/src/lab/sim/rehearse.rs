@@ -43,7 +43,7 @@ Changes: join NEW, leave NODE, replace OLD NEW [--lost], weight NODE WEIGHT, zon
 const MEASURED: Duration = Duration::from_secs(2);
 
 /// The timeout for a node's metrics.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Bounds the total size of the initial values, and separately that of all simulated writes.
 const BYTES: u64 = 32 << 20;
@@ -84,7 +84,7 @@ pub(crate) struct RehearseArguments {
 
 /// The layout, data size and load of the real cluster.
 #[derive(Debug, Clone)]
-struct Likeness {
+struct ClusterModel {
     nodes: Vec<Node>,
     /// Members that do not answer.
     silent: Vec<String>,
@@ -100,8 +100,8 @@ struct Likeness {
     disk_us: Option<u64>,
 }
 
-impl Likeness {
-    async fn ask(client: &Client, bucket: &BucketName) -> Outcome<Likeness> {
+impl ClusterModel {
+    async fn ask(client: &Client, bucket: &BucketName) -> Outcome<ClusterModel> {
         let survey = Survey::ask(client).await?;
         let (cluster, layout) = (&survey.cluster, &survey.cluster.layout);
         if cluster.phase != ChangePhase::Resting {
@@ -133,7 +133,7 @@ impl Likeness {
         let reads = figures.operations.get("get").map_or(0.0, |gets| gets.per_second);
         let rate = figures.requests.per_second;
         let us = |ms: Option<f64>| ms.map(|ms| ((ms * 1e3) as u64).clamp(1, 200_000));
-        Ok(Likeness {
+        Ok(ClusterModel {
             nodes: members.iter().map(node).collect(),
             silent: survey.names(silent.map(|member| member.id)),
             partitions: partitions as u32,
@@ -217,8 +217,8 @@ impl Likeness {
     }
 
     /// Describes how the model differs from the cluster.
-    fn told(&self) -> Vec<String> {
-        let mut told = vec![format!(
+    fn notes(&self) -> Vec<String> {
+        let mut notes = vec![format!(
             "The cluster has about {}, whose records take {} each, and serves {} a second. The simulation has {} and {} a second.",
             units::plural(self.keys, "key"),
             units::bytes(self.record_bytes),
@@ -227,13 +227,13 @@ impl Likeness {
             units::plural(self.simulated_rate(), "request"),
         )];
         if !self.silent.is_empty() {
-            told.push(format!("These nodes do not answer, but are simulated as running: {}. The real change waits until each is back or declared lost.", self.silent.join(", ")));
+            notes.push(format!("These nodes do not answer, but are simulated as running: {}. The real change waits until each is back or declared lost.", self.silent.join(", ")));
         }
         if self.fragment_bytes > 0 {
             let bytes = units::bytes(self.fragment_bytes);
-            told.push(format!("Its {bytes} of large values are not simulated; `kv cluster plan` says how long they take."));
+            notes.push(format!("Its {bytes} of large values are not simulated; `kv cluster plan` says how long they take."));
         }
-        told
+        notes
     }
 
     /// Extrapolates the change's duration to the real key count, from two runs of different sizes.
@@ -257,13 +257,13 @@ impl Likeness {
 
 /// Measures the load of the whole cluster.
 async fn measure(client: &Client) -> Figures {
-    let before = Moment::ask_present(client, None, PATIENCE).await;
+    let before = Moment::ask_present(client, None, TIMEOUT).await;
     sleep(MEASURED).await;
-    let after = Moment::ask_present(client, None, PATIENCE).await;
+    let after = Moment::ask_present(client, None, TIMEOUT).await;
     let each = after
         .nodes
         .iter()
-        .filter_map(|told| Some(Interval::of(before.of(told.node), after.of(told.node)?)));
+        .filter_map(|it| Some(Interval::of(before.of(it.node), after.of(it.node)?)));
     Figures::of(&each.fold(Interval::default(), |all, one| all.and(&one)))
 }
 
@@ -290,14 +290,13 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
     }
     check_writable(html).and(check_writable(options.save.as_deref()))?;
     let client = connect(&options.connection, output).await?;
-    let likeness = Likeness::ask(&client, &options.bucket).await?;
-    let keys = likeness.simulated_keys();
+    let model = ClusterModel::ask(&client, &options.bucket).await?;
+    let keys = model.simulated_keys();
     let faults =
         std::iter::once(None).chain(options.fault.iter().map(|fault| Some(fault.as_str())));
-    let all =
-        faults.map(|fault| likeness.named(change, fault, keys)).collect::<Outcome<Vec<_>>>()?;
+    let all = faults.map(|fault| model.named(change, fault, keys)).collect::<Outcome<Vec<_>>>()?;
     if let Some(path) = &options.save {
-        let text = likeness.text(change, options.fault.first().map(String::as_str), keys);
+        let text = model.text(change, options.fault.first().map(String::as_str), keys);
         write_text(path, &text)?;
     }
     let seeds: Vec<u64> = (FIRST_SEED..).take(options.seeds as usize).collect();
@@ -306,26 +305,26 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
         let mut answer = answer(named, &seeds, None, output)?;
         answer.replay = format!("kv sim rehearse with --save FILE, and {}", answer.replay);
         if output.is_verbose() {
-            answer.say(output)?;
+            answer.print(output)?;
         }
         answers.push(answer);
     }
-    let mut findings = likeness.told();
+    let mut findings = model.notes();
     findings.extend(summary(change, &answers));
     findings.extend(
         answers.iter().flat_map(|it| it.unmet.first()).map(|unmet| format!("But {unmet}.")),
     );
-    if likeness.keys > keys {
+    if model.keys > keys {
         let few =
-            answer(&likeness.named(change, None, FEW_KEYS.min(keys))?, &seeds[..1], None, output)?;
-        findings.push(likeness.extrapolated(&answers[0], &few));
+            answer(&model.named(change, None, FEW_KEYS.min(keys))?, &seeds[..1], None, output)?;
+        findings.push(model.extrapolated(&answers[0], &few));
     }
     conclude((&answers, &findings), html, output)
 }
 
 /// The first run is the one without a fault.
 fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
-    let told = |answers: &[Answer]| {
+    let describe = |answers: &[Answer]| {
         let figures = || answers.iter().map(|answer| &answer.figures);
         format!(
             "took {}, the fewest copies were {}, {} failed, and no write waited longer than {}",
@@ -339,7 +338,7 @@ fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
         )
     };
     [
-        format!("Without faults, `{change}` {}.", told(&answers[..1])),
-        format!("With a fault, at worst it {}.", told(&answers[1..])),
+        format!("Without faults, `{change}` {}.", describe(&answers[..1])),
+        format!("With a fault, at worst it {}.", describe(&answers[1..])),
     ]
 }

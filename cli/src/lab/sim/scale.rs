@@ -57,14 +57,14 @@ pub(super) fn run(arguments: &ScaleArguments, output: Output) -> Outcome<ExitCod
     output.line(&format!(
         "idle cluster with {loss_percent} % packet loss: bytes sent per node per second"
     ))?;
-    output.table(&at_rest(&reports))?;
+    output.table(&idle(&reports))?;
     output.line("")?;
     output.line("one node joins: time from the commit, and bytes sent until the end")?;
     output.table(&of_change(&reports))?;
     Ok(ExitCode::Success)
 }
 
-fn at_rest(reports: &[ScaleReport]) -> Table {
+fn idle(reports: &[ScaleReport]) -> Table {
     let heads = [
         "nodes",
         "all",

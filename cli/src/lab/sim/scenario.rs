@@ -122,7 +122,7 @@ pub(super) fn run(word: &str, options: &RunArguments, output: Output) -> Outcome
     for named in &all {
         let answer = answer(named, &seeds, options.bug.name().as_deref(), output)?;
         if all.len() == 1 || output.is_verbose() {
-            answer.say(output)?;
+            answer.print(output)?;
         }
         answers.push(answer);
     }

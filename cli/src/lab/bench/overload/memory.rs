@@ -9,16 +9,16 @@ use serde::Serialize;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::lab::bench::report::PATIENCE;
+use crate::lab::bench::report::TIMEOUT;
 use crate::state::metrics::Moment;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The peak memory of each node so far, by name.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Most(BTreeMap<String, Mark>);
+pub(crate) struct PeakMemory(BTreeMap<String, Mark>);
 
-impl Most {
+impl PeakMemory {
     fn note(&mut self, node: &str, bytes: Option<u64>) {
         let mark = self.0.entry(node.to_owned()).or_default();
         if let Some(bytes) = bytes {
@@ -34,11 +34,15 @@ impl Most {
     }
 
     /// Compares each node's final peak with the snapshots from the start and end of the overload. `None` if a value is unknown.
-    pub(crate) fn since(&self, begin: &Most, end: &Most) -> BTreeMap<String, Option<Held>> {
-        let of = |most: &Most, node: &str| most.0.get(node).copied().unwrap_or_default();
+    pub(crate) fn since(
+        &self,
+        begin: &PeakMemory,
+        end: &PeakMemory,
+    ) -> BTreeMap<String, Option<NodeMemory>> {
+        let of = |most: &PeakMemory, node: &str| most.0.get(node).copied().unwrap_or_default();
         let held = |(node, last): (&String, &Mark)| {
             let (begin, end) = (of(begin, node), of(end, node));
-            let held = begin.bytes.zip(last.bytes).map(|(before, most)| Held {
+            let held = begin.bytes.zip(last.bytes).map(|(before, most)| NodeMemory {
                 before,
                 most,
                 answers: (!(begin.by_kernel && last.by_kernel))
@@ -67,7 +71,7 @@ impl Mark {
 
 /// The memory of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) struct Held {
+pub(crate) struct NodeMemory {
     /// Peak bytes before the overload.
     pub(crate) before: u64,
     /// Peak bytes over the whole run.
@@ -78,7 +82,7 @@ pub(crate) struct Held {
 
 /// Polls the nodes' memory in the background.
 pub(crate) struct Watch {
-    most: Arc<Mutex<Most>>,
+    most: Arc<Mutex<PeakMemory>>,
     task: JoinHandle<()>,
     client: Client,
     /// Processes of nodes on this machine.
@@ -88,7 +92,7 @@ pub(crate) struct Watch {
 impl Watch {
     /// Starts polling. For the nodes in `pids`, the kernel's high-water mark is used as well.
     pub(crate) fn begin(client: Client, pids: BTreeMap<String, u32>) -> Watch {
-        let most = Arc::new(Mutex::new(Most::default()));
+        let most = Arc::new(Mutex::new(PeakMemory::default()));
         let task = tokio::spawn({
             let (client, most) = (client.clone(), Arc::clone(&most));
             async move {
@@ -103,7 +107,7 @@ impl Watch {
         Watch { most, task, client, pids }
     }
 
-    pub(crate) fn most(&self) -> Most {
+    pub(crate) fn most(&self) -> PeakMemory {
         let mut most = self.most.lock().unwrap_or_else(PoisonError::into_inner);
         for (node, pid) in &self.pids {
             if let Some(bytes) = high_water(*pid) {
@@ -114,19 +118,19 @@ impl Watch {
     }
 
     /// Takes a final sample and stops polling.
-    pub(crate) async fn end(self) -> Most {
+    pub(crate) async fn end(self) -> PeakMemory {
         self.task.abort();
         ask(&self.client, &self.most).await;
         self.most()
     }
 }
 
-async fn ask(client: &Client, most: &Mutex<Most>) {
-    for told in Moment::ask(client, None, PATIENCE).await.nodes {
-        let metrics = told.metrics.ok();
+async fn ask(client: &Client, most: &Mutex<PeakMemory>) {
+    for reported in Moment::ask(client, None, TIMEOUT).await.nodes {
+        let metrics = reported.metrics.ok();
         let bytes = metrics.and_then(|all| all.sum("process_resident_memory_bytes", &[]));
         let mut most = most.lock().unwrap_or_else(PoisonError::into_inner);
-        most.note(&told.name, bytes.map(|bytes| bytes as u64));
+        most.note(&reported.name, bytes.map(|bytes| bytes as u64));
     }
 }
 
@@ -139,11 +143,11 @@ fn high_water(pid: u32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Held, Most};
+    use super::{NodeMemory, PeakMemory};
 
     #[test]
-    fn the_most_is_kept_for_each_node_and_compared_with_what_it_was() {
-        let mut most = Most::default();
+    fn peak_memory_is_tracked_per_node() {
+        let mut most = PeakMemory::default();
         [5, 9, 7].into_iter().for_each(|bytes| most.note("n1", Some(bytes)));
         let begin = most.clone();
         most.note("n1", Some(20));
@@ -152,26 +156,26 @@ mod tests {
         let end = most.clone();
         most.note("n1", Some(8));
         let held = most.since(&begin, &end);
-        assert_eq!(held["n1"], Some(Held { before: 9, most: 20, answers: Some(1) }));
+        assert_eq!(held["n1"], Some(NodeMemory { before: 9, most: 20, answers: Some(1) }));
         assert_eq!(held["n2"], None, "nobody knows what it held before");
     }
 
     #[test]
-    fn what_nobody_answered_during_the_overload_the_kernel_may_know() {
-        let mut most = Most::default();
+    fn the_high_water_mark_replaces_missing_samples() {
+        let mut most = PeakMemory::default();
         most.note("n1", Some(5));
         most.note("n2", Some(5));
         most.note_by_kernel("n2", 6);
         let begin = most.clone();
         most.note_by_kernel("n2", 30);
         let held = most.since(&begin, &most);
-        assert_eq!(held["n1"], Some(Held { before: 5, most: 5, answers: Some(0) }));
-        assert_eq!(held["n2"], Some(Held { before: 6, most: 30, answers: None }));
+        assert_eq!(held["n1"], Some(NodeMemory { before: 5, most: 5, answers: Some(0) }));
+        assert_eq!(held["n2"], Some(NodeMemory { before: 6, most: 30, answers: None }));
     }
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn the_kernel_knows_the_most_that_a_process_had() {
+    fn the_kernel_reports_peak_memory() {
         let most = super::high_water(std::process::id());
         assert!(most > Some(1 << 20), "{most:?}");
         assert_eq!(super::high_water(u32::MAX), None);

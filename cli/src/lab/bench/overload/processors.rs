@@ -6,7 +6,7 @@ use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Divides the processors between this process and the nodes. Errors are ignored: if the generator is too slow, the verdict says so.
-pub(super) fn part(pids: impl IntoIterator<Item = u32>) {
+pub(super) fn pin(pids: impl IntoIterator<Item = u32>) {
     let parts = sched_getaffinity(None).ok().and_then(|all| halves(&all));
     let (Some((own, others)), mut pids) = (parts, pids.into_iter().peekable()) else { return };
     if pids.peek().is_none() {
@@ -41,7 +41,7 @@ mod tests {
     use super::halves;
 
     #[test]
-    fn one_processor_is_the_generators_and_a_single_one_is_not_parted() {
+    fn the_generator_gets_one_cpu_unless_there_is_only_one() {
         let of = |processors: &[usize]| {
             let mut set = CpuSet::new();
             processors.iter().for_each(|processor| set.set(*processor));

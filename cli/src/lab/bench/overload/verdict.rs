@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::lab::bench::dataset::Check;
-use crate::lab::bench::overload::memory::Held;
+use crate::lab::bench::overload::memory::NodeMemory;
 use crate::lab::bench::recorder::{Second, median};
 use crate::lab::bench::report::Header;
 use crate::lab::bench::worker::Phase;
@@ -23,7 +23,7 @@ use crate::terminal::output::{Align, Output, Table, units};
 const GOODPUT: f64 = 0.8;
 
 /// Of the operations that did not succeed in time, at least this fraction must be rejected as overloaded instead of timing out.
-const TOLD: f64 = 0.9;
+const REJECTED: f64 = 0.9;
 
 /// Maximum p99 latency of those rejections. Later ones are useless to a client.
 const AT_ONCE_MS: f64 = 100.0;
@@ -38,7 +38,7 @@ const SURPLUS: f64 = 0.5;
 const UNBEGUN: f64 = 0.01;
 
 /// During the overload, a node must report its memory on average once in this many seconds.
-const TELLS_EVERY: u64 = 3;
+const REPORTS_EVERY: u64 = 3;
 
 /// Allowed memory growth per node: half the sum of its limits for large requests and unread replies.
 const MORE_BYTES: u64 = 256 << 20;
@@ -61,14 +61,14 @@ const SERVED: f64 = 0.9;
 const FAILING: f64 = 0.001;
 
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Course {
+pub(crate) struct Measurements {
     /// Good operations a second at the peak.
     pub(crate) peak: f64,
     pub(crate) before: Phase,
     pub(crate) during: Phase,
     pub(crate) after: Phase,
     /// By node; `None` where it is not known.
-    pub(crate) memory: BTreeMap<String, Option<Held>>,
+    pub(crate) memory: BTreeMap<String, Option<NodeMemory>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -80,13 +80,13 @@ pub(crate) struct Criterion {
 }
 
 /// All criteria, in the order of reports.
-pub(crate) fn judge(course: &Course) -> [Criterion; 4] {
+pub(crate) fn verify(course: &Measurements) -> [Criterion; 4] {
     [refusals(&course.during), memory(course), goodput(course), recovery(course)]
 }
 
 /// Why the run is inconclusive, if it is.
-pub(crate) fn flaw(course: &Course) -> Option<String> {
-    let Course { peak, during, .. } = course;
+pub(crate) fn flaw(course: &Measurements) -> Option<String> {
+    let Measurements { peak, during, .. } = course;
     let (offered, unbegun) = (during.offered(), during.unbegun);
     if unbegun as f64 > offered as f64 * UNBEGUN {
         return Some(format!(
@@ -119,19 +119,20 @@ fn refusals(during: &Phase) -> Criterion {
         units::count(refused as u64),
         during.refused_p99_ms,
         units::percent(share),
-        units::percent(TOLD)
+        units::percent(REJECTED)
     );
-    let holds = refused > 0.0 && share >= TOLD && during.refused_p99_ms <= AT_ONCE_MS;
+    let holds = refused > 0.0 && share >= REJECTED && during.refused_p99_ms <= AT_ONCE_MS;
     Criterion { name: "overloaded", holds, found }
 }
 
-fn memory(course: &Course) -> Criterion {
+fn memory(course: &Measurements) -> Criterion {
     let seconds = course.during.seconds.len() as u64;
-    let told = |held: &Held| held.answers.is_none_or(|answers| answers * TELLS_EVERY >= seconds);
-    let more = |held: &Held| held.most.saturating_sub(held.before);
-    let one = |(node, held): (&String, &Option<Held>)| match held {
+    let reported =
+        |held: &NodeMemory| held.answers.is_none_or(|answers| answers * REPORTS_EVERY >= seconds);
+    let more = |held: &NodeMemory| held.most.saturating_sub(held.before);
+    let one = |(node, held): (&String, &Option<NodeMemory>)| match held {
         None => format!("{node} did not report its memory"),
-        Some(held) if !told(held) => {
+        Some(held) if !reported(held) => {
             format!("{node} reported in only {} of {seconds} s", held.answers.unwrap_or(0))
         }
         Some(held) => {
@@ -140,13 +141,14 @@ fn memory(course: &Course) -> Criterion {
     };
     let all: Vec<String> = course.memory.iter().map(one).collect();
     let found = format!("{}; growth limit {}", all.join(", "), units::bytes(MORE_BYTES));
-    let small =
-        |held: &Option<Held>| held.is_some_and(|held| told(&held) && more(&held) <= MORE_BYTES);
+    let small = |held: &Option<NodeMemory>| {
+        held.is_some_and(|held| reported(&held) && more(&held) <= MORE_BYTES)
+    };
     let holds = !course.memory.is_empty() && course.memory.values().all(small);
     Criterion { name: "memory", holds, found }
 }
 
-fn goodput(course: &Course) -> Criterion {
+fn goodput(course: &Measurements) -> Criterion {
     let good = course.during.good_per_second();
     let share = good / course.peak;
     let found = format!(
@@ -159,7 +161,7 @@ fn goodput(course: &Course) -> Criterion {
     Criterion { name: "goodput", holds: share >= GOODPUT, found }
 }
 
-fn recovery(course: &Course) -> Criterion {
+fn recovery(course: &Measurements) -> Criterion {
     let usual = Usual::of(course);
     let seconds = &course.after.seconds;
     let back = seconds.windows(IN_A_ROW).position(|row| row.iter().all(|s| usual.holds(s)));
@@ -184,7 +186,7 @@ struct Usual {
 }
 
 impl Usual {
-    fn of(course: &Course) -> Usual {
+    fn of(course: &Measurements) -> Usual {
         let before =
             |of: fn(&Second) -> f64| median(course.before.seconds.iter().map(of).collect());
         Usual {
@@ -217,7 +219,7 @@ pub(crate) struct OverloadReport {
     pub(crate) deadline_seconds: f64,
     /// One per concurrency level. The best is `course.peak`.
     pub(crate) peaks: Vec<Phase>,
-    pub(crate) course: Course,
+    pub(crate) course: Measurements,
     /// Why the run is inconclusive, if it is.
     pub(crate) flaw: Option<String>,
     pub(crate) criteria: [Criterion; 4],
@@ -226,8 +228,8 @@ pub(crate) struct OverloadReport {
 
 impl OverloadReport {
     /// Fails if keys are missing or have siblings, the run is inconclusive, or a criterion is not met.
-    pub(crate) fn judge(&self) -> Outcome<()> {
-        self.check.judge()?;
+    pub(crate) fn verify(&self) -> Outcome<()> {
+        self.check.verify()?;
         if let Some(flaw) = &self.flaw {
             return Err(Failure::new(ExitCode::OverloadFailed, flaw.clone()));
         }
@@ -245,7 +247,7 @@ impl OverloadReport {
     }
 }
 
-pub(crate) fn say(report: &OverloadReport, output: Output) -> Outcome<()> {
+pub(crate) fn print(report: &OverloadReport, output: Output) -> Outcome<()> {
     if output.is_json() {
         return output.json(report);
     }
@@ -331,8 +333,8 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    use super::{Course, flaw, judge};
-    use crate::lab::bench::overload::memory::Held;
+    use super::{Measurements, flaw, verify};
+    use crate::lab::bench::overload::memory::NodeMemory;
     use crate::lab::bench::recorder::Second;
     use crate::lab::bench::worker::{Load, Phase};
 
@@ -355,11 +357,11 @@ mod tests {
         Second { done: 400, p99_ms: 4.0, ..Second::default() }
     }
 
-    fn good() -> Course {
+    fn good() -> Measurements {
         let over = Second { done: 850, refused: 1_100, failed: 1_150, late: 0, ..usual() };
         let slow = Second { p99_ms: 90.0, ..usual() };
-        let held = Held { before: 1 << 28, most: 1 << 29, answers: Some(20) };
-        Course {
+        let held = NodeMemory { before: 1 << 28, most: 1 << 29, answers: Some(20) };
+        Measurements {
             peak: 1_000.0,
             before: phase(400, vec![usual(); 10]),
             during: phase(2_000, vec![over; 30]),
@@ -368,18 +370,18 @@ mod tests {
         }
     }
 
-    fn holds(course: &Course) -> Vec<bool> {
-        judge(course).iter().map(|criterion| criterion.holds).collect()
+    fn holds(course: &Measurements) -> Vec<bool> {
+        verify(course).iter().map(|criterion| criterion.holds).collect()
     }
 
     #[test]
     fn a_cluster_that_refuses_the_surplus_and_comes_back_passes() {
-        assert_eq!(holds(&good()), [true; 4], "{:#?}", judge(&good()));
+        assert_eq!(holds(&good()), [true; 4], "{:#?}", verify(&good()));
         assert_eq!(flaw(&good()), None);
     }
 
     #[test]
-    fn what_the_nodes_could_do_after_all_was_no_overload() {
+    fn a_load_that_the_nodes_can_serve_is_inconclusive() {
         let mut course = good();
         course.peak = 700.0;
         assert!(flaw(&course).is_some_and(|flaw| flaw.starts_with("not overloaded")), "1.21 peaks");
@@ -404,14 +406,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_late_is_not_refused_at_once() {
+    fn slow_rejections_fail() {
         let mut course = good();
         course.during.refused_p99_ms = 101.0;
         assert_eq!(holds(&course), [false, true, true, true]);
     }
 
     #[test]
-    fn what_was_left_to_its_deadline_was_not_told() {
+    fn timeouts_do_not_count_as_rejections() {
         let mut course = good();
         course.during.seconds.iter_mut().for_each(|second| second.refused = 500);
         assert_eq!(holds(&course), [false, true, true, true]);
@@ -420,9 +422,9 @@ mod tests {
     }
 
     #[test]
-    fn one_node_that_grows_is_one_too_many_and_an_unknown_one_is_not_small() {
+    fn one_growing_or_unknown_node_fails_the_memory_criterion() {
         let mut course = good();
-        let grown = Held { before: 1 << 28, most: 1 << 30, answers: Some(20) };
+        let grown = NodeMemory { before: 1 << 28, most: 1 << 30, answers: Some(20) };
         course.memory.insert("n2".to_owned(), Some(grown));
         assert_eq!(holds(&course), [true, false, true, true]);
         course.memory.insert("n2".to_owned(), None);
@@ -432,18 +434,18 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_not_seen_during_the_overload_is_not_small() {
+    fn too_few_samples_fail_the_memory_criterion() {
         let mut course = good();
         for (answers, holds) in [(Some(10), true), (Some(9), false), (Some(0), false), (None, true)]
         {
-            let held = Held { before: 1 << 28, most: 1 << 28, answers };
+            let held = NodeMemory { before: 1 << 28, most: 1 << 28, answers };
             course.memory.insert("n1".to_owned(), Some(held));
-            assert_eq!(judge(&course)[1].holds, holds, "{answers:?}");
+            assert_eq!(verify(&course)[1].holds, holds, "{answers:?}");
         }
     }
 
     #[test]
-    fn what_succeeds_too_late_is_no_goodput() {
+    fn late_successes_are_not_goodput() {
         let mut course = good();
         course.during.seconds.iter_mut().for_each(|second| second.late = 100);
         assert!(!holds(&course)[2]);
