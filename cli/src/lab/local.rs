@@ -100,9 +100,6 @@ impl LocalCluster {
     }
 
     /// Like [`LocalCluster::open`], with these initial members if the cluster is new.
-    ///
-    /// # Errors
-    /// As for [`LocalCluster::open`].
     pub(crate) fn open_with(plan: &Plan, founders: Vec<InitialMember>) -> Outcome<LocalCluster> {
         let (directory, temporary) = match &plan.directory {
             Some(directory) => {

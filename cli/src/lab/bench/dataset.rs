@@ -220,9 +220,6 @@ impl Check {
 }
 
 /// Reads the keys back, counting siblings and missing keys.
-///
-/// # Errors
-/// Unavailable when keys cannot be read.
 pub(crate) async fn check(bench: &Arc<Bench>, output: Output) -> Outcome<Check> {
     let given = bench.keys.given();
     let wanted: Vec<u64> = if given <= MAX_KEYS {

@@ -333,9 +333,6 @@ struct Alone {
 
 impl Alone {
     /// Kills all other nodes, and compares.
-    ///
-    /// # Errors
-    /// When keys cannot be read.
     async fn compare(
         bench: &Arc<Bench>,
         cluster: &mut LocalCluster,

@@ -23,9 +23,6 @@ pub(crate) struct Site<'a> {
 }
 
 /// Runs `work` in a cluster. One that was started for it is stopped afterwards, even after an error.
-///
-/// # Errors
-/// The nodes do not start or stop, or `work` fails.
 pub(crate) async fn at_site<T>(
     place: Place<'_>,
     output: Output,
@@ -38,9 +35,6 @@ pub(crate) async fn at_site<T>(
 }
 
 /// Starts a cluster of `nodes` nodes for each place, runs `work` on them, and stops them, even after an error.
-///
-/// # Errors
-/// The nodes do not start or stop, or `work` fails.
 pub(crate) async fn with_clusters<T>(
     places: &[Place<'_>],
     nodes: u16,
@@ -96,9 +90,6 @@ impl<'a> Site<'a> {
     }
 
     /// Connects to these nodes of the temporary cluster.
-    ///
-    /// # Errors
-    /// Unavailable when none of them answers.
     pub(crate) async fn connect_to(&self, nodes: &[usize]) -> Outcome<Client> {
         match self.own {
             Some(cluster) => self.connect_to_own(cluster, nodes, &|config| config).await,
@@ -124,9 +115,6 @@ impl<'a> Site<'a> {
     }
 
     /// Starts the plain-copy baseline on the nodes' disk, if they were started for the run and use certificates.
-    ///
-    /// # Errors
-    /// Unavailable when it does not start.
     pub(crate) async fn plain_copy(&self) -> Outcome<Option<PlainCopy>> {
         let (Some(own), Some(transport)) = (self.own, self.secured_by()) else {
             return Ok(None);
@@ -139,9 +127,6 @@ impl<'a> Site<'a> {
     }
 
     /// Opens `connections` clients, whose configuration `adjust` may change.
-    ///
-    /// # Errors
-    /// Unavailable when no node answers.
     pub(crate) async fn connect(
         &self,
         connections: usize,

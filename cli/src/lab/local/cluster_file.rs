@@ -31,9 +31,6 @@ impl ClusterFile {
     }
 
     /// Reads the file in `directory`; `None` when there is none.
-    ///
-    /// # Errors
-    /// A usage failure when it is invalid.
     pub(crate) fn read(directory: &Path) -> Outcome<Option<ClusterFile>> {
         let path = directory.join(NAME);
         let text = match fs::read_to_string(&path) {
@@ -55,9 +52,6 @@ impl ClusterFile {
     }
 
     /// Writes the file into `directory` atomically.
-    ///
-    /// # Errors
-    /// A failure that names the file.
     pub(crate) fn write(&self, directory: &Path) -> Outcome<()> {
         let path = directory.join(NAME);
         let body = toml::to_string(self)
