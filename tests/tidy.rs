@@ -28,7 +28,7 @@ fn the_documents_are_short_and_true() {
     none(pages.flat_map(|page| documents::breaches(&page.path, &page.text, &source::root())));
     none(documents::readme_breaches(&source::read("README.md")));
     let codes = source::read("cli/src/terminal/exit_code.rs");
-    none(documents::exit_code_breaches(&source::read("docs/scripting.md"), &codes));
+    none(documents::exit_code_breaches(&source::read("docs/reference/exit-codes.md"), &codes));
 }
 
 #[track_caller]

@@ -23,7 +23,7 @@ fn impossible_requests_are_reported_with_their_cause() {
         let shown = dev.kv(line).expect(0).text();
         assert!(shown.contains("fdp.exe") && !shown.contains('\u{202e}'), "{shown}");
     }
-    assert!(said("delete --prefix k --yes -w 2", 2).contains("w is not from 1"));
+    assert!(said("delete --prefix k --yes -w 2", 2).contains("w must be from 1"));
     said("get k", 0);
     let session = home.path().join("session");
     said(&format!("delete --prefix k --yes --session {}", session.display()), 0);

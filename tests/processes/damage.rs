@@ -131,7 +131,7 @@ fn a_log_that_cannot_be_read_is_set_aside_and_its_node_gets_everything_again() {
     let said = || fs::read_to_string(&log_of_node).expect("the node's log");
     let opened = said();
     assert!(opened.contains("CANNOT BE READ") && opened.contains("log.set-aside-1"), "{opened}");
-    assert!(opened.contains("refilling begins"), "{opened}");
+    assert!(opened.contains("rebuild started"), "{opened}");
     let report = dev.kv(&["diag"]).expect(0).text();
     assert!(report.contains("log.set-aside-1-unreadable"), "{report}");
     until("it has all keys again", || {
@@ -140,7 +140,7 @@ fn a_log_that_cannot_be_read_is_set_aside_and_its_node_gets_everything_again() {
         let has_all =
             |node: &Value| find(node, "keys").and_then(Value::as_u64) >= Some(KEYS as u64);
         let is_refilling = status.to_string().contains("\"refilling\":true");
-        let is_over = !is_refilling && said().contains("refilling is over");
+        let is_over = !is_refilling && said().contains("rebuild finished");
         (nodes.iter().all(has_all) && is_over).then_some(())
     });
     dev.stop();

@@ -169,7 +169,7 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
 
     site.start_node("n3");
     assert_eq!(site.ended("n3"), Some(REFUSED));
-    assert!(site.log("n3").contains("no member of the cluster any more"));
+    assert!(site.log("n3").contains("no longer a member of the cluster"));
     // It is refused both with its old disk and with the directory from `kv cluster init`.
     site.spawn("n3", &["node", "start", "cluster/disk"]);
     assert_eq!(site.ended("n3"), Some(REFUSED));
@@ -236,7 +236,7 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
         harm(&site.directory("n1"));
         site.start_node("n1");
         site.is_healthy();
-        assert_eq!(site.log("n1").contains("forgotten what it promised"), number == 1);
+        assert_eq!(site.log("n1").contains("lost its votes on layout changes"), number == 1);
         assert_eq!(site.patiently(&["get", "greeting", "-r", "3"]).text(), "again");
     }
 

@@ -1,6 +1,6 @@
 //! Rules for crates: allowed dependencies, dependencies banned from pure crates, and where planted bugs may be enabled.
 //!
-//! Cargo only rejects cycles. A new dependency between crates is a design decision, recorded here and in `docs/architecture.md`.
+//! Cargo only rejects cycles. A new dependency between crates is a design decision, recorded here and in `docs/internals/architecture.md`.
 
 use toml::{Table, Value};
 

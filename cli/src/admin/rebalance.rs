@@ -157,7 +157,7 @@ Examples:
   kv cluster join n4                 prints the plan, and asks for confirmation
   kv cluster join n4 n5 --zone rack2 --yes --wait
 
-A node has to be invited and running first: docs/cluster.md.
+A node has to be invited and running first: docs/operate/cluster.md.
 ";
 
 const LEAVE_EXAMPLES: &str = "\

@@ -44,7 +44,7 @@ const ADVICE: [(&[&str], &str); 8] = [
     ),
     (
         &["add", "join", "node add"],
-        "kv cluster invite, kv node join and kv cluster join add a node: docs/cluster.md.",
+        "kv cluster invite, kv node join and kv cluster join add a node: docs/operate/cluster.md.",
     ),
     (&["leave", "node remove", "node rm", "node leave"], "kv cluster leave NODE removes a node."),
     (

@@ -29,7 +29,7 @@ Examples:
 
 Rates and percentiles cover one second, or the interval of --watch. Exit 0: every node
 answered, 12: some did not and their rows say why, 3: none did, 5: they need the operator's certificate.
-node/METRICS.md explains the series and the names in the JSON.
+docs/reference/metrics.md explains the series and the names in the JSON.
 ";
 
 /// Arguments of `kv stats`.
@@ -41,7 +41,7 @@ pub(crate) struct StatsArguments {
     /// Repeat at this interval until Ctrl-C; with --json, print one line each time
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) watch: Option<Duration>,
-    /// Show the raw metrics with this name prefix instead of the summary; node/METRICS.md lists them
+    /// Show the raw metrics with this name prefix instead of the summary; docs/reference/metrics.md lists them
     #[arg(long = "match", value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
     #[command(flatten)]

@@ -1,6 +1,6 @@
 //! The summary metrics that `kv stats` and `kv top` show, for one node or for the cluster.
 //!
-//! The field names are those of `kv stats --json`. `node/METRICS.md` explains them, and a test checks that it lists them all. Rates and
+//! The field names are those of `kv stats --json`. `docs/reference/metrics.md` explains them, and a test checks that it lists them all. Rates and
 //! percentiles cover the time between two samples; `total` counts from process start. `None` means that no node reports the metric, or that
 //! a percentile has no samples.
 
@@ -379,7 +379,7 @@ mod tests {
         let figures = Figures::of(&Interval::of(Some(&before), &after));
         let mut found = BTreeSet::new();
         names(&serde_json::to_value(figures).expect("plain"), &mut found);
-        let (_, section) = include_str!("../../../../node/METRICS.md")
+        let (_, section) = include_str!("../../../../docs/reference/metrics.md")
             .split_once("## What `kv stats --json` prints")
             .expect("a section about it");
         for name in found {
