@@ -12,7 +12,11 @@ demo *args:
 dev *args:
     cargo run --release -- dev {{args}}
 
-# Every test.
+# The engine and the simulator, for use while you work.
+quick *args:
+    .ci/quick {{args}}
+
+# The Rust tests.
 test:
     cargo test --workspace
 
