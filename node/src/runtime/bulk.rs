@@ -86,7 +86,10 @@ impl BulkThread {
         let thread = thread::Builder::new().name("kv-bulk".to_owned());
         let thread = thread.spawn(move || run(runtime, parts, inbox))?;
         let runtime = handle.runtime.clone();
-        Ok((BulkThread { inputs: Some(inputs), runtime, state, small, thread: Some(thread) }, handle))
+        Ok((
+            BulkThread { inputs: Some(inputs), runtime, state, small, thread: Some(thread) },
+            handle,
+        ))
     }
 
     /// Feeds the throttle, which slows transfers while the node serves small requests.

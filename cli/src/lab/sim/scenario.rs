@@ -59,8 +59,9 @@ const SCENARIO_BYTES: u64 = 1 << 20;
 
 fn parsed(name: &str, argument: String, text: &str) -> Outcome<Named> {
     let scenario = Scenario::parse(text).map_err(|error| {
-        Failure::usage(format!("{argument}: {error}"))
-            .advise("kv sim scenarios NAME prints an example; docs/operate/scenarios.md has all settings.")
+        Failure::usage(format!("{argument}: {error}")).advise(
+            "kv sim scenarios NAME prints an example; docs/operate/scenarios.md has all settings.",
+        )
     })?;
     Ok(Named { name: name.to_owned(), argument, scenario })
 }

@@ -30,6 +30,8 @@ pub(crate) struct FaultBudget {
     pub(crate) is_forced: bool,
     /// The last node that was wiped, and the highest epoch then.
     wiped: Option<(u16, u64)>,
+    /// Nodes that had finished copying when they were wiped, with the epoch. A proposal of the switch may rest on their earlier report.
+    wiped_after_copy: BTreeSet<(u16, u64)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,6 +54,9 @@ impl World {
         }
         let epoch = self.epochs.highest();
         self.budget.wiped = Some((number, epoch.number));
+        if self.has_copied(number, epoch) {
+            self.budget.wiped_after_copy.insert((number, epoch.number));
+        }
         match (epoch.target(), epoch.former()) {
             (Some(_), _) => self.reached.mark(Rare::WipedWhileCopying),
             (_, Some(_)) => self.reached.mark(Rare::WipedWhileHandingOver),
@@ -139,6 +144,13 @@ impl World {
             && (0..self.plan.topology.keys).all(|key| self.keeps_copies(number, key))
     }
 
+    /// Whether the switch may be chosen without another report from this node.
+    fn has_copied(&self, number: u16, epoch: &Epoch) -> bool {
+        let kept = self.nodes[usize::from(number)].kept.as_ref();
+        kept.is_some_and(|it| it.done == Some(epoch.since))
+            || self.budget.wiped_after_copy.contains(&(number, epoch.number))
+    }
+
     fn keeps_voters(&self, epoch: &Epoch, victim: u16, failure: Failure) -> bool {
         let voters = |layout: &Layout| -> Vec<u16> {
             let members = layout.members().iter().map(|member| self.number_of(member.id));
@@ -157,8 +169,8 @@ impl World {
         // The switch records the store ids from its last survey. A later wipe invalidates such an id.
         let is_whole =
             |number: &&u16| self.budget.wiped.is_none_or(|it| it != (**number, epoch.number));
-        let has_copied = node(victim).kept.as_ref().is_some_and(|it| it.done == Some(epoch.since));
-        let next = epoch.target().filter(|_| has_copied).map(|target| voters(target));
+        let next =
+            epoch.target().filter(|_| self.has_copied(victim, epoch)).map(|target| voters(target));
         let others =
             |next: &[u16]| next.iter().filter(|it| **it != victim).filter(is_whole).count();
         match failure {
