@@ -85,6 +85,8 @@ pub(crate) struct VisitUpload {
     held: BTreeMap<PartId, Held>,
     /// The key's owners have said that the upload is a value.
     is_value: bool,
+    /// They have said that it expired or is being replaced, so no client can miss it.
+    is_ending: bool,
     phase: Phase,
     /// [`Due::settles`] of the running work.
     settles: u64,
@@ -108,6 +110,7 @@ impl VisitUpload {
             key: None,
             held: BTreeMap::new(),
             is_value: false,
+            is_ending: false,
             phase: Phase::Describing,
             settles: 0,
             has_changed: false,
@@ -207,6 +210,7 @@ impl VisitUpload {
         }
         let unsettled = turn.holder.unsettled();
         let before = unsettled.get(upload).map(|entry| entry.risk);
+        let is_undecided = !self.is_value && !self.is_ending;
         if is_unreadable && turn.reaches_all() {
             // Survey again: the value may have been replaced since its owners were asked, or its fragments may be migrating.
             let is_same = self.unreadable.as_ref() == Some(&found);
@@ -214,7 +218,7 @@ impl VisitUpload {
                 return self.judge(turn, false);
             }
             risk = if is_same { Risk::Lost } else { Risk::Repairing };
-        } else if before == Some(Risk::Lost) && (is_unreadable || !self.is_value) {
+        } else if before == Some(Risk::Lost) && (is_unreadable || is_undecided) {
             risk = Risk::Lost;
         }
         // The parts of an open upload lack fragments while they are being sealed.
@@ -357,6 +361,7 @@ impl Task for VisitUpload {
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
         let Phase::Judging { thoroughly } = self.phase else { return Progress::Waiting };
         self.is_value = matches!(verdict, Verdict::Value { .. });
+        self.is_ending = matches!(verdict, Verdict::Ending);
         match verdict {
             Verdict::Replaced | Verdict::Unknown => {
                 turn.drop_fragments(self.visit.upload, |_| true);

@@ -313,8 +313,9 @@ fn the_parts_of_an_open_upload_can_be_discarded_and_those_of_a_value_cannot() {
 }
 
 #[test]
-fn a_lost_value_is_counted_once_and_listed_until_it_is_deleted() {
-    for lost in [&[0, 1][..], &[0, 1, 2]] {
+fn a_lost_value_is_counted_once_and_listed_until_it_is_deleted_or_expires() {
+    let ends = |lost| [(lost, Verdict::Replaced), (lost, Verdict::Ending)];
+    for (lost, end) in [&[0, 1][..], &[0, 1, 2]].into_iter().flat_map(ends) {
         let mut nodes = Nodes::new(3);
         nodes.store_value(2);
         remove_files(&mut nodes, lost);
@@ -325,7 +326,7 @@ fn a_lost_value_is_counted_once_and_listed_until_it_is_deleted() {
         nodes.pass(2 * MINUTES, None);
         assert_eq!((nodes.counted(), nodes.listed()), ((0, 1), vec![true]), "{lost:?}");
         assert!(nodes.is_safe() && nodes.to_move() == 0, "nothing waits for it");
-        (nodes.held, nodes.verdict) = (Vec::new(), Verdict::Replaced);
+        (nodes.held, nodes.verdict) = (Vec::new(), end);
         nodes.pass(2 * MINUTES, None);
         assert_eq!((nodes.counted(), nodes.listed()), ((0, 0), vec![]));
     }
