@@ -46,6 +46,11 @@ pub(crate) async fn connect(options: &ConnectionArguments, output: Output) -> Ou
     connect_with(options, output, |config| config).await
 }
 
+/// Whether [`connect`] presents an access token, which may hide buckets.
+pub(crate) fn has_token(options: &ConnectionArguments) -> bool {
+    find(options, &Environment::read()).is_ok_and(|found| found.token.is_some())
+}
+
 /// Like [`connect`], with an adjusted config.
 ///
 /// # Errors

@@ -113,7 +113,7 @@ fn export(rule: MergeRule, held: Held) -> String {
     let bucket = Bucket { name: "shop".parse().expect("a name"), settings };
     let mut lines = vec![line::holds(&bucket, &Key::new("k").unwrap(), &held, shows).unwrap()];
     lines.extend(held.large.map(|_| line::piece(b"abcdef")));
-    [line::head(&[bucket]), lines.join("\n"), line::end(lines.len() as u64)].join("\n")
+    [line::head(&[bucket]), lines.join("\n"), line::end(lines.len() as u64, 0)].join("\n")
 }
 
 #[test]

@@ -301,10 +301,38 @@ fn an_export_leaves_out_what_is_lost_and_all_the_rest_can_be_imported() {
 
     let other_home = directory();
     let other = Dev::start(other_home.path(), 1);
-    other.kv(&["import", text(&file)]).expect(0);
+    let said = other.kv(&["import", text(&file)]).expect(0).stderr;
+    assert!(said.contains("the export is incomplete: it lacks 2 values"), "{said}");
     other.kv(&["get", "a-lost"]).expect(1);
     assert_eq!(other.kv(&["get", "b-torn", "d-small"]).expect(0).text(), "its sibling\nsmall");
     assert!(other.kv(&["get", "c-whole"]).expect(0).stdout == value);
+}
+
+#[test]
+fn an_import_restores_a_lost_value_and_keeps_its_siblings() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    let (value, file) = (large(2), home.path().join("all.jsonl"));
+    dev.kv_with_input(&["put", "film", "-"], &value).expect(0);
+    dev.kv(&["export", text(&file)]).expect(0);
+    let lose_and_import = |existing| {
+        for path in fragments(home.path(), &dev.node_names()[0], "film") {
+            // Fragment GC may have removed that of a replaced value.
+            let _ = fs::remove_file(path);
+        }
+        let import =
+            || dev.kv(&["import", text(&file), "--existing", existing, "--json"]).expect(0).json();
+        assert_eq!(import()["written"], 1, "{existing}");
+        assert_eq!(import()["written"], 0, "{existing}");
+    };
+    for existing in ["beside", "beside", "keep", "replace"] {
+        lose_and_import(existing);
+        assert!(dev.kv(&["get", "film"]).expect(0).stdout == value, "{existing}");
+    }
+    dev.kv(&["put", "film", "newer", "--sibling"]).expect(0);
+    lose_and_import("beside");
+    let report = dev.kv(&["export", text(&file), "--json"]).expect(7).json();
+    assert_eq!(report["values"], 2, "the restored value and the newer sibling");
 }
 
 #[test]

@@ -64,9 +64,11 @@ impl Replacement<'_> {
             return Ok(false);
         }
         let has_stamp_to_ignore = wanted[0].plain && settings.rule == MergeRule::LossyLww;
+        let verify = if self.has_written { &[] } else { wanted };
         let mut there = Vec::new();
         for value in &found.values {
-            let content = Content::read(self.bucket, self.key, value, has_stamp_to_ignore).await?;
+            let content = Content::read(self.bucket, self.key, value, has_stamp_to_ignore, verify);
+            let Some(content) = content.await? else { return Ok(false) };
             let expires_at_ms = content.expires_at_ms.filter(|_| !is_renewed);
             there.push(Content { expires_at_ms, ..content });
         }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
-use crate::connect::{connect, explain};
+use crate::connect::{connect, explain, has_token};
 use crate::keys::dump::fingerprint::Fingerprint;
 use crate::keys::dump::line::{self, Held};
 use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, read_quorum};
@@ -71,6 +71,13 @@ const LINES_WAITING: usize = 64;
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let buckets = chosen(&client, &options.buckets).await?;
+    if options.buckets.is_empty() && !output.is_json() && has_token(&options.connection) {
+        let names: Vec<&str> = buckets.iter().map(|bucket| bucket.name.as_str()).collect();
+        output.remark(&format!(
+            "kv: exporting only the buckets that the access token shows: {}",
+            names.join(", ")
+        ));
+    }
     let total = match output.is_watched() {
         true => Some(count(&client, &buckets, options).await?),
         false => None,
@@ -148,7 +155,7 @@ async fn count(client: &Client, buckets: &[Bucket], options: &ExportArguments) -
         let bucket = client.bucket_named(bucket.name.clone());
         let mut pages = Pages::new(&bucket, &options.prefix(), deadline(&options.connection));
         while let Some(page) =
-            pages.next().await.map_err(|error| failed("list keys", &error, client))?
+            pages.next().await.map_err(|error| unlisted(&bucket, &error, client))?
         {
             keys += page.len() as u64;
         }
@@ -179,7 +186,7 @@ impl Export {
         for bucket in buckets {
             self.write_bucket(bucket, &options.prefix()).await?;
         }
-        self.sink.line(line::end(self.sink.position.lines - 1)).await
+        self.sink.line(line::end(self.sink.position.lines - 1, self.left_out.len() as u64)).await
     }
 
     async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
@@ -188,7 +195,7 @@ impl Export {
         let mut reads: InFlight<Read> = InFlight::new();
         loop {
             let page = pages.next().await;
-            let page = page.map_err(|error| failed("list keys", &error, &self.client))?;
+            let page = page.map_err(|error| unlisted(&bucket, &error, &self.client))?;
             let Some(page) = page else { break };
             for item in page {
                 let read = self.read(described, item.key);
@@ -344,6 +351,10 @@ impl Export {
         self.left_out.push(document);
         self.code = get::worse(self.code, failure.code());
     }
+}
+
+fn unlisted(bucket: &kvorum_client::Bucket, error: &OperationError, client: &Client) -> Failure {
+    failed(&format!("list keys of bucket {}", bucket.name()), error, client)
 }
 
 fn unread(key: &Key, error: &OperationError, client: &Client) -> Failure {

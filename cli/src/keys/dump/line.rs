@@ -105,6 +105,8 @@ struct Line {
     state: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     end: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_out: Option<u64>,
 }
 
 /// Reads tags. A plain map would silently drop one of two tags of the same name.
@@ -202,8 +204,8 @@ pub(crate) enum Body {
     Holds(BucketName, Key, Held),
     /// The next bytes of a large value.
     Piece(Bytes),
-    /// The last line, with the number of the others.
-    End(u64),
+    /// The last line, with the number of the others, and of the values that the export could not read.
+    End { lines: u64, left_out: u64 },
 }
 
 /// The first line of an export of these buckets.
@@ -314,8 +316,12 @@ pub(crate) fn piece(bytes: &[u8]) -> String {
 }
 
 /// The last line, after so many others.
-pub(crate) fn end(lines: u64) -> String {
-    text(&Line { end: Some(lines), ..Line::default() })
+pub(crate) fn end(lines: u64, left_out: u64) -> String {
+    text(&Line {
+        end: Some(lines),
+        left_out: (left_out > 0).then_some(left_out),
+        ..Line::default()
+    })
 }
 
 /// Parses any line but the first one, which named these buckets. `shows` gives the readable value that a state must match.
@@ -328,8 +334,9 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body,
         Err(_) => not_json(&error),
     })?;
     if let Some(lines) = line.end.take() {
+        let end = Body::End { lines, left_out: line.left_out.take().unwrap_or(0) };
         let is_alone = line == Line::default();
-        return is_alone.then_some(Body::End(lines)).ok_or("end must be alone in its line".into());
+        return is_alone.then_some(end).ok_or("end must be alone in its line".into());
     }
     if let Some(piece) = line.piece.take() {
         let piece = from_base64(piece.as_bytes()).filter(|_| line == Line::default());

@@ -4,6 +4,8 @@
 //! are decided by the node, so concurrent writes are safe. In buckets with siblings a missing value becomes a sibling, under an operation
 //! id made from key and value. So two concurrent imports write it once, and a value that was replaced since an earlier import does not
 //! return: the key remembers the id. After a delete the values are written under other ids.
+//!
+//! A large value counts as present only if it can be read: its manifest outlives the loss of its fragments.
 
 use std::time::Duration;
 
@@ -18,9 +20,11 @@ use kvorum_protocol::{
 };
 use kvorum_ring::KeyHash;
 
+use crate::connect::explain::code_of;
 use crate::keys::dump::fingerprint::Fingerprint;
 use crate::keys::dump::line::Held;
 use crate::keys::dump::pieces::Incoming;
+use crate::terminal::exit_code::ExitCode;
 
 /// What to do with a key that has other values than the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -206,13 +210,19 @@ impl Write<'_> {
         let has_stamp = self.policy.settings.rule == MergeRule::LossyLww;
         let mut there = Vec::new();
         for value in &self.found.values {
-            there.push(Content::read(self.bucket, self.key, value, has_stamp).await?);
+            there.extend(Content::read(self.bucket, self.key, value, has_stamp, wanted).await?);
         }
+        // The context replaces all siblings, so lost values are replaced only if the key has no others.
+        let context = self.found.context.as_ref().filter(|_| there.is_empty());
+        // A lost value may have come from an earlier import, whose operation id the key remembers.
+        let salt: &[u8] = match &self.found.context {
+            Some(context) if there.len() < self.found.values.len() => context,
+            _ => self.salt,
+        };
         let Compared { missing, others } = compare(there, wanted, self.policy.bucket_ttl);
         if !missing.is_empty() && others && self.policy.existing == Existing::Keep {
             return Ok(Done::Kept);
         }
-        let context = self.found.context.as_ref().filter(|_| self.found.values.is_empty());
         let mut done = Done::Unchanged;
         for place in missing {
             // Dropping the readers of earlier values skips their pieces.
@@ -223,7 +233,7 @@ impl Write<'_> {
                 ..held.clone()
             };
             let twins = wanted[..place].iter().filter(|other| content(other) == content(held));
-            let id = Some(operation(self.bucket, self.key, held, twins.count(), self.salt));
+            let id = Some(operation(self.bucket, self.key, held, twins.count(), salt));
             let dot = self.policy.put(self.bucket, self.key, held, pieces, context, id).await?;
             // A node that knows the id returns the earlier write, and makes no new one.
             if !self.found.values.iter().any(|value| value.dot == dot) {
@@ -258,19 +268,27 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Of a value in the cluster, optionally without the stamp of a `lossy-lww` bucket.
+    /// Of a value in the cluster, optionally without the stamp of a `lossy-lww` bucket. A large value with the bytes of one in `verify` is
+    /// read to its end, and gives `None` if it is lost.
     pub(super) async fn read(
         bucket: &Bucket,
         key: &Key,
         value: &GetValue,
         without_stamp: bool,
-    ) -> Result<Content, OperationError> {
+        verify: &[Held],
+    ) -> Result<Option<Content>, OperationError> {
         let bytes = match without_stamp.then(|| Stamped::decode(value.value.clone())) {
             Some(Ok(stamped)) => Fingerprint::of(&stamped.value),
             _ => Fingerprint::of_value(bucket, key, value).await?,
         };
+        if value.large.is_some() && verify.iter().any(|held| held.fingerprint() == bytes) {
+            match Fingerprint::by_reading(bucket, key, value).await {
+                Err(error) if code_of(error.class()) == ExitCode::Damaged => return Ok(None),
+                read => read?,
+            };
+        }
         let description = value.about.description.clone();
-        Ok(Content { bytes, expires_at_ms: value.expires_at_ms, description })
+        Ok(Some(Content { bytes, expires_at_ms: value.expires_at_ms, description }))
     }
 
     /// Of a value in the file.

@@ -138,9 +138,15 @@ impl<R: BufRead> Export<R> {
                     announced.take(&piece).map_err(wrong)?;
                     Item::Piece(piece)
                 }
-                Body::End(count) => {
-                    self.end(line, count)?;
-                    break;
+                Body::End { lines, left_out } => {
+                    self.end(line, lines)?;
+                    if left_out == 0 {
+                        break;
+                    }
+                    let count = units::plural(left_out, "value");
+                    Item::Warning(format!(
+                        "the export is incomplete: it lacks {count} that kv export could not read"
+                    ))
                 }
             };
             self.said = self.said.map(|said| said + 1);
