@@ -108,6 +108,17 @@ fn a_renewed_certificate_is_for_the_same_key_and_valid_for_longer() {
     std::fs::copy(format!("{next}/authority.pem"), format!("{alice}/authority.pem"))
         .expect("copied");
     assert!(cert(&["renew", "--dir", alice, "--ca", next]).expect(5).stderr.contains("revoked"));
+    // The same holds for a key that either of them revokes during the rotation.
+    for (name, revoker) in [("bob", authority), ("carol", next)] {
+        let user = cluster.out.join(name);
+        let user = user.to_str().expect("UTF-8");
+        cert(&["create", user, "--ca", authority]).expect(0);
+        cert(&["revoke", user, "--ca", revoker]).expect(0);
+        cert(&["renew", "--dir", user, "--ca", authority]).expect(5);
+        std::fs::copy(format!("{next}/authority.pem"), format!("{user}/authority.pem"))
+            .expect("copied");
+        cert(&["renew", "--dir", user, "--ca", next]).expect(5);
+    }
 }
 
 #[test]

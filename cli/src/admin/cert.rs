@@ -2,6 +2,9 @@
 
 mod revoke;
 
+use std::ffi::OsString;
+use std::fs;
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -26,6 +29,9 @@ use crate::terminal::args::long_duration;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
+
+/// In a new authority's directory: the path of the one that it replaces. While nodes trust both, a revocation must hold under both.
+const PREDECESSOR_FILE: &str = "predecessor";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Purpose {
@@ -204,7 +210,11 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
     }
     let now = SystemTime::now();
     let authority = authority(ca, now)?;
-    if is_revoked(ca, &authority, &held).map_err(|error| refused(&error))? {
+    let revokes = |ca, authority| is_revoked(ca, authority, &held).map_err(|error| refused(&error));
+    let former = predecessor(ca, now);
+    if revokes(ca, &authority)?
+        || former.as_ref().map_or(Ok(false), |(ca, former)| revokes(ca, former))?
+    {
         let message = format!("{} was not renewed: its key is revoked", directory.display());
         return Err(Failure::new(ExitCode::Refused, message)
             .advise("To give access again, create a new key: kv cert create, or kv cluster invite for a node."));
@@ -218,6 +228,13 @@ pub(crate) fn authority(ca: &Path, now: SystemTime) -> Outcome<ClusterAuthority>
     let (root, key) =
         (read_text(&ca.join(AUTHORITY_FILE))?, read_text(&ca.join(AUTHORITY_KEY_FILE))?);
     ClusterAuthority::reopen(&root, &key, now).map_err(|error| refused(&error))
+}
+
+/// The authority that the one in `ca` replaces, and its directory, as long as that has not been moved.
+fn predecessor(ca: &Path, now: SystemTime) -> Option<(PathBuf, ClusterAuthority)> {
+    let directory = PathBuf::from(OsString::from_vec(fs::read(ca.join(PREDECESSOR_FILE)).ok()?));
+    let former = authority(&directory, now).ok()?;
+    (ca.canonicalize().ok()? != directory).then_some((directory, former))
 }
 
 /// An operator's certificate for this one command.
@@ -248,7 +265,11 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
         }
         Purpose::Authority => {
             let next = authority.successor(now).map_err(|error| refused(&error))?;
-            return write_successor(directory, &next, ca, now).map_err(|error| refused(&error));
+            let former = ca.canonicalize().map_err(|error| Failure::file("read", ca, &error))?;
+            write_successor(directory, &next, ca, now).map_err(|error| refused(&error))?;
+            let path = directory.join(PREDECESSOR_FILE);
+            return write_private(&path, former.as_os_str().as_encoded_bytes())
+                .map_err(|error| Failure::file("write", &path, &error));
         }
     };
     write(directory, &authority, now).map_err(|error| refused(&error))?;

@@ -123,7 +123,7 @@ impl Refusal {
             Refusal::Answers { name } => {
                 vec![format!(
                     "kv cluster leave {name} moves its data first. To abandon its data instead, stop the node and try again."
-                )]
+                ), "If you cannot stop it, revoke its certificate, and set revoked in config.toml to the path of revoked.pem.".to_owned()]
             }
             Refusal::Reached { .. } => {
                 one("Stop the node, or fix the connection from this machine to its client port.")

@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{authority, certificate, first_client_config, identity, owner, refused};
+use super::{authority, certificate, first_client_config, identity, owner, predecessor, refused};
 use crate::connect::{self, Environment, connect_with};
 use crate::state::health;
 use crate::terminal::args::ConnectionArguments;
@@ -60,6 +60,7 @@ pub(crate) struct RevokeArguments {
 /// The certificate to revoke, and its authority.
 struct Revocation<'a> {
     options: &'a RevokeArguments,
+    ca: PathBuf,
     authority: ClusterAuthority,
     certificate: CertificateDer<'static>,
 }
@@ -76,15 +77,24 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
     let certificate = certificate(&path)?;
     PeerName::of(std::slice::from_ref(&certificate))
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
-    let authority = authority(ca, SystemTime::now())?;
-    if !authority.has_issued(&certificate) {
+    let under =
+        |(ca, authority)| Revocation { options, ca, authority, certificate: certificate.clone() };
+    let revocation = under((ca.clone(), authority(ca, SystemTime::now())?));
+    let former = predecessor(ca, SystemTime::now()).map(under);
+    let both = || former.iter().chain([&revocation]);
+    if !both().any(|it| it.authority.has_issued(&certificate)) {
         let message = format!("{} is not the authority of {}", ca.display(), path.display());
         return Err(Failure::usage(message));
     }
-    let revocation = Revocation { options, authority, certificate };
-    revocation.write_list(&[])?;
+    both().try_for_each(|it| it.write_list(&[]).map(drop))?;
     let report = match revocation.connect(output).await {
-        Ok(client) => Ok(revocation.spread(&client).await?),
+        Ok(client) => {
+            if let Some(former) = &former {
+                former.spread(&client).await?;
+            }
+            // Only this list outlives the rotation, so it is the one to report on.
+            Ok(revocation.spread(&client).await?)
+        }
         Err(failure) => Err(failure),
     };
     let is_enforced = report.as_ref().is_ok_and(|nodes| nodes.values().all(Option::is_none));
@@ -135,7 +145,7 @@ fn print((path, list): (&Path, &Path), report: &Outcome<Report>, output: Output)
 impl Revocation<'_> {
     /// Writes the authority's list, with the entries of the `known` lists.
     fn write_list(&self, known: &[Bytes]) -> Outcome<Bytes> {
-        let (ca, now) = (&self.options.ca, SystemTime::now());
+        let (ca, now) = (&self.ca, SystemTime::now());
         provision::revoke(ca, &self.authority, &self.certificate, known, now)
             .map_err(|error| refused(&error))
     }
