@@ -157,8 +157,17 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
             cluster = client.cluster().await;
         }
     }
-    let cluster = cluster
+    let mut cluster = cluster
         .map_err(|error| explain::operation("ask for the members", &error, &client.topology()))?;
+    // A node that has just started, or is cut off, calls most of the others down. Ask another one before repeating that.
+    let up = |cluster: &Cluster| cluster.members.iter().filter(|member| member.up).count();
+    if 2 * up(&cluster) <= cluster.members.iter().filter(|member| !is_gone(member)).count()
+        && let Ok(Ok(other)) = timeout(TIMEOUT, client.cluster()).await
+        && other.epoch >= cluster.epoch
+        && up(&other) > up(&cluster)
+    {
+        cluster = other;
+    }
     let topology = client.topology();
     let is_known = |member: &ClusterMember| topology.node(member.id).is_some() != is_gone(member);
     if !cluster.members.iter().all(is_known) {
