@@ -108,12 +108,16 @@ fn copy(planted: Option<Planted>, loss: Loss) -> bool {
 /// Of five owners, nodes 0 to 2 have the write. Nodes 0 and 1 are wiped, and node 0 reads the empty node 1. Node 1 is rebuilt from node 2,
 /// which is then declared lost.
 fn two_rebuilds(planted: Option<Planted>) -> bool {
-    let (mut cluster, key) = cluster(5, 0, planted);
+    let (mut cluster, key) = cluster(5, 1, planted);
+    // Leave epoch 0, in which a wiped node does not register its new store.
+    cluster.kill(5);
+    cluster.order(0, losing(&[5], false));
     put_without(&mut cluster, &key, &[3, 4]);
     cluster.kill(2);
     cluster.wipe(0);
     cluster.wipe(1);
-    cluster.pass_ms(1_000);
+    // Both learn the epoch first, and then retry their walks.
+    (0..40).for_each(|_| cluster.pass_ms(1_000));
     cluster.restart(2);
     link(&mut cluster, (0, 2), false);
     cluster.pass_until(|cluster| is_rebuilt(cluster, 1));

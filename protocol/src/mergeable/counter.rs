@@ -1,7 +1,7 @@
 //! A counter CRDT that stores each actor's contribution and deduplicates retried increments.
 //!
 //! **Slots.** An actor's *slot* holds its increments, numbered by their dots, each with its operation id. The actor folds the oldest
-//! increments into a sum and forgets their ids. A counter keeps [`limits::UNFOLDED_INCREMENTS`], in equal shares for each actor and at
+//! increments into a sum and forgets their ids. A counter keeps [`limits::UNFOLDED_INCREMENTS`], in equal shares for active actors and at
 //! least [`limits::REMEMBERED_EVENTS`] per actor. A field of a map keeps the increments among the actor's last
 //! [`limits::REMEMBERED_EVENTS`] events in the whole map. The newest increment is never folded.
 //!

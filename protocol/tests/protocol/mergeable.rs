@@ -358,6 +358,9 @@ fn an_id_counts_once_when_both_of_its_increments_are_folded_in_whatever_order() 
             counted(&mut other, second, 2_000_000..2_000_000 + fold);
             one.merge(&other);
             assert_eq!(one.number(), 1 + 2 * fold as i128, "{first} folds first, {knows}");
+            // An actor's share shrinks at its next write after another one has become active.
+            counted(&mut one, first, 8..9);
+            counted(&mut one, second, 9..10);
             let State::Counter(counter) = one.state().unwrap() else { panic!("a counter") };
             assert_eq!(counter.unfolded(), limits::UNFOLDED_INCREMENTS, "both have their share");
         }
