@@ -24,7 +24,7 @@ use network::{HEADER_BYTES, Sent, Topic};
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// How long nodes may take to find each other, or for a change.
+/// The timeout for node discovery, and for each stage of the layout change.
 const PATIENCE_MS: u64 = 600_000;
 
 /// The pause before a stage: longer than the anti-entropy that follows a start or a new epoch.
@@ -76,18 +76,18 @@ pub struct ScaleReport {
     pub false_downs: u64,
 }
 
-/// Bytes that a node sends in a second, on average.
+/// Idle traffic: the mean bytes per second that a node sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct Rest {
     /// All simulated traffic.
     pub bytes_per_s: u64,
-    /// The share of gossip probes and updates.
+    /// Bytes of gossip probes and updates.
     pub membership: u64,
-    /// The share of cluster metadata.
+    /// Bytes of cluster metadata.
     pub facts: u64,
-    /// The share of clock requests.
+    /// Bytes of clock requests.
     pub clocks: u64,
-    /// The share of anti-entropy.
+    /// Bytes of anti-entropy.
     pub exchanges: u64,
     /// Additional, calculated traffic: a keep-alive or its acknowledgement on each connection to each peer.
     pub keep_alives: u64,

@@ -19,13 +19,13 @@ pub(crate) struct Figures {
     pub(crate) per_second: f64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
-    /// Processor time of all nodes for each operation.
+    /// CPU time per operation, summed over all nodes.
     pub(crate) cpu_us: f64,
 }
 
 /// A worker's connection, with one request in flight.
 pub(crate) trait Connection: 'static {
-    /// Writes a value durably, as its system does it.
+    /// Writes a value durably, as the system under test defines durability.
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<()>;
     /// Reads a value of `bytes` bytes, and fails when there is none.
     async fn get(&mut self, key: &str, bytes: usize) -> io::Result<()>;

@@ -89,7 +89,7 @@ pub(crate) async fn run(verb: UploadsVerb, output: Output) -> Outcome<ExitCode> 
     }
 }
 
-/// Uploads whose parts are asked for at once.
+/// The maximum number of concurrent requests for part lists.
 const AT_ONCE: usize = 16;
 
 /// The uploads found, and whether the list is incomplete.

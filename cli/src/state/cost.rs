@@ -25,13 +25,13 @@ const AGREEING: Duration = Duration::from_secs(5);
 /// The cost of a change.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Cost {
-    /// The members of both layouts, by name.
+    /// The members of either layout, sorted by name.
     pub(crate) nodes: Vec<NodeCost>,
     pub(crate) moved_records: u64,
-    /// Of records and of fragments.
+    /// Includes both records and fragments.
     pub(crate) moved_bytes: u64,
     pub(crate) time: Duration,
-    /// For each replication class.
+    /// The replica counts of each replication class.
     pub(crate) copies: Vec<Copies>,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct NodeCost {
     pub(crate) free_bytes: Option<u64>,
 }
 
-/// The copies of the partitions of one class.
+/// The replica counts of one replication class.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub(crate) struct Copies {
     /// The replication factor.
@@ -68,7 +68,7 @@ pub(crate) struct Copies {
     pub(crate) after: usize,
 }
 
-/// A node's share of some kind of data, in partitions: what it has, what it is given, and what it gives up.
+/// How many partitions' worth of records or fragments a node stores, receives and drops.
 #[derive(Debug, Clone, Copy, Default)]
 struct Share {
     held: f64,
@@ -80,7 +80,7 @@ struct Share {
 #[derive(Debug, Default)]
 struct Shares(BTreeMap<NodeId, Share>);
 
-/// The nodes that hold a partition's data, each with its part of it.
+/// The fraction of a partition's data that each node stores.
 type Holders = BTreeMap<NodeId, f64>;
 
 impl Shares {
@@ -96,8 +96,8 @@ impl Shares {
         shares
     }
 
-    /// Owners and fallbacks share the fragments of a partition evenly, or zone by zone. One or two nodes hold four of six each, enough to
-    /// read them alone.
+    /// A partition's fragments are spread evenly over its preference list, or by zone. With only one or two nodes, each stores four of
+    /// the six fragments, enough to decode a value alone.
     fn of_fragments(before: &Layout, after: &Layout) -> Shares {
         let mut shares = Shares::default();
         let [old, new] = [before, after].map(|it| Policy::new(it, |_| false, DEFAULT_REPLICAS));
@@ -216,7 +216,7 @@ impl Cost {
     }
 }
 
-/// The partitions that a node owns for buckets with three copies.
+/// The number of partitions that a node owns in the default replication class.
 pub(crate) fn owned(layout: &Layout, node: NodeId) -> u64 {
     layout.owned_by(node, ClassId(0)).count() as u64
 }

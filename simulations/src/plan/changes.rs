@@ -1,4 +1,4 @@
-//! The part of a plan that changes the cluster: operators, and triggers that wait for a moment of a change.
+//! Layout changes in a plan: operator commands, and triggers that fire at a given stage of a change.
 //!
 //! A step states a goal and is valid in any cluster state: joining a member or removing a non-member does nothing. So any event can be
 //! removed from a plan without invalidating the others.
@@ -7,20 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use super::{Action, Fault};
 
-/// An operator, who asks a node about the cluster, plans as `kv` does, and asks the same node for the change.
+/// A simulated operator. It reads the cluster's state from a node, plans a change as `kv` does, and submits it to the same node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operator {
     /// The node that is asked first.
     pub node: u16,
-    /// What is to change.
+    /// The requested change.
     #[serde(flatten)]
     pub step: Step,
-    /// How often the operator tries again, at the next node, after a refusal or without an answer.
+    /// The number of retries after a refusal or timeout. Each goes to the next node.
     #[serde(default)]
     pub retries: u8,
 }
 
-/// What an operator wants.
+/// A change that an operator requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "step")]
 pub enum Step {
@@ -40,7 +40,7 @@ pub enum Step {
         /// Whether this is a forced recovery: the remaining nodes start a new generation, without needing a majority.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         anew: bool,
-        /// After how long the machine runs again with its old disk, though it was declared lost.
+        /// The delay after which the lost node restarts with its old disk; never if absent.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         back_us: Option<u64>,
     },
@@ -64,12 +64,12 @@ pub struct Move {
     pub zones: Vec<(u16, u8)>,
 }
 
-/// An action that waits for a moment of a layout change (`ambush` in JSON). It fires at most once, and never after healing.
+/// An action that fires at a given stage of a layout change (`ambush` in JSON): at most once, and never after the fault phase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trigger {
     /// What it waits for.
     pub moment: Moment,
-    /// The node at which the moment must come; any if absent.
+    /// The node that must reach the moment; any node if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<u16>,
     /// How long after the moment the action happens.
@@ -90,11 +90,11 @@ pub enum Moment {
     Promised,
     /// A voter's accepted proposal is on its disk.
     Accepted,
-    /// A node adopts an epoch in which two layouts serve.
+    /// A node adopts an epoch in which requests use both the old and the new layout.
     Copying,
     /// A new owner of some key has copied everything.
     Copied,
-    /// A node returns to one serving layout, after the switch or a cancel.
+    /// A node uses a single layout again, after the switch or a cancellation.
     Switched,
     /// Like `Switched`, at a former owner of some key that has not handed it over yet.
     Displaced,

@@ -1,8 +1,8 @@
 //! `kv cert revoke`: adds a certificate to the authority's revocation list, gives the list to the cluster, and reports which nodes enforce
 //! it.
 //!
-//! The list is written first, so the command also works where the authority is kept offline. It then merges the revocations that the nodes
-//! know, because this copy of the authority's directory may be out of date.
+//! The list is written to disk first, so the command also works with an offline authority. The command then merges in the nodes' own
+//! revocation lists, because this copy of the authority's directory may be out of date.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ Nodes refuse the certificate and close its connections. A node that is down gets
 The command may be repeated, to see which nodes enforce the revocation by then.
 ";
 
-/// The pause before a node is asked again whether it enforces a list that it has stored.
+/// The interval for polling a node that has stored the list but does not enforce it yet.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 
 /// Arguments of `kv cert revoke`.
@@ -65,7 +65,7 @@ struct Revocation<'a> {
     certificate: CertificateDer<'static>,
 }
 
-/// The nodes by name, each with the reason why it is not known to enforce the revocation.
+/// The result by node name: `None` if the node enforces the revocation, otherwise the reason why that is unconfirmed.
 type Report = BTreeMap<String, Option<String>>;
 
 pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<ExitCode> {
@@ -143,7 +143,7 @@ fn print((path, list): (&Path, &Path), report: &Outcome<Report>, output: Output)
 }
 
 impl Revocation<'_> {
-    /// Writes the authority's list, with the entries of the `known` lists.
+    /// Adds the certificate and the entries of the `known` lists to the authority's revocation list on disk.
     fn write_list(&self, known: &[Bytes]) -> Outcome<Bytes> {
         let (ca, now) = (&self.ca, SystemTime::now());
         provision::revoke(ca, &self.authority, &self.certificate, known, now)
@@ -161,7 +161,7 @@ impl Revocation<'_> {
         }
         let fresh = identity(&self.authority, SystemTime::now())?;
         match connect_with(&options, output, |config| config.identity(fresh.clone())).await {
-            // While the authority is replaced, the nodes may have certificates of the other one.
+            // During a CA rotation, the nodes' certificates may come from the other authority.
             Err(failure) if failure.code() == ExitCode::Refused => {
                 connect::connect(&options, output).await.map_err(|_| failure)
             }
@@ -169,7 +169,7 @@ impl Revocation<'_> {
         }
     }
 
-    /// Gives the list to every node, and waits until those that have accepted it enforce it.
+    /// Sends the list to every reachable member, and polls each until it enforces the list or the timeout expires.
     async fn spread(&self, client: &Client) -> Outcome<Report> {
         let topology = client.topology();
         let lost = health::lost(client, &topology).await;
@@ -208,7 +208,7 @@ impl Revocation<'_> {
     }
 }
 
-/// Gives a list to these nodes at once. Each answers with the lists that it enforces.
+/// Sends a list to these nodes concurrently. Each replies with the lists that it enforces.
 async fn ask(
     client: &Client,
     nodes: Vec<NodeId>,

@@ -1,4 +1,4 @@
-//! The JSON document of `kv key why`. Ages are milliseconds before each node's report (`testimonies`), whose wall-clock time is `now_ms`.
+//! The JSON output of `kv key why`. Ages are in milliseconds, relative to `now_ms` in each replica's report (under `testimonies`).
 
 use kvorum_protocol::explain::{
     Behind, Finding, Forgotten, Lack, Mending, Outage, Reason, Sibling, Verdict, WaitsFor,

@@ -36,11 +36,11 @@ const WORKER: Duration = Duration::from_micros(20);
 /// The amount of load.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) struct Load {
-    /// Operations a second of an open loop; `None`: a closed loop.
+    /// Operations per second of an open loop, or `None` for a closed loop.
     pub(crate) rate: Option<u64>,
     /// The most operations in flight.
     pub(crate) in_flight: u32,
-    /// The maximum latency of a good operation, from its scheduled time.
+    /// The latency limit for counting towards goodput, measured from an operation's scheduled time.
     #[serde(skip)]
     pub(crate) within: Duration,
 }
@@ -61,11 +61,11 @@ impl Load {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Phase {
     pub(crate) load: Load,
-    /// Whole seconds, in order.
+    /// The results of each full second, in order.
     pub(crate) seconds: Vec<Second>,
     /// Failures by kind, including those after the measured time.
     pub(crate) failures: BTreeMap<String, u64>,
-    /// The p99 latency of rejections as overloaded.
+    /// The p99 latency of requests that were rejected because of overload.
     pub(crate) refused_p99_ms: f64,
     /// The longest time without a write that succeeded, in milliseconds.
     pub(crate) write_gap_ms: f64,
@@ -82,7 +82,7 @@ pub(crate) struct Phase {
 }
 
 impl Phase {
-    /// Successes in time, a second.
+    /// Goodput: operations per second that succeeded within the latency limit.
     pub(crate) fn good_per_second(&self) -> f64 {
         self.per_second(Second::good)
     }
@@ -243,7 +243,7 @@ pub(crate) struct Work {
     cooldown: Duration,
     pub(crate) pace: Pace,
     pub(crate) recorder: Recorder,
-    /// Reads that were needed before a write, because the last reply of the key was not known.
+    /// Extra reads before a write, needed because the key's context was unknown.
     pub(crate) read_again: AtomicU64,
     /// Reads that found siblings.
     pub(crate) siblings: AtomicU64,
@@ -273,7 +273,7 @@ impl Work {
         }
     }
 
-    /// Carries out operations until there are no more turns.
+    /// Runs operations until the schedule ends.
     pub(crate) async fn run(self: Arc<Work>, bucket: Bucket, seed: u64) {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut longest = Duration::ZERO;
@@ -361,7 +361,7 @@ impl Work {
         Err(failure)
     }
 
-    /// Reads a key whose replicas may differ from all owners, or with the normal quorum if some are unreachable.
+    /// Reads from all owners, because the key's replicas may differ. Falls back to the normal quorum if some are unreachable.
     async fn get_from_all(&self, bucket: &Bucket, key: u64) -> Result<Known, NotRead> {
         let get = self.owners.into_iter().fold(self.get_request(bucket, key), GetRequest::r);
         match self.get(get, key).await {
@@ -417,7 +417,7 @@ impl Work {
 /// Why a key could not be read.
 struct NotRead {
     kind: Cow<'static, str>,
-    /// Fewer owners than asked for have answered.
+    /// Whether the read missed its quorum.
     too_few: bool,
 }
 
@@ -453,7 +453,7 @@ pub(crate) enum Bound {
 pub(crate) struct Pace {
     begin: Instant,
     bound: Bound,
-    /// Operations begun that count towards the bound.
+    /// Started operations that count towards the bound.
     counted: AtomicU64,
     open: Option<OpenLoop>,
 }
@@ -461,7 +461,7 @@ pub(crate) struct Pace {
 #[derive(Debug)]
 struct OpenLoop {
     rate: u64,
-    /// How many operations there are in all.
+    /// The total number of operations, including the warm-up.
     last: u64,
     /// A permit for each operation that is due, and at the end one for each waiting worker.
     due: Arc<Semaphore>,
@@ -514,7 +514,7 @@ impl Pace {
         }
     }
 
-    /// How many operations are to be begun; 0 when time is the bound.
+    /// The number of operations to measure; 0 if the run is limited by time.
     pub(crate) fn count(&self) -> u64 {
         match self.bound {
             Bound::Until(_) => 0,
@@ -522,12 +522,12 @@ impl Pace {
         }
     }
 
-    /// How many of them have been begun.
+    /// How many of the measured operations have started.
     pub(crate) fn counted(&self) -> u64 {
         self.counted.load(Ordering::Relaxed).min(self.count())
     }
 
-    /// Ends the turns. Returns how many operations were due and never begun.
+    /// Stops an open loop and returns how many scheduled operations never started. Does nothing to a closed loop.
     pub(crate) fn stop(&self) -> u64 {
         let Some(open) = &self.open else { return 0 };
         open.over.store(true, Ordering::Relaxed);
@@ -562,7 +562,7 @@ fn nth(number: u64, rate: u64) -> Duration {
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }
 
-/// As many workers as could ever wait.
+/// Enough permits to wake every waiting worker.
 const EVERYBODY: usize = 1 << 20;
 
 /// Adds a permit whenever an operation is due. At the end it adds permits for all waiting workers, because closing the semaphore would
@@ -586,7 +586,7 @@ fn run_clock(
     due.add_permits(EVERYBODY);
 }
 
-/// How many operations are due within a time. The first one is due at its beginning.
+/// How many operations are due before `time` has elapsed. The first is due at zero.
 fn before(time: Duration, rate: u64) -> u64 {
     let number = (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000);
     u64::try_from(number).unwrap_or(u64::MAX)
