@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_holds_nobody_up() {
+    fn a_datagram_delays_nothing() {
         let mut network = network(0, 0, 0);
         network.slow_node(0, 1_000, 10);
         assert!(network.send_datagram(0, 0, 1)[0].is_some_and(|late| late.at_ns >= 100_000_000));
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_copy_holds_nobody_up_and_is_the_only_one_of_a_lost_message() {
+    fn a_late_copy_delays_nothing_and_is_the_only_one_of_a_lost_message() {
         for (loss_ppm, arrives) in [(0, true), (1_000_000, false)] {
             let mut network = network(loss_ppm, 0, 0);
             network.delay_some(1_000_000, 60_000_000_000, 5_000);

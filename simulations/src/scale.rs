@@ -25,13 +25,13 @@ use network::{HEADER_BYTES, Sent, Topic};
 const NS_PER_MS: u64 = 1_000_000;
 
 /// The timeout for node discovery, and for each stage of the layout change.
-const PATIENCE_MS: u64 = 600_000;
+const TIMEOUT_MS: u64 = 600_000;
 
 /// The pause before a stage: longer than the anti-entropy that follows a start or a new epoch.
 const PAUSE_MS: u64 = 10_000;
 
 /// The pause after startup, per node. Each node's arrival is gossiped a hundred times, in full datagrams.
-const NEWS_MS: u64 = 400;
+const GOSSIP_PAUSE_MS: u64 = 400;
 
 /// Connections between two nodes: for requests, large values and membership.
 const CONNECTIONS: u64 = 3;
@@ -120,10 +120,10 @@ pub fn run(options: &ScaleOptions) -> Result<ScaleReport, ScaleError> {
     }
     let mut cluster = Cluster::new(options);
     let peers = usize::from(options.nodes) - 1;
-    if !cluster.run_until(PATIENCE_MS, |node| node.membership.alive().len() == peers) {
+    if !cluster.run_until(TIMEOUT_MS, |node| node.membership.alive().len() == peers) {
         return Err(ScaleError::NotFormed);
     }
-    cluster.run_for(NEWS_MS * u64::from(options.nodes));
+    cluster.run_for(GOSSIP_PAUSE_MS * u64::from(options.nodes));
     cluster.serve();
     cluster.run_for(PAUSE_MS);
     let change = change(&mut cluster).ok_or(ScaleError::NotChanged)?;
@@ -137,7 +137,7 @@ fn change(cluster: &mut Cluster) -> Option<Change> {
     let begun_ns = cluster.now_ns();
     cluster.order();
     let mut until = |holds: fn(&node::Node) -> bool| {
-        cluster.run_until(PATIENCE_MS, holds).then(|| (cluster.now_ns() - begun_ns) / NS_PER_MS)
+        cluster.run_until(TIMEOUT_MS, holds).then(|| (cluster.now_ns() - begun_ns) / NS_PER_MS)
     };
     let agreed_ms = until(|node| node.engine.epoch().since > 0)?;
     let ended_ms = until(|node| node.engine.epoch().is_resting())?;

@@ -114,9 +114,9 @@ impl Swarm {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Plays seeds until `may_go_on` returns false, the seeds are used up, or a violation ends the swarm.
-    pub fn work(&self, mut may_go_on: impl FnMut(SwarmProgress) -> bool) -> Result<(), RunError> {
-        while !self.stopped.load(Ordering::Relaxed) && may_go_on(self.progress()) {
+    /// Plays seeds until `may_run` returns false, the seeds are used up, or a violation ends the swarm.
+    pub fn work(&self, mut may_run: impl FnMut(SwarmProgress) -> bool) -> Result<(), RunError> {
+        while !self.stopped.load(Ordering::Relaxed) && may_run(self.progress()) {
             let number = self.next.fetch_add(1, Ordering::Relaxed);
             if self.options.seeds.is_some_and(|seeds| number >= seeds) {
                 break;
@@ -199,9 +199,9 @@ fn names(states: Vec<Rare>) -> Vec<String> {
 /// Plays a swarm on the calling thread.
 pub fn swarm(
     options: SwarmOptions,
-    may_go_on: impl FnMut(SwarmProgress) -> bool,
+    may_run: impl FnMut(SwarmProgress) -> bool,
 ) -> Result<SwarmReport, RunError> {
     let swarm = Swarm::new(options)?;
-    swarm.work(may_go_on)?;
+    swarm.work(may_run)?;
     swarm.report(0)
 }

@@ -48,7 +48,7 @@ impl Guarded {
     }
 
     /// The config of a client that has the authority's certificate and the addresses, and nothing else.
-    fn stranger(&self) -> PathBuf {
+    fn anonymous(&self) -> PathBuf {
         let text = std::fs::read_to_string(self.out.join("client/config.toml")).expect("a config");
         let owns = |line: &&str| !line.starts_with("certificate =") && !line.starts_with("key =");
         let text: Vec<&str> = text.lines().filter(owns).collect();
@@ -202,9 +202,9 @@ fn certificates_of_another_cluster_are_refused_with_a_reason_and_a_remedy() {
 #[test]
 fn a_token_grants_its_rights_until_it_is_revoked() {
     let cluster = guarded();
-    let stranger = cluster.stranger();
+    let anonymous = cluster.anonymous();
     let home = cluster.home.path();
-    let run = |token: Option<&str>, arguments: &[&str]| bearer(home, &stranger, token, arguments);
+    let run = |token: Option<&str>, arguments: &[&str]| bearer(home, &anonymous, token, arguments);
 
     let made = cluster.operator(&["auth", "create", "shop", "--bucket", "default:read,write"]);
     let token = made.expect(0).text();
@@ -217,7 +217,7 @@ fn a_token_grants_its_rights_until_it_is_revoked() {
     let file = home.join("shop.token");
     std::fs::write(&file, format!("{token}\n")).expect("written");
     let file = file.to_str().expect("a path of UTF-8");
-    let text = std::fs::read_to_string(&stranger).expect("a config");
+    let text = std::fs::read_to_string(&anonymous).expect("a config");
     let address =
         text.lines().find_map(|line| line.split('"').nth(1).filter(|it| it.contains('@')));
     for scheme in ["tls", "quic"] {
@@ -277,7 +277,7 @@ fn a_token_is_held_to_its_rate_limit() {
     assert!(table.contains("in flight") && table.contains("per second"), "{table}");
 
     // The limit is one request per second across all connections, so the second request must wait.
-    let config = cluster.stranger();
+    let config = cluster.anonymous();
     for _ in 0..2 {
         bearer(cluster.home.path(), &config, Some(&token), &["put", "greeting", "hello"]).expect(0);
     }

@@ -16,7 +16,7 @@ fn key(number: usize) -> String {
 }
 
 #[test]
-fn any_one_node_may_be_killed_and_puts_and_gets_go_on() {
+fn any_one_node_may_be_killed_and_puts_and_gets_continue() {
     let home = directory();
     let dev = Dev::start(home.path(), 5);
     let names = dev.node_names();

@@ -223,8 +223,8 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
         fs::remove_dir_all(directory).expect("removed");
         fs::rename(directory.with_extension("old"), directory).expect("moved");
     };
-    let harms: [fn(&Path); 4] = [|_| (), tear, wipe, put_back];
-    for (number, harm) in harms.into_iter().enumerate() {
+    let faults: [fn(&Path); 4] = [|_| (), tear, wipe, put_back];
+    for (number, fault) in faults.into_iter().enumerate() {
         site.kill("n1");
         // So that the others dial it at once, and it hears of the epoch before it has ever served.
         until("n1 is missed by both", || {
@@ -233,7 +233,7 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
             let n1 = status["nodes"].as_array()?.iter().find(|node| node["name"] == "n1")?;
             (n1["believed_down_by"] == json!(["n4", "n5"])).then_some(())
         });
-        harm(&site.directory("n1"));
+        fault(&site.directory("n1"));
         site.start_node("n1");
         site.is_healthy();
         assert_eq!(site.log("n1").contains("lost its votes on layout changes"), number == 1);

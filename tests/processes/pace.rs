@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 const TICK: Duration = Duration::from_micros(200);
 
 /// As many clients as could ever wait.
-const EVERYBODY: usize = 1 << 20;
+const WAKE_ALL: usize = 1 << 20;
 
 /// Gives turns to the clients of a group.
 pub(crate) enum Pace {
@@ -60,5 +60,5 @@ fn tick(begin: Instant, rate: f64, last: u64, due: &Semaphore) {
         given = now;
         std::thread::park_timeout(TICK);
     }
-    due.add_permits(EVERYBODY);
+    due.add_permits(WAKE_ALL);
 }

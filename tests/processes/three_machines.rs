@@ -215,9 +215,9 @@ fn three_nodes_made_by_cluster_init_serve_clients_with_certificates_alone() {
     });
 
     // Without a certificate nobody gets in: not in the clear, and not over TLS.
-    let stranger = directory();
+    let anonymous = directory();
     for scheme in ["plain://", ""] {
-        let mut command = kv::command(stranger.path());
+        let mut command = kv::command(anonymous.path());
         let endpoint = format!("{scheme}127.0.0.1:{}", machines.bases()[0] + 1);
         command.args(["get", "greeting", "--timeout", "2s", "--endpoint", &endpoint]);
         let run = kv::run(command, b"");

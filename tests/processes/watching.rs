@@ -59,7 +59,7 @@ fn a_node_that_is_down_is_a_row_that_says_so_and_an_exit_code() {
 }
 
 #[test]
-fn watching_goes_on_until_it_is_interrupted() {
+fn watching_continues_until_it_is_interrupted() {
     let home = directory();
     let dev = Dev::start(home.path(), 1);
     let mut child =

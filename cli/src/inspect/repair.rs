@@ -344,7 +344,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
     let step =
         Step::begin(output, &format!("repair {}", topology.name_of(node)), places.len() as u64);
     let mut sums = Sums::default();
-    let mut go_on = None;
+    let mut resume = None;
     'places: for place in places {
         let preference = topology.layout.preference(place.class, place.partition);
         let owners: Vec<NodeId> =
@@ -360,7 +360,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
             match ended {
                 None => {
                     let name = quoted(&options.node);
-                    go_on = Some(format!("kv repair node {name} --from {}", place.partition.0));
+                    resume = Some(format!("kv repair node {name} --from {}", place.partition.0));
                     break 'places;
                 }
                 Some(Ok(done)) => sums.add(&done),
@@ -377,14 +377,14 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         step.advance(1);
     }
     step.end(&sums.told());
-    let mut check = go_on.is_none().then(large::Check::default);
+    let mut check = resume.is_none().then(large::Check::default);
     if let Some(check) = &mut check {
         tokio::select! {
             () = signals.first() => {}
             () = check.run(&client, output) => {}
         }
     }
-    report((&sums, check), &topology, go_on, output)
+    report((&sums, check), &topology, resume, output)
 }
 
 /// The node of this name or id.
@@ -413,13 +413,13 @@ fn places_of(topology: &Topology, node: NodeId, from: Option<PartitionId>) -> Ve
 fn report(
     (sums, check): (&Sums, Option<large::Check>),
     topology: &Topology,
-    go_on: Option<String>,
+    resume: Option<String>,
     output: Output,
 ) -> Outcome<ExitCode> {
-    let agree = sums.all_agree() && go_on.is_none();
+    let agree = sums.all_agree() && resume.is_none();
     let code = check.as_ref().and_then(large::Check::code).unwrap_or(code(agree));
     if output.is_json() {
-        let mut document = sums.json(topology, agree, go_on.as_deref());
+        let mut document = sums.json(topology, agree, resume.as_deref());
         document["large_values"] = check.as_ref().map(large::Check::json).into();
         output.json(&document)?;
         return Ok(code);
@@ -428,7 +428,7 @@ fn report(
     for failure in sums.failures() {
         output.remark(&output.remark_style().bad(failure));
     }
-    if let Some(command) = go_on {
+    if let Some(command) = resume {
         output.remark(&format!("interrupted; resume with: {command}"));
     }
     output.line(&verdict(sums, agree, output.style()))?;
@@ -632,7 +632,7 @@ impl Sums {
     }
 
     /// The document of `--json`.
-    pub(super) fn json(&self, topology: &Topology, agree: bool, go_on: Option<&str>) -> Value {
+    pub(super) fn json(&self, topology: &Topology, agree: bool, resume: Option<&str>) -> Value {
         let owner = |(node, owner): (&NodeId, &Owner)| {
             json!({
                 "name": topology.name_of(*node), "id": node.to_string(), "given": owner.given,
@@ -644,7 +644,7 @@ impl Sums {
         json!({
             "agreed": agree, "partitions": self.partitions, "compared": self.compared,
             "differing": self.differing, "left": self.left, "owners": owners,
-            "failures": self.failures, "go_on": go_on,
+            "failures": self.failures, "go_on": resume,
         })
     }
 }

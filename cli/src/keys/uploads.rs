@@ -130,8 +130,8 @@ async fn list(options: &UploadsArguments, output: Output) -> Outcome<ExitCode> {
 
 /// Fetches an upload's parts. They are `None` if the request fails, for example because the upload has just finished.
 async fn parts(bucket: Bucket, open: OpenUpload) -> (OpenUpload, Option<UploadedParts>) {
-    let told = bucket.uploaded_parts(open.key.to_bytes(), open.upload).await;
-    let mut parts = told.ok().map(|told| told.answer);
+    let reply = bucket.uploaded_parts(open.key.to_bytes(), open.upload).await;
+    let mut parts = reply.ok().map(|reply| reply.answer);
     if let Some(UploadedParts { parts }) = &mut parts {
         // A part that was sent twice is listed twice.
         parts.dedup_by_key(|part| part.number);
@@ -166,15 +166,15 @@ fn print(options: &UploadsArguments, found: &Found, output: Output) -> Outcome<(
     ]);
     for (open, parts) in uploads {
         let age = Duration::from_millis(units::now_ms().saturating_sub(open.begun_ms));
-        let told = |text: fn(&UploadedParts) -> String| {
+        let cell = |text: fn(&UploadedParts) -> String| {
             parts.as_ref().map_or_else(|| "unknown".to_owned(), text)
         };
         table.row(vec![
             style.name(&key_text(&open.key)),
             open.upload.to_string(),
             units::duration(age),
-            told(|parts| units::count(parts.parts.len() as u64)),
-            told(|parts| units::bytes(bytes_of(parts))),
+            cell(|parts| units::count(parts.parts.len() as u64)),
+            cell(|parts| units::bytes(bytes_of(parts))),
         ]);
     }
     match uploads.is_empty() {

@@ -95,12 +95,12 @@ impl LocalCluster {
     /// A port is in use, or the plan and the directory disagree.
     pub(crate) fn open(plan: &Plan) -> Outcome<LocalCluster> {
         let member = |number| (format!("n{number}"), Zone::default(), Weight::default());
-        let founders = (1..=plan.nodes.unwrap_or(DEFAULT_NODES)).map(member).collect();
-        LocalCluster::open_with(plan, founders)
+        let members = (1..=plan.nodes.unwrap_or(DEFAULT_NODES)).map(member).collect();
+        LocalCluster::open_with(plan, members)
     }
 
     /// Like [`LocalCluster::open`], with these initial members if the cluster is new.
-    pub(crate) fn open_with(plan: &Plan, founders: Vec<InitialMember>) -> Outcome<LocalCluster> {
+    pub(crate) fn open_with(plan: &Plan, members: Vec<InitialMember>) -> Outcome<LocalCluster> {
         let (directory, temporary) = match &plan.directory {
             Some(directory) => {
                 fs::create_dir_all(directory)
@@ -117,7 +117,7 @@ impl LocalCluster {
         };
         let file = match ClusterFile::read(&directory)? {
             Some(file) => reopened(file, plan, &directory)?,
-            None => create_new(plan, founders, &directory)?,
+            None => create_new(plan, members, &directory)?,
         };
         if temporary.is_some() {
             mark(&directory)?;
@@ -340,13 +340,13 @@ fn reopened(file: ClusterFile, plan: &Plan, directory: &Path) -> Outcome<Cluster
 }
 
 /// Makes a new cluster in an empty directory.
-fn create_new(plan: &Plan, founders: Vec<InitialMember>, directory: &Path) -> Outcome<ClusterFile> {
-    let nodes = founders.len() as u16;
+fn create_new(plan: &Plan, members: Vec<InitialMember>, directory: &Path) -> Outcome<ClusterFile> {
+    let nodes = members.len() as u16;
     let bases = match plan.port_base.unwrap_or(DEFAULT_PORT_BASE) {
         0 => process::free(nodes)?,
         first => process::fixed(first, nodes)?,
     };
-    let specs = bases.iter().zip(founders).map(|(base, (name, zone, weight))| NodeSpec {
+    let specs = bases.iter().zip(members).map(|(base, (name, zone, weight))| NodeSpec {
         name,
         host: "127.0.0.1".to_owned(),
         port_base: *base,

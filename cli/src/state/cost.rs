@@ -20,7 +20,7 @@ pub(crate) const RECORDS_PER_S: u64 = 2_500;
 pub(crate) const BYTES_PER_S: u64 = 40 << 20;
 
 /// The duration of a change without data, which is the time to agree on three epochs.
-const AGREEING: Duration = Duration::from_secs(5);
+const CONSENSUS_TIME: Duration = Duration::from_secs(5);
 
 /// The cost of a change.
 #[derive(Debug, Clone, PartialEq)]
@@ -137,16 +137,16 @@ impl Shares {
     }
 
     /// How much of a quantity each node stores, gains and drops. Gains are estimated from the mean of the nodes that have all their data.
-    fn flows(&self, survey: &Survey, figure: fn(&Load) -> u64) -> BTreeMap<NodeId, Flow> {
-        let whole =
+    fn flows(&self, survey: &Survey, metric: fn(&Load) -> u64) -> BTreeMap<NodeId, Flow> {
+        let complete =
             self.0.iter().filter(|(_, share)| share.held > 0.0).filter_map(|(node, share)| {
                 let load = survey.loads.get(node).filter(|load| !load.is_refilling)?;
-                Some((figure(load) as f64, share.held))
+                Some((metric(load) as f64, share.held))
             });
-        let (sum, held) = whole.fold((0.0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
+        let (sum, held) = complete.fold((0.0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
         let mean = if held > 0.0 { sum / held } else { 0.0 };
         let flow = |(node, share): (&NodeId, &Share)| {
-            let held = survey.loads.get(node).map_or(0, figure);
+            let held = survey.loads.get(node).map_or(0, metric);
             let part = if share.held > 0.0 { share.dropped / share.held } else { 0.0 };
             let (gained, dropped) = ((share.gained * mean).round(), (held as f64 * part).round());
             (*node, Flow { held, gained: gained as u64, dropped: dropped as u64 })
@@ -198,18 +198,18 @@ impl Cost {
         let mut nodes: Vec<NodeCost> = ids.into_iter().map(node).collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         // Nodes work in parallel, and the three phases are sequential: copying, handing over, moving fragments.
-        let seconds = |flows: &BTreeMap<NodeId, Flow>, figure: fn(&Flow) -> u64, per_s: u64| {
-            flows.values().map(figure).max().unwrap_or(0) / per_s
+        let seconds = |flows: &BTreeMap<NodeId, Flow>, metric: fn(&Flow) -> u64, per_s: u64| {
+            flows.values().map(metric).max().unwrap_or(0) / per_s
         };
-        let step = |figure| {
-            seconds(&records, figure, RECORDS_PER_S).max(seconds(&bytes, figure, BYTES_PER_S))
+        let step = |metric| {
+            seconds(&records, metric, RECORDS_PER_S).max(seconds(&bytes, metric, BYTES_PER_S))
         };
         let last = seconds(&fragments, |flow| flow.gained.max(flow.dropped), BYTES_PER_S);
         let time = Duration::from_secs(step(|flow| flow.gained) + step(|flow| flow.dropped) + last);
         Cost {
             moved_records: records.values().map(|flow| flow.gained).sum(),
             moved_bytes: nodes.iter().map(|node| node.incoming_bytes).sum(),
-            time: AGREEING + time,
+            time: CONSENSUS_TIME + time,
             copies: copies(survey, target, is_lost),
             nodes,
         }
@@ -223,13 +223,13 @@ pub(crate) fn owned(layout: &Layout, node: NodeId) -> u64 {
 
 fn copies(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) -> Vec<Copies> {
     let layout = &survey.cluster.layout;
-    let is_whole = |node: &NodeId| {
+    let is_complete = |node: &NodeId| {
         !is_lost(*node) && !survey.loads.get(node).is_some_and(|load| load.is_refilling)
     };
     let of_class = |class: kvorum_ring::ReplicationClass| {
         let partitions = layout.partitions().partitions();
         let rows = partitions.filter_map(|partition| layout.preference(class.id(), partition));
-        let now = rows.map(|row| row.owners().filter(is_whole).count()).min().unwrap_or(0);
+        let now = rows.map(|row| row.owners().filter(is_complete).count()).min().unwrap_or(0);
         let after = usize::from(class.n()).min(target.members().len());
         Copies { n: class.n(), lowest: now.min(after), after }
     };

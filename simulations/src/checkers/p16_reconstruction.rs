@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_that_lacks_a_fragment_or_lies_on_few_nodes_is_caught() {
+    fn a_part_that_lacks_a_fragment_or_is_stored_on_few_nodes_is_caught() {
         assert_eq!(check(1, &spread(&[&[0, 1], &[2, 3], &[4, 5]])), Ok(()));
         assert_eq!(check(1, &spread(&[&[0, 1], &[2, 3], &[4], &[5]])), Ok(()));
         assert!(check(1, &spread(&[&[0, 1], &[2, 3], &[4]])).is_err());

@@ -124,7 +124,7 @@ impl Node {
             let output = if let Some(output) = self.membership.poll_output() {
                 self.carry_membership(now, output)
             } else if let Some(output) = self.facts.poll_output() {
-                self.carry_facts(output)
+                self.apply_metadata_output(output)
             } else if let Some(effect) = self.engine.poll_effect() {
                 self.carry_engine(now, effect)
             } else if let Some(event) = self.store.shard.poll_event() {
@@ -165,7 +165,7 @@ impl Node {
         None
     }
 
-    fn carry_facts(&mut self, output: FactsOutput) -> Option<Output> {
+    fn apply_metadata_output(&mut self, output: FactsOutput) -> Option<Output> {
         match output {
             FactsOutput::Send { to, message } => {
                 let (channel, topic) = (Channel::Facts, Topic::Facts);

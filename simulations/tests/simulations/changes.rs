@@ -214,7 +214,7 @@ fn bug_28_a_restart_after_a_move_moves_nothing() {
 }
 
 #[test]
-fn bug_28_a_restart_during_a_move_goes_on_where_it_was() {
+fn bug_28_a_restart_during_a_move_resumes_where_it_was() {
     // Only node 2 and node 1 have the write, and one of them is away for long.
     let events = [
         (10, isolate(0, 100)),
@@ -385,7 +385,7 @@ fn bug_58_tombstones_move_like_values() {
 }
 
 #[test]
-fn bug_62_a_move_goes_on_without_a_new_owner_that_has_died() {
+fn bug_62_a_move_continues_without_a_new_owner_that_has_died() {
     let events = [(10, put(0)), (20, isolate(4, 500)), (100, change(0, &[3, 4], &[0, 1]))];
     let plan = script(3, 2, events.into_iter().chain([(400, lose(2, 4)), (2_500, strict_get(3))]));
     let report = check(&plan, &["lost while copying", "change ended", "strict read owed"], &[]);

@@ -96,7 +96,7 @@ fn strict_get(id: u32, client: u16, node: u16) -> Action {
 }
 
 #[test]
-fn bug_03_a_node_that_is_given_back_its_own_older_write_does_not_go_on_from_there() {
+fn bug_03_a_node_that_is_given_back_its_own_older_write_does_not_continue_from_there() {
     let slow = Fault::SlowDisk { node: 0, factor: 100, for_us: 400_000 };
     let events = [
         (5, Action::Fault(slow)),

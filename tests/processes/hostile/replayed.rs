@@ -29,8 +29,8 @@ impl Recording {
     pub(super) async fn make(targets: &Arc<Targets>) -> Recording {
         let stream = targets.tcp(Port::Tls, 0).await.expect("a connection");
         let stream = stream.into_std().expect("a socket");
-        let doors_of_client = targets.clone();
-        let said = spawn_blocking(move || put_once(&doors_of_client, stream));
+        let client_targets = targets.clone();
+        let said = spawn_blocking(move || put_once(&client_targets, stream));
         let said = said.await.expect("no panic").expect("a put");
         let bucket = bucket(config(targets, 1)).await;
         let held = bucket.get(KEY).send().await.expect("a get").answer;

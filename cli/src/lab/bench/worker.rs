@@ -31,7 +31,7 @@ use crate::terminal::output::{Output, Step, units};
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time to start one worker on a busy machine.
-const WORKER: Duration = Duration::from_micros(20);
+const WORKER_STARTUP: Duration = Duration::from_micros(20);
 
 /// The amount of load.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -48,7 +48,7 @@ pub(crate) struct Load {
 impl Load {
     /// The time needed to start an open loop's workers. Without this lead, the first operations would wait for the last worker.
     pub(crate) fn lead(&self) -> Duration {
-        self.rate.map_or(Duration::ZERO, |_| WORKER * self.in_flight)
+        self.rate.map_or(Duration::ZERO, |_| WORKER_STARTUP * self.in_flight)
     }
 
     /// The earliest possible start.
@@ -306,12 +306,12 @@ impl Work {
     }
 
     /// Reads a key that must exist.
-    async fn get(&self, get: GetRequest, key: u64) -> Result<Known, NotRead> {
-        let found = get.send().await.map_err(|error| NotRead::of(&error))?;
+    async fn get(&self, get: GetRequest, key: u64) -> Result<Known, ReadError> {
+        let found = get.send().await.map_err(|error| ReadError::of(&error))?;
         match found.values.len() {
             0 if self.keys.is_certain(key) => {
                 let kind = if found.complete { KEY_MISSING } else { NOT_CERTAIN };
-                return Err(NotRead { kind: kind.into(), too_few: false });
+                return Err(ReadError { kind: kind.into(), no_quorum: false });
             }
             0 | 1 => {}
             _ => {
@@ -362,10 +362,10 @@ impl Work {
     }
 
     /// Reads from all owners, because the key's replicas may differ. Falls back to the normal quorum if some are unreachable.
-    async fn get_from_all(&self, bucket: &Bucket, key: u64) -> Result<Known, NotRead> {
+    async fn get_from_all(&self, bucket: &Bucket, key: u64) -> Result<Known, ReadError> {
         let get = self.owners.into_iter().fold(self.get_request(bucket, key), GetRequest::r);
         match self.get(get, key).await {
-            Err(NotRead { too_few: true, .. }) => {
+            Err(ReadError { no_quorum: true, .. }) => {
                 self.get(self.get_request(bucket, key), key).await
             }
             read => read,
@@ -415,19 +415,19 @@ impl Work {
 }
 
 /// Why a key could not be read.
-struct NotRead {
+struct ReadError {
     kind: Cow<'static, str>,
     /// Whether the read missed its quorum.
-    too_few: bool,
+    no_quorum: bool,
 }
 
-impl NotRead {
-    fn of(error: &OperationError) -> NotRead {
-        let too_few = matches!(
+impl ReadError {
+    fn of(error: &OperationError) -> ReadError {
+        let no_quorum = matches!(
             error.kind,
             ErrorKind::Answered { error: RequestError::Unavailable { .. }, .. }
         );
-        NotRead { kind: kind(error), too_few }
+        ReadError { kind: kind(error), no_quorum }
     }
 }
 
@@ -479,9 +479,9 @@ impl Pace {
     /// An open loop of `rate` operations a second, released every `tick`.
     pub(crate) fn open(begin: Instant, bound: Bound, rate: u64, tick: Duration) -> Pace {
         let last = match bound {
-            Bound::Until(end) => before(end.saturating_duration_since(begin), rate),
+            Bound::Until(end) => due_before(end.saturating_duration_since(begin), rate),
             Bound::Count { from, count } => {
-                before(from.saturating_duration_since(begin), rate) + count
+                due_before(from.saturating_duration_since(begin), rate) + count
             }
         };
         let due = Arc::new(Semaphore::new(0));
@@ -489,7 +489,7 @@ impl Pace {
         let clock = {
             let (due, over) = (Arc::clone(&due), Arc::clone(&over));
             thread::spawn(move || {
-                let now_due = || before(begin.elapsed(), rate).min(last);
+                let now_due = || due_before(begin.elapsed(), rate).min(last);
                 run_clock(last, now_due, tick, &due, &over);
             })
         };
@@ -552,18 +552,18 @@ impl OpenLoop {
             return None;
         }
         let number = self.begun.fetch_add(1, Ordering::Relaxed);
-        (number < self.last).then(|| begin + nth(number, self.rate))
+        (number < self.last).then(|| begin + due_time(number, self.rate))
     }
 }
 
 /// When the operation of this number is due.
-fn nth(number: u64, rate: u64) -> Duration {
+fn due_time(number: u64, rate: u64) -> Duration {
     let ns = u128::from(number) * 1_000_000_000 / u128::from(rate);
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))
 }
 
 /// Enough permits to wake every waiting worker.
-const EVERYBODY: usize = 1 << 20;
+const WAKE_ALL: usize = 1 << 20;
 
 /// Adds a permit whenever an operation is due. At the end it adds permits for all waiting workers, because closing the semaphore would
 /// revoke permits that were granted but not yet taken.
@@ -583,11 +583,11 @@ fn run_clock(
         }
         thread::sleep(tick);
     }
-    due.add_permits(EVERYBODY);
+    due.add_permits(WAKE_ALL);
 }
 
 /// How many operations are due before `time` has elapsed. The first is due at zero.
-fn before(time: Duration, rate: u64) -> u64 {
+fn due_before(time: Duration, rate: u64) -> u64 {
     let number = (time.as_nanos() * u128::from(rate)).div_ceil(1_000_000_000);
     u64::try_from(number).unwrap_or(u64::MAX)
 }
@@ -613,7 +613,7 @@ pub(crate) async fn alone(
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::{Bound, COARSE, FINE, Pace, before, nth};
+    use super::{Bound, COARSE, FINE, Pace, due_before, due_time};
 
     #[tokio::test]
     async fn an_open_loop_gives_every_turn_and_says_when_it_was_due() {
@@ -629,7 +629,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn turns_that_nobody_took_are_counted() {
+    async fn operations_that_never_started_are_counted() {
         let begin = Instant::now() - Duration::from_secs(1);
         let bound = Bound::Count { from: begin, count: 100 };
         let pace = Pace::open(begin, bound, 1_000, COARSE);
@@ -655,9 +655,9 @@ mod tests {
     fn numbers_and_times_agree() {
         for rate in [1, 3, 999, 1_000_000] {
             for number in [0, 1, 7, 12_345] {
-                let at = nth(number, rate);
-                assert!(before(at, rate) <= number);
-                assert!(before(at + Duration::from_nanos(1), rate) > number);
+                let at = due_time(number, rate);
+                assert!(due_before(at, rate) <= number);
+                assert!(due_before(at + Duration::from_nanos(1), rate) > number);
             }
         }
     }

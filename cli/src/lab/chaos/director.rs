@@ -65,8 +65,8 @@ impl Director {
     /// Starts the initial members, then the gateway nodes, and returns the client configuration.
     pub(super) async fn start(&mut self) -> Outcome<Config> {
         let all: Vec<usize> = (0..self.launches.len()).collect();
-        let (founders, gateways) = all.split_at(self.state.scenario.founders());
-        for (nodes, ready) in [(founders, founders), (gateways, &all)] {
+        let (initial, gateways) = all.split_at(self.state.scenario.founders());
+        for (nodes, ready) in [(initial, initial), (gateways, &all)] {
             nodes.iter().try_for_each(|node| self.cluster.launch(*node, &self.launches[*node]))?;
             wait_until_ready(&mut self.cluster, ready).await?;
         }
@@ -277,16 +277,16 @@ impl Director {
                 }
             }
             for node in &incident.nodes {
-                let handicap = &mut faults[usize::from(*node)];
+                let fault = &mut faults[usize::from(*node)];
                 match incident.deed {
-                    Deed::SlowDisk { us } => handicap.sync_us = sync_us + us,
-                    Deed::FillDisk => handicap.is_full = true,
-                    Deed::Clock { ms } => handicap.clock_ms += ms,
+                    Deed::SlowDisk { us } => fault.sync_us = sync_us + us,
+                    Deed::FillDisk => fault.is_full = true,
+                    Deed::Clock { ms } => fault.clock_ms += ms,
                     _ => {}
                 }
             }
         }
-        for (node, (links, handicap)) in links.into_iter().zip(faults).enumerate() {
+        for (node, (links, fault)) in links.into_iter().zip(faults).enumerate() {
             links
                 .into_iter()
                 .enumerate()
@@ -294,7 +294,7 @@ impl Director {
             if self.node_state(node) == NodeState::Running
                 && let Some(process) = self.cluster.process(node)
             {
-                process.inject(handicap).await;
+                process.inject(fault).await;
             }
         }
     }

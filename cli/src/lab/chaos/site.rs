@@ -41,8 +41,8 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
         access: Access::Plaintext,
         sizing: Sizing { partitions: scenario.partitions, store },
     };
-    let (founders, gateways) = scenario.nodes.split_at(scenario.founders());
-    let mut cluster = LocalCluster::open_with(&plan, founders.iter().map(member).collect())?;
+    let (initial, gateways) = scenario.nodes.split_at(scenario.founders());
+    let mut cluster = LocalCluster::open_with(&plan, initial.iter().map(member).collect())?;
     let mut ports: Vec<u16> = cluster.nodes().iter().map(|node| node.peer_port).collect();
     while ports.len() < scenario.nodes.len() {
         // The other nodes' ports also look free until those nodes run.
@@ -53,11 +53,11 @@ pub(super) fn make(scenario: &Scenario, seed: u64) -> Outcome<Site> {
     let relay = Relay::start(&ports, seed);
     let relay =
         relay.map_err(|error| Failure::unavailable(format!("cannot start the relay: {error}")))?;
-    for node in founders {
+    for node in initial {
         let settings = cluster.directory().join(&node.name).join(CONFIG_FILE);
         relay.introduce(&settings).map_err(|error| Failure::file("rewrite", &settings, &error))?;
     }
-    for (gateway, position) in gateways.iter().zip(founders.len()..) {
+    for (gateway, position) in gateways.iter().zip(initial.len()..) {
         invite(&mut cluster, gateway, (ports[position], relay.address(position)))?;
     }
     Ok(Site { cluster, relay })

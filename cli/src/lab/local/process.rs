@@ -112,10 +112,10 @@ impl NodeProcess {
     }
 
     /// Replaces the node's injected disk and clock faults.
-    pub(crate) async fn inject(&mut self, handicap: Handicap) {
+    pub(crate) async fn inject(&mut self, fault: Handicap) {
         if let Some(lifeline) = &mut self.lifeline {
             // A process that has ended is noticed elsewhere.
-            let _ = lifeline.write_all(format!("{}\n", json!(handicap)).as_bytes()).await;
+            let _ = lifeline.write_all(format!("{}\n", json!(fault)).as_bytes()).await;
         }
     }
 

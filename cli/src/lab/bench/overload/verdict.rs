@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_stays_slow_or_goes_on_failing_has_not_come_back() {
+    fn a_cluster_that_stays_slow_or_keeps_failing_has_not_come_back() {
         let slow = Second { p99_ms: 90.0, ..usual() };
         let failing = Second { failed: 10, ..usual() };
         let silent = Second::default();
