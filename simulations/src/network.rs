@@ -260,7 +260,7 @@ impl Network {
         self.slow[usize::from(node)] = (u64::from(factor.max(1)), until_ns);
     }
 
-    /// Breaks the connection between two nodes. In each direction a suffix of what was on its way is lost.
+    /// Breaks the connection between two nodes. Each direction loses a suffix of its messages in flight.
     pub fn reset(&mut self, now_ns: u64, left: u16, right: u16) {
         for (from, to) in [(left, right), (right, left)] {
             let window = 2 * (self.minimum_ns + self.mean_ns);

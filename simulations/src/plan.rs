@@ -753,7 +753,7 @@ pub enum Fault {
     StaleView {
         /// The node.
         node: u16,
-        /// For how long.
+        /// The duration.
         for_us: u64,
     },
     /// A bit of one of a node's fragments of large values flips. Skipped if it is beyond the fault budget.
@@ -819,7 +819,7 @@ pub enum Fault {
         from: u16,
         /// The receiver.
         to: u16,
-        /// By how much.
+        /// The added delay.
         by_us: u64,
         /// How long.
         for_us: u64,

@@ -205,7 +205,7 @@ rare_states! {
     RangeDecoded: 40,
     /// A value was replaced while it was read.
     ReplacedWhileRead: 1_000,
-    /// A client went away in the middle of an upload.
+    /// A client abandoned an upload.
     UploadBroken: 40,
     /// A client resumed an interrupted upload and reused its parts.
     PartsTaken: 1_000,
@@ -279,7 +279,7 @@ rare_states! {
     AcceptedValueFound: 64,
     /// A node received a request from an earlier epoch.
     EarlierEpochRefused: 5,
-    /// A request was begun again, because its coordinator had adopted an epoch.
+    /// A request restarted because its coordinator had adopted a new epoch.
     BegunAgain: 5,
     /// A write was acknowledged while its key had two different replica sets.
     AcknowledgedInBothRows: 10,

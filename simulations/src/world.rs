@@ -490,7 +490,7 @@ impl World {
         }
     }
 
-    /// Schedules `happening` in `delay_ns`, caused by the current event.
+    /// Schedules `event` in `delay_ns`, with the current event as its cause.
     fn after(&mut self, delay_ns: u64, event: Event) {
         let at_ns = self.schedule.now_ns() + delay_ns;
         self.background += usize::from(event.is_background());

@@ -30,7 +30,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 
-/// In a new authority's directory: the path of the one that it replaces. While nodes trust both, a revocation must hold under both.
+/// The file in a new CA's directory that holds the previous CA's path. While nodes trust both, a revocation must be on both lists.
 const PREDECESSOR_FILE: &str = "predecessor";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -160,7 +160,7 @@ fn ownership(topology: &Topology, class: ReplicationClass) -> Ownership {
 
 /// How even the copies are: 1 when no node has more than its fair share, less otherwise.
 ///
-/// The fair share is by weight. A node cannot hold two copies of one partition, so what would exceed that goes to the others.
+/// The fair share follows the weights. A node holds at most one replica of each partition, so any excess goes to the other nodes.
 fn balance(nodes: &[Share], partitions: u32) -> f64 {
     let fair = fair_shares(nodes, f64::from(partitions));
     let loads = nodes.iter().zip(fair).map(|(share, fair)| f64::from(share.owned) / fair.max(1.0));

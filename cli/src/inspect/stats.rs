@@ -244,7 +244,7 @@ fn bytes_a_second(value: f64) -> String {
     units::bytes(value as u64)
 }
 
-/// `overloaded 12 (3.0/s)` for each count but those of this name.
+/// Formats each count except `but`, as in `overloaded 12 (3.0/s)`.
 fn others<'a>(counts: impl IntoIterator<Item = (&'a String, &'a Count)>, but: &str) -> String {
     let others = counts.into_iter().filter(|(name, _)| name.as_str() != but);
     let texts: Vec<String> = others
@@ -489,7 +489,7 @@ fn network(stats: &Stats, style: Style) -> Table {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Series {
     nodes: BTreeMap<String, f64>,
-    /// Of counters only.
+    /// The rate, if the series is a counter.
     per_second: Option<f64>,
 }
 
@@ -519,7 +519,7 @@ fn series_of([earlier, later]: [&Moment; 2], prefix: &str) -> AllSeries {
     all
 }
 
-/// By the naming rules of Prometheus.
+/// Whether a series is a counter, judging by Prometheus naming conventions.
 fn is_counter(series: &str) -> bool {
     let name = series.split('{').next().unwrap_or_default();
     ["_total", "_count", "_sum"].iter().any(|ending| name.ends_with(ending))

@@ -244,7 +244,7 @@ impl Screen {
         }
     }
 
-    /// Draws over what was there, in one write.
+    /// Redraws the screen in place, in one write.
     ///
     /// # Errors
     /// The terminal was closed.

@@ -107,7 +107,7 @@ pub(crate) struct DeleteArguments {
 }
 
 impl DeleteArguments {
-    /// The context of what the delete replaces; without one, the latest.
+    /// The context of the versions to delete. Without one, the latest versions are deleted.
     ///
     /// # Errors
     /// One context for several keys.

@@ -18,7 +18,7 @@ use crate::terminal::output::{Output, units};
 /// The command stops after this many failures.
 const FAULTS: usize = 10;
 
-/// Counts the keys, asks, and deletes those that were counted.
+/// Counts the keys, asks for confirmation, and deletes only the counted keys.
 pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<ExitCode> {
     if options.prefix.is_empty() {
         return Err(Failure::usage(
@@ -101,7 +101,7 @@ fn confirm(what: &str) -> Outcome<bool> {
 /// The results of the deletes.
 struct Deleted {
     deleted: u64,
-    /// Deleted by somebody else since they were counted, or expired.
+    /// Keys that expired or were deleted by another client after they were counted.
     gone: u64,
     failures: Vec<Failure>,
     progress: KeyProgress,

@@ -22,7 +22,7 @@ pub(crate) struct Partial {
 }
 
 impl Partial {
-    /// Opens `.NAME.part` beside the file. A file that is there stays until the new one is whole, and keeps its owner and permissions.
+    /// Opens `.NAME.part` beside the file. An existing file stays until the new one is complete, and keeps its owner and permissions.
     ///
     /// # Errors
     /// It cannot be written, or another command writes it now.

@@ -31,7 +31,7 @@ pub(crate) struct StatArguments {
     pub(crate) read: ReadArguments,
 }
 
-/// Keys that are asked for at once.
+/// The maximum number of keys requested concurrently.
 const AT_ONCE: usize = 256;
 
 pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<ExitCode> {

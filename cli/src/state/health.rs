@@ -30,16 +30,16 @@ const NAMED_PARTITIONS: usize = 16;
 /// Hints for a node that is up are delivered at once. Only older ones show that the node lacks something.
 const HANDED_OVER_MS: u64 = 10_000;
 
-/// From this share of its limit on, the memory of an index is low.
+/// An index is low on memory once it uses this percentage of its limit.
 const MEMORY_LOW_PERCENT: u128 = 90;
 
 /// The timeout for fetching the peer list from the node that has just supplied the topology.
 const LOST_WITHIN: Duration = Duration::from_secs(1);
 
-/// The answers of all nodes, and what follows from them.
+/// The nodes' replies, and the cluster health derived from them.
 #[derive(Debug)]
 pub(crate) struct Health {
-    /// By node, in the order of their names.
+    /// Sorted by node name.
     pub(crate) nodes: Vec<NodeHealth>,
     pub(crate) partitions: Partitions,
     /// The members' roles and any change in progress; `None` if unavailable, as it is to clients with a token.

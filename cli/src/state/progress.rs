@@ -17,7 +17,7 @@ pub(crate) enum Role {
     Owner,
     /// It copies the partitions that it will own.
     Joining,
-    /// It will own nothing, or still holds what it owned.
+    /// It will own no partitions, or still stores data of its former partitions.
     Leaving,
     /// It owns no partitions, and forwards client requests.
     Gateway,
@@ -104,7 +104,7 @@ pub(crate) struct NodeProgress {
 #[derive(Debug, Clone)]
 pub(crate) struct Progress {
     pub(crate) cluster: Cluster,
-    /// By name.
+    /// Sorted by node name.
     pub(crate) nodes: Vec<NodeProgress>,
 }
 

@@ -37,7 +37,7 @@ pub(crate) struct Survey {
 pub(crate) struct Load {
     pub(crate) records: u64,
     pub(crate) record_bytes: u64,
-    /// Of large values.
+    /// The number of erasure-coded fragments.
     pub(crate) fragments: u64,
     pub(crate) fragment_bytes: u64,
     /// `None` if unknown; 0 if the node refuses writes.

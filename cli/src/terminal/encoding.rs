@@ -72,8 +72,8 @@ fn is_unseen(character: char) -> bool {
         )
 }
 
-/// Text that cannot control a terminal: other control characters than line feed and tab, and invisible ones, are written as `\u001b`.
-/// JSON keeps its meaning, because that is its own escape.
+/// Makes text safe for a terminal by escaping invisible and control characters, except line feed and tab, as in `\u001b`.
+/// JSON uses the same escape syntax, so a JSON document keeps its meaning.
 pub(crate) fn inert(text: &str) -> Cow<'_, str> {
     let is_active = |character| is_unseen(character) && !matches!(character, '\n' | '\t');
     if !text.contains(is_active) {

@@ -122,7 +122,7 @@ fn descriptor(path: &Path) -> io::Result<File> {
     }
 }
 
-/// `.NAME.SUFFIX` in the directory of a file. A long name is cut, and a hash tells it from others.
+/// `.NAME.SUFFIX` in the directory of a file. A long name is truncated, and a hash keeps it unique.
 pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().as_bytes().to_vec();
     if name.len() > NAME_BYTES {
@@ -135,7 +135,7 @@ pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
     path.with_file_name(OsString::from_vec([b".", &name[..], b".", suffix.as_bytes()].concat()))
 }
 
-/// Whether an error says that a directory takes no new file.
+/// Whether an error means that no file can be created in the directory.
 pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }

@@ -64,7 +64,7 @@ pub struct Suspect {
 /// What the simulator saw.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Truth {
-    /// Who minted the event.
+    /// The node that minted the event.
     pub minter: u16,
     /// When, in the run's nanoseconds.
     pub minted_ns: u64,
@@ -185,7 +185,7 @@ mod tests {
         }
     }
 
-    /// Asked at 500 ms, told at 510 ms.
+    /// Checks a claim that was requested at 500 ms and answered at 510 ms.
     fn holds(claim: &Claim, truth: &Truth) -> bool {
         check(claim, truth, (500 * MS, 510 * MS)).is_ok()
     }

@@ -1,7 +1,7 @@
 //! Adds large values to some seeds, beside the small ones.
 //!
 //! Pieces and parts of a few bytes, and very short maintenance intervals, let a short run hit every boundary. These seeds use one or two
-//! keys, so that writes conflict. They enable tombstone GC, because holders cannot tell before it that an upload was aborted.
+//! keys, so that writes conflict. They enable tombstone GC, because holders can detect an aborted upload only after it has run.
 
 mod episodes;
 

@@ -139,7 +139,7 @@ pub(super) struct Step {
 /// Tracks membership while the steps are parsed in time order.
 pub(super) struct Roster {
     pub(super) nodes: Vec<Node>,
-    /// Those that hold partitions after the changes so far.
+    /// The nodes that own partitions after the changes so far.
     members: Vec<u16>,
     gone: Vec<u16>,
     n: u8,

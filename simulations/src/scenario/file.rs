@@ -186,7 +186,7 @@ impl Scenario {
     /// Reads and checks a scenario.
     ///
     /// # Errors
-    /// [`ScenarioError`] names the line or the setting, and what it may be.
+    /// [`ScenarioError`] names the line or the setting, and the allowed values.
     pub fn parse(text: &str) -> Result<Self, ScenarioError> {
         let mut file: ScenarioText = toml::from_str(text)?;
         let nodes = nodes(&mut file)?;

@@ -51,7 +51,7 @@ pub struct Incident {
 }
 
 impl Incident {
-    /// Whether it has begun and not ended at this time.
+    /// Whether the incident is active at this time.
     pub const fn lasts_at(&self, at_us: u64) -> bool {
         self.at_us <= at_us && at_us < self.until_us
     }

@@ -18,7 +18,7 @@ use crate::hostile::kinds::{Tallies, order};
 use crate::hostile::replayed::Recording;
 use crate::hostile::targets::{PATIENCE, Port, Targets, connect};
 
-/// Attacks under way at a time. Many take seconds, because that is their point.
+/// The number of concurrent attacks. Many are deliberately slow and take seconds.
 const UNDER_WAY: usize = 600;
 
 /// Who attacks what, and how often.

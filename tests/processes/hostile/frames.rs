@@ -24,13 +24,13 @@ pub(super) fn hello() -> Vec<u8> {
     frame(0, &Greeting::Hello(Hello::current()))
 }
 
-/// A greeting in versions that nobody speaks.
+/// A greeting with unsupported protocol versions.
 pub(super) fn hello_of_another_version(draws: &mut StdRng) -> Vec<u8> {
     let protocol_min = draws.random_range(2..u16::MAX);
     frame(0, &Greeting::Hello(Hello { protocol_min, protocol_max: u16::MAX, ..Hello::current() }))
 }
 
-/// A token that nobody was given.
+/// A token that was never issued.
 pub(super) fn guessed_token(draws: &mut StdRng) -> AccessToken {
     AccessToken::new(TokenId(draws.random()), draws.random())
 }
@@ -46,7 +46,7 @@ pub(super) fn heavy(draws: &mut StdRng) -> Vec<u8> {
     with_length(CLIENT_FRAME_BYTES as u32, &part)
 }
 
-/// A put that is carried out for whoever may put.
+/// A valid put, which succeeds if the sender has write permission.
 pub(super) fn latest(request_id: u64, bucket: &str, key: &[u8]) -> Vec<u8> {
     frame(request_id, &Request::Put(put_request(bucket, key, 64, Replaces::Latest)))
 }

@@ -122,7 +122,7 @@ async fn play(flood: Flood, time: Duration, pids: &[u32]) -> Report {
     let paced = Load::Paced(saturation.groups.each_ref().map(|group| PART * group.rate()));
     let before = phase("before", alone, paced).await;
     let memory = high_water_mib(pids);
-    // On a thread of their own, so that what the normal clients measure is the nodes and not the attackers beside them.
+    // A separate thread keeps the attackers' own work out of the latencies that the normal clients measure.
     let done = Arc::new(AtomicBool::new(false));
     let until_done = done.clone();
     let attackers = std::thread::spawn(move || {

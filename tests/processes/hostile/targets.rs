@@ -30,7 +30,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A port by what it speaks.
+/// A port, identified by its protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Port {
     Plain,
@@ -211,7 +211,7 @@ impl Targets {
         timeout(PATIENCE, connecting).await?.map_err(io::Error::other)
     }
 
-    /// A byte stream on which nothing has been said.
+    /// A byte stream on which nothing has been sent yet.
     pub(super) async fn open(
         &self,
         port: Port,

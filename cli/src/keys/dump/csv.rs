@@ -13,7 +13,7 @@ pub(crate) struct Cell {
 }
 
 impl Cell {
-    /// Whether it has blanks at either end that no quotation marks protect.
+    /// Whether it has unquoted leading or trailing blanks.
     pub(crate) fn is_padded(&self) -> bool {
         self.trimmed().len() < self.text.len()
     }
@@ -113,7 +113,7 @@ pub(crate) fn cells(text: &str, separator: char) -> Result<Vec<Cell>, &'static s
 /// The most cells in a row: four times the columns of a spreadsheet. It bounds the memory for one row.
 const COLUMNS: usize = 65_536;
 
-/// A cell whose opening quotation mark was taken, and what follows its closing one.
+/// Parses a quoted cell, starting after its opening quote. Returns the cell and the text after its closing quote.
 fn quoted_cell(text: &str) -> Result<(String, &str), &'static str> {
     let mut cell = String::new();
     let mut rest = text;
@@ -148,7 +148,7 @@ mod tests {
             .collect()
     }
 
-    /// Every text of up to three characters from those with a meaning and one without.
+    /// All strings of up to three characters, drawn from CSV's special characters and two ordinary letters.
     fn texts() -> Vec<String> {
         let letters = ["a", "\"", ",", ";", "\t", "\n", "\r", "ü"];
         let mut all = vec![String::new()];

@@ -15,7 +15,7 @@ use crate::keys::dump::missing::{self, Content, Done, WritePolicy};
 use crate::keys::dump::pieces::Incoming;
 use crate::terminal::output::units;
 
-/// How often a key is written before the import gives up on it.
+/// The maximum number of attempts to write a key.
 const ATTEMPTS: usize = 3;
 
 /// The replacement of one key.
@@ -23,7 +23,7 @@ pub(crate) struct Replacement<'a> {
     pub(crate) bucket: &'a Bucket,
     pub(crate) key: &'a Key,
     pub(crate) policy: &'a WritePolicy,
-    /// Whether the key has been changed, also if an error follows.
+    /// Whether the key was changed, even if a later step failed.
     pub(crate) has_written: bool,
 }
 
@@ -126,7 +126,7 @@ impl Replacement<'_> {
     }
 }
 
-/// The one value that the lines of a key stand for, if they are states or have stamps.
+/// Merges a key's lines into one value, if they are CRDT states or timestamped values.
 fn merged(rule: MergeRule, wanted: &[Held]) -> Option<Held> {
     wanted.iter().filter(|held| !held.plain).cloned().reduce(|one, other| match rule {
         MergeRule::LossyLww if missing::has_seen(rule, &one.stored, &other.stored) => one,

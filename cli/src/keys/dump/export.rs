@@ -65,7 +65,7 @@ impl ExportArguments {
     }
 }
 
-/// Lines that wait for a slow reader.
+/// The capacity of the output queue, in lines.
 const LINES_WAITING: usize = 64;
 
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
@@ -132,7 +132,7 @@ fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
     explain::read(doing, error, &client.topology())
 }
 
-/// The buckets of these names, or all, ascending.
+/// The named buckets in ascending order, or all buckets if none is named.
 async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
     let list = client.list_buckets().await;
     let mut buckets =
@@ -177,7 +177,7 @@ struct Export {
     progress: KeyProgress,
 }
 
-/// A key with what it holds.
+/// A key and its values.
 type Read = (Key, Outcome<Vec<GetValue>>);
 
 impl Export {
@@ -266,7 +266,7 @@ impl Export {
         Ok(())
     }
 
-    /// The fingerprint of a value that is large. Before it goes to a stream, all of it is read.
+    /// The fingerprint of a large value. If the output is a stream, the value is first read in full to verify it.
     async fn fingerprint(
         &self,
         bucket: &kvorum_client::Bucket,
@@ -379,7 +379,7 @@ struct Position {
 /// A job for the writing thread.
 enum Edit {
     Append(String),
-    /// Keep only so many bytes.
+    /// Truncate the output to this length.
     Truncate(u64),
 }
 
@@ -454,7 +454,7 @@ impl Destination {
         // An error of the temporary file would name a path that the user has never seen.
         fs::metadata(folder)?;
         let file = match NamedTempFile::new_in(folder) {
-            // The file may be written, but not its directory.
+            // The file is writable, but its directory is not.
             Err(error) if is_forbidden(&error) && path.exists() => NamedTempFile::new()?,
             file => file.map_err(|error| error.kind())?,
         };

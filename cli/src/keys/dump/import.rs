@@ -1,7 +1,7 @@
 //! `kv import`: writes the keys of an export or a table to a cluster.
 //!
-//! A file is read twice, so that nothing is written when a line is wrong. Standard input can be read only once: the lines before a wrong
-//! one are then imported. An import can always be repeated.
+//! A file is validated in a first pass, so nothing is written if a line is invalid. Standard input can be read only once, so the lines
+//! before an invalid one are imported. An import can always be repeated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -129,7 +129,7 @@ impl ImportArguments {
     }
 }
 
-/// Keys or pieces that wait to be written.
+/// The capacity of the write queue, in keys or pieces.
 const KEYS_WAITING: usize = 16;
 
 /// The most keys that may fail before the import ends.
@@ -271,7 +271,7 @@ struct Import {
 type Ended = Result<Option<Done>, Failure>;
 
 impl Import {
-    /// Writes the keys. Ends at a wrong line, and returns it.
+    /// Writes the keys. Stops at the first invalid line and returns it.
     async fn write(&mut self, keys: Keys) -> Option<Wrong> {
         let (read, mut wanted) = mpsc::channel(KEYS_WAITING);
         // Reading may block, and requests must not wait for it.

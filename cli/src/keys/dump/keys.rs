@@ -1,4 +1,4 @@
-//! Groups the entries of an import by key, selects those that the user has asked for, and checks a whole file before anything is written.
+//! Groups an import's entries by key, filters them by bucket and prefix, and validates a file before anything is written.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ use crate::keys::dump::source::{Entry, Item, Source};
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
 
-/// The check of a file ends after so many wrong lines.
+/// Validation stops after this many invalid lines.
 const WRONG_LINES: usize = 1_000;
 
-/// The most causes that are printed.
+/// The maximum number of causes to print.
 const CAUSES: usize = 10;
 
 /// Consecutive entries of one key.
@@ -41,11 +41,11 @@ pub(crate) struct Keys {
     seen: Option<Seen>,
     /// The lookahead item after the key that was returned last.
     next: Option<Result<Item, Wrong>>,
-    /// The last key is not to be imported, nor are its pieces.
+    /// Whether the last key was filtered out, so that its pieces are skipped too.
     skips: bool,
 }
 
-/// What the check of a file has found.
+/// The result of validating a file.
 pub(crate) struct Checked {
     pub(crate) keys: u64,
     /// The first line with a value that is too long to be stored inline.
@@ -110,7 +110,7 @@ impl Keys {
         self.source.is_table() || (entry.held.plain && is_lossy())
     }
 
-    /// Begins a key. It must be new, unless its values can be added to those of its earlier lines.
+    /// Starts a key's group of entries. A repeated key is an error, unless its values can be added to the earlier ones.
     fn begin(&mut self, entry: Entry) -> Result<Wanted, Wrong> {
         let is_compared = match self.existing {
             Existing::Beside => false,

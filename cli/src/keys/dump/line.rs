@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Keys and values are any bytes, as text or as base64. Siblings are consecutive lines of one key. A counter, set, register or map is a *state*,
-//! which an import joins with what is there; its readable value is for people and other programs.
+//! which an import merges with the stored state; its readable value is for people and other programs.
 //! The bytes of large values follow the last line of their key, in pieces, so that an import knows all siblings before it writes one.
 //! The last line counts the others, so that an incomplete export is noticed. Files of other programs may lack it, and `ends` with it.
 
@@ -134,7 +134,7 @@ fn distinct_tags<'de, D: Deserializer<'de>>(
     input.deserialize_map(Tags)
 }
 
-/// The members by which the first line of any version is recognised.
+/// The JSON fields that identify the header line in every format version.
 #[derive(Deserialize)]
 struct Signature {
     format: Option<Value>,
@@ -204,7 +204,7 @@ pub(crate) enum Body {
     Holds(BucketName, Key, Held),
     /// The next bytes of a large value.
     Piece(Bytes),
-    /// The last line, with the number of the others, and of the values that the export could not read.
+    /// The trailer, which counts the preceding lines and the values that the export could not read.
     End { lines: u64, left_out: u64 },
 }
 
@@ -315,7 +315,7 @@ pub(crate) fn piece(bytes: &[u8]) -> String {
     text(&Line { piece: Some(base64(bytes)), ..Line::default() })
 }
 
-/// The last line, after so many others.
+/// The trailer, which counts the preceding lines.
 pub(crate) fn end(lines: u64, left_out: u64) -> String {
     text(&Line {
         end: Some(lines),

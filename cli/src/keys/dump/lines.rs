@@ -11,7 +11,7 @@ use crate::terminal::output::units;
 /// The longest line, row or object: a value of 1 MiB takes 6 MiB of text when all of it is escaped.
 pub(crate) const LINE_BYTES: usize = 64 * 1024 * 1024;
 
-/// The most empty lines in a row: twice the rows of a spreadsheet. It ends an endless input.
+/// The limit on consecutive empty lines, which stops an endless input. It is twice a spreadsheet's row limit.
 const EMPTY_LINES: u64 = 2_000_000;
 
 /// What is wrong with a line.
@@ -64,7 +64,7 @@ impl<R: BufRead> Lines<R> {
         self.number
     }
 
-    /// Ends the input with an error after which the rest cannot be understood.
+    /// Ends the input with an unrecoverable error.
     pub(crate) fn stop(&mut self, line: u64, cause: impl Into<String>) -> Wrong {
         self.is_stopped = true;
         Wrong::new(line, cause)
@@ -75,7 +75,7 @@ impl<R: BufRead> Lines<R> {
         self.is_stopped
     }
 
-    /// Makes the last line the next one again.
+    /// Pushes the last line back, so that it is read again.
     pub(crate) fn put_back(&mut self, line: Vec<u8>) {
         self.number -= 1;
         self.put_back = Some(line);

@@ -53,10 +53,10 @@ pub(crate) enum Done {
 pub(crate) struct WritePolicy {
     /// The bucket's settings in the cluster.
     pub(crate) settings: BucketSettings,
-    /// The R of a read that meets every acknowledged write.
+    /// The read quorum that overlaps every acknowledged write.
     pub(crate) read_quorum: u8,
     pub(crate) existing: Existing,
-    /// Values without an expiry get the bucket's default time to live, as those of any put. Otherwise they never expire.
+    /// Whether values without an expiry get the bucket's default TTL, as in a normal put. If not, they never expire.
     pub(crate) bucket_ttl: bool,
     pub(crate) deadline: Duration,
 }
@@ -111,7 +111,7 @@ impl WritePolicy {
             None if self.bucket_ttl => request,
             None => request.ttl(Duration::ZERO),
         };
-        // Nodes check only for a retry whether another upload has had the same id.
+        // Nodes look for an earlier upload with the same id only if the request is a retry.
         let is_upload = held.large.is_some() || held.stored.len() > INLINE_VALUE_BYTES;
         let request = match operation {
             Some(operation) if is_upload => request.operation(operation).retry(),
@@ -131,7 +131,7 @@ pub(crate) fn has_expired(error: &OperationError) -> bool {
 /// Adds these values to a key. `incoming` has the bytes of each large one at the same index.
 ///
 /// # Errors
-/// Some of them may be missing.
+/// After an error, only some of the values may have been written.
 pub(crate) async fn add_missing(
     bucket: &Bucket,
     key: &Key,
@@ -268,8 +268,8 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Of a value in the cluster, optionally without the stamp of a `lossy-lww` bucket. A large value with the bytes of one in `verify` is
-    /// read to its end, and gives `None` if it is lost.
+    /// Describes a stored value, optionally without its `lossy-lww` timestamp. A large value whose bytes match an entry of `verify` is
+    /// read in full, and yields `None` if it is lost.
     pub(super) async fn read(
         bucket: &Bucket,
         key: &Key,
@@ -291,7 +291,7 @@ impl Content {
         Ok(Some(Content { bytes, expires_at_ms: value.expires_at_ms, description }))
     }
 
-    /// Of a value in the file.
+    /// Describes a value in the file.
     pub(super) fn of(held: &Held) -> Content {
         let description = held.about.description.clone();
         Content { bytes: held.fingerprint(), expires_at_ms: held.expires_at_ms, description }

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::keys::dump::fingerprint::{Fingerprint, Hasher};
 
-/// Pieces that wait for their upload.
+/// The capacity of an upload's queue, in pieces.
 const PIECES_WAITING: usize = 4;
 
 /// The large values whose pieces have yet to be read.

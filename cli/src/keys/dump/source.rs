@@ -14,10 +14,10 @@ use crate::keys::dump::pieces::Announced;
 use crate::keys::dump::table::{Table, TableOptions};
 use crate::terminal::output::units;
 
-/// What an input consists of.
+/// An item of the input.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Item<T = Entry> {
-    /// What a key is to hold.
+    /// A value to import.
     Holds(T),
     /// The next bytes of the large values of the last key.
     Piece(Bytes),
@@ -42,7 +42,7 @@ pub(crate) enum Source<R> {
 }
 
 impl<R: BufRead> Source<R> {
-    /// Finds out the kind of an input from its beginning.
+    /// Detects the input's format from its beginning.
     ///
     /// # Errors
     /// What is wrong with its first line.

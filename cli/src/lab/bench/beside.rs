@@ -96,7 +96,7 @@ struct TurnArguments {
     through_node: bool,
 }
 
-/// Measures, and says what the upload has cost.
+/// Runs the benchmark and reports how much the upload slowed small requests.
 pub(crate) async fn run(options: &BesideArguments, output: Output) -> Outcome<ExitCode> {
     let small = options.small()?;
     let report = at_site(small.place(), output, async |site| {

@@ -64,7 +64,7 @@ struct WorkArguments {
     bucket: String,
 }
 
-/// Stores the values, reads them, and says how fast that was.
+/// Writes and reads the values, and reports the throughput.
 pub(crate) async fn run(options: &LargeArguments, output: Output) -> Outcome<ExitCode> {
     let place = Place { cluster: &options.cluster, connection: &options.connection };
     let report = at_site(place, output, async |site| measure(&site, &options.work, output).await);

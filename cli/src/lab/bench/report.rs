@@ -173,7 +173,7 @@ pub(crate) struct Report {
     pub(crate) servers_over_time: Vec<Look>,
     /// CPU cores used by the generator. Near 1, it was the bottleneck.
     pub(crate) generator_cores: f64,
-    /// Operations of an open loop that were due and never begun.
+    /// Operations of an open loop that were scheduled but never sent.
     pub(crate) unbegun: u64,
     /// How often a drawn key was being written, so that another was drawn.
     pub(crate) redrawn: u64,
@@ -382,7 +382,7 @@ pub(crate) struct Cost {
 /// The cost of a workload.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Costs {
-    /// By node.
+    /// The cost of each node.
     pub(crate) nodes: BTreeMap<String, Cost>,
     /// The total, which is unknown if any node did not answer.
     pub(crate) all: Cost,
@@ -501,7 +501,7 @@ pub(crate) struct Use {
 pub(crate) struct Look {
     /// Seconds since the measured time began.
     pub(crate) at_seconds: f64,
-    /// By name; a node that did not answer is not in it.
+    /// Resource use by node name. Nodes that did not answer are omitted.
     pub(crate) nodes: BTreeMap<String, Use>,
 }
 

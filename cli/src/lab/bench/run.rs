@@ -127,7 +127,7 @@ pub(crate) async fn run_workload(
     Ok(report)
 }
 
-/// Waits for operations in flight. Returns how many were due and never begun.
+/// Waits for operations in flight. Returns how many scheduled operations were never sent.
 async fn drain(workers: &mut JoinSet<()>, work: &Work) -> u64 {
     let all = async { while workers.join_next().await.is_some() {} };
     if timeout(DRAIN, all).await.is_ok() {

@@ -27,7 +27,7 @@ struct SizesReport {
     /// How many nodes each cluster has.
     nodes: usize,
     transport: &'static str,
-    /// By workload, then by size.
+    /// Sorted by workload, then by size.
     comparison: Vec<Medians>,
     /// In ascending order.
     sizes: Vec<Size>,
@@ -38,7 +38,7 @@ struct SizesReport {
 struct Size {
     /// How many keys were loaded.
     keys: u64,
-    /// By workload, then by turn.
+    /// Sorted by workload, then by turn.
     reports: Vec<Report>,
     check: Check,
 }
@@ -49,9 +49,9 @@ struct Medians {
     workload: Workload,
     keys: u64,
     per_second: f64,
-    /// Of the slowest kind of operation.
+    /// The p99 latency of the slowest kind of operation.
     p99_ms: f64,
-    /// Of all nodes together.
+    /// CPU time, summed over all nodes.
     cpu_us_per_operation: Option<f64>,
     /// The mean of the nodes.
     resident_bytes_per_node: Option<f64>,

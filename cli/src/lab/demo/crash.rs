@@ -98,7 +98,7 @@ impl Crash {
             units::plural(writes.len() as u64, "write"),
             units::count(u64::from(WRITES_BEFORE)),
         );
-        // Every writer has ended, so nobody else holds the step.
+        // Every writer has ended, so this is the last reference to the step.
         if let Some(step) = Arc::into_inner(step) {
             step.end(&result);
         }

@@ -81,7 +81,7 @@ pub(crate) const CHURNED: &[u8] = b"churn";
 /// The phase of a run. It ends when nothing more is scheduled.
 #[derive(Debug)]
 pub(crate) enum Phase {
-    /// Operations and faults, healing, and the end of all requests and background work under way.
+    /// Operations and faults run. Then the faults end, and pending requests and background work finish.
     Faults,
     /// Open uploads are aborted one at a time.
     EndingUploads(Vec<(Actor, u16)>),
@@ -117,7 +117,7 @@ pub(crate) enum Phase {
 /// A round of reads after healing.
 #[derive(Debug)]
 pub(crate) struct Reading {
-    /// From 1.
+    /// The round number, starting at 1.
     round: u8,
     /// Keys to be read, the next one last.
     left: Vec<u16>,

@@ -67,7 +67,7 @@ pub(crate) struct Measurements {
     pub(crate) before: Phase,
     pub(crate) during: Phase,
     pub(crate) after: Phase,
-    /// By node; `None` where it is not known.
+    /// Each node's memory use, if known.
     pub(crate) memory: BTreeMap<String, Option<NodeMemory>>,
 }
 
