@@ -90,7 +90,7 @@ pub(crate) async fn run(verb: UploadsVerb, output: Output) -> Outcome<ExitCode> 
 }
 
 /// The maximum number of concurrent requests for part lists.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// The uploads found, and whether the list is incomplete.
 #[derive(Default)]
@@ -115,7 +115,7 @@ async fn list(options: &UploadsArguments, output: Output) -> Outcome<ExitCode> {
         let page = bucket.uploads(prefix.clone(), after, limit, options.partial).await;
         let page = page.map_err(|error| failed("list uploads", &error, &client))?.answer;
         found.uncovered = found.uncovered.max(page.uncovered.len());
-        for uploads in page.uploads.chunks(AT_ONCE) {
+        for uploads in page.uploads.chunks(CONCURRENCY) {
             let parts = together(uploads.iter().cloned().map(|open| parts(bucket.clone(), open)));
             found.uploads.extend(parts.await);
         }

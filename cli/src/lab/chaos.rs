@@ -123,7 +123,7 @@ async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Outpu
     let tasks = LocalSet::new();
     let played = tokio::select! {
         () = signals.first() => Err(Failure::unavailable("interrupted")),
-        record = tasks.run_until(perform(&mut director, &state, &script, &step)) => record,
+        record = tasks.run_until(run_stages(&mut director, &state, &script, &step)) => record,
     };
     drop(tasks);
     let mut cluster = director.into_cluster();
@@ -148,7 +148,7 @@ async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Outpu
     Ok(Run::of(scenario, script, record))
 }
 
-async fn perform(
+async fn run_stages(
     director: &mut Director,
     state: &Rc<RunState>,
     script: &Script,

@@ -39,7 +39,7 @@ The command may be repeated, to see which nodes enforce the revocation by then.
 ";
 
 /// The interval for polling a node that has stored the list but does not enforce it yet.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Arguments of `kv cert revoke`.
 #[derive(Debug, Clone, Args)]
@@ -90,10 +90,10 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
     let report = match revocation.connect(output).await {
         Ok(client) => {
             if let Some(former) = &former {
-                former.spread(&client).await?;
+                former.distribute(&client).await?;
             }
             // Only this list outlives the rotation, so it is the one to report on.
-            Ok(revocation.spread(&client).await?)
+            Ok(revocation.distribute(&client).await?)
         }
         Err(failure) => Err(failure),
     };
@@ -170,12 +170,12 @@ impl Revocation<'_> {
     }
 
     /// Sends the list to every reachable member, and polls each until it enforces the list or the timeout expires.
-    async fn spread(&self, client: &Client) -> Outcome<Report> {
+    async fn distribute(&self, client: &Client) -> Outcome<Report> {
         let topology = client.topology();
         let lost = health::lost(client, &topology).await;
         let members = topology.nodes.iter().map(|node| node.id).filter(|id| !lost.contains(id));
         let (mut report, mut waiting, mut known) = (Report::new(), Vec::new(), Vec::new());
-        for (node, answer) in ask(client, members.collect(), &Bytes::new()).await {
+        for (node, answer) in send_list(client, members.collect(), &Bytes::new()).await {
             report.insert(topology.name_of(node), answer.as_ref().err().map(reason));
             if let Ok(lists) = answer {
                 known.extend(lists);
@@ -186,9 +186,9 @@ impl Revocation<'_> {
         let begun = Instant::now();
         while !waiting.is_empty() {
             let is_late = begun.elapsed() > self.options.connection.timeout;
-            for (node, answer) in ask(client, std::mem::take(&mut waiting), &list).await {
+            for (node, answer) in send_list(client, std::mem::take(&mut waiting), &list).await {
                 let error = match answer {
-                    Ok(lists) if self.is_on(&lists) => None,
+                    Ok(lists) if self.is_listed_in(&lists) => None,
                     Ok(_) => {
                         waiting.extend((!is_late).then_some(node));
                         Some("it has stored the list, and does not enforce it yet".to_owned())
@@ -197,19 +197,19 @@ impl Revocation<'_> {
                 };
                 report.insert(topology.name_of(node), error);
             }
-            sleep(ASK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(report)
     }
 
-    fn is_on(&self, lists: &[Bytes]) -> bool {
+    fn is_listed_in(&self, lists: &[Bytes]) -> bool {
         let mut lists = lists.iter().filter_map(|der| self.authority.own_list(der));
         lists.any(|list| list.names(&self.certificate))
     }
 }
 
 /// Sends a list to these nodes concurrently. Each replies with the lists that it enforces.
-async fn ask(
+async fn send_list(
     client: &Client,
     nodes: Vec<NodeId>,
     list: &Bytes,
