@@ -90,7 +90,7 @@ mod tests {
     use crate::identity::{ClusterAuthority, PeerName};
 
     #[test]
-    fn a_certificate_comes_nearer_to_its_end_in_stages() {
+    fn the_expiry_stage_follows_the_remaining_validity() {
         const DAY_MS: u64 = 24 * 3_600 * 1_000;
         let at = |left: u64| ExpiryStage::at(1_000 * DAY_MS, 1_000 * DAY_MS - left);
         assert_eq!(at(30 * DAY_MS + 1), ExpiryStage::Far);
@@ -104,7 +104,7 @@ mod tests {
     const YEAR_MS: u64 = 365 * 24 * 3_600 * 1_000;
 
     #[test]
-    fn certificates_expire_when_they_were_made_to_also_beyond_2050() {
+    fn expiry_dates_are_read_before_and_after_2050() {
         // Years from 2050 on are written in another form.
         for now_ms in [1_800_000_000_000, 2_600_000_000_000] {
             let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);

@@ -665,7 +665,7 @@ impl Driver {
                 self.parts.bulk.set_view(Arc::clone(&view));
                 self.parts.engine.handle(now, Input::View(view));
                 self.follow_members(now);
-                self.losses.look_again();
+                self.losses.on_metadata_change();
                 // The listener authenticates greetings with the same tokens that authorise requests.
                 self.parts.access.send_replace(self.parts.cluster.access().clone());
                 self.parts.revocation_lists.send_replace(self.parts.cluster.revocation_lists());

@@ -66,14 +66,18 @@ impl Security {
     }
 
     /// Whether a certificate that was shown in a handshake is revoked.
-    pub(crate) fn revokes(&self, shown: &[CertificateDer<'_>]) -> bool {
-        shown.first().is_some_and(|certificate| self.credentials.revoked().names(certificate))
+    pub(crate) fn revokes(&self, presented: &[CertificateDer<'_>]) -> bool {
+        presented.first().is_some_and(|certificate| self.credentials.revoked().names(certificate))
     }
 }
 
 /// Completes when the presented certificate is revoked. Never completes without a certificate.
-pub(crate) async fn until_revoked(mut current: Current, shown: Option<CertificateDer<'static>>) {
-    if shown.is_some() && current.wait_for(|it| it.revokes(shown.as_slice())).await.is_ok() {
+pub(crate) async fn until_revoked(
+    mut current: Current,
+    presented: Option<CertificateDer<'static>>,
+) {
+    if presented.is_some() && current.wait_for(|it| it.revokes(presented.as_slice())).await.is_ok()
+    {
         return;
     }
     pending().await

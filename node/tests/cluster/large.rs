@@ -74,7 +74,7 @@ fn read(
 }
 
 #[test]
-fn a_part_is_read_through_every_node_also_after_a_restart_and_without_one_of_them() {
+fn a_part_is_readable_through_every_node_with_one_down_and_after_its_restart() {
     let mut cluster = started(3);
     let bytes: Bytes = (0..2 * PIECE_BYTES + 12_345).map(|place| (place / 7) as u8).collect();
     let mut client = cluster.nodes[0].client();

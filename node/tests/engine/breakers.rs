@@ -12,33 +12,33 @@ use crate::cluster::{Cluster, Flight, error, get_done, key, values};
 struct Scene {
     cluster: Cluster,
     owners: Vec<usize>,
-    stranger: usize,
+    non_owner: usize,
 }
 
 impl Scene {
     fn new() -> Scene {
         let mut cluster = Cluster::new(5);
         let key = key("k");
-        let (owners, stranger) = (cluster.owners(&key), cluster.stranger(&key));
+        let (owners, non_owner) = (cluster.owners(&key), cluster.non_owner(&key));
         cluster.put(owners[0], &key, "v", Replaces::Latest);
-        Scene { cluster, owners, stranger }
+        Scene { cluster, owners, non_owner }
     }
 
     /// What the first owner's breaker says.
     fn breaker(&self) -> PeerStats {
         let owner = self.cluster.nodes[self.owners[0]].id;
-        self.cluster.nodes[self.stranger].engine.peer_stats(owner)
+        self.cluster.nodes[self.non_owner].engine.peer_stats(owner)
     }
 
     fn passed_over(&self) -> u64 {
-        self.cluster.nodes[self.stranger].engine.stats().passed_over
+        self.cluster.nodes[self.non_owner].engine.stats().passed_over
     }
 
     /// Asks for the key with three seconds to go, and tells who was asked first. Nothing is delivered yet.
     fn ask(&mut self) -> (u64, usize) {
         let mut get = self.cluster.get_request(&key("k"));
         get.options.deadline_ms = 3_000;
-        let request = self.cluster.ask(self.stranger, Request::Get(get));
+        let request = self.cluster.ask(self.non_owner, Request::Get(get));
         (request, self.cluster.in_flight.last().expect("it is passed on").to)
     }
 
@@ -53,7 +53,7 @@ impl Scene {
 
     /// The first owner swallows as many reads as it takes, all of which another owner answers.
     fn open(&mut self) {
-        self.cluster.cuts.push((self.stranger, self.owners[0]));
+        self.cluster.cuts.push((self.non_owner, self.owners[0]));
         let reads: Vec<(u64, usize)> = (0..BREAKER_FAILURES).map(|_| self.ask()).collect();
         self.cluster.settle();
         self.cluster.pass_ms(1_000);
@@ -71,7 +71,7 @@ fn an_owner_that_swallows_requests_is_passed_over_by_reads_and_writes_and_probed
     scene.open();
     assert_eq!(scene.passed_over(), 0);
     assert_eq!(scene.read(), scene.owners[1]);
-    scene.cluster.put(scene.stranger, &key("k"), "v", Replaces::Latest);
+    scene.cluster.put(scene.non_owner, &key("k"), "v", Replaces::Latest);
     assert_eq!(scene.passed_over(), 2);
     scene.cluster.pass_ms(BREAKER_FIRST_MS);
     let (probe, asked) = scene.ask();
@@ -118,7 +118,7 @@ fn the_only_owner_left_is_asked_whatever_it_did_before() {
     scene.cluster.kill(scene.owners[2]);
     let mut get = scene.cluster.get_request(&key("k"));
     get.options.r = Some(1);
-    let answer = scene.cluster.call(scene.stranger, Request::Get(get));
+    let answer = scene.cluster.call(scene.non_owner, Request::Get(get));
     assert_eq!(values(&get_done(answer)), ["v"]);
     assert!(!scene.breaker().breaker_open, "its answer counts although it was no probe");
     assert_eq!(scene.passed_over(), 0);
@@ -128,12 +128,12 @@ fn the_only_owner_left_is_asked_whatever_it_did_before() {
 fn a_read_that_the_others_lose_comes_to_an_owner_that_was_passed_over() {
     let mut scene = Scene::new();
     scene.open();
-    scene.cluster.cuts = vec![(scene.stranger, scene.owners[1])];
+    scene.cluster.cuts = vec![(scene.non_owner, scene.owners[1])];
     scene.cluster.kill(scene.owners[2]);
     // Its third of the time is over before the first owner is due for a probe.
     let mut get = scene.cluster.get_request(&key("k"));
     get.options.deadline_ms = u32::try_from(BREAKER_FIRST_MS).expect("it is small");
-    let request = scene.cluster.ask(scene.stranger, Request::Get(get));
+    let request = scene.cluster.ask(scene.non_owner, Request::Get(get));
     assert_eq!(scene.cluster.in_flight.last().expect("it is passed on").to, scene.owners[1]);
     scene.cluster.settle();
     assert_eq!(scene.cluster.reply(request), None);
@@ -156,7 +156,7 @@ fn an_owner_whose_breaker_is_open_is_no_hedge() {
     scene.cluster.in_flight.clear();
     scene.cluster.pass_ms(2);
     assert!(matches!(scene.cluster.reply(request), Some(Response::Get(_))));
-    let hedged = scene.cluster.nodes[scene.stranger].engine.stats().hedged;
+    let hedged = scene.cluster.nodes[scene.non_owner].engine.stats().hedged;
     assert_eq!(hedged, 1);
     // With the third one gone nobody is left to be a hedge, and the budget is kept for somebody who is.
     scene.cluster.kill(scene.owners[2]);
@@ -165,7 +165,7 @@ fn an_owner_whose_breaker_is_open_is_no_hedge() {
     scene.cluster.in_flight.clear();
     scene.cluster.pass_ms(2);
     assert_eq!(scene.cluster.reply(request), None);
-    assert_eq!(scene.cluster.nodes[scene.stranger].engine.stats().hedged, hedged);
+    assert_eq!(scene.cluster.nodes[scene.non_owner].engine.stats().hedged, hedged);
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn answers_that_another_owner_might_not_give_open_the_breaker_and_others_do_not(
             scene.cluster.in_flight.push(Flight {
                 epoch: 0,
                 from: asked,
-                to: scene.stranger,
+                to: scene.non_owner,
                 token,
                 message,
             });
@@ -204,7 +204,7 @@ fn clients_without_patience_open_no_breaker() {
     for _ in 0..3 * BREAKER_FAILURES {
         let mut get = scene.cluster.get_request(&key("k"));
         get.options.deadline_ms = u32::try_from(BREAKER_PATIENCE_MS - 1).expect("it is small");
-        let request = scene.cluster.ask(scene.stranger, Request::Get(get));
+        let request = scene.cluster.ask(scene.non_owner, Request::Get(get));
         scene.cluster.in_flight.clear();
         for _ in 0..3 {
             scene.cluster.pass_ms(BREAKER_PATIENCE_MS / 2);
@@ -221,13 +221,13 @@ fn writes_that_an_owner_swallows_open_its_breaker_at_their_deadline() {
     for _ in 0..BREAKER_FAILURES {
         let mut put = scene.cluster.put_request(&key("k"), "w", Replaces::Latest);
         put.options.deadline_ms = 200;
-        scene.cluster.ask(scene.stranger, Request::Put(put));
+        scene.cluster.ask(scene.non_owner, Request::Put(put));
     }
     scene.cluster.in_flight.clear();
     assert!(!scene.breaker().breaker_open);
     scene.cluster.pass_ms(200);
     assert!(scene.breaker().breaker_open);
-    scene.cluster.put(scene.stranger, &key("k"), "w", Replaces::Latest);
+    scene.cluster.put(scene.non_owner, &key("k"), "w", Replaces::Latest);
     assert_eq!(scene.cluster.nodes[scene.owners[1]].engine.stats().writes_applied, 1);
 }
 

@@ -472,7 +472,7 @@ fn of_six_nodes_any_two_may_be_lost_and_of_three_any_one() {
 }
 
 #[test]
-fn uploads_go_on_with_two_of_six_nodes_down_and_bear_the_loss_of_a_third() {
+fn uploads_continue_with_two_of_six_nodes_down_and_bear_the_loss_of_a_third() {
     let bytes = value(2 * PIECE + 100);
     let mut nodes = Nodes::new(6);
     let early = nodes.store(0, &bytes).unwrap();
@@ -532,7 +532,7 @@ fn a_part_with_a_missing_piece_is_not_sealed_and_its_upload_does_not_end() {
 }
 
 #[test]
-fn an_upload_goes_on_after_all_nodes_lost_their_power() {
+fn an_upload_continues_after_all_nodes_lost_their_power() {
     let bytes = value(2 * PIECE + 1);
     let mut nodes = Nodes::new(6);
     let sealed = nodes.store(4, &bytes).unwrap();

@@ -252,7 +252,7 @@ fn a_wiped_voter_makes_no_majority() {
 }
 
 #[test]
-fn bug_53_two_members_go_on_when_one_was_wiped() {
+fn bug_53_two_members_continue_when_one_was_wiped() {
     let (mut cluster, keys) = filled(2, 1);
     cluster.wipe(1);
     cluster.move_to(0, &[0, 1, 2]);
@@ -402,7 +402,7 @@ fn a_listing_by_a_quorum_needs_the_new_owners_too_while_copying() {
 }
 
 #[test]
-fn copying_goes_on_after_a_crash_where_it_was() {
+fn copying_continues_after_a_crash_where_it_was() {
     let (mut cluster, keys) = filled(3, 1);
     cluster.kill(2);
     cluster.move_to(0, &[0, 1, 3]);

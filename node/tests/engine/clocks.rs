@@ -157,11 +157,11 @@ fn a_put_that_one_owner_refuses_for_its_clock_goes_to_another() {
     let settings = Settings { rule: MergeRule::LossyLww, ..Settings::default() };
     let mut cluster = Cluster::with(4, settings);
     let key = key("k");
-    let (first, stranger) = (cluster.owners(&key)[0], cluster.stranger(&key));
+    let (first, non_owner) = (cluster.owners(&key)[0], cluster.non_owner(&key));
     cluster.nodes[first].ahead_ms = HOUR_MS;
-    cluster.put(stranger, &key, "v", Replaces::Latest);
+    cluster.put(non_owner, &key, "v", Replaces::Latest);
     assert_eq!(cluster.nodes[first].engine.stats().clocks_refused, 1);
-    assert_eq!(values(&cluster.get(stranger, &key)), ["v"]);
+    assert_eq!(values(&cluster.get(non_owner, &key)), ["v"]);
 }
 
 #[test]

@@ -234,7 +234,7 @@ impl Cluster {
     }
 
     /// A node that does not own the key.
-    pub(crate) fn stranger(&self, key: &Key) -> usize {
+    pub(crate) fn non_owner(&self, key: &Key) -> usize {
         let owners = self.owners(key);
         (0..self.nodes.len()).find(|node| !owners.contains(node)).unwrap()
     }

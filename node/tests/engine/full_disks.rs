@@ -16,7 +16,7 @@ fn fill(cluster: &mut Cluster, node: usize) {
 }
 
 #[test]
-fn whoever_is_asked_writes_are_taken_while_one_owner_is_full_and_it_catches_up_later() {
+fn any_node_accepts_writes_while_one_owner_is_full_and_that_owner_catches_up_later() {
     let engine = EngineOptions { exchange_every_ms: 1_000, ..EngineOptions::default() };
     for nodes in [3, 5] {
         for full in 0..3 {
@@ -81,7 +81,7 @@ fn a_batch_and_an_operation_are_taken_by_other_owners_too() {
 }
 
 #[test]
-fn when_all_owners_are_full_the_answer_says_so_whoever_was_asked() {
+fn every_node_reports_when_all_owners_are_full() {
     for nodes in [3, 5] {
         let mut cluster = Cluster::new(nodes);
         let key = key("k");

@@ -329,7 +329,7 @@ fn bug_21_a_record_that_cannot_be_read_stays_and_stops_no_other() {
 }
 
 #[test]
-fn an_owner_that_takes_nothing_is_sent_one_record_at_a_time_and_goes_on_where_it_stopped() {
+fn an_owner_that_takes_nothing_is_sent_one_record_at_a_time_and_continues_where_it_stopped() {
     let store = roomy();
     for refusal in [StoreRefusal::DiskFull, StoreRefusal::Overloaded { retry_after_ms: 20 }] {
         let mut cluster =
@@ -392,7 +392,7 @@ fn what_a_fallback_coordinates_is_seen_off_to_owners_that_were_never_away() {
 }
 
 #[test]
-fn hints_that_are_paused_wait_and_go_on_when_they_are_resumed() {
+fn hints_that_are_paused_wait_and_continue_when_they_are_resumed() {
     let (mut cluster, key, owners, fallbacks) = six();
     cluster.kill(owners[2]);
     cluster.put(owners[0], &key, "v", Replaces::Latest);

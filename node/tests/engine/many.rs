@@ -93,7 +93,7 @@ fn runs_of_tombstones_do_not_end_a_listing_early() {
 }
 
 #[test]
-fn a_listing_goes_on_over_other_owners_when_a_node_dies_in_the_middle() {
+fn a_listing_continues_over_other_owners_when_a_node_dies_in_the_middle() {
     let (mut cluster, all) = filled();
     let request = list(&mut cluster, "", None, 1_000);
     let request_id = cluster.ask(0, request);
@@ -104,7 +104,7 @@ fn a_listing_goes_on_over_other_owners_when_a_node_dies_in_the_middle() {
 }
 
 #[test]
-fn a_listing_goes_on_over_other_owners_when_a_node_dies_between_two_of_its_pages() {
+fn a_listing_continues_over_other_owners_when_a_node_dies_between_two_of_its_pages() {
     let (mut cluster, all) = filled();
     // Only runs of tombstones make one answer need several pages of a node.
     for name in &all[..59] {
@@ -244,12 +244,12 @@ fn one_failing_item_does_not_fail_its_batch() {
 #[test]
 fn a_batch_with_a_silent_coordinator_ends_at_its_deadline() {
     let mut cluster = Cluster::new(5);
-    let stranger = cluster.stranger(&key("k"));
+    let non_owner = cluster.non_owner(&key("k"));
     let owner = cluster.owners(&key("k"))[0];
-    cluster.cuts.push((stranger, owner));
+    cluster.cuts.push((non_owner, owner));
     let batch = batch_put(&mut cluster, &[("k", "1")]);
     let operation = batch.items[0].operation;
-    let request_id = cluster.ask(stranger, Request::BatchPut(batch));
+    let request_id = cluster.ask(non_owner, Request::BatchPut(batch));
     cluster.settle();
     cluster.pass_ms(20_000);
     let Some(Response::BatchPut(done)) = cluster.reply(request_id) else { panic!() };

@@ -51,14 +51,14 @@ fn wrong_puts(put: &Put, foreign: Replaces<Context>) -> Vec<(Put, RequestError)>
 fn bad_input_is_refused_before_anything_happens() {
     let mut cluster = Cluster::new(4);
     let (key, other) = (key("k"), key("other"));
-    let (owner, stranger) = (cluster.owners(&key)[0], cluster.stranger(&key));
+    let (owner, non_owner) = (cluster.owners(&key)[0], cluster.non_owner(&key));
     cluster.put(owner, &key, "v", Replaces::Latest);
     let elsewhere = cluster.owners(&other)[0];
     let foreign = context(&cluster.put(elsewhere, &other, "v", Replaces::Latest).context);
     let before = cluster.state_hash();
     let put = cluster.put_request(&key, "w", Replaces::Latest);
     for (wrong, expected) in wrong_puts(&put, foreign) {
-        for node in [owner, stranger] {
+        for node in [owner, non_owner] {
             let request = cluster.ask(node, Request::Put(wrong.clone()));
             assert_eq!(error(cluster.reply(request).unwrap().clone()), expected);
             assert!(cluster.in_flight.is_empty(), "nobody was troubled with it");
@@ -151,12 +151,12 @@ fn replicated(cluster: &mut Cluster, flight: Flight) -> ReplicateOutcome {
 #[test]
 fn a_replica_refuses_what_is_late_not_its_own_or_too_much() {
     let mut cluster = Cluster::new(4);
-    let (owners, stranger) = (cluster.owners(&key("k")), cluster.stranger(&key("k")));
+    let (owners, non_owner) = (cluster.owners(&key("k")), cluster.non_owner(&key("k")));
     let before = cluster.state_hash();
     let refused = |reason| ReplicateOutcome::Refused { reason };
     let late = replicate(&cluster, owners[0], owners[1], 0);
     assert_eq!(replicated(&mut cluster, late), refused(ReplicaRefusal::Late));
-    let misplaced = replicate(&cluster, owners[0], stranger, 1_000);
+    let misplaced = replicate(&cluster, owners[0], non_owner, 1_000);
     assert_eq!(replicated(&mut cluster, misplaced), refused(ReplicaRefusal::NotAnOwner));
     assert_eq!(cluster.state_hash(), before);
 

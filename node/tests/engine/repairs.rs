@@ -173,8 +173,8 @@ fn any_node_takes_a_keys_repair_and_what_fallbacks_hold_counts() {
         cluster.restart(*owner);
     }
     assert!(cluster.holdings(&key).iter().all(Option::is_none), "only fallbacks hold it");
-    let stranger = cluster.stranger(&key);
-    let told = repair_key(&mut cluster, stranger, &key);
+    let non_owner = cluster.non_owner(&key);
+    let told = repair_key(&mut cluster, non_owner, &key);
     assert!(told.all_agree(), "{told:?}");
     assert!(told.owners.iter().all(|owner| owner.before == Some(RepairHolding::Nothing)));
     assert!(cluster.holdings(&key).iter().all(|set| live(set) != 0));
@@ -200,7 +200,7 @@ fn a_delete_is_given_to_who_has_a_record_and_to_nobody_else() {
 }
 
 #[test]
-fn a_partition_is_repaired_whoever_leads_and_whoever_lacks_what() {
+fn a_partition_is_repaired_with_any_leader_and_any_stale_replica() {
     for leader in 0..3 {
         let mut cluster = Cluster::new(3);
         let partition = PartitionId(3);
@@ -304,11 +304,11 @@ fn what_an_owner_does_not_take_is_told_and_the_rest_is_repaired() {
 fn only_an_owner_leads_the_repair_of_a_partition() {
     let mut cluster = Cluster::new(5);
     let key = key("key");
-    let (stranger, partition) = (cluster.stranger(&key), cluster.record(&key).partition);
+    let (non_owner, partition) = (cluster.non_owner(&key), cluster.record(&key).partition);
     let request = step(&mut cluster, partition, KeyHash(0));
-    assert_eq!(error(cluster.call(stranger, request)), RequestError::WrongLayout);
+    assert_eq!(error(cluster.call(non_owner, request)), RequestError::WrongLayout);
     let request = step(&mut cluster, PartitionId(8), KeyHash(0));
-    let refused = error(cluster.call(stranger, request));
+    let refused = error(cluster.call(non_owner, request));
     assert!(matches!(refused, RequestError::InvalidArgument { .. }), "{refused:?}");
 }
 

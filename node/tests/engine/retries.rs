@@ -116,9 +116,9 @@ fn a_retry_never_claims_that_nothing_was_applied() {
 #[test]
 fn a_duplicated_request_makes_one_version() {
     let mut cluster = Cluster::new(4);
-    let stranger = cluster.stranger(&key("k"));
+    let non_owner = cluster.non_owner(&key("k"));
     let put = cluster.put_request(&key("k"), "v", Replaces::Nothing);
-    let request = cluster.ask(stranger, Request::Put(put));
+    let request = cluster.ask(non_owner, Request::Put(put));
     let forwarded = cluster.in_flight[0].clone();
     cluster.in_flight.push(forwarded);
     cluster.settle();
@@ -202,24 +202,24 @@ fn a_retry_refused_before_it_began_does_not_deny_its_first_attempt() {
 #[test]
 fn a_retry_that_can_be_passed_on_to_nobody_does_not_deny_its_first_attempt() {
     let mut cluster = Cluster::new(5);
-    let (owners, stranger) = (cluster.owners(&key("k")), cluster.stranger(&key("k")));
+    let (owners, non_owner) = (cluster.owners(&key("k")), cluster.non_owner(&key("k")));
     for owner in owners {
         cluster.kill(owner);
     }
     let mut put = cluster.put_request(&key("k"), "v", Replaces::Latest);
     put.options.strict = true;
     let operation = put.options.operation;
-    let refusal = error(cluster.call(stranger, Request::Put(put.clone())));
+    let refusal = error(cluster.call(non_owner, Request::Put(put.clone())));
     assert!(matches!(refusal, RequestError::Unavailable { got: 0, .. }));
     put.options.retry = true;
-    let answer = error(cluster.call(stranger, Request::Put(put)));
+    let answer = error(cluster.call(non_owner, Request::Put(put)));
     assert_eq!(answer, earlier_unknown(operation, refusal));
 }
 
 #[test]
 fn a_retry_whose_first_owner_is_stopping_goes_to_the_next() {
     let mut cluster = Cluster::new(5);
-    let (owners, stranger) = (cluster.owners(&key("k")), cluster.stranger(&key("k")));
+    let (owners, non_owner) = (cluster.owners(&key("k")), cluster.non_owner(&key("k")));
     let mut put = cluster.put_request(&key("k"), "v", Replaces::Latest);
     put.options.retry = true;
     cluster.tell(
@@ -228,7 +228,7 @@ fn a_retry_whose_first_owner_is_stopping_goes_to_the_next() {
             reason: PoisonReason::Index(kvorum_store::IndexError::Io),
         }),
     );
-    put_done(cluster.call(stranger, Request::Put(put)));
+    put_done(cluster.call(non_owner, Request::Put(put)));
 }
 
 #[test]

@@ -28,7 +28,7 @@ const TICKS: usize = 24;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     /// The oldest message arrives; if there is none, time passes until there is.
-    GoOn,
+    Proceed,
     /// The oldest message, which brings a record, is late.
     Delay,
     /// The late message arrives.
@@ -103,7 +103,7 @@ impl Course {
         let is_moving = !self.cluster.in_flight.is_empty();
         let mut steps = Vec::new();
         if is_moving || (self.ticks < TICKS && !is_reclaimed) {
-            steps.push(Step::GoOn);
+            steps.push(Step::Proceed);
         }
         // Of two owners that are alike one is left waiting.
         let brings_record = |flight: &Flight| {
@@ -133,7 +133,7 @@ impl Course {
 
     fn take(&mut self, step: Step) {
         match step {
-            Step::GoOn => return self.go_on(),
+            Step::Proceed => return self.proceed(),
             Step::Delay => {
                 self.may_delay = false;
                 self.late = Some(self.cluster.in_flight.remove(0));
@@ -142,7 +142,7 @@ impl Course {
             Step::Arrive => {
                 let late = self.late.take().expect("it is under way");
                 self.cluster.in_flight.insert(0, late);
-                return self.go_on();
+                return self.proceed();
             }
             Step::Write { owner } => {
                 let mut put = self.cluster.put_request(&self.key, "new", Replaces::Latest);
@@ -168,7 +168,7 @@ impl Course {
     }
 
     /// What was written is synced only now, so that a crash could have come before.
-    fn go_on(&mut self) {
+    fn proceed(&mut self) {
         self.cluster.sync_all();
         if !self.cluster.in_flight.is_empty() {
             return self.cluster.deliver(0);

@@ -111,7 +111,7 @@ fn an_aborted_upload_beside_a_value_is_forgotten_when_its_fragments_wait_for_tha
     pass(&mut cluster, 2 * ROUND_MS);
     let knows = |set: &VersionSet| set.clock().get(upload) == 1;
     assert!(cluster.holdings(&key).iter().flatten().all(knows), "nobody asks for its end");
-    let holder = cluster.stranger(&key);
+    let holder = cluster.non_owner(&key);
     assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Ending);
     pass(&mut cluster, 2 * ROUND_MS);
     assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Unknown);
@@ -263,10 +263,10 @@ fn a_write_that_was_passed_on_before_a_round_does_not_replace_what_came_after_it
 fn a_write_is_passed_on_again_when_its_stamp_was_old() {
     let mut cluster = cluster(7);
     let key = key("k");
-    let stranger = cluster.stranger(&key);
+    let non_owner = cluster.non_owner(&key);
     for value in ["first", "second"] {
-        cluster.put(stranger, &key, value, Replaces::Latest);
-        assert_eq!(values(&cluster.get(stranger, &key)), [value]);
+        cluster.put(non_owner, &key, value, Replaces::Latest);
+        assert_eq!(values(&cluster.get(non_owner, &key)), [value]);
         pass(&mut cluster, 2_000);
     }
 }

@@ -35,7 +35,7 @@ pub(crate) fn judge(cluster: &mut Cluster, at: usize, key: &Key, upload: Actor) 
 #[test]
 fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
-    let (owners, at) = (cluster.owners(&key), cluster.stranger(&key));
+    let (owners, at) = (cluster.owners(&key), cluster.non_owner(&key));
     let upload = begin(&mut cluster, owners[0], &key);
     assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Open);
     finish(&mut cluster, owners[0], &key, upload);
@@ -75,7 +75,7 @@ fn an_expired_value_is_needed_no_more_also_while_an_owner_is_down() {
 #[test]
 fn an_owner_that_has_not_synced_a_write_does_not_count() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
-    let (owners, at) = (cluster.owners(&key), cluster.stranger(&key));
+    let (owners, at) = (cluster.owners(&key), cluster.non_owner(&key));
     let upload = begin(&mut cluster, owners[0], &key);
     finish(&mut cluster, owners[0], &key, upload);
     let (_, _, held) = cluster.put_unsynced(&key, "small");
@@ -220,7 +220,7 @@ fn owners_that_are_gone_are_not_waited_for() {
         let mut cluster = Cluster::with(7, Settings { owners: n, ..Settings::default() });
         let key = key("k");
         let owners = cluster.owners(&key);
-        let (at, other) = (owners[gone], cluster.stranger(&key));
+        let (at, other) = (owners[gone], cluster.non_owner(&key));
         let upload = begin(&mut cluster, at, &key);
         finish(&mut cluster, at, &key, upload);
         cluster.put(at, &key, "small", Replaces::Latest);

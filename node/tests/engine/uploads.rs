@@ -117,7 +117,7 @@ fn listed(cluster: &mut Cluster) -> (Vec<(Key, u64)>, Vec<Actor>) {
 #[test]
 fn a_key_shows_nothing_of_an_upload_before_its_end_and_no_write_ends_it() {
     let (mut cluster, key) = (Cluster::new(5), key("k"));
-    let at = cluster.stranger(&key);
+    let at = cluster.non_owner(&key);
     let upload = begin(&mut cluster, at, &key);
     let (values, nothing) = shown(&mut cluster, at, &key);
     assert_eq!((values, &nothing), (Vec::new(), &None));
@@ -270,7 +270,7 @@ fn values_that_merge_by_themselves_are_never_large() {
 fn a_put_that_is_repeated_through_another_upload_names_the_value_that_it_has() {
     for is_replaced in [false, true] {
         let (mut cluster, key) = (Cluster::new(5), key("k"));
-        let at = cluster.stranger(&key);
+        let at = cluster.non_owner(&key);
         let [first, second] = [(); 2].map(|()| begin(&mut cluster, at, &key));
         let mut finish = finish_request(&mut cluster, &key, first, Replaces::Latest);
         let done = put_done(cluster.call(at, Request::FinishUpload(finish.clone())));

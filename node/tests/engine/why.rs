@@ -46,7 +46,7 @@ fn events(done: &WhyDone, node: usize) -> Vec<Happened> {
 }
 
 #[test]
-fn whoever_is_asked_hears_all_owners_and_fallbacks_and_they_agree() {
+fn any_node_collects_matching_reports_from_all_owners_and_fallbacks() {
     let (mut cluster, key, owners, fallbacks) = six();
     let put = cluster.put(owners[0], &key, "v", Replaces::Latest);
     for asked in [owners[0], owners[2], fallbacks[1]] {

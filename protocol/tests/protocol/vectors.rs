@@ -217,7 +217,7 @@ struct RoutedKey {
 }
 
 /// Things that are stored, each in an encoding of its own.
-fn stored_things() -> Vec<(&'static str, Vec<u8>)> {
+fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
     let (mut record, mut doubted) = (Vec::new(), Vec::new());
     samples::record().encode(&mut record);
     Record { in_doubt: true, ..samples::record() }.encode(&mut doubted);
@@ -373,7 +373,7 @@ fn a_key_is_found_in_a_layout_as_the_vector_says() {
 
 #[test]
 fn stored_formats_encode_to_their_golden_bytes() {
-    for (name, bytes) in stored_things() {
+    for (name, bytes) in stored_formats() {
         if is_writing() && !path(name, "hex").exists() {
             fs::write(path(name, "hex"), hex(&bytes)).expect("written");
         }
@@ -402,7 +402,7 @@ fn stored_formats_decode_from_their_golden_bytes() {
 }
 
 /// Decodes an older release's message into the current type.
-fn said_earlier<M: Tagged>(name: &str) -> M {
+fn decode_older<M: Tagged>(name: &str) -> M {
     let bytes = Bytes::from(unhex(&message_vector(name).hex.concat()));
     read_message::<M>(bytes.slice(4..)).unwrap_or_else(|bad| panic!("{name}: {bad:?}")).1
 }
@@ -411,13 +411,13 @@ fn said_earlier<M: Tagged>(name: &str) -> M {
 fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
     status.node.certificate_errors = None;
-    assert_eq!(said_earlier::<Response>("status-response-5"), Response::Status(status.clone()));
+    assert_eq!(decode_older::<Response>("status-response-5"), Response::Status(status.clone()));
     (status.node.disk_fault, status.large) = (None, None);
-    assert_eq!(said_earlier::<Response>("status-response-4"), Response::Status(status.clone()));
+    assert_eq!(decode_older::<Response>("status-response-4"), Response::Status(status.clone()));
     (status.node.index_bytes, status.node.index_limit_bytes) = (0, 0);
-    assert_eq!(said_earlier::<Response>("status-response-3"), Response::Status(status.clone()));
+    assert_eq!(decode_older::<Response>("status-response-3"), Response::Status(status.clone()));
     status.tasks.iter_mut().for_each(|task| task.waits_for = None);
-    assert_eq!(said_earlier::<Response>("status-response-2"), Response::Status(status.clone()));
+    assert_eq!(decode_older::<Response>("status-response-2"), Response::Status(status.clone()));
     let node = &mut status.node;
     (node.disk_free_bytes, node.disk) = (0, DiskRoom::Unknown(0));
     (node.clock_ahead_ms, node.clock_behind_ms) = (0, 0);
@@ -425,19 +425,19 @@ fn messages_of_older_releases_decode_with_defaults() {
         (peer.hinted_keys, peer.hinted_ms) = (0, 0);
         (peer.may_lack, peer.uncompared) = (false, false);
     }
-    assert_eq!(said_earlier::<Response>("status-response-1"), Response::Status(status));
+    assert_eq!(decode_older::<Response>("status-response-1"), Response::Status(status));
     let why = WhyDone { unchanged_ms: None, ..samples::why::why_done() };
-    assert_eq!(said_earlier::<Response>("why-response-3"), Response::Why(why.clone()));
-    assert_eq!(said_earlier::<Response>("why-response-2"), Response::Why(why.clone()));
+    assert_eq!(decode_older::<Response>("why-response-3"), Response::Why(why.clone()));
+    assert_eq!(decode_older::<Response>("why-response-2"), Response::Why(why.clone()));
     let why = WhyDone { took_ms: WHY_PATIENCE_MS, ..why };
-    assert_eq!(said_earlier::<Response>("why-response-1"), Response::Why(why));
+    assert_eq!(decode_older::<Response>("why-response-1"), Response::Why(why));
     // The first format has no large values.
     let place = RESPONSES.iter().position(|response| *response == "repair-response");
     let mut repaired = samples::responses()[place.expect("a response")].clone();
     if let Response::Repair(done) = &mut repaired {
         done.large = None;
     }
-    assert_eq!(said_earlier::<Response>("repair-response-1"), repaired);
+    assert_eq!(decode_older::<Response>("repair-response-1"), repaired);
     // The older formats have no metadata.
     for name in [
         "get",
@@ -453,33 +453,33 @@ fn messages_of_older_releases_decode_with_defaults() {
         let name = format!("{name}-response");
         let place = RESPONSES.iter().position(|response| **response == name);
         let mut sample = samples::responses()[place.expect("a response")].clone();
-        forget_response(&mut sample);
+        downgrade_response(&mut sample);
         for number in 1..newest(&name) {
-            assert_eq!(said_earlier::<Response>(&format!("{name}-{number}")), sample, "{name}");
+            assert_eq!(decode_older::<Response>(&format!("{name}-{number}")), sample, "{name}");
         }
     }
     for (name, sample) in REQUESTS.iter().zip(&mut samples::requests()) {
-        forget_request(sample);
+        downgrade_request(sample);
         if newest(name) > 1 {
-            assert_eq!(&said_earlier::<Request>(&format!("{name}-1")), sample, "{name}");
+            assert_eq!(&decode_older::<Request>(&format!("{name}-1")), sample, "{name}");
         }
     }
 }
 
 /// Removes metadata and common prefixes.
-fn forget_response(response: &mut Response) {
-    let forget = |done: &mut GetDone| {
+fn downgrade_response(response: &mut Response) {
+    let strip = |done: &mut GetDone| {
         done.values
             .iter_mut()
             .for_each(|value| (value.about, value.left_out) = (About::default(), None));
     };
     match response {
-        Response::Get(done) | Response::Stored(done) => forget(done),
+        Response::Get(done) | Response::Stored(done) => strip(done),
         Response::List(done) | Response::Conflicts(done) => done.prefixes.clear(),
         Response::Merged(done) => done.written_ms = None,
-        Response::InSession { response, .. } => forget_response(response),
+        Response::InSession { response, .. } => downgrade_response(response),
         Response::BatchGet(done) => done.outcomes.iter_mut().for_each(|outcome| match outcome {
-            GetOutcome::Done(done) => forget(done),
+            GetOutcome::Done(done) => strip(done),
             GetOutcome::Merged(done) => done.written_ms = None,
             GetOutcome::Failed { .. } => {}
         }),
@@ -488,14 +488,14 @@ fn forget_response(response: &mut Response) {
 }
 
 /// Removes metadata and the newer get and list options.
-fn forget_request(request: &mut Request) {
+fn downgrade_request(request: &mut Request) {
     match request {
         Request::Put(put) => put.about = About::default(),
         Request::BatchPut(batch) => batch.about = Vec::new(),
         Request::FinishUpload(finish) => finish.about = About::default(),
         Request::List(list) => (list.delimiter, list.quorum) = (Bytes::new(), false),
         Request::Get(get) => get.about_only = false,
-        Request::InSession { request, .. } => forget_request(request),
+        Request::InSession { request, .. } => downgrade_request(request),
         _ => {}
     }
 }
@@ -506,7 +506,7 @@ fn no_vector_is_forgotten() {
     let files = messages
         .flat_map(|name| (1..=newest(name)).map(move |number| format!("{name}-{number}.json")));
     let mut names: BTreeSet<String> = files.collect();
-    names.extend(stored_things().iter().map(|(name, _)| format!("{name}.hex")));
+    names.extend(stored_formats().iter().map(|(name, _)| format!("{name}.hex")));
     // Earlier revisions of stored formats.
     let others = [
         "README.md",

@@ -371,7 +371,7 @@ fn a_journal_with_a_gap_is_damage_and_no_bytes_are_a_panic() {
 }
 
 #[test]
-fn a_journal_whose_numbers_leave_no_room_to_go_on_is_damage() {
+fn a_journal_whose_numbers_leave_no_room_to_continue_is_damage() {
     let opens = |number: u64, round| {
         let mut value = Vec::new();
         put_varint(&mut value, round);

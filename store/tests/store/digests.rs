@@ -124,7 +124,7 @@ fn keys_that_were_written_once_are_fed_early_and_those_written_again_wait() {
 }
 
 #[test]
-fn without_memory_clients_get_no_new_keys_and_everything_else_goes_on() {
+fn without_memory_clients_get_no_new_keys_and_everything_else_continues() {
     let (files, disk) = closed();
     let options = ShardOptions { index_limit_bytes: 6 * KEY_BYTES, ..ShardOptions::small() };
     let mut store = Store::open(&files, &disk, options, 2).unwrap();

@@ -287,7 +287,7 @@ fn records_beside_fragments(kept_free_bytes: u64) -> usize {
 }
 
 #[test]
-fn the_log_goes_on_when_fragments_have_taken_all_they_may() {
+fn the_log_continues_when_fragments_have_taken_all_they_may() {
     let (without_room, with_room) =
         (records_beside_fragments(0), records_beside_fragments(150_000));
     assert!(with_room > 80 && without_room < 20, "{without_room} records, then {with_room}");

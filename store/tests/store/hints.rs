@@ -90,7 +90,7 @@ fn hints_are_listed_by_owner_and_kept_apart_from_owned_records() {
 }
 
 #[test]
-fn pages_go_on_where_the_last_one_ended() {
+fn pages_continue_where_the_last_one_ended() {
     let (_, _, mut store) = open();
     for number in 0..7 {
         mint(&mut store, &format!("k{number}"), &[A], "v", number);

@@ -213,7 +213,7 @@ fn siblings_that_have_expired_are_none_any_more() {
 fn a_prefix_is_represented_by_its_lowest_live_key() {
     let mut store =
         Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
-    let witnesses = |store: &mut Store| {
+    let representatives = |store: &mut Store| {
         // With this many partitions, a page examines few keys of each, so it gets past a prefix only by skipping it.
         let partitions: Vec<u32> = (0..8_192).collect();
         let range =
@@ -235,12 +235,12 @@ fn a_prefix_is_represented_by_its_lowest_live_key() {
     store.apply("b/1", update(Replaces::Latest, Change::Delete, 9_001));
     store.put("c/1", "v");
     store.settle();
-    let recent = witnesses(&mut store);
+    let recent = representatives(&mut store);
     let names: Vec<String> = recent.iter().map(|scanned| scanned.key.to_string()).collect();
     assert_eq!(names, ["a/101", "a0", "c/1"]);
     store.pass_ms(60_000);
     store.settle();
-    assert_eq!(witnesses(&mut store), recent, "from the index alone, with the same digests");
+    assert_eq!(representatives(&mut store), recent, "from the index alone, with the same digests");
 }
 
 #[test]

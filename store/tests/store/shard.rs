@@ -74,7 +74,7 @@ fn writes_that_wait_together_share_one_sync() {
 }
 
 #[test]
-fn a_run_goes_on_under_its_own_actor_and_the_next_run_does_not() {
+fn a_run_continues_under_its_own_actor_and_the_next_run_does_not() {
     let (files, disk, mut store) = fresh();
     let puts = [store.put("a", "1"), store.put("a", "2")];
     store.settle();

@@ -89,7 +89,7 @@ fn tombstones(store: &mut Store) -> usize {
 }
 
 #[test]
-fn an_open_upload_counts_nothing_and_is_no_tombstone_wherever_its_record_is() {
+fn an_open_upload_is_neither_a_value_nor_a_tombstone_before_and_after_a_restart() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = open(&files, &disk, 1);
     let expiring = Change::Value { bytes: Bytes::from_static(b"gone"), expires_at_ms: Some(5) };
@@ -124,7 +124,7 @@ fn an_open_upload_counts_nothing_and_is_no_tombstone_wherever_its_record_is() {
 }
 
 #[test]
-fn an_upload_has_an_actor_of_its_own_and_ordinary_writes_go_on_under_theirs() {
+fn an_upload_gets_a_new_actor_and_ordinary_writes_keep_theirs() {
     let mut store = open(&SimFiles::new(), &MemoryDisk::new(), 1);
     let put = || (Replaces::Latest, value("v"));
     let first = write(&mut store, "k", put(), 1).unwrap().unwrap();

@@ -123,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn concurrent_lookups_are_shared_and_results_are_not_cached() {
         let (asked, address) = (Arc::new(AtomicU32::new(0)), IpAddr::from([127, 0, 0, 1]));
-        let (counted, (go_on, waiting)) = (asked.clone(), mpsc::sync_channel::<()>(1));
+        let (counted, (resume, waiting)) = (asked.clone(), mpsc::sync_channel::<()>(1));
         let waiting = Mutex::new(waiting);
         let names = Names::new(Arc::new(move |host| {
             assert_eq!(host, "h");
@@ -134,12 +134,12 @@ mod tests {
             }
         }));
         let (first, second, ()) = tokio::join!(names.addresses("h"), names.addresses("h"), async {
-            go_on.send(()).expect("the lookup waits");
+            resume.send(()).expect("the lookup waits");
         });
         for found in [first, second] {
             assert_eq!(found.expect("found"), [address]);
         }
-        go_on.send(()).expect("the lookup waits");
+        resume.send(()).expect("the lookup waits");
         let gone = names.addresses("h").await;
         assert!(matches!(gone, Err(ConnectError::Resolve(io::ErrorKind::NotFound))), "{gone:?}");
         assert_eq!(asked.load(Ordering::Relaxed), 2);

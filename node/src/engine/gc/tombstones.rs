@@ -205,8 +205,8 @@ impl TombstoneGc {
     /// Pauses or resumes tombstone GC. Pausing ends running rounds at their next step.
     pub(crate) fn pause(&mut self, now: Now, is_paused: bool) {
         self.is_paused = is_paused;
-        let goes_on = self.every_ms > 0 && !is_paused;
-        self.next_ns = goes_on.then_some(now.mono_ns);
+        let continues = self.every_ms > 0 && !is_paused;
+        self.next_ns = continues.then_some(now.mono_ns);
     }
 
     pub(crate) fn is_paused(&self) -> bool {

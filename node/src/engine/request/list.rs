@@ -235,12 +235,12 @@ impl List {
         let starts_behind =
             keys().next().is_none_or(|first| Some(first) > self.pages.position(scan));
         let end = page.through.as_ref();
-        let goes_on = end.is_none_or(|end| {
+        let continues = end.is_none_or(|end| {
             Some(end) > self.pages.position(scan) && keys().last().is_none_or(|last| last <= end)
         });
         page.entries.len() <= self.listing.limit
             && starts_behind
-            && goes_on
+            && continues
             && keys().is_sorted_by(|left, right| left < right)
             && keys().all(|key| key.as_bytes().starts_with(&self.listing.prefix))
     }

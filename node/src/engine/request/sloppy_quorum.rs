@@ -38,7 +38,7 @@ impl Fallback {
     }
 
     /// Whether it holds the write for this owner, or is expected to soon.
-    fn stands_for(&self, owner: NodeId) -> bool {
+    fn covers(&self, owner: NodeId) -> bool {
         let place = self.targets.iter().position(|target| *target == owner);
         place.is_some_and(|place| place < self.held || self.failed.is_none() && !self.is_overdue)
     }
@@ -61,7 +61,7 @@ impl Fallback {
 #[derive(Clone, Debug)]
 struct Fallbacks {
     untried: Owners,
-    called: Vec<Fallback>,
+    assigned: Vec<Fallback>,
     /// Set if the coordinator is a fallback, whose hint is for all owners. The inner value is the local write's result, once known.
     own: Option<Option<Result<(), OwnerCause>>>,
 }
@@ -89,7 +89,7 @@ impl SloppyQuorum {
         let mut copies = SloppyQuorum::new(owners, true);
         let untried = fallbacks.into_iter().filter(|node| *node != me).collect();
         copies.fallbacks =
-            Some(Box::new(Fallbacks { untried, called: Vec::new(), own: Some(None) }));
+            Some(Box::new(Fallbacks { untried, assigned: Vec::new(), own: Some(None) }));
         copies
     }
 
@@ -110,20 +110,20 @@ impl SloppyQuorum {
     /// The number of fallbacks that hold a copy in place of an owner. A fallback stops counting once its owner has the write, because
     /// handoff will soon delete the hint.
     pub(crate) fn at_fallbacks(&self) -> usize {
-        self.stood_in_for().len()
+        self.covered_owners().len()
     }
 
     /// The missing owners that fallbacks cover, one per fallback.
-    fn stood_in_for(&self) -> Owners {
+    fn covered_owners(&self) -> Owners {
         let mut taken = Owners::new();
         let Some(fallbacks) = &self.fallbacks else { return taken };
         let mut missing = self.owners.missing();
         missing.sort_by_key(|owner| std::cmp::Reverse(self.owners.sets_of(*owner)));
         // Match the fallbacks with the fewest targets first, since the others have more choice.
-        let mut called: SmallVec<[&Fallback; 3]> = fallbacks.called.iter().collect();
-        called.sort_by_key(|one| one.held);
+        let mut assigned: SmallVec<[&Fallback; 3]> = fallbacks.assigned.iter().collect();
+        assigned.sort_by_key(|one| one.held);
         let own = (fallbacks.own == Some(Some(Ok(())))).then_some(&missing[..]);
-        for held in called.iter().map(|one| &one.targets[..one.held]).chain(own) {
+        for held in assigned.iter().map(|one| &one.targets[..one.held]).chain(own) {
             let free = missing.iter().filter(|it| held.contains(it) && !taken.contains(it));
             let most = if self.counts_twice { usize::MAX } else { 1 };
             let free: Owners = free.take(most).copied().collect();
@@ -135,7 +135,7 @@ impl SloppyQuorum {
     /// Copies that count.
     pub(crate) fn got(&self) -> usize {
         match self.sloppy && self.fallbacks.is_some() {
-            true => self.owners.got_with(&self.stood_in_for()),
+            true => self.owners.got_with(&self.covered_owners()),
             false => self.owners.got(),
         }
     }
@@ -174,7 +174,7 @@ impl SloppyQuorum {
     /// Whether no reply is pending.
     pub(crate) fn is_settled(&self) -> bool {
         let Some(fallbacks) = &self.fallbacks else { return self.owners.is_settled() };
-        let is_awaited = fallbacks.called.iter().any(Fallback::is_awaited);
+        let is_awaited = fallbacks.assigned.iter().any(Fallback::is_awaited);
         self.owners.is_settled() && !is_awaited && fallbacks.own != Some(None)
     }
 
@@ -189,35 +189,35 @@ impl SloppyQuorum {
     /// Counts a peer's copy as durable. For a fallback, `held_for` is the number of targets in its reply.
     pub(crate) fn count(&mut self, node: NodeId, held_for: u8) {
         self.owners.count(node);
-        if let Some(stand_in) = self.called_mut(node) {
-            stand_in.hold(held_for.into());
+        if let Some(fallback) = self.assigned_mut(node) {
+            fallback.hold(held_for.into());
         }
     }
 
     /// Records a refusal or timeout. `held_for` is the number of targets in a fallback's refusal, and 0 otherwise.
     pub(crate) fn fail(&mut self, node: NodeId, held_for: u8, cause: OwnerCause) {
         self.owners.fail(node, cause);
-        if let Some(stand_in) = self.called_mut(node) {
-            stand_in.fail(held_for.into(), cause);
+        if let Some(fallback) = self.assigned_mut(node) {
+            fallback.fail(held_for.into(), cause);
         }
     }
 
     /// Marks all pending fallbacks as overdue.
     pub(crate) fn handle_timeout(&mut self) {
-        let called = self.fallbacks.iter_mut().flat_map(|fallbacks| &mut fallbacks.called);
-        called.filter(|one| one.is_awaited()).for_each(|one| one.is_overdue = true);
+        let assigned = self.fallbacks.iter_mut().flat_map(|fallbacks| &mut fallbacks.assigned);
+        assigned.filter(|one| one.is_awaited()).for_each(|one| one.is_overdue = true);
     }
 
-    fn called_mut(&mut self, node: NodeId) -> Option<&mut Fallback> {
-        self.fallbacks.as_mut()?.called.iter_mut().find(|one| one.node == node)
+    fn assigned_mut(&mut self, node: NodeId) -> Option<&mut Fallback> {
+        self.fallbacks.as_mut()?.assigned.iter_mut().find(|one| one.node == node)
     }
 
     /// Marks all pending nodes as timed out.
     pub(crate) fn expire(&mut self) {
         self.owners.expire();
         let Some(fallbacks) = &mut self.fallbacks else { return };
-        for stand_in in &mut fallbacks.called {
-            stand_in.fail(0, OwnerCause::TimedOut);
+        for fallback in &mut fallbacks.assigned {
+            fallback.fail(0, OwnerCause::TimedOut);
         }
         if fallbacks.own == Some(None) {
             fallbacks.own = Some(Some(Err(OwnerCause::TimedOut)));
@@ -227,8 +227,8 @@ impl SloppyQuorum {
     /// The failed nodes with their causes.
     pub(crate) fn failures(&self) -> Vec<OwnerFailure> {
         let mut failures = self.owners.failures();
-        let called = self.fallbacks.iter().flat_map(|fallbacks| &fallbacks.called);
-        failures.extend(called.filter_map(|Fallback { node, failed, .. }| {
+        let assigned = self.fallbacks.iter().flat_map(|fallbacks| &fallbacks.assigned);
+        failures.extend(assigned.filter_map(|Fallback { node, failed, .. }| {
             failed.map(|cause| OwnerFailure { node: *node, cause })
         }));
         failures
@@ -243,11 +243,11 @@ impl SloppyQuorum {
         reaches: impl Fn(NodeId) -> bool,
     ) -> Vec<(NodeId, Vec<NodeId>)> {
         let fallbacks = self.fallbacks.get_or_insert_with(|| {
-            Box::new(Fallbacks { untried: all(), called: Vec::new(), own: None })
+            Box::new(Fallbacks { untried: all(), assigned: Vec::new(), own: None })
         });
         let mut asked = Owners::new();
         for owner in missed {
-            if fallbacks.called.iter().any(|one| one.stands_for(*owner)) {
+            if fallbacks.assigned.iter().any(|one| one.covers(*owner)) {
                 continue;
             }
             let willing = |one: &&mut Fallback| {
@@ -257,17 +257,17 @@ impl SloppyQuorum {
                 let (node, targets) =
                     (fallbacks.untried.remove(next), Owners::from_slice(&[*owner]));
                 let (held, failed, is_overdue) = (0, None, false);
-                fallbacks.called.push(Fallback { node, targets, held, failed, is_overdue });
+                fallbacks.assigned.push(Fallback { node, targets, held, failed, is_overdue });
                 asked.push(node);
             } else if fallbacks.own.is_none()
-                && let Some(first) = fallbacks.called.iter_mut().find(willing)
+                && let Some(first) = fallbacks.assigned.iter_mut().find(willing)
             {
                 first.targets.push(*owner);
                 asked.push(first.node);
             }
         }
-        let called = fallbacks.called.iter().filter(|one| asked.contains(&one.node));
-        called.map(|one| (one.node, one.targets.to_vec())).collect()
+        let assigned = fallbacks.assigned.iter().filter(|one| asked.contains(&one.node));
+        assigned.map(|one| (one.node, one.targets.to_vec())).collect()
     }
 }
 

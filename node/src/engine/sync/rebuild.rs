@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_that_was_broken_off_goes_on_where_it_was() {
+    fn a_walk_that_was_broken_off_continues_where_it_was() {
         let (mut rebuild, mut now) = (rebuild(), Now::default());
         let mut walk = rebuild.take_due(now).unwrap().walk;
         assert!(matches!(walk.taken(), WalkStep::Own(_, PartitionId(1), None)));

@@ -14,7 +14,7 @@ use crate::engine::Now;
 use crate::runtime::driver::Driver;
 
 /// Milliseconds between clock checks.
-const LOOK_EVERY_MS: u64 = 1_000;
+const CHECK_EVERY_MS: u64 = 1_000;
 
 /// The minimum time between log lines about one node's clock, and the time between reminders.
 const QUIET_MS: u64 = 60_000;
@@ -23,32 +23,32 @@ const REMIND_MS: u64 = 3_600_000;
 /// The last logged clock offset of each node.
 #[derive(Default)]
 pub(super) struct WrongClocks {
-    said: BTreeMap<NodeId, Said>,
+    logged: BTreeMap<NodeId, Logged>,
     next_ns: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Said {
+struct Logged {
     off_ms: i64,
     at_ns: u64,
 }
 
 impl WrongClocks {
     /// Whether to log this offset now. 0 means that the clock is correct.
-    fn is_news(&mut self, now_ns: u64, node: NodeId, off_ms: i64) -> bool {
-        let Some(said) = self.said.get(&node).copied() else {
+    fn should_log(&mut self, now_ns: u64, node: NodeId, off_ms: i64) -> bool {
+        let Some(logged) = self.logged.get(&node).copied() else {
             if off_ms != 0 {
-                self.said.insert(node, Said { off_ms, at_ns: now_ns });
+                self.logged.insert(node, Logged { off_ms, at_ns: now_ns });
             }
             return off_ms != 0;
         };
-        let since_ms = now_ns.saturating_sub(said.at_ns) / NS_PER_MS;
-        let has_changed = off_ms.abs_diff(said.off_ms) > said.off_ms.unsigned_abs() / 2;
+        let since_ms = now_ns.saturating_sub(logged.at_ns) / NS_PER_MS;
+        let has_changed = off_ms.abs_diff(logged.off_ms) > logged.off_ms.unsigned_abs() / 2;
         let is_due = has_changed || (off_ms != 0 && since_ms >= REMIND_MS);
         if since_ms < QUIET_MS || !is_due {
             return false;
         }
-        self.said.insert(node, Said { off_ms, at_ns: now_ns });
+        self.logged.insert(node, Logged { off_ms, at_ns: now_ns });
         true
     }
 }
@@ -58,7 +58,7 @@ impl Driver {
         if now.mono_ns < self.wrong_clocks.next_ns {
             return;
         }
-        self.wrong_clocks.next_ns = now.after_ms(LOOK_EVERY_MS);
+        self.wrong_clocks.next_ns = now.after_ms(CHECK_EVERY_MS);
         let engine = &self.parts.engine;
         let own_off_ms = engine.stats().clock_off_ms;
         self.parts.clock_off.set(own_off_ms);
@@ -67,7 +67,7 @@ impl Driver {
                 true => own_off_ms,
                 false => engine.peer_stats(member.id).clock_off_ms,
             };
-            if self.wrong_clocks.is_news(now.mono_ns, member.id, off_ms) {
+            if self.wrong_clocks.should_log(now.mono_ns, member.id, off_ms) {
                 log_change(&member.name, off_ms);
             }
         }
@@ -103,23 +103,23 @@ impl Driver {
 /// The state of lost-store detection.
 pub(super) struct Losses {
     /// The metadata has changed since the last check.
-    is_news: bool,
+    needs_check: bool,
     /// This store must be recorded in the metadata once it is complete.
-    is_owed: bool,
+    must_record: bool,
     /// Earlier stores whose records are being rebuilt.
     missed: BTreeSet<u128>,
 }
 
 impl Default for Losses {
     fn default() -> Losses {
-        Losses { is_news: true, is_owed: true, missed: BTreeSet::new() }
+        Losses { needs_check: true, must_record: true, missed: BTreeSet::new() }
     }
 }
 
 impl Losses {
     /// The facts were changed.
-    pub(super) fn look_again(&mut self) {
-        self.is_news = true;
+    pub(super) fn on_metadata_change(&mut self) {
+        self.needs_check = true;
     }
 }
 
@@ -128,23 +128,23 @@ impl Driver {
     pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
         let (cluster, shard, losses) =
             (&mut self.parts.cluster, &mut self.parts.shard, &mut self.losses);
-        let tells = losses.is_owed && !shard.is_refilling();
-        if !losses.is_news && !tells {
+        let records_now = losses.must_record && !shard.is_refilling();
+        if !losses.needs_check && !records_now {
             return false;
         }
         let store = shard.store_id();
-        if tells {
+        if records_now {
             cluster.note_store(store, &losses.missed);
-            losses.is_owed = false;
+            losses.must_record = false;
         }
-        losses.is_news = false;
+        losses.needs_check = false;
         let missed = cluster.missed_stores(store);
         if !missed.is_subset(&losses.missed) {
             tracing::warn!(
                 stores = missed.len(),
                 "this node's store has replaced an earlier one; rebuilding its records from the other replicas"
             );
-            (losses.missed, losses.is_owed) = (missed, true);
+            (losses.missed, losses.must_record) = (missed, true);
             shard.begin_refilling(self.parts.engine.time(now));
         }
         true
@@ -158,15 +158,15 @@ mod tests {
     use super::{QUIET_MS, REMIND_MS, WrongClocks};
 
     #[test]
-    fn a_wrong_clock_is_named_when_it_is_found_and_then_rarely() {
+    fn a_wrong_clock_is_logged_when_detected_and_then_rarely() {
         let mut clocks = WrongClocks::default();
-        let mut is_news = |ms: u64, off_ms| clocks.is_news(ms * 1_000_000, NodeId(1), off_ms);
-        assert!(!is_news(0, 0) && is_news(1, -5_000) && !is_news(2, -5_000));
-        assert!(!is_news(3, 0), "too soon after the last line");
-        assert!(!is_news(QUIET_MS + 1, -5_010), "the same");
-        assert!(is_news(REMIND_MS + 1, -5_010));
-        assert!(is_news(REMIND_MS + QUIET_MS + 1, 3_600_000), "another one");
-        assert!(is_news(REMIND_MS + 2 * QUIET_MS + 1, 0));
-        assert!(!is_news(9 * REMIND_MS, 0) && is_news(9 * REMIND_MS + 1, 2_000));
+        let mut should_log = |ms: u64, off_ms| clocks.should_log(ms * 1_000_000, NodeId(1), off_ms);
+        assert!(!should_log(0, 0) && should_log(1, -5_000) && !should_log(2, -5_000));
+        assert!(!should_log(3, 0), "too soon after the last line");
+        assert!(!should_log(QUIET_MS + 1, -5_010), "the same");
+        assert!(should_log(REMIND_MS + 1, -5_010));
+        assert!(should_log(REMIND_MS + QUIET_MS + 1, 3_600_000), "another one");
+        assert!(should_log(REMIND_MS + 2 * QUIET_MS + 1, 0));
+        assert!(!should_log(9 * REMIND_MS, 0) && should_log(9 * REMIND_MS + 1, 2_000));
     }
 }

@@ -297,7 +297,7 @@ fn what_is_no_greeting_ends_the_conversation() {
 }
 
 #[test]
-fn a_malformed_request_is_answered_and_the_conversation_goes_on() {
+fn a_malformed_request_is_answered_and_the_conversation_continues() {
     run(async {
         let (mut client, _outgoing) = Client::greeted().await;
         // [10, 5]: a put with request id 5 and nothing else; then [99, 6]: a request of a later version.
@@ -555,7 +555,7 @@ fn a_client_that_never_reads_is_cut_off() {
 }
 
 #[test]
-fn a_large_request_without_room_is_overloaded_at_once_and_small_ones_go_on() {
+fn a_large_request_without_room_is_overloaded_at_once_and_small_ones_continue() {
     run(async {
         let (mut client, answers) = Client::greeted().await;
         let mut room = Vec::new();

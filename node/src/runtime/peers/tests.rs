@@ -345,7 +345,7 @@ fn a_copy_of_a_node_is_not_taken_for_the_node_that_has_moved() {
 }
 
 #[test]
-fn a_revoked_node_loses_its_open_connections_whoever_has_dialled() {
+fn a_revoked_node_loses_its_inbound_and_outbound_connections() {
     run(async {
         for revoked in [LOW, HIGH] {
             let authority = authority();

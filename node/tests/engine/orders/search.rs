@@ -74,7 +74,7 @@ pub(crate) fn visit<S: Scope>(
     first: World<S::Notes>,
 ) -> Result<Seen, String> {
     let mut search = Search { scope, orders, seen: BTreeMap::new(), trace: Vec::new() };
-    let count = search.go_on(first)?;
+    let count = search.explore_from(first)?;
     let Orders { moments, turns, .. } = &search.orders;
     let (moments, turns) = (moments.len(), turns.len());
     Ok(Seen { states: search.seen.len(), orders: count, moments, turns })
@@ -82,7 +82,7 @@ pub(crate) fn visit<S: Scope>(
 
 impl<S: Scope> Search<'_, S> {
     /// Visits a state and all behind it. Returns the orders that begin there.
-    fn go_on(&mut self, world: World<S::Notes>) -> Result<u128, String> {
+    fn explore_from(&mut self, world: World<S::Notes>) -> Result<u128, String> {
         if let Some(orders) = self.seen.get(&world) {
             return Ok(*orders);
         }
@@ -123,7 +123,7 @@ impl<S: Scope> Search<'_, S> {
             self.orders.deliver(&mut next, flight);
         }
         self.trace.push(what);
-        let orders = self.go_on(next)?;
+        let orders = self.explore_from(next)?;
         self.trace.pop();
         Ok(orders)
     }

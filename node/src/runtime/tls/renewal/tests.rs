@@ -240,7 +240,7 @@ async fn a_revoked_certificate_ends_what_was_opened_with_it_and_a_foreign_list_i
 }
 
 #[test]
-fn a_start_with_an_outdated_certificate_goes_on_and_one_with_a_foreign_one_does_not() {
+fn a_start_with_an_outdated_certificate_continues_and_one_with_a_foreign_one_does_not() {
     let directory = tempfile::tempdir().unwrap();
     let authority = ClusterAuthority::create("test", now()).unwrap();
     let home = Home { node: ME, directory: directory.path().to_owned() };
