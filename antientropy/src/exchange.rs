@@ -247,7 +247,7 @@ impl Exchange {
         Step::Ask(Question::Contents { class, partition, scope, leaves, from, through, keys })
     }
 
-    /// The other owner's answer to what was asked last.
+    /// Handles the other owner's answer to the last request.
     pub fn on_answer(&mut self, answer: Answer) -> Step {
         match (self.stage.clone(), answer) {
             (Stage::Range { .. }, Answer::Equal) => {
@@ -409,7 +409,7 @@ pub fn sums_of_parts(roots: &[Sum]) -> Vec<Sum> {
     parts(0, roots.len() as u32).map(part).collect()
 }
 
-/// How a list of keys differs from what is held here.
+/// The differences between a list of keys and the local records.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Differences {
     /// Positions in the list of the keys that have no local record.

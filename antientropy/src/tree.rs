@@ -157,7 +157,7 @@ pub struct LeafKey([u8; blake3::KEY_LEN]);
 /// Separates the key from other keys that are derived from the same secret. Part of the format.
 const PURPOSE: &str = "kvorum 2026 hash trees of anti-entropy";
 
-/// Bytes of what is hashed into a term.
+/// The length of a term's hash input.
 const TERM_BYTES: usize = 1 + 16 + 16 + 1;
 
 impl LeafKey {

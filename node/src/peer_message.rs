@@ -471,7 +471,7 @@ wire_struct! {
 wire_enum! {
     /// The outcome of replicating a set.
     pub enum ReplicateOutcome {
-        /// It is merged, and what was merged is durable here.
+        /// The record is merged, and the result is durable on the replying node.
         1 = Durable,
         /// Nothing was merged.
         2 = Refused {

@@ -181,7 +181,7 @@ pub fn write_scraper(
     write_identity(directory, authority, issued, CLIENT_CERTIFICATE_FILE, CLIENT_KEY_FILE)
 }
 
-/// Writes the authority with its key. Whoever has this key can add nodes and clients to the cluster; no node needs it.
+/// Writes the CA with its private key. The key allows adding nodes and clients to the cluster; no node needs it.
 ///
 /// # Errors
 /// As for [`write_node`].

@@ -274,7 +274,7 @@ pub struct Hint {
 /// What a tombstone waits for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitsFor {
-    /// A node that does not answer may still hold what was deleted.
+    /// An unresponsive node may still hold the deleted value.
     Silent(NodeId),
     /// A node holds a hint for the key.
     Hint(NodeId),

@@ -31,7 +31,7 @@ mod spread;
 pub struct LayoutName {
     /// The generation: counts the forced recoveries after the loss of a majority. Each starts a new history of layouts.
     pub lineage: u64,
-    /// Counts the layouts committed within the lineage.
+    /// Counts the layouts committed within the generation (`lineage`).
     pub version: u64,
     /// BLAKE3 of the canonical encoding of the contents, lineage and version included.
     pub hash: [u8; 32],

@@ -62,7 +62,7 @@ pub enum FileOperation {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{operation:?} failed: {kind}")]
 pub struct FileError {
-    /// What was asked for.
+    /// The operation that failed.
     pub operation: FileOperation,
     /// Why it failed.
     pub kind: FileErrorKind,

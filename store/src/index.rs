@@ -46,7 +46,7 @@ pub struct IndexEntry {
 pub enum EntryState {
     /// A record, perhaps a tombstone.
     Record,
-    /// A removal marker: the key is gone. Older records of it may lie in segments up to `covers_through`, and must not come back.
+    /// A removal marker: the key is gone. Segments up to `covers_through` may hold older records of it, which must not come back.
     Removed {
         /// The highest segment that may hold what the marker covers.
         covers_through: SegmentId,
@@ -158,7 +158,7 @@ pub enum IndexError {
     /// Reading, writing or syncing failed; the state on disk is unknown.
     #[error("the index failed to read or write")]
     Io,
-    /// The disk is full. Reads go on, and the write may be tried again.
+    /// The disk is full. Reads still work, and the write may be retried.
     #[error("the index has no space left")]
     NoSpace,
     /// There is space again, but changes since the last flush may be lost. The index answers nothing until [`Index::catch_up`],
@@ -223,7 +223,7 @@ pub trait Index: Send + Sync + 'static {
 
 /// Opens the index of one shard, or deletes it. Opening may fail or panic; both count as unopenable.
 pub trait IndexOpener: Send + 'static {
-    /// What it opens.
+    /// The type of the opened index.
     type Index: Index;
 
     /// Opens the index, making an empty one when there is none.

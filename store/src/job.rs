@@ -183,7 +183,7 @@ pub(crate) struct ContentsOverlay {
     pub(crate) digest: Option<u128>,
 }
 
-/// The same for a list of tombstones.
+/// Like [`ContentsOverlay`], for a tombstone listing.
 #[derive(Clone, Debug)]
 pub(crate) struct TombstoneOverlay {
     pub(crate) key: IndexKey,
@@ -192,7 +192,7 @@ pub(crate) struct TombstoneOverlay {
     pub(crate) expires_at_ms: Option<u64>,
 }
 
-/// The same for a scan.
+/// Like [`ContentsOverlay`], for a scan.
 #[derive(Clone, Debug)]
 pub(crate) struct Overlay {
     pub(crate) key: IndexKey,
@@ -301,7 +301,7 @@ pub(crate) enum NewEntry {
 #[derive(Debug)]
 pub(crate) struct Committed {
     pub(crate) written: Written,
-    /// The job's entries, which go on into the table.
+    /// The job's entries, returned for insertion into the table.
     pub(crate) entries: Vec<LogEntry>,
 }
 

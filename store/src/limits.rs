@@ -17,7 +17,7 @@ pub const SEGMENT_BYTES_SMALL: u32 = 4 * 1024 * 1024;
 /// The smallest useful disk. At half this size the reserve takes all the space, and deletes cannot free any.
 pub const DISK_BYTES_USEFUL: u64 = 32 * 1024 * 1024;
 
-/// Segments whose files are kept open. Most reads are of a few, and others are opened again.
+/// Maximum open segment files. Most reads hit a few segments, and the others are reopened on demand.
 pub const OPEN_SEGMENTS: usize = 512;
 
 /// Smallest segment: a header and a few records.
@@ -26,7 +26,7 @@ pub const SEGMENT_BYTES_MIN: u32 = 4 * 1024;
 /// Largest segment: offsets are 32 bit.
 pub const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
-/// Bytes of one batch in proportion to a segment: a batch that does not fit wastes the rest of the segment, so this bounds
+/// A batch is limited to the segment size divided by this. A batch that does not fit wastes the rest of the segment, so this bounds
 /// the waste to an eighth.
 pub const BATCH_SEGMENT_SHARE: u32 = 8;
 
@@ -49,13 +49,13 @@ pub const PACED_COMPANY: usize = 128;
 /// Maximum unsynced bytes before requests are refused: a sixth of a second at 100 MB/s.
 pub const PENDING_BYTES: usize = 16 * 1024 * 1024;
 
-/// Records in the backlog. They are pinned in memory, and recovery replays them.
+/// Maximum records in the backlog (logged but not yet indexed). They are pinned in memory, and recovery replays them.
 pub const UNINDEXED_RECORDS: usize = 256 * 1024;
 
 /// Bytes of records that the table may keep in memory.
 pub const TABLE_BYTES: usize = 128 * 1024 * 1024;
 
-/// How many times its budget the table may take while its entries are pinned. Beyond it writes are refused, because large values
+/// Pinned entries may grow the table to this multiple of its budget. Beyond it writes are refused, because large values
 /// would fill the memory long before the backlog is full.
 pub const TABLE_PINNED_MULTIPLE: usize = 2;
 
@@ -74,13 +74,13 @@ pub const LIST_JOBS: usize = 2;
 /// Keys of one read job. Enough to hide the hop between threads, few enough that a slow read delays few others.
 pub const LOADS_PER_JOB: usize = 64;
 
-/// Entries of one index job. A checkpoint or a close waits for one at most.
+/// Maximum entries of one index job. A checkpoint or a close waits for at most one job.
 pub const INDEX_BATCH: usize = 4_096;
 
 /// One-off keys (written once) that are indexed together: few enough that their records are still in the CPU cache.
 pub const FED_EARLY: usize = 2_048;
 
-/// Portions in which a job's changes are applied. Lookups wait while the index takes one.
+/// An index job is applied in this many portions. Lookups block while a portion is applied.
 pub const INDEX_PORTIONS: usize = 8;
 
 /// A throttled sweep uses index jobs that are this many times smaller.
@@ -112,18 +112,18 @@ pub const RESERVE_SEGMENTS: usize = 2;
 /// Segment files that are kept beyond the reserve: about as many as one checkpoint frees.
 pub const KEPT_SEGMENTS: usize = 4;
 
-/// The part of a full disk's last segment that is left to deletes: one in this many. It has room for some thousand deletes, and for
+/// A full disk reserves 1/N of its last segment for deletes. That is room for a few thousand deletes, or for
 /// hundreds in the smallest segment.
 pub const DELETES_SHARE: u32 = 8;
 
-/// Bytes that a write may take in the log beyond its value: key, clock, operation ids and frame. It counts when the last room of a
+/// Allowance for a write's overhead in the log: key, clock, operation ids and frame. It is charged when the remaining space of a
 /// full disk is rationed.
 pub const ROOM_SLACK_BYTES: usize = 1024;
 
 /// Bytes of a segment that one compaction step reads.
 pub const COMPACT_STEP_BYTES: usize = 1024 * 1024;
 
-/// Compaction begins when one part in this many of the sealed log is dead. So the log takes about twice the live bytes at most, and
+/// Compaction begins when 1/N of the sealed log is dead. So the log takes about twice the live bytes at most, and
 /// each freed byte costs one moved byte at most.
 pub const COMPACT_DEAD_SHARE: u64 = 2;
 
@@ -133,7 +133,7 @@ pub const COMPACT_SEGMENTS: usize = 4;
 /// Replaces [`COMPACT_DEAD_SHARE`] when the disk is full. A lower threshold would move much data to free very little.
 pub const COMPACT_DEAD_SHARE_FULL: u64 = 5;
 
-/// The whole log is compacted for the index's memory when less than one part in this many of its limit is free.
+/// A purge compacts the whole log to free index memory. It requires that at most 1/N of the index's memory limit is free.
 pub const PURGE_HEADROOM_SHARE: u64 = 8;
 
 /// A purge also requires more than one removal marker in this many entries. Fewer do not justify rewriting all records.
@@ -151,7 +151,7 @@ pub const SPARE_BYTES: usize = 256 * 1024 * 1024;
 /// Lifetime of a best-effort hint, in milliseconds. After a longer outage, anti-entropy is cheaper.
 pub const SPARE_MS: u64 = 3 * 60 * 60 * 1_000;
 
-/// Bytes that listing a hint takes in memory, about: its key up to three times, in ordered maps. They count towards the bounds
+/// Estimated memory for tracking one hint: up to three copies of its key, in ordered maps. It counts towards the hint limits
 /// above, so that small records cannot fill the memory.
 pub const HINT_LISTING_BYTES: usize = 512;
 
@@ -167,42 +167,42 @@ pub const UNREADABLE_REST_LONGEST_MS: u64 = 60_000;
 /// Records that are digested in one job for a Merkle tree: a quarter of a millisecond of small ones.
 pub const DIGESTS_AT_ONCE: usize = 256;
 
-/// Bytes of records in such a job: about a millisecond of a reader.
+/// Maximum record bytes in one digest job: about a millisecond on a reader thread.
 pub const DIGESTED_BYTES_AT_ONCE: usize = 1024 * 1024;
 
 /// How long each digested record delays the next job while there are writes, in nanoseconds. 8,000 a second take less than a
 /// hundredth of a processor.
 pub const DIGEST_RECORD_NS: u64 = 125_000;
 
-/// The same for each byte. 64 MB a second take a fiftieth of a processor.
+/// Like [`DIGEST_RECORD_NS`], per digested byte. 64 MB a second take a fiftieth of a processor.
 pub const DIGEST_BYTE_NS: u64 = 15;
 
 /// Maximum records digested for one multi-partition request under write load: a quarter of a second at the throttled rate. Beyond it, the
 /// trees are reported as unknown, and the initiator can ask for fewer partitions.
 pub const DIGESTS_FOR_AN_ANSWER: usize = 2_048;
 
-/// Requests for Merkle trees that may wait: a few of each peer.
+/// Maximum queued requests for Merkle trees: a few per peer.
 pub const TREE_QUESTIONS: usize = 256;
 
 /// Merkle trees computed in one job. With 1,000,000 keys in 4,096 partitions that is 4,000 keys, as in an index update.
 pub const COUNTED_AT_ONCE: usize = 16;
 
-/// Keys of one page of what a partition holds. Keys may be a kilobyte long, so a page takes a few megabytes at most.
+/// Maximum keys in one page of a partition listing. Keys may be a kilobyte long, so a page takes a few megabytes at most.
 pub const CONTENTS_KEYS: u32 = 4_096;
 
 /// Keys of one page of a scan.
 pub const SCAN_KEYS: u32 = 10_000;
 
-/// Keys that one page of a scan for siblings, uploads or prefixes looks at, over all partitions: a tenth of a second of one reader.
+/// Maximum keys examined per page of a filtered scan (siblings, uploads or prefixes), over all partitions: 0.1 s on a reader thread.
 pub const RARE_KEYS_LOOKED_FOR: usize = 128 * 1024;
 
-/// Keys that such a page looks at in each partition at least, so that every page makes progress.
+/// The minimum share of [`RARE_KEYS_LOOKED_FOR`] for each partition, so that every page makes progress.
 pub const RARE_KEYS_LOOKED_FOR_LEAST: usize = 16;
 
 /// Bytes of records that one page of a scan reads to see which siblings have expired.
 pub const SCAN_READ_BYTES: usize = 16 * 1024 * 1024;
 
-/// Partitions of one scan: what a layout can have at most.
+/// Maximum partitions of one scan: all those of the largest layout.
 pub const SCAN_PARTITIONS: usize = kvorum_ring::limits::MAX_PARTITIONS as usize;
 
 /// The scrub rate: a small part of a slow disk's bandwidth, which covers a modest machine's full store in a few days.
@@ -214,10 +214,10 @@ pub const SCRUB_EVERY_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 /// Maximum bytes that a scrub reads in one step. A cold read may have to wait for it.
 pub const SCRUB_STEP_BYTES: usize = 256 * 1024;
 
-/// Maximum records that a scrub reads in one step, each from another place.
+/// Maximum records that a scrub reads in one step. Each is a random read.
 pub const SCRUB_ENTRIES: usize = 256;
 
-/// The least cost of reading one of them, in bytes.
+/// Minimum bytes charged to the scrub rate per record read.
 pub const SCRUB_BLOCK_BYTES: u64 = 4 * 1024;
 
 /// Index entries that a scrub checksums in one step. This blocks index updates for a millisecond or two.
@@ -235,7 +235,7 @@ pub const RECORDS_KEYS: usize = 1_024;
 /// Bytes of such a page, which may hold one record more.
 pub const RECORDS_BYTES: usize = 512 * 1024;
 
-/// When a refused request is worth another try, in milliseconds: about the time in which a full queue drains.
+/// The retry delay suggested for a refused request, in milliseconds: about the time in which a full queue drains.
 pub const RETRY_AFTER_MS: u32 = 20;
 
 /// Sequence numbers skip this far at each startup. If a record was unreadable then and reappears, it is still older than all later writes.
@@ -268,10 +268,10 @@ pub const SPENT_ENTRIES: usize = 8;
 /// Maximum tracked records with oversized vector clocks. Others are found at their next write.
 pub const OVERGROWN_RECORDS: usize = 4_096;
 
-/// Pieces of one part of a large value. Their hashes fit into one block of a fragment's file, and 4 MiB each make half a gigabyte.
+/// Maximum pieces in one part of a large value: 512 MiB at 4 MiB per piece. Their hashes fit into one block of a fragment's file.
 pub const FRAGMENT_PIECES: u32 = 128;
 
-/// Cells of the fragment of one piece. Their checksums fit into one block, too, and 64 KiB each make 8 MiB.
+/// Maximum cells in one piece's fragment: 8 MiB at 64 KiB per cell. Their checksums fit into one block.
 pub const FRAGMENT_CELLS: usize = 128;
 
 /// Unsealed fragments that one worker keeps open: more than it usually writes at a time, few beside [`OPEN_SEGMENTS`].
@@ -284,8 +284,8 @@ pub const UNSYNCED_FRAGMENT_BYTES: u64 = 4 * 1024 * 1024;
 /// low-disk warning starts at this level, so fragments do not shorten the operator's time to react.
 pub const KEPT_FOR_LOG_BYTES: u64 = 10 * 1024 * 1024 * 1024;
 
-/// The share of a smaller disk that is left to the log: one part in this many, which is eight segments or more.
+/// On a smaller disk, fragments leave 1/N of the space to the log, which is eight segments or more.
 pub const KEPT_FOR_LOG_SHARE: u64 = 8;
 
-/// The least that is left to the log: eight of the smallest segments.
+/// The minimum space left to the log: eight segments of [`SEGMENT_BYTES_SMALL`].
 pub const KEPT_FOR_LOG_BYTES_SMALL: u64 = 8 * SEGMENT_BYTES_SMALL as u64;

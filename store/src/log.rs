@@ -615,7 +615,7 @@ impl Logged {
         }
     }
 
-    /// Reads a frame's payload, which lies within `bytes`; `None` when it is no entry or does not decode.
+    /// Decodes a frame's payload, which is a slice of `bytes`; `None` if it is not a valid entry.
     pub(crate) fn read(frame: &Frame<'_>, bytes: &Bytes) -> Option<Logged> {
         match frame.kind {
             FrameKind::Batch => None,

@@ -122,7 +122,7 @@ pub struct Shard {
     index_bytes: u64,
     purge: purge::Purge,
     refilling: bool,
-    /// A request to end refilling, which waits for a sync.
+    /// A request to end the rebuild, waiting for a sync.
     ending: Option<Ending>,
     life: Life,
     events: VecDeque<StoreEvent>,

@@ -30,7 +30,7 @@ pub enum FactsOutput {
         /// The message.
         message: FactsMessage,
     },
-    /// A fact has a new state: save all facts, act on it.
+    /// A fact has changed. The caller must save all facts and apply the change.
     Changed {
         /// The fact.
         key: FactKey,

@@ -17,7 +17,7 @@ use crate::limits;
 pub enum Merged {
     /// It was new or newer, and is held now.
     Changed,
-    /// What is held is the same or newer; nothing changed.
+    /// The local state is the same or newer; nothing changed.
     Unchanged,
     /// It would be one more than [`limits::MAX_FACTS`]; nothing changed.
     Full,

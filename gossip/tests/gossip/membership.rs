@@ -475,7 +475,7 @@ fn fuzz_datagrams() {
         let mut machine = second();
         machine.datagram(0, NodeId(1), samples.first().unwrap()).unwrap();
         let taken = machine.datagram(0, NodeId(1), input);
-        // What it has believed must not keep it from going on.
+        // The state machine must keep working after any datagram that it accepts.
         (1..8).for_each(|seconds| machine.tick(seconds * SECOND));
         assert!(!machine.alive().contains_key(&NodeId(2)), "no node is its own peer");
         while let Some(output) = machine.poll_output() {

@@ -301,7 +301,7 @@ wire_enum! {
         2 = Full,
         /// It does not hold the fragment, or not all pieces of one that is to be made durable.
         3 = Missing,
-        /// What it holds is damaged.
+        /// The stored fragment is corrupt.
         4 = Damaged,
         /// The question does not fit the fragment.
         5 = Mismatch,

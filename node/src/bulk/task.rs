@@ -203,7 +203,7 @@ impl Turn<'_> {
     }
 }
 
-/// The number of a message whose answer nobody waits for.
+/// The number of a message whose reply is ignored.
 pub(crate) const UNAWAITED: u32 = u32::MAX;
 
 /// Whether a member understands the messages about redundancy.

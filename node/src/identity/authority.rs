@@ -451,7 +451,7 @@ mod tests {
             ClusterAuthority::open(cluster, first.certificate_pem(), key, later).unwrap()
         };
         assert!(open("prod", &first.key_pem()).issue_node(NodeId(1), later).is_ok());
-        // Another name or another key shows before anybody is given a certificate that no node accepts.
+        // A wrong name or key is detected before an unusable certificate is issued.
         let other = ClusterAuthority::create("prod", now()).unwrap();
         for wrong in [open("test", &first.key_pem()), open("prod", &other.key_pem())] {
             assert!(matches!(wrong.issue_client(later), Err(IssueError::Mismatch)));

@@ -54,7 +54,7 @@ pub enum CredentialsError {
         /// What should be in it.
         expected: &'static str,
     },
-    /// The certificate is one that nobody would accept.
+    /// The certificate would be rejected in every handshake.
     #[error("the node's certificate {0}: {remedy}", remedy = .0.remedy())]
     Fault(CertificateFault),
     /// The revocation list is of another cluster.

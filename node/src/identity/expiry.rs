@@ -8,7 +8,7 @@ use yasna::{ASN1Error, ASN1ErrorKind, BERReaderSeq, Tag};
 /// Tag of a certificate's version field, which only old certificates lack.
 const VERSION: Tag = Tag { tag_class: yasna::TagClass::ContextSpecific, tag_number: 0 };
 
-/// The last moment at which a certificate is valid, in milliseconds since 1970; `None` when the bytes are no certificate.
+/// A certificate's expiry time, in milliseconds since 1970; `None` if it cannot be parsed.
 pub fn expires_at_ms(certificate: &CertificateDer<'_>) -> Option<u64> {
     let seconds = yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|parts| {
@@ -22,7 +22,7 @@ pub fn expires_at_ms(certificate: &CertificateDer<'_>) -> Option<u64> {
     u64::try_from(seconds.ok()?).ok()?.checked_mul(1_000)
 }
 
-/// How near the end of a certificate's validity is. A later stage is worse.
+/// How soon a certificate expires. Stages are ordered by urgency.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ExpiryStage {
     /// More than 30 days, or not known.
@@ -38,8 +38,8 @@ pub enum ExpiryStage {
 }
 
 impl ExpiryStage {
-    /// The stage at `now_ms` of a certificate that expires at `expires_at_ms`, both in milliseconds since 1970; 0 is a date
-    /// that is not known.
+    /// The stage at `now_ms` of a certificate that expires at `expires_at_ms`, both in milliseconds since 1970.
+    /// An expiry time of 0 means unknown.
     pub fn at(expires_at_ms: u64, now_ms: u64) -> ExpiryStage {
         const DAY_MS: u64 = 24 * 3_600 * 1_000;
         match expires_at_ms.checked_sub(now_ms) {
@@ -72,7 +72,7 @@ fn expires(fields: &mut BERReaderSeq<'_, '_>) -> Result<i64, ASN1Error> {
             until.read_generalized_time()?.datetime().unix_timestamp()
         })
     })?;
-    // Subject and key, and for what the certificate may be used.
+    // Skip the subject, the public key and the extensions.
     while fields.read_optional(|reader| reader.read_der())?.is_some() {}
     Ok(seconds)
 }
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn expiry_dates_are_read_before_and_after_2050() {
-        // Years from 2050 on are written in another form.
+        // Dates from 2050 on are encoded as GeneralizedTime instead of UTCTime.
         for now_ms in [1_800_000_000_000, 2_600_000_000_000] {
             let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms);
             let authority = ClusterAuthority::create("test", now).unwrap();
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn fuzz_certificates() {
-        // An Ed25519 key in PKCS #8: its signatures are the same in each run, so a seed repeats one.
+        // A fixed Ed25519 key in PKCS #8. Its signatures are deterministic, so a seed reproduces a run.
         let head = [0x30, 46, 2, 1, 0, 0x30, 5, 6, 3, 43, 101, 112, 4, 34, 4, 32];
         let key = KeyPair::try_from([&head[..], &[7; 32]].concat()).unwrap();
         let samples = [2031, 2060].map(|year| {

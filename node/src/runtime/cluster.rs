@@ -89,7 +89,7 @@ pub(crate) struct Cluster {
     has_corrected: bool,
     view: Arc<ClusterView>,
     access: Arc<AccessTokens>,
-    /// Counts the changes of facts.
+    /// Counts changes to the cluster metadata.
     generation: u64,
     /// The generation that is on disk.
     saved: u64,
@@ -184,7 +184,7 @@ impl Cluster {
         self.facts.peer_down(peer);
     }
 
-    /// A peer said something on its facts stream.
+    /// Handles a peer's message about cluster metadata.
     pub(crate) fn message(&mut self, from: NodeId, message: FactsMessage) {
         self.judge(from, &message);
         if let Some(message) = self.config_check.filter(from, message) {

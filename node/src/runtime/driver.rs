@@ -331,7 +331,7 @@ impl Driver {
                 if !self.accepts_from(peer) => {}
             PeerEvent::Up { peer, purpose, link } => {
                 self.parts.cluster.greeted(peer, link.features);
-                // A connection that replaces another one: what was outstanding on the other is lost.
+                // If this connection replaces an earlier one, the messages in flight on the earlier one are lost.
                 if let Some(earlier) = self.peers.link(peer, purpose).map(|link| link.id) {
                     self.lost(now, peer, purpose, earlier);
                 }

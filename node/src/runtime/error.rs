@@ -139,7 +139,7 @@ pub enum RunError {
     /// An invited node could not join.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The node has left the cluster while it ran. It is no failure.
+    /// The node left the cluster while it was running. This is a normal exit.
     #[error(
         "{name} has left the cluster: its machine may be switched off, and its directory removed"
     )]
@@ -223,7 +223,7 @@ pub enum JoinError {
         /// The name.
         name: String,
     },
-    /// A member has not said that it knows epochs.
+    /// A member has not announced support for epochs.
     #[error(
         "{name} has not yet run a release that can change members: upgrade it to this release, or if it is gone for good run \
          `kv cluster lost {name}`; then start this node again"

@@ -129,7 +129,7 @@ impl Port {
         };
         let Ok(Ok((stream, Ok(_place)))) = slot.until(let_in).await else { return };
         drop(slot);
-        // Too slow or broken off: nobody waits for the answer.
+        // The client timed out or disconnected, so it gets no response.
         let _ = timeout(limits::ADMIN_WITHIN, answer(stream, self.driver.clone())).await;
     }
 }
@@ -160,7 +160,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 const PATHS: &str = "/metrics, /healthz, /readyz";
 
-/// What is asked for in a request's first line, `GET /healthz HTTP/1.1`.
+/// A parsed request line, such as `GET /healthz HTTP/1.1`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Page {
     Metrics,
@@ -414,7 +414,7 @@ mod tests {
         (directory, current)
     }
 
-    /// The clock jumps to the next deadline whenever everybody waits, so that waiting shows.
+    /// The paused clock jumps to the next deadline whenever all tasks are idle, so any wait shows as elapsed time.
     #[tokio::test(start_paused = true)]
     async fn unauthenticated_connections_do_not_delay_authenticated_ones() {
         let (directory, current) = home();

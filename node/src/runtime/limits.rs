@@ -121,7 +121,7 @@ pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 pub const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 
 /// After how long a peer's next address is tried beside those that have not answered yet. A local network answers within
-/// milliseconds; a name may well begin with an address where nobody listens.
+/// milliseconds, and the first address that a name resolves to may have no listener.
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(200);
 
 /// The longest interval at which a node announces itself to a peer that should dial it. A wiped peer must learn of it before serving.

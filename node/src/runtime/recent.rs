@@ -24,7 +24,7 @@ pub fn note(line: &str) {
     recent.push_back(line[..cut.unwrap_or(0)].to_owned());
 }
 
-/// What is remembered, the oldest first, a line each.
+/// The buffered entries, one per line, oldest first.
 pub(crate) fn lines() -> String {
     recent().iter().fold(String::new(), |text, line| text + line + "\n")
 }

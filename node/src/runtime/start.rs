@@ -57,7 +57,7 @@ use crate::runtime::tls::renewal::{Endpoints, Home, Renewal};
 
 const MIB: u64 = 1 << 20;
 
-/// A node's open ports. Nobody is accepted before everything else is ready.
+/// A node's open ports. They accept no connections until the rest of the node is ready.
 struct Ports {
     peers: Endpoint,
     clients_tcp: TcpListener,

@@ -17,7 +17,7 @@ use crate::identity::{self, ALPN_PEER, Credentials};
 use crate::runtime::error::RunError;
 use crate::runtime::net::transport;
 
-/// The protocol's name in a TLS handshake at the admin port.
+/// The ALPN protocol id of the admin port.
 const ALPN_ADMIN: &[u8] = b"http/1.1";
 
 /// A handle to the current configurations. It is used on one thread only.
@@ -25,17 +25,17 @@ pub(crate) type Current = watch::Receiver<Rc<Security>>;
 
 /// One set of credentials, ready for every kind of handshake.
 pub(crate) struct Security {
-    /// Nodes that dial this one.
+    /// Inbound peer connections.
     pub(crate) peers: quinn::ServerConfig,
-    /// Dialling other nodes.
+    /// Outbound peer connections.
     pub(crate) dial: quinn::ClientConfig,
     /// Clients over QUIC.
     pub(crate) clients_quic: quinn::ServerConfig,
     /// Clients over TCP.
     pub(crate) clients_tcp: Arc<rustls::ServerConfig>,
-    /// The admin port, beyond loopback.
+    /// The admin port, when it is not on a loopback address.
     pub(crate) admin: Arc<rustls::ServerConfig>,
-    /// What all of these were made from.
+    /// The credentials from which these configurations were built.
     pub(crate) credentials: Credentials,
     /// When the node's certificate expires, in milliseconds since 1970; 0 when that is not known.
     pub(crate) expires_at_ms: u64,
@@ -45,7 +45,7 @@ impl Security {
     /// Builds all configurations.
     ///
     /// # Errors
-    /// TLS does not accept the credentials: the key is not the certificate's, for instance.
+    /// TLS rejects the credentials, for example because the key does not match the certificate.
     pub(crate) fn of(credentials: &Credentials) -> Result<Security, RunError> {
         let peers = identity::accept_peers(credentials)?;
         let mut peers = transport::server(peers, transport::peer_transport())?;
@@ -65,7 +65,7 @@ impl Security {
         })
     }
 
-    /// Whether a certificate that was shown in a handshake is revoked.
+    /// Whether the leaf certificate of a presented chain is revoked.
     pub(crate) fn revokes(&self, presented: &[CertificateDer<'_>]) -> bool {
         presented.first().is_some_and(|certificate| self.credentials.revoked().names(certificate))
     }

@@ -100,7 +100,7 @@ async fn over_quic(node: &TestNode, tls: rustls::ClientConfig) -> io::Result<Gre
     greet(quic_stream(&node.config, tls).await?).await
 }
 
-/// What the node answers to somebody with these credentials, over TCP and over QUIC.
+/// The node's replies to a client with these credentials, over TCP and over QUIC.
 fn answers(cluster: &TestCluster, credentials: &Credentials) -> [io::Result<Greeting>; 2] {
     let node = &cluster.nodes[0];
     let tls = || identity::dial(credentials, ALPN_CLIENT).unwrap();

@@ -21,7 +21,7 @@ fn options() -> RequestOptions {
 fn begin(client: &mut Client) -> Actor {
     let (bucket, key, options) = ("default".parse().unwrap(), key(), options());
     let begin = Request::BeginUpload(BeginUpload { bucket, key, options });
-    // Every member has to say first that it knows large values.
+    // Uploads are refused until every member has announced support for large values.
     eventually("an upload", || match client.ask(&begin) {
         Response::Put(done) => Some(done.dot.actor),
         _ => None,

@@ -158,7 +158,7 @@ fn an_owner_whose_breaker_is_open_is_no_hedge() {
     assert!(matches!(scene.cluster.reply(request), Some(Response::Get(_))));
     let hedged = scene.cluster.nodes[scene.non_owner].engine.stats().hedged;
     assert_eq!(hedged, 1);
-    // With the third one gone nobody is left to be a hedge, and the budget is kept for somebody who is.
+    // With the third owner down there is no target for a hedged read, so no hedging budget is spent.
     scene.cluster.kill(scene.owners[2]);
     let (request, asked) = scene.ask();
     assert_eq!(asked, scene.owners[1]);

@@ -51,7 +51,7 @@ struct Nodes {
     now: Now,
     in_flight: VecDeque<Flight>,
     replies: BTreeMap<u64, Response>,
-    /// What went on to the engine.
+    /// The requests that were passed on to the engine.
     passed: Vec<Request>,
     /// What the engine says that the key holds.
     held: Vec<GetValue>,

@@ -414,7 +414,7 @@ impl Cluster {
         }
     }
 
-    /// Keeps what all disks hold, so that a copy of this cluster can go on from here.
+    /// Snapshots all disks, so that a copy of this cluster can resume from here.
     pub(crate) fn freeze(&mut self) {
         self.nodes.iter_mut().for_each(|node| node.disk.freeze());
     }

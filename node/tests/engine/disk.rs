@@ -243,7 +243,7 @@ impl Disk {
         self.work();
     }
 
-    /// The figures of the store.
+    /// The store's statistics.
     pub(crate) fn stats(&self) -> ShardStats {
         self.opened.shard.stats()
     }
@@ -304,7 +304,7 @@ impl Disk {
         self.commit.is_some()
     }
 
-    /// Keeps what the files hold, so that a copy of this disk can go on from here.
+    /// Snapshots the files, so that a copy of this disk can resume from here.
     pub(crate) fn freeze(&mut self) {
         self.image = Some((self.files.moment(), self.index.moment()));
     }

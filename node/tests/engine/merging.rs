@@ -420,7 +420,7 @@ fn a_right_stamp_stays_right_when_the_clock_is_set_wrong_before_the_answers_come
 #[test]
 fn an_answer_that_took_longer_than_clocks_may_differ_does_not_count() {
     let (mut cluster, owners, request) = asked_with_clock_ahead(1_500);
-    // Nobody is woken meanwhile: it is the answers that come late.
+    // Advance the clock without firing timers, so that the replies arrive late.
     cluster.now =
         Now { mono_ns: cluster.now.after_ms(1_001), wall_ms: cluster.now.wall_ms + 1_001 };
     cluster.settle();
@@ -493,7 +493,7 @@ fn an_owner_and_a_fallback_with_the_same_wrong_clock_do_not_outvote_the_owners()
         let RequestError::Unavailable { needed, got, .. } = failed else {
             panic!("{nodes} nodes: {failed:?}")
         };
-        // Where too few can be reached nobody is asked.
+        // If too few nodes are reachable, no request is sent.
         assert!(usize::from(needed) == nodes / 2 + 1 && got <= 2, "{nodes} nodes: {needed}, {got}");
         assert_eq!(cluster.state_hash(), before, "{nodes} nodes");
     }

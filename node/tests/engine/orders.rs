@@ -136,7 +136,7 @@ fn is_question(message: &PeerMessage) -> bool {
 }
 
 impl Orders {
-    /// A cluster at rest, in which clients may ask these requests about a key.
+    /// An idle cluster, to which clients may send these requests for one key.
     pub(crate) fn new(mut bench: Cluster, key: &Key, requests: Vec<Request>) -> Orders {
         assert!(bench.in_flight.is_empty(), "nothing is under way at first");
         bench.take_replies();

@@ -70,7 +70,7 @@ crate::wire_enum! {
         /// Something is over its limit. Nothing was applied.
         #[error("{size} {what}: at most {limit}")]
         9 = TooLarge {
-            /// What is too large.
+            /// The limit that was exceeded.
             what: LimitKind,
             /// Its size.
             size: u64,
@@ -498,7 +498,7 @@ crate::wire_enum! {
 }
 
 crate::wire_enum! {
-    /// What is too large.
+    /// A size limit that can be exceeded.
     #[derive(Copy, thiserror::Error)]
     pub enum LimitKind {
         /// An inline value, in bytes.

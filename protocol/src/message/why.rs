@@ -60,9 +60,9 @@ crate::wire_struct! {
         pub layout: LayoutLabel,
         /// Whether it is rebuilding after data loss. Meanwhile its "not found" does not count.
         pub refilling: bool,
-        /// What it holds as an owner.
+        /// The node's copy as an owner.
         pub owned: KeptCopy,
-        /// What it holds as a hint.
+        /// The node's copy as a hint.
         pub hinted: KeptCopy,
         /// The hash of the key's leaf in its Merkle tree; `None` if unknown or if the node is not an owner.
         pub leaf: Option<LeafSum>,
@@ -235,7 +235,7 @@ crate::wire_enum! {
         },
         /// A version set from another node changed the record.
         2 = Merged {
-            /// Who sent it.
+            /// The sender.
             from: NodeId,
             /// The mechanism that sent it.
             way: Way,
@@ -253,7 +253,7 @@ crate::wire_enum! {
         },
         /// A version set from another node was refused.
         4 = Refused {
-            /// Who sent it.
+            /// The sender.
             from: NodeId,
             /// The mechanism that sent it.
             way: Way,

@@ -119,7 +119,7 @@ pub enum Change {
     /// Stores a value of a `lossy-lww` bucket, stamped when it is minted. Always replaces the latest. See
     /// [`stamped`](crate::mergeable::stamped).
     Stamped(Box<Stamping>),
-    /// Applies an operation to the join of what is live. Always replaces the latest. See [`mergeable`](crate::mergeable).
+    /// Applies a CRDT operation to the join of the live versions. Always replaces the latest. See [`mergeable`](crate::mergeable).
     Operation(Box<Operation>),
     /// Deletes what it replaces.
     Delete,

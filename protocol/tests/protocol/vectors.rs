@@ -179,7 +179,7 @@ const APPENDED: &[(&str, u32)] = &[
     ("conflicts-response", 2),
 ];
 
-/// The newest file of a message.
+/// The number of a message's newest vector file.
 fn newest(name: &str) -> u32 {
     APPENDED.iter().find(|(appended, _)| *appended == name).map_or(1, |(_, number)| *number)
 }
@@ -191,14 +191,14 @@ const REQUEST_ID: u64 = 258;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MessageVector {
-    /// `greeting`, `request` or `response`: what the tag is looked up in.
+    /// The message type, which determines the meaning of the tag: `greeting`, `request` or `response`.
     message: String,
     frame: Readable,
     hex: Vec<String>,
     surplus_hex: Vec<String>,
 }
 
-/// A layout and where some keys live in it.
+/// A layout and the expected placement of sample keys.
 #[derive(Deserialize)]
 struct RoutingVector {
     layout_hex: Vec<String>,
@@ -216,7 +216,7 @@ struct RoutedKey {
     fallbacks: Vec<String>,
 }
 
-/// Things that are stored, each in an encoding of its own.
+/// An encoded sample of each stored format, with the name of its vector.
 fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
     let (mut record, mut doubted) = (Vec::new(), Vec::new());
     samples::record().encode(&mut record);

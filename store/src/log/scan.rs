@@ -178,7 +178,7 @@ fn piece(segment: SegmentId, frame: &Frame<'_>, bytes: &Bytes) -> Piece {
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     pub(crate) found: Vec<Found>,
-    /// Bytes of it that are no frame.
+    /// The number of bytes that belong to no valid frame.
     pub(crate) damaged: u32,
     /// Where the next part begins.
     pub(crate) next: u32,
@@ -203,7 +203,7 @@ pub(crate) fn read_window<F: Files>(
             Piece::Batch { .. } => {}
         });
         if window_end < end && reached == offset {
-            // The frame is larger than the window, or damage goes on beyond it.
+            // The frame is larger than the window, or the corruption extends beyond it.
             wanted = wanted.saturating_mul(4);
             continue;
         }

@@ -188,7 +188,7 @@ fn is_as_left<I: Index>(
     if is_smaller { verify(index, |_, _| {}) } else { Ok(true) }
 }
 
-/// Reads what the checkpoint lists and what it does not cover. It is compared with the index later.
+/// Reads the frames that the checkpoint lists, and the log that it does not cover. Both are compared with the index later.
 fn catch_up<F: Files, I: Index>(
     index: &I,
     sentinel: Sentinel,

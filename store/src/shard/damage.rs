@@ -126,7 +126,7 @@ impl Shard {
     }
 }
 
-/// A request to end refilling.
+/// A request to end the rebuild.
 #[derive(Clone, Debug)]
 pub(super) struct Ending {
     token: Token,

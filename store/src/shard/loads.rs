@@ -171,7 +171,7 @@ impl Loads {
     }
 }
 
-/// What is to be loaded of a key. One that is `in_doubt` is read even if its digest would do.
+/// Whether to load a key's record or only its digest. A record that is `in_doubt` is always read.
 fn need(wants_digest: bool, key: &RecordKey, in_doubt: &BTreeSet<RecordKey>) -> Need {
     if wants_digest && !in_doubt.contains(key) { Need::Digest } else { Need::Record }
 }

@@ -323,7 +323,7 @@ impl Shard {
         Ok(Applied { set, mark, in_doubt, minted: None, changed: true })
     }
 
-    /// Removes a record and leaves a marker. Without a token nobody waits for it.
+    /// Removes a record and leaves a marker. Without a token, the removal is not acknowledged.
     pub(super) fn remove(&mut self, token: Option<Token>, slot: Option<Slot>, key: &RecordKey) {
         let mut slot = slot;
         let holds = slot.is_some_and(|slot| {

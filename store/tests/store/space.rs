@@ -221,7 +221,7 @@ fn deletes_make_room_also_when_peers_have_used_up_their_part_of_the_reserve() {
             theirs += 1;
         }
         assert!(mine > 5 && theirs > 0, "{mine} {theirs}");
-        // Every segment keeps a live record, and peers go on writing.
+        // Every segment keeps a live record, and peers keep writing.
         for number in (0..mine).filter(|number| number % 4 != 0) {
             delete(&mut store, &format!("k{number}"), number as u128 + 1);
             merge(&mut store, &mut peer, "more", &value);

@@ -42,7 +42,7 @@ pub(crate) struct Outcome {
     pub(crate) leaves: Option<Option<Box<[Sum; LEAVES]>>>,
     pub(crate) held: Option<Result<kvorum_store::ContentsPage, ReadError>>,
     pub(crate) records: Option<Result<RecordsPage, ReadError>>,
-    /// Whether refilling is over.
+    /// Whether the rebuild has ended.
     pub(crate) refilled: Option<bool>,
     pub(crate) all_hints: Option<AllHints>,
     pub(crate) scrubbing: Option<ScrubProgress>,

@@ -14,7 +14,7 @@ use crate::support::{Store, bucket, update, value};
 
 const PARTITIONS: u32 = 4;
 
-/// More than any number of 32 bits.
+/// Enough parts that the value's size does not fit into 32 bits.
 const PARTS: u32 = 100;
 
 const BEGUN_MS: u64 = 700;
@@ -23,7 +23,7 @@ fn open(files: &SimFiles, disk: &MemoryDisk, seed: u64) -> Store {
     Store::open(files, disk, ShardOptions::small(), seed).unwrap()
 }
 
-/// A write's dot, or why there is none.
+/// Applies a write. Returns its dot, if one was minted, or the refusal.
 fn write(
     store: &mut Store,
     name: &str,
@@ -54,7 +54,7 @@ fn finish(upload: Actor) -> (Replaces, Change) {
     (Replaces::Latest, Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms: None })))
 }
 
-/// The keys of a scan with their values, bytes and uploads.
+/// Scans all keys. Returns each with its value count, value bytes and open uploads.
 fn scan(store: &mut Store, wanted: Wanted) -> Vec<(String, u16, u64, Vec<Upload>)> {
     let range = ScanRange {
         space: Space::Owned,
@@ -117,7 +117,7 @@ fn an_open_upload_is_neither_a_value_nor_a_tombstone_before_and_after_a_restart(
         store.close();
         store = self::open(&files, &disk, seed);
     }
-    // What is left of an aborted upload is one.
+    // An aborted upload leaves a tombstone.
     let abort = (Replaces::Nothing, Change::Abort { upload: uploads[0] });
     write(&mut store, "alone", abort, 30).unwrap();
     assert_eq!(tombstones(&mut store), 1);

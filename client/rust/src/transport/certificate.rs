@@ -26,7 +26,7 @@ pub(crate) fn in_io(error: &io::Error) -> Option<ConnectError> {
     in_quic(lost)
 }
 
-/// The same for a TLS error.
+/// Extracts the certificate problem, if any, from a TLS error.
 fn in_tls(error: &rustls::Error) -> Option<ConnectError> {
     match error {
         rustls::Error::InvalidCertificate(error) => {
@@ -49,7 +49,7 @@ fn in_tls(error: &rustls::Error) -> Option<ConnectError> {
     }
 }
 
-/// The same for a closed QUIC connection.
+/// Extracts the certificate problem, if any, from a QUIC connection error.
 pub(crate) fn in_quic(error: &ConnectionError) -> Option<ConnectError> {
     match error {
         ConnectionError::TransportError(error) => {

@@ -306,7 +306,7 @@ async fn as_many_are_in_flight_on_a_connection_as_was_asked_for() {
         let seed = Endpoint::loopback(cluster.nodes[0].address.port());
         let client = Client::connect(Config::new([seed]).in_flight(in_flight)).await;
         let bucket = client.expect("it answers").bucket("default").expect("a name");
-        // Nobody is answered before all of them have come.
+        // No request is answered until all have arrived.
         cluster.nodes[0].script([Reaction::Gather(gathered - 1)]);
         let mut requests = tokio::task::JoinSet::new();
         for number in 0..2_000 {

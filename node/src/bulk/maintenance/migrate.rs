@@ -6,9 +6,9 @@
 //! therefore never justifies dropping one. The other holders must first *vouch* for theirs, which means promising to keep them:
 //!
 //! ```text
-//!   offer it: from now on this node vouches for it to nobody
+//!   offer the fragment: this node no longer vouches for it
 //!     │
-//!   the keeper checks its file, and vouches for it unless it has offered it itself, or leaves
+//!   the keeper checks its own file and vouches for it, unless the keeper has offered it too or is leaving
 //!   every other holder vouches in the same way for each fragment that the plan leaves with it, without reading the file
 //!     │
 //!   drop it

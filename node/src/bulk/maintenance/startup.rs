@@ -56,7 +56,7 @@ impl Startup {
         }
     }
 
-    /// Whether clients may be sent here, and an orchestrator may go on to the next node.
+    /// Whether the node is ready for clients, so that a rolling restart may proceed to the next node.
     pub(crate) fn is_ready(&self) -> bool {
         self.is_ready
     }

@@ -83,9 +83,9 @@ pub(crate) struct VisitUpload {
     epoch: u64,
     key: Option<RecordKey>,
     held: BTreeMap<PartId, Held>,
-    /// The key's owners have said that the upload is a value.
+    /// The key's owners have confirmed that the upload is a completed value.
     is_value: bool,
-    /// They have said that it expired or is being replaced, so no client can miss it.
+    /// The owners have reported that the value has expired or is being replaced, so no client can miss it.
     is_ending: bool,
     phase: Phase,
     /// [`Due::settles`] of the running work.

@@ -22,7 +22,7 @@ use crate::bulk::task::{Outcome, Progress, Task, Turn};
 use crate::bulk::tolerance::{Policy, holdings, left};
 use crate::engine::planted::Planted;
 
-/// What is done with the parts.
+/// The operation to perform on the parts.
 pub(crate) enum Wanted {
     /// Link another upload's parts into this one, then continue as [`Wanted::Durable`].
     Take(UploadName),
@@ -34,7 +34,7 @@ pub(crate) enum Wanted {
     Finish(FinishUpload),
 }
 
-/// What the holders have said of one part.
+/// The holders' reports about one part.
 #[derive(PartialEq, Eq)]
 struct Reported {
     part: Part,
@@ -88,7 +88,7 @@ impl FindParts {
         }
     }
 
-    /// Whether a part is good enough for what is wanted.
+    /// Whether a part meets the requirements of the requested operation.
     fn is_good(&self, turn: &Turn<'_>, policy: &Policy, reported: &Reported) -> bool {
         let Reported { part, found, confirmed } = reported;
         let indexes = left(&holdings(found.iter().copied()), &[]);

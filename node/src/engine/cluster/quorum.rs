@@ -162,12 +162,12 @@ impl Quorum {
         self.slots().filter(|(owner, _)| *owner == node).count()
     }
 
-    /// Whether every set has what is needed.
+    /// Whether every replica set has reached its quorum.
     pub(crate) fn is_reached(&self) -> bool {
         self.got() >= self.needed
     }
 
-    /// Whether every set could still get what is needed.
+    /// Whether every replica set can still reach its quorum.
     pub(crate) fn is_reachable(&self) -> bool {
         self.possible() >= self.needed
     }

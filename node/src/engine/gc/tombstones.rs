@@ -364,7 +364,7 @@ impl TombstoneGc {
         }
     }
 
-    /// A round has ended. A later one finds what it left.
+    /// Records the end of a round. A later round finds any remaining tombstones.
     pub(crate) fn end(&mut self, partition: ClassPartition, round: Token, is_done: bool) {
         self.rounds.remove(&(partition, round.0));
         if is_done && self.next_of(partition) == Some(KeyHash(0)) {

@@ -228,7 +228,7 @@ impl Deadlines {
         self.alarms.first().map(|alarm| alarm.0)
     }
 
-    /// Takes out the earliest timer whose time has come.
+    /// Removes and returns the earliest timer that is due.
     pub(crate) fn take_due(&mut self, now_ns: u64) -> Option<Token> {
         let earliest = *self.alarms.first()?;
         if earliest.0 > now_ns {

@@ -446,7 +446,7 @@ impl Get {
         self.owners.is_settled() && self.fallbacks.as_ref().is_none_or(Quorum::is_settled)
     }
 
-    /// Whether every owner and every fallback has said what it holds.
+    /// Whether every owner and every fallback has reported its record.
     fn all_have_answered(&self, turn: &Turn<'_>) -> bool {
         let key = &self.read.place.key;
         self.owners.is_complete()

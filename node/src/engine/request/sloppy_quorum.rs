@@ -7,7 +7,7 @@
 //! An acknowledgement covers only the owners that were assigned when its request was sent. So each request lists all of the fallback's
 //! owners, and the reply says how many it covers.
 //!
-//! While two layouts are active, a fallback counts in the replica sets of one owner that it replaces, and never for a second owner.
+//! While two layouts are active, a fallback still replaces only one owner. It counts in each replica set that contains that owner.
 //!
 //! The caller decides which owners are missing. A missing owner that acknowledges later still counts.
 
@@ -72,7 +72,7 @@ pub(crate) struct SloppyQuorum {
     owners: Quorum,
     /// Whether copies at fallbacks count.
     sloppy: bool,
-    /// None until one is needed.
+    /// `None` until the write needs a fallback.
     fallbacks: Option<Box<Fallbacks>>,
     /// A planted bug: a fallback counts for every owner that it holds the write for.
     pub(crate) counts_twice: bool,
@@ -93,7 +93,7 @@ impl SloppyQuorum {
         copies
     }
 
-    /// Copies that the write waits for.
+    /// The write quorum, W.
     pub(crate) fn needed(&self) -> usize {
         self.owners.needed()
     }
@@ -132,7 +132,7 @@ impl SloppyQuorum {
         taken
     }
 
-    /// Copies that count.
+    /// The number of durable copies that count towards W.
     pub(crate) fn got(&self) -> usize {
         match self.sloppy && self.fallbacks.is_some() {
             true => self.owners.got_with(&self.covered_owners()),
@@ -140,7 +140,7 @@ impl SloppyQuorum {
         }
     }
 
-    /// Whether the write has the copies that it waits for.
+    /// Whether the write has reached W.
     pub(crate) fn is_reached(&self) -> bool {
         self.got() >= self.needed()
     }
@@ -155,7 +155,7 @@ impl SloppyQuorum {
         self.owners.is_reached()
     }
 
-    /// Whether the owners alone could still be enough.
+    /// Whether the owners alone can still reach W.
     pub(crate) fn owners_suffice(&self) -> bool {
         self.owners.is_reachable()
     }

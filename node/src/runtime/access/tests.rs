@@ -227,7 +227,7 @@ fn nothing_undoes_a_revocation_in_whatever_order_it_comes() {
     // A revocation that cannot be read is one.
     let tokens = known(&[facts[0].clone(), revoked(1, 1, "damaged")]);
     assert_eq!(admit(&tokens, &token(1), NOW_MS), Err(AccessRefusal::Revoked));
-    // Terms that cannot be read let nobody in.
+    // A token with unreadable terms is refused.
     let version = FactVersion { lamport: 1, node: NodeId(1) };
     let tokens = known(&[Fact::new(FactKey::token(1), version, "damaged")]);
     assert_eq!(admit(&tokens, &token(1), NOW_MS), Err(AccessRefusal::Wrong));

@@ -47,7 +47,7 @@ impl ConfigCheck {
         self.serves
     }
 
-    /// Whether the facts may be saved.
+    /// Whether the cluster metadata may be saved.
     pub(super) fn may_save(&self) -> bool {
         self.serves || !self.is_new
     }

@@ -97,7 +97,7 @@ pub(crate) fn saved_layout(saved: &FactSet) -> Option<Layout> {
     layout.check_name(name).ok().map(|()| layout)
 }
 
-/// Layout 1: as it was saved, or as the settings make it. A node that has joined has it among its facts.
+/// Layout 1, either as saved or as derived from the settings. A node that joined later has it in its cluster metadata.
 pub(super) fn layout(
     config: &Config,
     (held, saved): (Option<Layout>, &FactSet),

@@ -16,7 +16,7 @@ use crate::runtime::cluster::Cluster;
 /// Bytes of a store's number.
 const NUMBER_BYTES: usize = 16;
 
-/// What a node's own facts say of its stores.
+/// A node's stores, as recorded in its own metadata entries.
 struct Stores<'a> {
     me: NodeId,
     facts: Vec<&'a Fact>,

@@ -1,6 +1,6 @@
 //! The driver's checks after each batch of events.
 //!
-//! - **Clocks.** A wrong wall clock is logged when it is detected, when it changes much, and then once an hour.
+//! - **Clocks.** A wrong wall clock is logged when it is detected, when its offset changes by more than half, and otherwise once an hour.
 //! - **Disks.** Free space is passed to the store, and changes of state are logged. Index memory is checked at the same time.
 //! - **Lost stores.** If the cluster metadata shows that this store replaced another, it is rebuilt from the other replicas, even though
 //!   its directory shows no loss.
@@ -117,14 +117,14 @@ impl Default for Losses {
 }
 
 impl Losses {
-    /// The facts were changed.
+    /// Schedules a check, because the cluster metadata has changed.
     pub(super) fn on_metadata_change(&mut self) {
         self.needs_check = true;
     }
 }
 
 impl Driver {
-    /// Starts a rebuild if this store replaced another, and records the store once it is complete. Returns whether it did anything.
+    /// Starts a rebuild if this store replaced another, and records the store once it is complete. Returns whether a check was due.
     pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
         let (cluster, shard, losses) =
             (&mut self.parts.cluster, &mut self.parts.shard, &mut self.losses);

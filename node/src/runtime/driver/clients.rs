@@ -102,7 +102,7 @@ impl Clients {
         self.connected.insert(client, connected);
     }
 
-    /// Who a client is, while it is connected.
+    /// The identity of a connected client.
     pub(crate) fn caller(&self, client: ClientNumber) -> Option<Caller> {
         self.connected.get(&client).map(|connected| connected.caller)
     }
@@ -209,7 +209,7 @@ fn without_large_values(response: &Response) -> Option<Response> {
             Some(Response::BatchGet(done))
         }
         Response::InSession { session, response } => Some(match without_large_values(response)? {
-            // An error leaves the session what it was.
+            // An error leaves the session unchanged.
             error @ Response::Error { .. } => error,
             response => {
                 Response::InSession { session: session.clone(), response: Box::new(response) }

@@ -26,7 +26,7 @@ pub(crate) enum Event {
     Kept(io::Result<()>),
     /// The process was told to stop.
     Stop,
-    /// A machine's deadline has come.
+    /// A state machine's timer is due.
     Deadline,
 }
 

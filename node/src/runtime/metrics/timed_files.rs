@@ -18,7 +18,7 @@ const COMMITTER: &str = "kv-committer";
 pub(crate) struct SyncTimes {
     /// By the committer: one for each batch of writes.
     pub(crate) commits: Histogram,
-    /// By everybody else: new segments, the manifest, directories.
+    /// By all other threads: new segments, the manifest, directories.
     pub(crate) others: Histogram,
 }
 

@@ -43,7 +43,7 @@ impl Outgoing {
         }
     }
 
-    /// Lets `write` append one frame. `write` says whether it did; what it left half written is cut off again.
+    /// Lets `write` append one frame. If `write` reports failure, its partial output is discarded.
     ///
     /// Returns false when the frame was not taken: the connection is closed, its buffer is full, or `write` refused.
     pub(crate) fn push(&self, write: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
@@ -91,7 +91,7 @@ impl Outgoing {
         }
     }
 
-    /// Takes no further frame; the writer task ends after what is pending.
+    /// Refuses further frames. The writer task sends the pending ones and exits.
     pub(crate) fn close(&self) {
         self.closed.set(true);
         self.wake.notify_one();

@@ -29,7 +29,7 @@ pub(crate) fn peer_transport() -> Arc<TransportConfig> {
     between_nodes(limits::IDLE_TIMEOUT)
 }
 
-/// The same for bulk connections, which outlast a busy thread at either end.
+/// Transport settings for bulk connections, which must survive a busy thread at either end.
 pub(crate) fn bulk_transport() -> Arc<TransportConfig> {
     between_nodes(limits::BULK_IDLE_TIMEOUT)
 }

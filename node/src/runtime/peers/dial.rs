@@ -58,7 +58,7 @@ enum Attempt {
     Duplicate,
 }
 
-/// Since when a peer has said at every attempt that another process has this node's id.
+/// Tracks how long a peer has refused every attempt because another process has this node's id.
 #[derive(Default)]
 struct ToldDuplicate(Option<Instant>);
 

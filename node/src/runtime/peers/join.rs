@@ -63,7 +63,7 @@ kvorum_protocol::wire_enum! {
         2 = NotNow,
         /// Another node has its name.
         3 = NameTaken,
-        /// A member has not said that it knows epochs.
+        /// A member has not announced support for epochs.
         4 = OldMember {
             /// The node's name.
             name: String,
@@ -220,7 +220,7 @@ mod tests {
     use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
     use crate::runtime::peers::link::{PeerHello, Purpose};
 
-    /// What is said first on a connection between nodes, by a member or by a node that wants to be one.
+    /// The first message on a peer connection, from a member or from a joining node.
     #[test]
     fn fuzz_first_words_of_peers() {
         let addresses = NodeAddresses::from_base(([10, 0, 0, 1], 7_400).into());

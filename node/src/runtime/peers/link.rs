@@ -287,7 +287,7 @@ kvorum_protocol::wire_enum! {
     pub(crate) enum Purpose {
         /// Gossip datagrams for failure detection.
         1 = Membership,
-        /// Requests and their answers, and cluster facts.
+        /// Requests, replies and cluster metadata.
         2 = Requests,
         /// Large values.
         3 = Bulk,
@@ -310,11 +310,11 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) enum Channel {
     /// The engine's: the first stream of the requests connection, and those for heavy messages.
     Requests,
-    /// Cluster facts, on the requests connection.
+    /// Cluster metadata, on the requests connection.
     Facts,
     /// Fragments of large values.
     Bulk,
-    /// The first stream of the membership connection. Nothing is said there.
+    /// The first stream of the membership connection. It carries no messages.
     Silent,
 }
 
@@ -342,7 +342,7 @@ pub(crate) enum PeerEvent {
     Frame { peer: NodeId, channel: Channel, frame: Bytes, arrived_ns: u64 },
     /// A membership datagram.
     Datagram { peer: NodeId, datagram: Bytes },
-    /// A peer has said for long that another process has this node's id.
+    /// A peer has persistently reported that another process has this node's id.
     Duplicate,
     /// A peer says that this node is no member any more.
     Gone { by: NodeId },

@@ -210,7 +210,7 @@ fn push(outgoing: &crate::runtime::net::outgoing::Outgoing, body: &[u8]) {
     }));
 }
 
-/// How the acceptor ends a connection of somebody with these credentials.
+/// How the acceptor closes a connection that presents these credentials.
 async fn ended(at: &Peer, asked_for: NodeId, with: &Credentials) -> ConnectionError {
     match connect(at, asked_for, with).await {
         Ok(connection) => connection.closed().await,
@@ -272,7 +272,7 @@ fn a_lost_connection_is_reported_and_dialled_again() {
     });
 }
 
-/// A port of this machine where nobody answers, for as long as the socket lives.
+/// A local port that never replies while the socket is open.
 fn silent() -> std::net::UdpSocket {
     std::net::UdpSocket::bind(loopback()).unwrap()
 }
@@ -284,7 +284,7 @@ fn a_name_is_looked_up_for_every_attempt_and_stands_for_all_of_its_addresses() {
         let silent = silent();
         let nobody = silent.local_addr().unwrap();
         let ipv6 = SocketAddr::from((std::net::Ipv6Addr::LOCALHOST, nobody.port()));
-        // What the name stands for now, and how often somebody asked.
+        // The name's current addresses, and the number of lookups.
         let (now, asked) = (Rc::new(RefCell::new(None)), Rc::new(Cell::new(0)));
         let (known, asks) = (now.clone(), asked.clone());
         let lookup: Lookup = Rc::new(move |name| {

@@ -61,7 +61,7 @@ impl Directory {
         Ok(starts)
     }
 
-    /// The facts that were saved here. A damaged file is set aside: every other node has them too.
+    /// Loads the saved cluster metadata. A damaged file is set aside, because every other node has a copy.
     pub(crate) fn load_facts(&self) -> Result<FactSet, RunError> {
         let path = self.facts_path();
         let bytes = match fs::read(&path) {

@@ -23,7 +23,7 @@ use crate::runtime::storage::set_aside::FRAGMENTS;
 
 const MIB: u64 = 1 << 20;
 
-/// A file system's size, and what is left for programs without special rights.
+/// A file system's size, and the space available to unprivileged processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct DiskSpace {
     pub(crate) total_bytes: u64,

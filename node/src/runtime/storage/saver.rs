@@ -52,7 +52,7 @@ impl Saver {
         let _ = self.files.try_send(content);
     }
 
-    /// Ends the thread after what it is writing.
+    /// Stops the thread once its current write is complete.
     pub(crate) fn stop(self) {
         drop(self.files);
         let _ = self.thread.join();

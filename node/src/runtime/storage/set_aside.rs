@@ -21,7 +21,7 @@ use crate::runtime::storage::directory::{replace, sync_directory};
 /// The file that says whose log it is.
 const OWNER_FILE: &str = "owner";
 
-/// The directory that a file system of its own has at its top.
+/// Present if the directory is the root of a file system.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// The directory of large values within a log's. They are not the log, and stay in use when it is set aside.
@@ -34,7 +34,7 @@ fn owner_of(config: &Config) -> (NodeId, &str) {
     (config.node.id, &config.cluster.name)
 }
 
-/// Checks that a log is this node's, or nobody's yet.
+/// Checks that a log belongs to this node or is unclaimed.
 ///
 /// # Errors
 /// [`RunError::OtherOwner`] names whose it is.
@@ -45,7 +45,7 @@ pub(crate) fn check_owner(log: &Path, config: &Config) -> Result<(), RunError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(RunError::file(path)(error)),
     };
-    // A damaged file names nobody. It is written again once the log is open.
+    // A damaged file identifies no owner. It is rewritten once the log is open.
     let text = String::from_utf8_lossy(&text);
     let named = text.lines().next().and_then(|line| line.split_once(" of "));
     let owner = named.and_then(|(node, cluster)| Some((node.parse().ok()?, cluster)));

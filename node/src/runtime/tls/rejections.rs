@@ -128,7 +128,7 @@ impl Rejections {
         &self.counts[port as usize][whose as usize][fault as usize]
     }
 
-    /// Writes what was counted.
+    /// Writes the rejection counters as metrics.
     pub(crate) fn expose(&self, out: &mut Exposition) {
         let help = "TLS handshakes that failed because one side rejected a certificate.";
         out.family("kvorum_certificates_refused_total", Kind::Counter, help);

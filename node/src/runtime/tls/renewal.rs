@@ -45,7 +45,7 @@ impl Home {
     /// Parses the files and checks that they belong to this node.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// The credentials are invalid.
     pub(crate) fn credentials(&self, files: &CredentialFiles) -> Result<Credentials, RunError> {
         let credentials = Credentials::parse(&self.directory, files)?;
         let configured = self.node;
@@ -74,7 +74,7 @@ enum Look {
     Refused(String),
 }
 
-/// Compares what is found with what is used.
+/// Compares the credentials on disk with those in use.
 struct Comparison {
     home: Home,
     used: CredentialFiles,

@@ -128,7 +128,7 @@ impl Nodes {
         up.map(|node| self.count(node).to_move).sum()
     }
 
-    /// Lets things arrive one by one until nobody has anything to move, and looks at the disks after each.
+    /// Delivers events one at a time until migration is complete, and checks the disks after each.
     fn follow(&mut self, parts: &[Part], bears: usize) {
         let until_ns = self.now.after_ms(SOON);
         while self.to_move() > 0 || !self.in_flight.is_empty() {

@@ -8,7 +8,7 @@ use kvorum_node::peer_message::PeerMessage;
 use super::{Orders, World};
 use crate::cluster::Flight;
 
-/// More states than a scope may have: a check that takes minutes is run by nobody.
+/// The state limit of a scope. It keeps the check fast enough to run routinely.
 const ENOUGH: usize = 100_000;
 
 /// What may happen to a small cluster, and what must hold.

@@ -10,7 +10,7 @@ use super::Applied;
 use crate::Planted;
 use crate::request::StoreWrite;
 
-/// What goes wrong with one write.
+/// The effect of a planted bug on one write.
 #[derive(Clone, Copy)]
 pub(super) enum UploadBug {
     /// A completed upload is completed again, with this dot.
@@ -82,7 +82,7 @@ impl UploadBug {
     }
 }
 
-/// What is stored instead of what was minted.
+/// Applies the bug to the result of minting, and returns the result to store.
 pub(super) fn stored(
     bug: Option<UploadBug>,
     current: Option<&Record>,
@@ -108,7 +108,7 @@ pub(super) fn stored(
     applied
 }
 
-/// The set with another last event of an upload, and other live versions of it.
+/// Copies `set`, replacing one upload's clock entry with `last` and its live versions with `live`.
 fn with_upload(
     set: &VersionSet,
     last: Dot,

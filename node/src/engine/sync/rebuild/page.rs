@@ -28,7 +28,7 @@ pub(crate) struct RebuildPage {
     sync_first: bool,
     /// This node's rebuild when the question arrived. It may end before the page is sent.
     rebuild: Option<Run>,
-    /// What was read, and how many bytes of work that was.
+    /// The page, and the cost of reading it in bytes.
     page: Option<(Answer, usize)>,
 }
 
@@ -77,7 +77,7 @@ impl Machine for RebuildPage {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let partition = (self.range.class, self.range.partition);
         let asker = self.asker.node;
-        // A former owner has what it has not handed over yet.
+        // A former owner still stores the records that it has not handed over.
         let has_owned = turn.view.has_owned(turn.me, partition.0, partition.1);
         let both = (if has_owned { asker } else { turn.me }, asker);
         if let Err(reason) = check_shared(turn.view, both, partition, self.scope) {
