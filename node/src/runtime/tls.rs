@@ -66,18 +66,14 @@ impl Security {
     }
 
     /// Whether the leaf certificate of a presented chain is revoked.
-    pub(crate) fn revokes(&self, presented: &[CertificateDer<'_>]) -> bool {
-        presented.first().is_some_and(|certificate| self.credentials.revoked().names(certificate))
+    pub(crate) fn revokes(&self, chain: &[CertificateDer<'_>]) -> bool {
+        chain.first().is_some_and(|certificate| self.credentials.revoked().names(certificate))
     }
 }
 
 /// Completes when the presented certificate is revoked. Never completes without a certificate.
-pub(crate) async fn until_revoked(
-    mut current: Current,
-    presented: Option<CertificateDer<'static>>,
-) {
-    if presented.is_some() && current.wait_for(|it| it.revokes(presented.as_slice())).await.is_ok()
-    {
+pub(crate) async fn until_revoked(mut current: Current, leaf: Option<CertificateDer<'static>>) {
+    if leaf.is_some() && current.wait_for(|it| it.revokes(leaf.as_slice())).await.is_ok() {
         return;
     }
     pending().await
