@@ -119,7 +119,7 @@ impl GlobalArguments {
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
-    /// Demonstrate a temporary cluster on a sample of your files
+    /// Store some of your files on a temporary cluster, and kill a node
     #[command(after_help = demo::DEMO_EXAMPLES)]
     Demo(demo::DemoArguments),
     /// Run a cluster on this machine until Ctrl-C

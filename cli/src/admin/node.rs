@@ -90,7 +90,7 @@ pub(crate) struct StartArguments {
 /// Which planted bug to switch on. Only a build with the feature `planted` has any.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct BugArguments {
-    /// Switch on a planted bug, by its name
+    /// Enable a planted bug: a deliberate defect that the checks should detect
     #[cfg(feature = "planted")]
     #[arg(long, value_name = "NAME")]
     planted: Option<String>,

@@ -51,7 +51,7 @@ pub(crate) struct GetArguments {
     /// Write the value to a file; - is standard output
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Only the bytes from FROM to TO, both included and counted from 0; without TO to the end; -COUNT is the last COUNT bytes
+    /// A byte range, as in HTTP: 0-999 (inclusive), 1000- (to the end) or -100 (the last 100)
     #[arg(long, value_name = "FROM-TO", value_parser = range, allow_hyphen_values = true, conflicts_with = "file")]
     range: Option<ByteRange>,
     #[command(flatten)]

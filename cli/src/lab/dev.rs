@@ -36,7 +36,8 @@ pub(crate) struct DevArguments {
     /// Data directory, kept between runs [default: a temporary directory, removed at exit]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// First port; nodes are 10 ports apart and use three each; 0 picks free ports [default: 7400, or that of the cluster in --dir]
+    /// The first node uses PORT to PORT+2, and the next one starts at PORT+10; 0 picks free ports
+    /// [default: 7400, or that of the cluster in --dir]
     #[arg(long, value_name = "PORT")]
     pub(crate) port_base: Option<u16>,
     /// Run only this node of the cluster in --dir, for example to restart it after a crash

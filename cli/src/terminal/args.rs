@@ -123,8 +123,8 @@ typed_as!(KeysArguments, TypedKeys, |TypedKeys { keys, about }| {
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Quorum")]
 pub(crate) struct QuorumArguments {
-    /// Use a strict quorum, not a sloppy one: count only owners, and finish read repair first. Strict reads see every completed strict
-    /// write
+    /// Use a strict quorum, not a sloppy one: count only owners, and finish read repair first. If R + W > N, strict reads see every
+    /// completed strict write
     #[arg(long)]
     pub(crate) strict: bool,
 }
@@ -132,7 +132,7 @@ pub(crate) struct QuorumArguments {
 /// What a write replaces in place of the latest value.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ReplacesArguments {
-    /// Replace exactly the values that this context covers, as printed by kv get --json; the context "none" replaces nothing
+    /// A context from kv get --json. Replaces exactly the values of that read; "none" replaces nothing
     #[arg(long, value_name = "CONTEXT", value_parser = context)]
     pub(crate) context: Option<Context>,
 }
@@ -199,7 +199,7 @@ pub(crate) struct ConnectionArguments {
 /// How large values are transferred.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RouteArguments {
-    /// Transfer a large value through one node, not directly to or from the nodes with its fragments; a put then sends a third less
+    /// Let one node do the erasure coding of a large value. A put then sends the value's size, not 1.5 times that
     #[arg(long, help_heading = "Large values")]
     pub(crate) through_node: bool,
 }
@@ -221,7 +221,7 @@ pub(crate) struct SessionArguments {
     /// A session file, for read-your-writes and monotonic reads across commands; created if it does not exist
     ///
     /// A read never returns anything older than the session has written or read, whichever node serves it. If no such version is reachable,
-    /// the command fails with exit code 8. Use a file for one command at a time. A new file starts a new session.
+    /// the command fails with exit code 8. Do not share a session file between concurrent commands. A new file starts a new session.
     #[arg(long, value_name = "FILE")]
     pub(crate) session: Option<PathBuf>,
 }
