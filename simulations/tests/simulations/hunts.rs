@@ -26,6 +26,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("49-checkpoint-forgets-one", 163),
     ("49-compaction-trusts-index", 317),
     ("52-old-stamps-taken", 91),
+    ("59-spent-mark-kept", 81),
+    ("61-counts-twice", 24),
     ("63-session-forgets-early", 1356),
     ("70-left-behind-untold", 136),
     ("80-one-word-drops", 144),
