@@ -6,7 +6,7 @@ use kvorum_antientropy::{Digest, LeafKey, Tree};
 use kvorum_protocol::{Actor, Change, OperationId, Replaces, VersionSet};
 use kvorum_ring::{ClassId, KeyHash};
 
-/// One key on one replica, and the tree that its changes feed.
+/// A replica of one key, and a Merkle tree that is updated on every change.
 struct Replica {
     set: VersionSet,
     tree: Tree,

@@ -32,10 +32,10 @@ use mutation::Mutator;
 /// Accepted inputs to keep as samples. Beyond this, a new one replaces a random one.
 const KEPT_INPUTS: usize = 256;
 
-/// Memory allowed per input byte, including the target's checks. One byte may decode to a struct of a hundred.
+/// Memory allowed per input byte, including the target's checks. One byte may decode to a struct of a hundred bytes.
 const MEMORY_FOR_A_BYTE: usize = 1_024;
 
-/// For [`Target::memory`] where a layout is read: serde reserves up to 1 MiB for a list before it finds that its length was a lie.
+/// The [`Target::memory`] limit for parsers of layouts: serde reserves up to 1 MiB for a list before it detects a false length.
 pub(crate) const LAYOUT_MEMORY_BYTES: usize = (1_024 + 256) * 1_024;
 
 /// When a run ends.
@@ -45,10 +45,10 @@ pub(crate) enum Budget {
     Time(Duration),
 }
 
-/// Puts the checksum around a body.
+/// Turns a body into a complete input by adding its checksum.
 type Seal<'a> = Box<dyn Fn(&[u8]) -> Vec<u8> + 'a>;
 
-/// The samples of one parser, and how they are changed.
+/// A fuzz target: one parser's samples, mutation settings and limits.
 pub(crate) struct Target<'a> {
     samples: Vec<Vec<u8>>,
     seal: Option<Seal<'a>>,
@@ -58,7 +58,7 @@ pub(crate) struct Target<'a> {
 }
 
 impl<'a> Target<'a> {
-    /// Begins with inputs that are all valid.
+    /// Creates a target. The parser must accept every sample.
     pub(crate) fn new(samples: impl IntoIterator<Item: AsRef<[u8]>>) -> Target<'a> {
         let samples = samples.into_iter().map(|sample| sample.as_ref().to_vec()).collect();
         Target { samples, seal: None, is_text: false, rounds: 3_000, memory_bytes: 256 * 1_024 }
@@ -69,17 +69,17 @@ impl<'a> Target<'a> {
         Target { seal: Some(Box::new(seal)), ..self }
     }
 
-    /// The samples are text: changes are digits, quotation marks and the like in place of msgpack's.
+    /// Uses mutations for text, such as digits and quotation marks, instead of those for msgpack.
     pub(crate) fn textual(self) -> Target<'a> {
         Target { is_text: true, ..self }
     }
 
-    /// Fewer rounds by default, for a parser that is slow.
+    /// Sets the default number of rounds. A slow parser needs a lower one.
     pub(crate) fn rounds(self, rounds: u64) -> Target<'a> {
         Target { rounds, ..self }
     }
 
-    /// More memory for the shortest input, for a parser that works with buffers of a fixed size.
+    /// Sets the memory allowed regardless of input length. A parser with fixed-size buffers needs more than the default.
     pub(crate) fn memory(self, memory_bytes: usize) -> Target<'a> {
         Target { memory_bytes, ..self }
     }
@@ -91,20 +91,20 @@ impl<'a> Target<'a> {
         let budget = variable("KVORUM_FUZZ_ROUNDS").map(Budget::Rounds).or(time);
         let seed = variable("KVORUM_FUZZ_SEED").unwrap_or(1);
         match self.search(seed, budget.unwrap_or(Budget::Rounds(self.rounds)), check) {
-            // Past the harness, which would keep it back.
+            // Bypass the test harness, which captures `println!`.
             Ok(line) if budget.is_some() => drop(writeln!(std::io::stdout(), "{line}")),
             Ok(line) => println!("{line}"),
             Err(failure) => panic!("{failure}"),
         }
     }
 
-    /// The same for a parser that is given UTF-8.
+    /// Like `run`, for a parser of UTF-8 text.
     #[track_caller]
     pub(crate) fn run_on_text(self, check: impl Fn(&str) -> Option<()>) {
         self.textual().run(|input| check(&String::from_utf8_lossy(input)));
     }
 
-    /// The line that sums a run up, or what went wrong.
+    /// Fuzzes until the budget is spent. Returns a one-line summary, or a report of the first failure.
     pub(crate) fn search(
         &self,
         seed: u64,
@@ -155,7 +155,7 @@ impl<'a> Target<'a> {
         self.seal.as_ref().map_or_else(|| body.to_vec(), |seal| seal(body))
     }
 
-    /// Whether the input is accepted, or what it broke.
+    /// Runs `check` on one input and returns its result. Fails if it panics or uses too much memory.
     fn judge(
         &self,
         check: impl Fn(&[u8]) -> Option<()>,
@@ -207,7 +207,7 @@ fn variable(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a whole number, not {text:?}")))
 }
 
-/// The target's name: the harness names the thread for the test.
+/// The target's name, taken from the current thread, which the test harness names after the test.
 fn name() -> String {
     let thread = std::thread::current();
     let test = thread.name().and_then(|path| path.rsplit("::").next()).unwrap_or_default();

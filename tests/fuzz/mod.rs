@@ -1,7 +1,7 @@
-//! Fuzzing on stable Rust: the driver, and an allocator that tells it how much memory an input costs.
+//! Fuzzing on stable Rust: the driver, and an allocator that measures each input's memory use.
 //!
-//! A test binary includes this file with `#[path]`, so no crate depends on another one for it. `kv` has an allocator already, and includes
-//! `driver.rs` alone.
+//! Test binaries include this file with `#[path]`, which avoids a dependency between crates. `kv` has its own allocator, so it includes
+//! only `driver.rs`.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 

@@ -9,10 +9,10 @@ const WORDS: [&str; 30] = [
     "\t", "\n", "\r", "\r\n", "\0", "\u{feff}", "ü", "€", "𝄞", "null", "NaN", "1e999",
 ];
 
-/// The heads of msgpack's lists, bytes, texts and maps with a length of four bytes.
+/// The msgpack markers that take a four-byte length: array, binary, string and map.
 const LONG_HEADS: [u8; 4] = [0xdd, 0xc6, 0xdb, 0xdf];
 
-/// A stream of choices (SplitMix64), and the mutations that it chooses among.
+/// Generates random mutations from a seed, with SplitMix64.
 pub(super) struct Mutator {
     state: u64,
     is_text: bool,
@@ -94,13 +94,13 @@ impl Mutator {
             4 => (width, little.to_vec()),
             5 => (1, [&[*self.pick(&LONG_HEADS)], &(edge as u32).to_be_bytes()[..]].concat()),
             6 => (number, vec![*self.pick(&[0, 0xc0, 0x90])]),
-            // Lists in each other.
+            // Nested arrays.
             7 => (0, vec![0x91; 1 + self.below(20)]),
             _ => (1, varint(edge)),
         }
     }
 
-    /// A power of two of so many bits at most, or one of its neighbours. The ends of the range come more often.
+    /// A boundary value: at or near a power of two up to `2^bits`. The smallest and the two largest powers are the most likely.
     fn edge(&mut self, bits: usize) -> u128 {
         let any = self.below(bits);
         let power = 1_u128 << self.pick(&[0, bits, bits - 1, any, any]);
@@ -108,7 +108,7 @@ impl Mutator {
     }
 }
 
-/// Seven bits a byte, the lowest first, as the store writes numbers.
+/// Encodes a number as the store does: seven bits per byte, least significant first.
 fn varint(number: u128) -> Vec<u8> {
     match number {
         ..0x80 => vec![number as u8],

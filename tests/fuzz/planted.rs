@@ -11,7 +11,7 @@ enum Bug {
     ReservesLength,
 }
 
-/// A length in four bytes, so many bytes, and a checksum.
+/// Parses a four-byte length, that many bytes, and a checksum.
 fn toy(input: &[u8], bug: Bug) -> Option<()> {
     let (body, sum) = input.split_last_chunk()?;
     let (length, rest) = body.split_first_chunk().filter(|_| *sum == checksum(body))?;

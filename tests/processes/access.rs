@@ -9,17 +9,17 @@ use crate::three_machines::{Node, free_base, start};
 use crate::until::until;
 use crate::values::random_bytes;
 
-/// A cluster of one node made by `kv cluster init`, running, with its operator's home.
+/// A running single-node cluster from `kv cluster init`, and its operator's home directory.
 struct Guarded {
     home: tempfile::TempDir,
     out: PathBuf,
     _node: Node,
 }
 
-/// The directories of a cluster of one node.
+/// Runs `kv cluster init` for a single node, and returns the output directory.
 fn guarded_directories(home: &Path, name: &str) -> PathBuf {
     let out = home.join(name);
-    // Tests run in parallel, so each cluster draws its ports from another seed. Other files use the lower seeds.
+    // Tests run in parallel, so each cluster picks its ports with a different seed. Seeds below 100 are for other test files.
     static CLUSTERS: AtomicU64 = AtomicU64::new(100);
     let number = CLUSTERS.fetch_add(1, Ordering::Relaxed);
     let seed = u64::from(std::process::id()) << 8 | number;
@@ -47,7 +47,7 @@ impl Guarded {
         kv::run(command, b"")
     }
 
-    /// The config of a client that has the authority's certificate and the addresses, and nothing else.
+    /// Writes a client config with the CA certificate and the endpoints, but no client certificate.
     fn anonymous(&self) -> PathBuf {
         let text = std::fs::read_to_string(self.out.join("client/config.toml")).expect("a config");
         let owns = |line: &&str| !line.starts_with("certificate =") && !line.starts_with("key =");
@@ -58,7 +58,7 @@ impl Guarded {
     }
 }
 
-/// Runs `kv` with a config and, in the environment, a token.
+/// Runs `kv` with a config file and an optional token in `KVORUM_TOKEN`.
 fn bearer(home: &Path, config: &Path, token: Option<&str>, arguments: &[&str]) -> Run {
     let mut command = kv::command(home);
     command.args(arguments).arg("--config").arg(config);
@@ -87,18 +87,18 @@ fn a_renewed_certificate_is_for_the_same_key_and_valid_for_longer() {
     assert!(second.expect("a date") >= first);
     assert!(content(&key) == held_key && content(&before) != held);
     cluster.operator(&["status"]).expect(0);
-    // A node's status says when its own expires.
+    // A node's status reports when its certificate expires.
     let status = cluster.operator(&["status", "--json"]).expect(0).json();
     let told = status["nodes"][0]["figures"]["certificate_expires_at_ms"].as_u64();
     let node = cluster.out.join("n1");
     assert_eq!(told, expires(cert(&["show", node.to_str().expect("UTF-8"), "--json"])));
-    // Another cluster's authority renews nothing.
+    // Another cluster's CA cannot renew the certificate.
     let other = guarded_directories(cluster.home.path(), "other");
     let other = other.join("authority");
     let other = other.to_str().expect("UTF-8");
     cert(&["renew", "--dir", client, "--ca", other]).expect(2);
     cert(&["renew", "--dir", authority, "--ca", authority]).expect(2);
-    // A revoked key is renewed neither by its authority nor by the next one.
+    // Neither the current CA nor its successor renews a certificate for a revoked key.
     let [alice, next] = ["alice", "next"].map(|name| cluster.out.join(name));
     let [alice, next] = [&alice, &next].map(|path| path.to_str().expect("UTF-8"));
     cert(&["create", alice, "--ca", authority]).expect(0);
@@ -108,7 +108,7 @@ fn a_renewed_certificate_is_for_the_same_key_and_valid_for_longer() {
     std::fs::copy(format!("{next}/authority.pem"), format!("{alice}/authority.pem"))
         .expect("copied");
     assert!(cert(&["renew", "--dir", alice, "--ca", next]).expect(5).stderr.contains("revoked"));
-    // The same holds for a key that either of them revokes during the rotation.
+    // The same holds for a key that either CA revokes during the rotation.
     for (name, revoker) in [("bob", authority), ("carol", next)] {
         let user = cluster.out.join(name);
         let user = user.to_str().expect("UTF-8");
@@ -142,7 +142,7 @@ fn an_operators_certificate_is_made_and_revoked_while_the_node_runs() {
     let foreign = guarded_directories(cluster.home.path(), "other").join("client");
     let refused = cert("revoke", &foreign).expect(2);
     assert!(refused.stderr.contains("is not the authority of"), "{}", refused.stderr);
-    // The authority is kept where nothing names the cluster.
+    // Move the CA away from the client config, so that `kv cert revoke` cannot find the cluster.
     let offline = cluster.home.path().join("offline");
     std::fs::rename(cluster.out.join("authority"), &offline).expect("moved");
     let mut revoke = kv::command(cluster.home.path());
@@ -183,7 +183,7 @@ fn certificates_of_another_cluster_are_refused_with_a_reason_and_a_remedy() {
     let expected = "the node's certificate is of another authority";
     assert!(refused.stderr.contains(expected), "{}", refused.stderr);
     assert!(refused.stderr.contains("authority.pem of one and the same cluster"));
-    // The node counts both, and its log names them; `kv` may have ended before.
+    // The node counts and logs both refusals, but possibly only after `kv` has exited.
     let is_told = |words: &str| {
         let diagnosis = || cluster.operator(&["diag", "--json"]).expect(0).text();
         until(words, || diagnosis().contains(words).then_some(()));
@@ -213,7 +213,7 @@ fn a_token_grants_its_rights_until_it_is_revoked() {
     assert_eq!(run(Some(&token), &["get", "greeting"]).expect(0).text(), "hello");
     run(Some(&token), &["status"]).expect(0);
 
-    // The same over a file, and over each transport.
+    // The token also works from a file, and over each transport.
     let file = home.join("shop.token");
     std::fs::write(&file, format!("{token}\n")).expect("written");
     let file = file.to_str().expect("a path of UTF-8");

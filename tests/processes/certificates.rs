@@ -1,4 +1,4 @@
-//! Certificates renewed and revoked while everything runs. `documents.rs` follows the manual's procedures.
+//! Renewing and revoking certificates in a running cluster. `documents.rs` tests the procedures in the manual.
 
 use std::fs;
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::until::until;
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// Makes new certificates for all nodes and the client, and gives the dates at which those of the nodes expire.
+/// Renews the certificates of all nodes and the client, and returns the nodes' new expiry dates.
 fn renew(machines: &ThreeMachines, home: &Path, more: &[&str]) -> Vec<u64> {
     let authority = machines.out().join("authority");
     let authority = authority.to_str().expect("UTF-8");
@@ -48,7 +48,7 @@ pub(crate) fn figure(diagnosis: &Value, node: &str, series: &str) -> Option<f64>
     text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse().ok())
 }
 
-/// Every node answers a new connection over every transport.
+/// Checks that every node accepts a new connection over each transport.
 fn all_answer(machines: &ThreeMachines) {
     for place in machines.places() {
         for scheme in ["tls", "quic"] {
@@ -115,13 +115,13 @@ fn certificates_are_renewed_under_load_and_nothing_fails() {
         (now.as_millis() > u128::from(last)).then_some(())
     });
     all_answer(&machines);
-    // A node that comes back dials and is dialled by nodes that have not been restarted.
+    // A restarted node can connect to the nodes that kept running, and they to it.
     machines.restart(1);
     machines.are_complete();
     all_answer(&machines);
 }
 
-/// Runs `kv cert VERB WHOSE --ca authority`, with both below the cluster's directory.
+/// Runs `kv cert VERB WHOSE --ca authority`. Both paths are relative to the cluster's directory.
 fn cert(machines: &ThreeMachines, verb: &str, whose: &Path, more: &[&str]) -> Run {
     let (whose, ca) = (machines.out().join(whose), machines.out().join("authority"));
     let (whose, ca) = (whose.to_str().expect("UTF-8"), ca.to_str().expect("UTF-8"));
@@ -138,7 +138,7 @@ fn a_revocation_reaches_a_node_that_was_down_survives_restarts_and_is_never_undo
         let config = home.path().join(".config/kvorum/config.toml");
         fs::copy(config, out.join(who).join("config.toml")).expect("copied");
     }
-    // Waits until the node answers, and tells whether it refuses the operator as revoked.
+    // Waits until the node answers, and returns whether it rejects the operator's certificate as revoked.
     let is_refused = |who: &str, node: usize| {
         until("the node answers", || {
             let mut ask = kv::command(home.path());
@@ -161,7 +161,7 @@ fn a_revocation_reaches_a_node_that_was_down_survives_restarts_and_is_never_undo
     machines.restart(2);
     until("gossip tells the third node", || is_refused("alice", 2).then_some(()));
     machines.are_complete();
-    // As with a copy of the authority's directory from before the first revocation.
+    // Imitate restoring the CA's directory from a backup made before the first revocation.
     fs::remove_file(out.join("authority/revoked.pem")).expect("removed");
     cert(&machines, "revoke", "bob".as_ref(), &["--require-all", "--timeout", "60s"]).expect(0);
     (0..3).for_each(|node| machines.stop(node));

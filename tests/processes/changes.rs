@@ -22,7 +22,7 @@ const USAGE: i32 = 2;
 const UNAVAILABLE: i32 = 3;
 const REFUSED: i32 = 5;
 
-/// Keys that a cluster holds before it changes: several in each partition.
+/// The number of keys written before a change: several per partition.
 const KEYS: usize = 100;
 
 /// The pause between two writes of the load.
@@ -39,7 +39,7 @@ fn key(number: usize) -> String {
 }
 
 impl Application {
-    /// Connects by `n1` alone, and writes the first keys to all of their owners.
+    /// Connects with `n1` as the only endpoint, and writes the initial keys to all their owners.
     fn start(site: &Site) -> Application {
         let client = site.directory("n1").join("../../.config/kvorum");
         let pem = |name| fs::read(client.join(name)).expect("readable");
@@ -121,7 +121,7 @@ impl Application {
     }
 }
 
-/// Runs `kv cluster` with these words, as on a busy machine.
+/// Runs `kv cluster` with these arguments, and a timeout long enough for a busy machine.
 fn cluster(site: &Site, words: &str) -> Run {
     let words = ["cluster"].into_iter().chain(words.split(' '));
     site.kv(&words.chain(["--timeout", "20s"]).collect::<Vec<_>>())
@@ -136,7 +136,7 @@ fn node<'a>(document: &'a Value, name: &str) -> &'a Value {
     nodes.iter().find(|node| node["name"] == name).unwrap_or(&Value::Null)
 }
 
-/// The partitions of each node that has some.
+/// The partition count of each node that owns any.
 fn partitions(status: &Value) -> Vec<(&str, u64)> {
     let nodes = status["nodes"].as_array().expect("nodes").iter();
     let owned = nodes
@@ -144,7 +144,7 @@ fn partitions(status: &Value) -> Vec<(&str, u64)> {
     owned.filter(|(_, count)| *count > 0).collect()
 }
 
-/// Adds a node that copies nothing until it is resumed or started again.
+/// Adds a node and pauses its rebalancing, until the task is resumed or the node restarts.
 fn add_paused(site: &mut Site, name: &str) {
     site.add(name);
     site.patiently(&["tasks", "pause", "moves", "--node", name]);
@@ -240,7 +240,7 @@ fn rebalancing_continues_when_disks_are_wiped_midway() {
     site.add("n4");
     add_paused(&mut site, "n5");
     cluster(&site, "join n4 n5 --yes").expect(0);
-    // In the epoch before it has nothing to do, and n2 has no file for that.
+    // In the previous epoch, n4 has nothing to copy and so looks done, and n2 has no `epoch` file to remove.
     site.has_one_epoch();
     until("n4 has copied", || (node(&status(&site), "n4")["duty"]["done"] == true).then_some(()));
     for name in ["n4", "n2"] {

@@ -21,7 +21,7 @@ int clock_gettime(clockid_t id, struct timespec *time) {
 }
 "#;
 
-/// A library that moves the wall clock of a process by so many seconds. The C compiler is the one that links Rust.
+/// Builds a library that shifts a process's wall clock by `seconds`. `cc` is available because Rust links with it.
 fn shifted_clock(home: &Path, seconds: i64) -> PathBuf {
     let (source, library) = (home.join("clock.c"), home.join(format!("clock{seconds}.so")));
     std::fs::write(&source, SHIFTED).expect("written");

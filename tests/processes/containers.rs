@@ -10,7 +10,7 @@ use crate::kv;
 use crate::three_machines::{Node, free_bases};
 use crate::until::until;
 
-/// A command that runs its arguments as process 1, with mounts of its own.
+/// A command that runs its arguments as PID 1 in new PID and mount namespaces, or `None` if that is not permitted.
 fn container() -> Option<Command> {
     let unshare = || {
         let mut command = Command::new("unshare");
@@ -25,7 +25,7 @@ fn container() -> Option<Command> {
     is_allowed.then(unshare)
 }
 
-/// The directory of a cluster's only node.
+/// Creates a single-node cluster and returns the node's directory.
 fn node(home: &Path, seed: u64) -> PathBuf {
     let mut init = kv::command(home);
     let node = format!("n1=127.0.0.1:{}", free_bases(seed, 1)[0]);
@@ -40,7 +40,7 @@ fn process_1_stops_on_a_signal_that_came_during_its_start() {
     let Some(mut container) = container() else { return };
     let home = directory();
     let node = node(home.path(), 43);
-    // The start waits at this pipe.
+    // Make `STARTS` a FIFO, so that the node blocks on it during startup.
     let starts = node.join("STARTS");
     assert!(Command::new("mkfifo").arg(&starts).status().expect("mkfifo runs").success());
     container.arg(kv::binary()).args(["node", "start"]).arg(&node);

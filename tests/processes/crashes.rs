@@ -1,7 +1,7 @@
-//! One node, killed again and again in the middle of writes: every write is accounted for.
+//! Repeatedly kills a single node under write load, and checks the stored data against the reply to every write.
 //!
-//! Killing a process does not lose what the page cache holds, so this proves the order of acknowledgements and the
-//! recovery, not the fsyncs; those are shown on the simulated disk.
+//! The page cache survives a killed process. So this tests recovery, and that a write precedes its acknowledgement, but not fsync. Tests on
+//! the simulated disk cover that.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,17 +13,17 @@ use crate::values::random_bytes;
 
 /// How often the node is killed.
 const ROUNDS: usize = 5;
-/// Writers that put at the same time.
+/// The number of concurrent writers.
 const WRITERS: usize = 3;
 
-/// What a writer was told about its write.
+/// The outcome of a write, as reported to the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Told {
     /// Exit code 0.
     Acknowledged,
-    /// Exit codes that promise nothing was applied.
+    /// Exit code 3, which guarantees that the write was not applied.
     NotApplied,
-    /// Anything may have happened.
+    /// Exit code 6: the write may or may not have been applied.
     Unknown,
 }
 

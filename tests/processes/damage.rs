@@ -15,7 +15,7 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-/// A cluster that holds some keys, durably on all owners, and was stopped.
+/// Starts a cluster, writes `KEYS` keys to all owners, and stops it. Returns the node names.
 fn stopped(home: &Path, nodes: u16) -> Vec<String> {
     let dev = Dev::start(home, nodes);
     for number in 0..KEYS {
@@ -92,7 +92,7 @@ fn bug_41_a_store_opens_whatever_happened_to_its_index() {
             files.filter(is_meant).for_each(|path| spoil(&path, damage));
             let dev = Dev::reopen(home.path(), None);
             all_are_read(&dev, &format!("{which} was {what}"));
-            // The next start meets what a killed process left.
+            // The node must also start again after `kv dev` is killed.
             dev.kill();
             let dev = Dev::reopen(home.path(), None);
             all_are_read(&dev, &format!("killed after {which} was {what}"));
@@ -176,7 +176,7 @@ fn bug_38_a_byte_that_flips_on_one_of_three_disks_costs_nothing() {
     let home = directory();
     let names = stopped(home.path(), 3);
     let log = place(home.path(), &names[0], "log");
-    // Of each segment a byte within the first record, if there is one.
+    // Flip a bit in the first record of each segment, if it has one.
     for path in segments(&log).iter().filter(|path| path.extension().is_some_and(|it| it == "main"))
     {
         spoil(path, |bytes| bytes[512 + 60 + 60] ^= 4);
@@ -186,7 +186,7 @@ fn bug_38_a_byte_that_flips_on_one_of_three_disks_costs_nothing() {
         let read = dev.kv(&["get", &key(number), "-r", "3"]);
         assert!([Some(0), Some(3)].contains(&read.code), "{read:?}");
     }
-    // Only the coordinator of a get reads the record.
+    // Only the coordinator of a get reads the record, so use a repair to make every owner read it.
     until("every owner has read it", || {
         let repaired = dev.kv(&["repair", "key", &key(0)]).code == Some(0);
         (repaired && figure(&dev, "kvorum_records_damaged_total") >= 1.0).then_some(())

@@ -13,11 +13,11 @@ use tempfile::TempDir;
 use crate::kv::{self, Run};
 use crate::until::{HANGS, until};
 
-/// A running `kv dev` and where its cluster lives.
+/// A running `kv dev` process and its cluster.
 pub(crate) struct Dev {
     child: Child,
     ready: Value,
-    /// Shared between the threads of a test; only one reads.
+    /// Lines from standard error. The mutex only lets a test's threads share `Dev`; a single thread reads.
     remarks: Mutex<Receiver<String>>,
     home: PathBuf,
 }
@@ -46,7 +46,7 @@ impl Dev {
         Dev::adopt(home, command)
     }
 
-    /// The cluster that this command, a `kv dev --json`, runs below `home`.
+    /// Spawns `command`, which must run `kv dev --json` under `home`, and waits until the cluster is ready.
     pub(crate) fn adopt(home: &Path, mut command: Command) -> Dev {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("kv dev starts");
@@ -106,7 +106,7 @@ impl Dev {
         nodes.iter().map(|node| u16::try_from(port(node)).expect("a port")).collect()
     }
 
-    /// Where clients reach its nodes, in order.
+    /// The client endpoint of each node, in order.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         let endpoints = self.ready["endpoints"].as_array().expect("a list of endpoints");
         endpoints.iter().map(|text| text.as_str().expect("an endpoint").to_owned()).collect()
@@ -136,19 +136,19 @@ impl Dev {
         until("a killed node is gone", || (!kv::is_running(pid)).then_some(()));
     }
 
-    /// Ends the cluster as Ctrl-C does, and waits for it.
+    /// Sends SIGINT, as Ctrl-C does, and waits for `kv dev` to exit.
     pub(crate) fn stop(self) {
         kv::signal(self.pid(), "INT");
         self.ended();
     }
 
-    /// Waits for a cluster that was told to stop.
+    /// Waits for `kv dev` to exit, and asserts that it succeeded.
     pub(crate) fn ended(mut self) {
         let status = until("kv dev ends", || self.child.try_wait().expect("a child"));
         assert!(status.success(), "kv dev ended with {status}");
     }
 
-    /// Ends the cluster as a power cut does, and waits until every node is gone.
+    /// SIGKILLs `kv dev` and waits for the nodes to exit. They are not killed: they stop because their standard input closes.
     pub(crate) fn kill(mut self) {
         let nodes = self.node_pids();
         self.child.kill().expect("a running child");
@@ -157,7 +157,7 @@ impl Dev {
     }
 }
 
-/// A test that failed leaves no process behind: the nodes end when their parent does.
+/// Leaves no process behind after a failed test: the nodes exit when their parent is killed.
 impl Drop for Dev {
     fn drop(&mut self) {
         let _ = self.child.kill();

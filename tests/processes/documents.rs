@@ -30,13 +30,13 @@ const DEPLOYED: [&str; 6] = [
     "docs/operate/upgrade.md",
 ];
 
-/// The page that changes the members gets a deployment of its own.
+/// The page on membership changes runs on a separate deployment.
 const CHANGED: [&str; 2] = ["docs/operate/deploy.md", "docs/operate/cluster.md"];
 
-/// Folders whose pages have a test of their own, so that they run in parallel. One more test takes all other pages.
+/// Each of these folders has its own test, so that they run in parallel. One more test covers all other pages.
 const FOLDERS: [&str; 3] = ["docs/use/", "docs/operate/", "docs/internals/"];
 
-/// The machines that `stage.sh` stands in for.
+/// The number of machines that `stage.sh` emulates.
 const MACHINES: usize = 6;
 
 fn root() -> PathBuf {

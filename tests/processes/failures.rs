@@ -8,7 +8,7 @@ use crate::kv::Run;
 use crate::metrics::figures;
 use crate::until::until;
 
-/// How many keys are written before, while and after a node is down: enough that every node owns some.
+/// Enough keys that every node owns some.
 const KEYS: usize = 12;
 
 fn key(number: usize) -> String {
@@ -172,7 +172,7 @@ fn below_quorum_a_write_says_so_and_a_read_does_not_guess() {
     dev.kv(&["put", "a", "1"]).expect(0);
     let file = home.path().join("session");
     let mine = file.to_str().expect("UTF-8");
-    // The node that is left has to be among those that have it.
+    // Write to all owners, so that the surviving node has the value.
     dev.kv(&["put", "b", "1", "--session", mine, "-w", "3"]).expect(0);
     dev.kill_node(0);
     dev.kill_node(1);

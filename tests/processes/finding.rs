@@ -1,4 +1,4 @@
-//! `kv` finds its cluster by the address of any member, and after all nodes of its config file have gone.
+//! `kv` finds its cluster through any member's address, even if all nodes in its config file are down.
 
 use std::fs;
 
@@ -24,7 +24,7 @@ fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
 
     let app = config("app.toml", &first);
     site.patiently(&["put", "k", "v", "-w", "3", "--config", &app]);
-    // The default file lists neither this address nor its id, and its token is sent all the same.
+    // The token of the default config is sent even to an endpoint whose address and node id that config does not list.
     config("config.toml", &site.endpoint("n1"));
     assert_eq!(site.patiently(&["get", "k", "--endpoint", &second]).text(), "v");
 

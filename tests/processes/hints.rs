@@ -12,7 +12,7 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-/// What `kv hints ls` says of all nodes that answer.
+/// The number of hinted keys on all reachable nodes, from `kv hints ls`.
 fn held(dev: &Dev) -> u64 {
     let told = dev.kv(&["hints", "ls", "--json"]);
     assert!(matches!(told.code, Some(0 | 12)), "{told:?}");

@@ -86,12 +86,12 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
     site.join("n4", &invitation);
     is_logged(&site, "n4", "ready");
     site.is_member("n4");
-    // Both were invited while the name was free.
+    // The twin was also invited as n4, before that name was taken.
     site.join("twin", "twin");
     assert_eq!(site.ended("twin"), Some(REFUSED));
     assert!(site.log("twin").contains("has a node called n4"));
 
-    // Its certificate is renewed without its key, too.
+    // The certificate of n4 can also be renewed without its private key.
     copy(&site.directory("n4").join("kvorum.toml"), &site.directory("twin"));
     let certificates = site.directory("twin").join("certificates");
     copy(&site.directory("n4").join("certificates/node.pem"), &certificates);
@@ -226,7 +226,7 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     let faults: [fn(&Path); 4] = [|_| (), tear, wipe, put_back];
     for (number, fault) in faults.into_iter().enumerate() {
         site.kill("n1");
-        // So that the others dial it at once, and it hears of the epoch before it has ever served.
+        // Once its peers consider n1 down, they dial it as soon as it restarts. It then learns the epoch before it serves any request.
         until("n1 is missed by both", || {
             let status = site.kv(&["status", "--json", "--endpoint", &site.endpoint("n4")]);
             let status: Value = serde_json::from_slice(&status.stdout).ok()?;
@@ -243,7 +243,7 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     site.add("n6");
     change(&site, &["replace", "n1", "n6"]);
     assert_eq!(site.ended("n1"), Some(0));
-    // The name is free again, and the operator's settings name only nodes that are gone.
+    // The name n2 can be reused. `--endpoint` is given because the operator's config lists only nodes that have left.
     let endpoint = site.endpoint("n4");
     let invitation = site.invite("n2", &["--endpoint", &endpoint]);
     fs::remove_dir_all(site.directory("n2")).expect("removed");

@@ -31,7 +31,7 @@ pub(crate) fn command(home: &Path) -> Command {
 /// The result of running `kv`.
 #[derive(Debug)]
 pub(crate) struct Run {
-    /// What was run, for messages.
+    /// The command's arguments, for failure messages.
     pub(crate) arguments: Vec<String>,
     /// The exit code; none if a signal ended it.
     pub(crate) code: Option<i32>,
@@ -89,7 +89,7 @@ impl Run {
         self
     }
 
-    /// Standard output as text without its last line end.
+    /// Standard output as text, without trailing newlines.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).trim_end_matches('\n').to_owned()
     }
@@ -103,7 +103,7 @@ impl Run {
     }
 }
 
-/// SIGKILL, to any process of ours.
+/// Sends SIGKILL. The process need not be a direct child.
 pub(crate) fn kill(pid: u32) {
     signal(pid, "KILL");
 }
@@ -117,13 +117,13 @@ pub(crate) fn signal(pid: u32, name: &str) {
 
 /// Whether the process is running. A zombie is not.
 pub(crate) fn is_running(pid: u32) -> bool {
-    // The first thread is a zombie already while another one still waits for the disk, and keeps files, locks and ports.
+    // The main thread can be a zombie while another thread is blocked on disk I/O. The process then still holds its files, locks and ports.
     if std::fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {
         return true;
     }
     let state = if Path::new("/proc/self/stat").exists() {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The state follows the name, which stands in parentheses and may hold anything.
+        // The state follows the parenthesised process name, which may contain any character.
         stat.rsplit_once(')').map(|(_, rest)| rest.trim_start().to_owned()).unwrap_or_default()
     } else {
         let output = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output();

@@ -1,4 +1,4 @@
-//! Values larger than a request: through files, pipes and ranges, with nodes that die and commands that are interrupted.
+//! Large values: files, pipes and ranges, node failures, and interrupted commands.
 
 use std::fs::{self, Permissions};
 use std::io::Write;
@@ -16,10 +16,10 @@ use crate::values::random_bytes;
 
 const MIB: usize = 1024 * 1024;
 
-/// Bytes of one part.
+/// The size of one part of a large value.
 const PART: usize = 64 * MIB;
 
-/// This many MiB, no two of which are the same.
+/// A value of `mib` MiB, in which every 1 MiB block is different.
 fn large(mib: usize) -> Vec<u8> {
     let mut bytes = random_bytes(7, MIB).repeat(mib);
     for (number, block) in bytes.chunks_mut(MIB).enumerate() {
@@ -92,7 +92,7 @@ fn a_killed_put_resumes_when_it_is_run_again() {
     until("nothing is left over", || (parts() == 0).then_some(()));
 }
 
-/// The files that a node has of a key's values, sealed or not.
+/// A node's fragment files for a key, whether sealed or not.
 fn fragments(home: &Path, node: &str, key: &str) -> Vec<PathBuf> {
     let prefix = format!("{:032x}-", KeyHash::of(b"default", key.as_bytes()).0);
     let files = fs::read_dir(home.join("cluster").join(node).join("log/fragments"));
@@ -220,7 +220,7 @@ fn a_get_of_several_keys_leaves_a_large_value_out() {
     assert_eq!(several.stdout, b"s\n\n");
 }
 
-/// As long as standard input is open the command is at work.
+/// Standard input stays open, so that the process is still running when its peak memory is read.
 #[cfg(target_os = "linux")]
 #[test]
 fn a_put_takes_little_memory_whatever_the_size() {
@@ -275,7 +275,7 @@ fn an_export_leaves_out_what_is_lost_and_all_the_rest_can_be_imported() {
         for path in fragments(home.path(), &node, "a-lost") {
             fs::remove_file(path).expect("removed");
         }
-        // Only the last piece is damaged, so the read fails after lines of the value were written.
+        // Damage only the last piece, so that the read fails after part of the value has been exported.
         for path in fragments(home.path(), &node, "b-torn") {
             let mut bytes = fs::read(&path).expect("read");
             let place = bytes.len() - 10_000;
@@ -317,7 +317,7 @@ fn an_import_restores_a_lost_value_and_keeps_its_siblings() {
     dev.kv(&["export", text(&file)]).expect(0);
     let lose_and_import = |existing| {
         for path in fragments(home.path(), &dev.node_names()[0], "film") {
-            // Fragment GC may have removed that of a replaced value.
+            // If the file belongs to a replaced value, fragment GC may already have removed it.
             let _ = fs::remove_file(path);
         }
         let import =
@@ -362,7 +362,7 @@ fn the_status_names_a_disk_on_which_fragment_writes_fail_until_they_work_again()
     let folder = home.path().join("cluster").join(&dev.node_names()[0]).join("log/fragments");
     let trouble =
         || dev.kv(&["status", "--json"]).json()["nodes"][0]["troubles"][0]["kind"].clone();
-    // Permissions would not stop root. A file in place of the directory does, and passes for writable until a write is tried.
+    // Replace the directory with a file, because permissions do not restrict root. The path looks writable until a write is tried.
     fs::remove_dir(&folder).and_then(|()| fs::write(&folder, "")).expect("replaced");
     assert_ne!(dev.kv_with_input(&["put", "film", "-"], &large(2)).code, Some(0));
     until("the status names the disk", || (trouble() == "disk_failing").then_some(()));

@@ -53,7 +53,7 @@ fn a_temporary_cluster_leaves_nothing_behind() {
     assert_eq!(std::fs::read_dir(&temporary).expect("readable").count(), 0);
 }
 
-/// A cluster in a temporary directory below `home`, and that directory.
+/// Starts a temporary cluster, and returns it with its `TMPDIR`, which is under `home`.
 fn temporary_cluster(home: &std::path::Path, nodes: &str) -> (Dev, std::path::PathBuf) {
     let temporary = home.join("tmp");
     std::fs::create_dir(&temporary).expect("created");
@@ -81,7 +81,7 @@ fn nodes_that_hang_hold_up_a_stop_together_and_a_second_signal_ends_them_at_once
     let nodes = dev.node_pids();
     nodes.iter().for_each(|pid| kv::signal(*pid, "STOP"));
     kv::signal(dev.pid(), "INT");
-    // It says that it is waiting before it takes the second signal.
+    // Wait until `kv dev` has handled the first signal before sending the second.
     assert_eq!(dev.next_remark()["event"], "stopping");
     kv::signal(dev.pid(), "INT");
     gone(&nodes);
@@ -116,7 +116,7 @@ fn a_dead_node_is_reported_with_the_command_that_restarts_it() {
         "{report}"
     );
 
-    // The command as it is printed, in a shell whose `kv` is the one under test.
+    // Run the printed command in a shell, with the binary under test in place of `kv`.
     let restart = report["restart"].as_str().expect("a command").replacen("kv", "exec \"$KV\"", 1);
     let mut shell = std::process::Command::new("sh");
     shell.env("KV", kv::binary()).args(["-c", &format!("{restart} --json")]);

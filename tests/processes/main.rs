@@ -4,7 +4,7 @@
 //! example to generate load or build frames. Clusters use free ports and temporary directories, and their nodes stop when a test ends or
 //! fails. Tests wait for conditions with a deadline instead of sleeping; load tests run for a fixed time.
 
-// Tests watch real processes by real clocks, from threads; the bans are for code that must replay.
+// These tests need real clocks and threads. The bans exist only to keep simulated code deterministic.
 #![allow(clippy::disallowed_methods)]
 
 mod access;

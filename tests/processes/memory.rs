@@ -9,7 +9,7 @@ const REFUSED: i32 = 5;
 const IN_PART: i32 = 6;
 const DEGRADED: i32 = 10;
 
-/// Neighbours differ within their first bytes, so the index holds nearly all 2 KiB of each.
+/// A 2 KiB key. Adjacent keys differ in their first bytes, so prefix compression saves almost no index memory.
 fn key(number: usize) -> String {
     format!("{number:04}{}", "k".repeat(2_044))
 }

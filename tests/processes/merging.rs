@@ -12,7 +12,7 @@ pub(crate) fn bucket(dev: &Dev, name: &str, rule: &str) {
     await_bucket(dev, name);
 }
 
-/// Waits until every node knows of a bucket. `kv ring where` goes by what its endpoint says, while `kv bucket show` asks any node.
+/// Waits until every node knows a bucket. Uses `kv ring where`, which relies on the given endpoint; `kv bucket show` may ask any node.
 pub(crate) fn await_bucket(dev: &Dev, name: &str) {
     for endpoint in dev.endpoints() {
         until("every node knows of the bucket", || {

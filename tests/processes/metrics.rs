@@ -15,7 +15,7 @@ use crate::three_machines::{free_base, start};
 use crate::until::{HANGS, until};
 use crate::values::random_bytes;
 
-/// Values by series, a series being a name with its labels as they stand.
+/// Metric values, keyed by name and labels exactly as they appear in the text.
 pub(crate) type Series = BTreeMap<String, f64>;
 
 /// The declaration of a metric family.
@@ -25,7 +25,7 @@ struct Family<'a> {
 }
 
 impl Family<'_> {
-    /// Whether a sample of this name belongs to it.
+    /// Whether a sample with this name belongs to the family.
     fn has(&self, name: &str) -> bool {
         let suffix = name.strip_prefix(self.name);
         match self.kind {
@@ -35,7 +35,7 @@ impl Family<'_> {
     }
 }
 
-/// Reads the exposition format strictly: what a scraper could not understand fails.
+/// Parses the Prometheus exposition format strictly, and panics on anything that a scraper might reject.
 fn parse(text: &str) -> Series {
     assert!(text.ends_with('\n'), "the last line ends, too");
     let (mut series, mut family, mut help) = (Series::new(), None, None);
@@ -79,7 +79,7 @@ fn checked_name(named: &str) -> &str {
         Some((name, rest)) => (name, Some(rest.strip_suffix('}').expect("an end"))),
     };
     assert!(is_word(name), "{named}");
-    // No value of ours holds a comma or a quote.
+    // Kvorum's label values contain no commas or quotes.
     for label in labels.into_iter().flat_map(|labels| labels.split(',')) {
         let (label, value) = label.split_once('=').unwrap_or_else(|| panic!("{named}"));
         let value = value.strip_prefix('"').and_then(|value| value.strip_suffix('"'));
@@ -88,7 +88,7 @@ fn checked_name(named: &str) -> &str {
     name
 }
 
-/// The buckets of a histogram grow, and the last one is its count.
+/// Checks that each histogram's buckets are cumulative, and that the last one equals its count.
 fn check_histograms(series: &Series) {
     let mut last: BTreeMap<String, Vec<(f64, f64)>> = BTreeMap::new();
     for (named, value) in series {
@@ -107,7 +107,7 @@ fn check_histograms(series: &Series) {
     }
 }
 
-/// One request over a stream; the status line, the head and the body.
+/// Sends an HTTP GET, and returns the status line, the headers and the body.
 pub(crate) fn request(
     mut stream: impl Read + Write,
     path: &str,
@@ -126,7 +126,7 @@ pub(crate) fn connect(port: u16) -> TcpStream {
     stream
 }
 
-/// The metrics of all nodes together.
+/// Each metric summed over the nodes with these admin ports.
 pub(crate) fn figures(ports: &[u16]) -> Series {
     let mut all = Series::new();
     for port in ports {
@@ -198,7 +198,7 @@ fn metrics_can_be_scraped_and_reflect_the_requests() {
     dev.stop();
 }
 
-/// A client's side of TLS: the authority of one directory, and a certificate of one, if any.
+/// A TLS client configuration with the CA from the directory `authority`, and optionally the certificate from `identity`.
 fn tls(authority: &Path, identity: Option<&Path>) -> Arc<rustls::ClientConfig> {
     let read = |directory: &Path, name| std::fs::read(directory.join(name)).expect("readable");
     let mut roots = rustls::RootCertStore::empty();
@@ -257,7 +257,7 @@ fn beyond_loopback_metrics_need_a_certificate_of_the_cluster() {
     let ask = |tls, path: &str| ask_as(&name, tls, path);
     let (ours, other) = (out.join("client"), home.path().join("other/client"));
 
-    // One certificate for metrics alone, and one name for all nodes.
+    // A scraper uses a metrics-only certificate, and the same server name for all nodes.
     let scraper = out.join("prometheus");
     let mut create = kv::command(home.path());
     create.args(["cert", "create", "--for", "metrics", "--ca"]).arg(out.join("authority"));

@@ -11,7 +11,7 @@ fn setting(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
-/// Injects the faults together for `seconds`, and continues the load for half as long again.
+/// Injects the faults together for `seconds`. The load then continues for half that time.
 fn outage(faults: &[&str], seconds: u64, settings: &str) {
     let (home, seed) = (directory(), setting("KVORUM_CHAOS_SEED").unwrap_or_else(rand::random));
     let mut text = format!("nodes = 5\ntime = '{}ms'\n{settings}\n", 500 + seconds * 1_500);
@@ -32,7 +32,7 @@ fn no_request_fails_and_no_write_is_lost_while_two_or_three_of_five_nodes_are_do
     };
     let settings = "workload = { keys = 2_000, rate = 2_000, timeout = '10s' }\n\
                     [expect]\nfailed = 0\ncomplete = '60s'";
-    // While each key has a reachable owner, at most 1 % as many reads may be stale as are sent during the outage.
+    // If every key keeps a reachable owner, stale reads are limited to 1 % of the reads sent during the outage.
     let fresh = format!("{settings}\nstale = {}", seconds * 10);
     outage(&["kill n1,n2"], seconds, &fresh);
     outage(&["pause n2,n3"], seconds, &fresh);
@@ -41,7 +41,7 @@ fn no_request_fails_and_no_write_is_lost_while_two_or_three_of_five_nodes_are_do
     outage(&["kill n1,n3,n5"], seconds, settings);
 }
 
-/// Scenarios allow stale reads, so they do not show that fallbacks and a last owner serve current values.
+/// Checks that fallbacks and the only surviving owner serve current values. Scenarios allow stale reads, so they cannot check this.
 #[test]
 fn acknowledged_writes_are_readable_while_three_of_five_nodes_are_down() {
     let home = directory();

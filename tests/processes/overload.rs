@@ -13,7 +13,7 @@ fn an_overload_loses_no_write_and_the_exit_code_matches_the_verdict() {
     let mut kv = command(home.path());
     kv.args(["bench", "overload", "--nodes", "3", "--keys", "20000", "--factor", "4", "--json"]);
     kv.args(["--time", "3s", "--calm", "3s", "--timeout", "30s"]).env("TMPDIR", home.path());
-    // On a busy machine no answer may come within the usual second.
+    // On a busy machine, every reply might miss the default deadline of one second.
     kv.args(["--deadline", "20s"]);
     let run = run(kv, b"");
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-/// How often the clock looks which operations are due. The timers of the runtime are a millisecond coarse.
+/// How often the clock thread releases due operations. Tokio's timers are too coarse, at one millisecond.
 const TICK: Duration = Duration::from_micros(200);
 
-/// As many clients as could ever wait.
+/// Enough permits to wake every waiting client.
 const WAKE_ALL: usize = 1 << 20;
 
-/// Gives turns to the clients of a group.
+/// Decides when the clients of a group start their next operation.
 pub(crate) enum Pace {
     /// Each operation starts when the previous one ends.
     Closed { end: Instant },
@@ -24,12 +24,12 @@ pub(crate) enum Pace {
 }
 
 impl Pace {
-    /// As many as can be done in this time.
+    /// A closed loop that runs for `time`.
     pub(crate) fn closed(time: Duration) -> Pace {
         Pace::Closed { end: Instant::now() + time }
     }
 
-    /// `rate` operations a second for this time, by a clock in a thread of its own.
+    /// An open loop of `rate` operations a second for `time`, driven by a clock thread.
     pub(crate) fn open(time: Duration, rate: f64) -> Pace {
         let (begin, due) = (Instant::now(), Arc::new(Semaphore::new(0)));
         let last = (time.as_secs_f64() * rate) as u64;
@@ -38,7 +38,7 @@ impl Pace {
         Pace::Open { begin, rate, last, begun: AtomicU64::new(0), due }
     }
 
-    /// Waits for the next turn, and says when it was due; `None` when there are no more.
+    /// Waits until the next operation is due and returns its scheduled time, or `None` at the end.
     pub(crate) async fn next(&self) -> Option<Instant> {
         match self {
             Pace::Closed { end } => Some(Instant::now()).filter(|now| now < end),

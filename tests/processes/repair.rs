@@ -11,7 +11,7 @@ fn key(number: usize) -> String {
     format!("key-{number}")
 }
 
-/// What a repair says of one owner.
+/// One owner's entry in the JSON report of `kv repair`.
 fn owner<'a>(told: &'a Value, name: &str) -> &'a Value {
     let owners = told["owners"].as_array().expect("owners");
     owners.iter().find(|owner| owner["name"] == name).expect("this owner")

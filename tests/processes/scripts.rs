@@ -1,4 +1,4 @@
-//! What a script relies on: exit codes, one JSON document, quiet streams.
+//! Behaviour that scripts rely on: exit codes, a single JSON document, and no stray output.
 
 use serde_json::json;
 

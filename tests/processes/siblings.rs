@@ -8,7 +8,7 @@ use crate::dev::{Dev, directory};
 use crate::kv;
 use crate::until::until;
 
-/// The context that a read of `key` hands out.
+/// Reads `key` and returns its context.
 fn context(dev: &Dev, key: &str) -> String {
     let read = dev.kv(&["get", key, "--all", "--json"]).expect(0).json();
     read["context"].as_str().expect("a context").to_owned()
@@ -60,7 +60,7 @@ fn a_context_of_another_key_or_a_forged_one_applies_nothing() {
     let of_a = context(&dev, "a");
     dev.kv(&["put", "b", "2", "--context", &of_a]).expect(4);
 
-    // Another digit in the middle: the tag no longer fits.
+    // Change one digit in the middle, which invalidates the authentication tag.
     let middle = of_a.len() / 2;
     let other = if of_a.as_bytes()[middle] == b'0' { "1" } else { "0" };
     let forged = format!("{}{other}{}", &of_a[..middle], &of_a[middle + 1..]);
@@ -71,7 +71,7 @@ fn a_context_of_another_key_or_a_forged_one_applies_nothing() {
     dev.stop();
 }
 
-/// The document of `kv get --json`, which is there with every exit code.
+/// Runs `kv get --json`, which prints a document even if its exit code is not zero.
 fn read(dev: &Dev, key: &str, code: i32) -> serde_json::Value {
     dev.kv(&["get", key, "--json"]).expect(code).json()
 }
@@ -109,7 +109,7 @@ fn the_example_of_the_help_replaces_what_was_read() {
     let tools = home.path().join("tools");
     fs::create_dir(&tools).expect("a directory");
     std::os::unix::fs::symlink(kv::binary(), tools.join("kv")).expect("a link");
-    // jq may be missing; what it does with this document is known.
+    // jq may not be installed, so substitute a script that extracts the context.
     let jq = tools.join("jq");
     fs::write(&jq, "#!/bin/sh\nsed 's/.*\"context\":\"\\([^\"]*\\)\".*/\\1/'\n").expect("written");
     fs::set_permissions(&jq, fs::Permissions::from_mode(0o755)).expect("a program");

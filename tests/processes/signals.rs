@@ -20,7 +20,7 @@ fn a_node_stops_gracefully_on_termination_signals_and_survives_the_others() {
     dev.kv(&["put", "a", "1", "-w", "3"]).expect(0);
     for (position, name) in ["TERM", "INT", "QUIT"].into_iter().enumerate() {
         kv::signal(pids[position], name);
-        // A node that one of the signals above had ended would be reported here, and by another code.
+        // If one of the earlier signals had stopped a node, that exit would be reported here and fail the assertion.
         let remark = dev.next_remark();
         assert_eq!(
             (&remark["node"], &remark["how"]),

@@ -12,7 +12,7 @@ use crate::three_machines::free_base;
 use crate::until::until;
 use crate::values::random_bytes;
 
-/// Dropping it stops its processes.
+/// A cluster of named nodes. Dropping it kills their processes.
 pub(crate) struct Site {
     home: PathBuf,
     draws: std::vec::IntoIter<u8>,
@@ -68,13 +68,13 @@ impl Site {
         until(&arguments.join(" "), || Some(self.kv(arguments)).filter(|run| run.code == Some(0)))
     }
 
-    /// Waits until `kv status` has nothing to complain of.
+    /// Waits until `kv status` reports a healthy cluster.
     #[track_caller]
     pub(crate) fn is_healthy(&self) {
         self.patiently(&["status"]);
     }
 
-    /// Invites a node and has it join: a member without data, once every member sees it.
+    /// Invites and starts a node, and waits until every member sees it. The node owns no partitions yet.
     pub(crate) fn add(&mut self, name: &str) {
         let invitation = self.invite(name, &[]);
         self.join(name, &invitation);
@@ -94,8 +94,8 @@ impl Site {
         });
     }
 
-    /// Waits until all running nodes are in the same epoch, because the next command may ask any of them. A node reports migration progress
-    /// only within its epoch.
+    /// Waits until all running nodes are in the same epoch, because the next command may ask any of them. The status shows a node's
+    /// migration progress (`duty`) only if that node is in the status's epoch.
     pub(crate) fn has_one_epoch(&self) {
         until("all nodes have the same epoch", || {
             let status = self.patiently(&["cluster", "status", "--json"]).json();
@@ -108,7 +108,7 @@ impl Site {
         });
     }
 
-    /// Writes an invitation, with these further options, and gives the name of its file.
+    /// Runs `kv cluster invite` with extra `options`, and returns the name of the invitation file.
     pub(crate) fn invite(&self, name: &str, options: &[&str]) -> String {
         let file = format!("{name}.join");
         let invite = ["cluster", "invite", name, "--ca", "cluster/authority", "--timeout", "60s"];
@@ -117,18 +117,18 @@ impl Site {
         file
     }
 
-    /// Begins `kv node join` for the directory `name`.
+    /// Spawns `kv node join` with the directory `cluster/NAME`.
     pub(crate) fn join(&mut self, name: &str, invitation: &str) {
         let (place, directory) = (self.place(name), format!("cluster/{name}"));
         self.spawn(name, &["node", "join", invitation, "--at", &place, &directory]);
     }
 
-    /// Begins `kv node start`.
+    /// Spawns `kv node start`.
     pub(crate) fn start_node(&mut self, name: &str) {
         self.spawn(name, &["node", "start", &format!("cluster/{name}")]);
     }
 
-    /// Begins `kv` as the process of `name`, with a new log.
+    /// Spawns `kv` as the process of node `name`, and truncates that node's log.
     pub(crate) fn spawn(&mut self, name: &str, arguments: &[&str]) {
         let log = File::create(self.home.join(format!("{name}.log"))).expect("created");
         let mut command = kv::command(&self.home);
@@ -137,13 +137,13 @@ impl Site {
         assert!(earlier.is_none(), "{name} was not seen to end");
     }
 
-    /// SIGKILL.
+    /// SIGKILLs a node and waits for it to exit.
     pub(crate) fn kill(&mut self, name: &str) {
         let mut child = self.running.remove(name).expect("it was started");
         child.kill().and_then(|()| child.wait()).expect("it ends");
     }
 
-    /// Waits until a node ends by itself, and gives its exit code.
+    /// Waits for a node to exit on its own, and returns its exit code.
     #[track_caller]
     pub(crate) fn ended(&mut self, name: &str) -> Option<i32> {
         until("the node ends", || (!self.runs(name)).then_some(()));
@@ -165,7 +165,7 @@ impl Site {
         self.home.join("cluster").join(name)
     }
 
-    /// `HOST:PORT` of a node, which is drawn when it is first asked for.
+    /// A node's `HOST:PORT`. The first call for a name picks a free port.
     pub(crate) fn place(&mut self, name: &str) -> String {
         while !self.bases.contains_key(name) {
             let base = free_base(&mut self.draws);
@@ -176,7 +176,7 @@ impl Site {
         format!("127.0.0.1:{}", self.bases[name])
     }
 
-    /// A node as clients name it: `ID@HOST:PORT`.
+    /// A node's client endpoint: `ID@HOST:PORT`.
     pub(crate) fn endpoint(&self, name: &str) -> String {
         let settings = fs::read_to_string(self.directory(name).join("kvorum.toml")).expect("read");
         let (_, id) = settings.split_once("id = \"").expect("its own comes first");

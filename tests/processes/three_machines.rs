@@ -9,7 +9,7 @@ use crate::kv::{self, Run};
 use crate::until::until;
 use crate::values::random_bytes;
 
-/// A node started by hand; it ends with the test.
+/// A `kv node start` process, which is killed on drop.
 pub(crate) struct Node(pub(crate) Child);
 
 impl Drop for Node {
@@ -32,12 +32,12 @@ pub(crate) fn free_base(draws: &mut impl Iterator<Item = u8>) -> u16 {
     })
 }
 
-/// The first ports of three nodes. Tests beside each other take different seeds.
+/// Free base ports for three nodes. Parallel tests need different seeds.
 pub(crate) fn three_free_bases(seed: u64) -> Vec<u16> {
     free_bases(seed, 3)
 }
 
-/// The same for any number of nodes.
+/// Like `three_free_bases`, for any number of nodes.
 pub(crate) fn free_bases(seed: u64, nodes: usize) -> Vec<u16> {
     let seed = u64::from(std::process::id()) << 8 | seed;
     let mut draws = random_bytes(seed, 4096).into_iter();
@@ -63,7 +63,7 @@ fn start_as(home: &Path, directory: &Path, change: impl FnOnce(&mut Command)) ->
     Node(command.spawn().expect("kv node start starts"))
 }
 
-/// A cluster of one node, made by `cluster init`: its clients come over TLS alone.
+/// A single-node cluster from `kv cluster init`. It has no plaintext client port.
 #[cfg(target_os = "linux")]
 pub(crate) struct Alone {
     node: Node,
@@ -114,7 +114,7 @@ impl Alone {
     }
 }
 
-/// Three nodes made by `cluster init`, their client directory where `kv` looks for it.
+/// Three nodes from `kv cluster init`, with the client directory installed as the default config of `kv`.
 pub(crate) struct ThreeMachines {
     home: PathBuf,
     out: PathBuf,
@@ -180,7 +180,7 @@ impl ThreeMachines {
         &self.out
     }
 
-    /// Each node as its clients name it: `ID@HOST:PORT`.
+    /// Each node's client endpoint: `ID@HOST:PORT`.
     pub(crate) fn places(&self) -> Vec<String> {
         let config = self.home.join(".config/kvorum/config.toml");
         let config = std::fs::read_to_string(config).expect("readable");
@@ -214,7 +214,7 @@ fn three_nodes_made_by_cluster_init_serve_clients_with_certificates_alone() {
         clients.iter().all(|count| *count == "1").then_some(())
     });
 
-    // Without a certificate nobody gets in: not in the clear, and not over TLS.
+    // A client without credentials is refused, both in plaintext and over TLS.
     let anonymous = directory();
     for scheme in ["plain://", ""] {
         let mut command = kv::command(anonymous.path());

@@ -27,7 +27,7 @@ fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// Keys and values of random bytes, every fifth key with two siblings, every seventh with an expiry.
+/// An export file of random keys and values. Every fifth key has two siblings, and every seventh an expiry time.
 fn lines() -> String {
     let mut text = json!({
         "format": "kvorum-export", "version": 1, "buckets": [{ "name": "default", "rule": "siblings" }],
@@ -47,7 +47,7 @@ fn lines() -> String {
     text
 }
 
-/// One bucket of every rule that needs operations, and something in each.
+/// Creates a bucket for each CRDT and one for last-write-wins, and writes a key to each.
 fn fill(dev: &Dev) {
     for (bucket, rule) in
         [("n", "counter"), ("s", "set"), ("r", "register"), ("m", "map"), ("l", "lossy-lww")]
@@ -74,7 +74,7 @@ fn export(dev: &Dev, path: &Path) -> String {
     std::fs::read_to_string(path).expect("an export is text")
 }
 
-/// What an import says that it did.
+/// Imports a file and returns the JSON report.
 fn import(dev: &Dev, path: &Path) -> Value {
     dev.kv(&["import", path.to_str().expect("UTF-8"), "--json"]).expect(0).json()
 }
@@ -109,7 +109,7 @@ fn a_second_export_is_identical_however_often_the_first_was_imported() {
     target.stop();
 }
 
-/// Each key of a bucket with its values, ascending.
+/// Each key of a bucket, with its values in ascending order.
 fn held(dev: &Dev, bucket: &str) -> BTreeMap<String, Vec<String>> {
     let mut held: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for line in dev.kv(&["export", "--bucket", bucket]).expect(0).text().lines().skip(1) {
@@ -145,7 +145,7 @@ fn an_import_overwrites_nothing_unseen_and_a_prefix_is_deleted_only_on_purpose()
     assert_eq!(import(&dev, &table)["written"], 3);
     expect(&[("a/1", &["one"]), ("a/2", &["two;\r\nlines"]), ("b", &["three"])]);
 
-    // A value that was replaced does not return. A different value becomes a sibling, unless the import replaces.
+    // An import does not restore an overwritten value. A new value becomes a sibling, unless `--existing` says otherwise.
     dev.kv(&["put", "b", "four"]).expect(0);
     assert_eq!(import(&dev, &table)["written"], 0);
     write("key\tvalue\nb\tfive\n");
@@ -185,7 +185,7 @@ fn an_import_overwrites_nothing_unseen_and_a_prefix_is_deleted_only_on_purpose()
     dev.stop();
 }
 
-/// The values of a key as `kv stat` tells them.
+/// A key's values, as `kv stat` describes them.
 fn stat(dev: &Dev, key: &str) -> Vec<Value> {
     let told = dev.kv(&["stat", key, "--json"]).expect(0).json();
     told["values"].as_array().expect("a list").clone()
@@ -267,14 +267,14 @@ fn an_export_has_the_keys_that_a_node_has_missed() {
     let rows: Vec<String> = (0..1_000).map(|number| format!("k{number},v\n")).collect();
     dev.kv_with_input(&["import"], format!("key,value\n{}", rows.concat()).as_bytes()).expect(0);
     let behind = Dev::reopen(home.path(), Some(&dev.node_names()[0]));
-    // Any node may be asked for the keys.
+    // Repeat, because each export may list the keys through a different node.
     for _ in 0..4 {
         let exported = behind.kv(&["export"]).expect(0).text();
         assert_eq!(exported.lines().last(), Some(r#"{"end":1000}"#));
     }
 }
 
-/// An export without the times of writing, which an import does not compare.
+/// Parses an export and removes the write timestamps, which an import does not compare.
 fn contents(export: &str) -> Vec<Value> {
     let lines = export.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
     let untimed = |mut line: Value| {

@@ -1,4 +1,4 @@
-//! Values go in through one process and come out of another, byte for byte.
+//! Values written by one process are read back by another, byte for byte.
 
 use std::process::{Command, Stdio};
 
@@ -7,7 +7,7 @@ use crate::kv;
 use crate::merging::await_bucket;
 use crate::until::until;
 
-/// Bytes that no compression or text handling leaves alone, the same for the same seed (SplitMix64).
+/// Deterministic random bytes (SplitMix64). They are incompressible, and any handling as text would corrupt them.
 pub(crate) fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed;
     let words = std::iter::repeat_with(|| {
@@ -80,7 +80,7 @@ fn a_put_replaces_a_delete_removes_and_a_listing_is_in_order() {
 fn a_shell_takes_back_every_key_that_is_listed_and_every_cursor() {
     let home = directory();
     let dev = Dev::start(home.path(), 1);
-    // -x, a, "a b", a newline, zero bytes, no UTF-8: in their order.
+    // In sort order. The keys include zero bytes, a leading dash, a newline, a space and invalid UTF-8.
     let keys = ["AAAAAQ==", "AAAAAg==", "LXg=", "YQ==", "YQBi", "YQpi", "YSBi", "/zE=", "/zI="];
     for key in keys {
         dev.kv(&["put", key, key, "--base64-key"]).expect(0);
@@ -138,7 +138,7 @@ fn a_tombstone_is_listed_and_its_gc_can_be_paused() {
     dev.kv(&["put", "a", "1"]).expect(0);
     assert!(dev.kv(&["tombstones"]).expect(0).text().contains("no tombstones"));
     dev.kv(&["delete", "a"]).expect(0);
-    // Nodes look at all partitions every quarter of a minute.
+    // Nodes scan their partitions for tombstones every 15 seconds.
     let waiting = until("the tombstone is found", || {
         let told = dev.kv(&["tombstones", "--json"]).expect(0).json();
         (told["tombstones"] == 1).then_some(told)

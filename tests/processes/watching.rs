@@ -77,7 +77,7 @@ fn watching_continues_until_it_is_interrupted() {
     dev.stop();
 }
 
-/// Linux has `script`, which runs a command on a terminal of its own, everywhere.
+/// These tests run `kv top` on a pseudo-terminal with `script`, which every Linux system has.
 #[cfg(target_os = "linux")]
 mod on_a_terminal {
     use std::io::{Read, Write};
@@ -105,7 +105,7 @@ mod on_a_terminal {
         script.spawn().expect("script starts")
     }
 
-    /// What has been written so far, read until it holds `wanted`.
+    /// Appends the child's output to `said` until it contains `wanted`.
     fn read_until(child: &mut Child, said: &mut String, wanted: &str) {
         let stdout = child.stdout.as_mut().expect("a pipe");
         until(wanted, || {

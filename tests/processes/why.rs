@@ -15,7 +15,7 @@ fn finding<'a>(told: &'a Value, kind: &str) -> Option<&'a Value> {
     told["findings"].as_array()?.iter().find(|finding| finding["kind"] == kind)
 }
 
-/// Two siblings under `key`.
+/// Writes two siblings to `key`.
 fn make_siblings(dev: &Dev, key: &str) {
     dev.kv(&["put", key, "milk"]).expect(0);
     dev.kv(&["put", key, "eggs", "--sibling"]).expect(0);
@@ -46,7 +46,7 @@ fn an_owner_that_was_killed_is_named_with_the_reason_until_it_has_what_it_missed
     });
     dev.kv(&["put", "cart", "eggs", "--timeout", "20s"]).expect(0);
 
-    // Started alone, it still has its old record, because anti-entropy needs the other nodes.
+    // The node restarts with its old record. Anti-entropy may repair it before the first query, so both outcomes are accepted.
     let again = Dev::reopen(home.path(), Some(&names[2]));
     let behind = until("it is seen again, with or without what it missed", || {
         let (code, told) = why(&dev, "cart");

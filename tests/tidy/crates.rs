@@ -20,11 +20,11 @@ const GRAPH: &[(&str, &[&str], bool)] = &[
     ("cli", EVERYTHING, false),
 ];
 
-/// What a pure crate may not even depend on.
+/// Crates that a pure crate must not depend on.
 const IMPURE: &[&str] =
     &["tokio", "quinn", "sled", "socket2", "rustls", "tokio-rustls", "tempfile", "clap"];
 
-/// Breaches in the manifests, which `read` gives by their paths.
+/// Checks all manifests and returns the violations. `read` loads a file by its path.
 pub(crate) fn breaches(read: impl Fn(&str) -> String) -> Vec<String> {
     let root: Table = read("Cargo.toml").parse().expect("a manifest is TOML");
     let members = root["workspace"]["members"].as_array().expect("a list of members");
@@ -57,7 +57,7 @@ fn breaches_of(folder: &str, manifest: &str) -> Vec<String> {
                 {
                     found.push(format!("{folder}: [{table}] may not name `{name}`"));
                 }
-                // Features unify: it would be on for the whole workspace.
+                // Cargo unifies features, so this would enable planted bugs in the whole workspace.
                 if value.to_string().contains("planted") {
                     found.push(format!("{folder}: [{table}] arms planted bugs through `{name}`"));
                 }

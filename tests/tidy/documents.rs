@@ -6,10 +6,10 @@ use std::path::Path;
 const MOST_WORDS: [(&str, usize); 2] =
     [("README.md", 600), ("docs/internals/architecture.md", 2_400)];
 
-/// What a newcomer types first.
+/// The first two commands that README.md must show.
 const FIRST_COMMANDS: [&str; 2] = ["cargo run --release -- demo", "cargo test --workspace"];
 
-/// Breaches in the document at `path` below `root`.
+/// The rule violations in the document at `path`, which is relative to `root`.
 pub(crate) fn breaches(path: &str, text: &str, root: &Path) -> Vec<String> {
     let mut found = Vec::new();
     let words = text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
@@ -61,7 +61,7 @@ fn is_source_path(name: &str, root: &Path) -> bool {
     plain && (is_ours || name.ends_with(".rs"))
 }
 
-/// Breaches in the first commands of README.md.
+/// Reports a violation unless the first shell block of README.md starts with `FIRST_COMMANDS`.
 pub(crate) fn readme_breaches(text: &str) -> Option<String> {
     let block = text.split("\n```sh\n").nth(1).unwrap_or_default();
     let commands = block.lines().map(|line| line.split("  ").next().unwrap_or_default());

@@ -2,7 +2,7 @@
 
 use crate::source::Source;
 
-/// Where a ban looks.
+/// The part of a file that a ban applies to.
 #[derive(Clone, Copy)]
 enum Part {
     /// The whole file, comments included.
@@ -15,7 +15,7 @@ enum Part {
     Code,
 }
 
-/// What may not be written in some folders.
+/// Words that are banned in certain folders.
 struct Ban {
     folders: &'static [&'static str],
     except: &'static [&'static str],
@@ -107,7 +107,7 @@ const BANS: &[Ban] = &[
 const EMPTY_WORDS: &[&str] = &["Manager", "Helper", "Helpers", "Service", "Data", "Info", "Inner"];
 /// Names of catch-all modules.
 const EMPTY_MODULES: &[&str] = &["common", "util", "utils", "misc", "helper", "helpers", "types"];
-/// Directories at the root of every system, and two that examples may name.
+/// Top-level directories that exist on every system, plus two that examples may use.
 const PLACES_EVERYWHERE: &[&str] = &[
     "bin",
     "dev",
@@ -126,7 +126,7 @@ const PLACES_EVERYWHERE: &[&str] = &[
     "nonexistent",
 ];
 
-/// Every breach in a file.
+/// All rule violations in a file.
 pub(crate) fn breaches(source: &Source) -> Vec<String> {
     let mut found: Vec<String> = BANS.iter().flat_map(|ban| ban.breaches(source)).collect();
     if source.path.ends_with(".rs") {
@@ -209,7 +209,7 @@ fn places(source: &Source) -> Vec<String> {
         let (before, after) = source.text.split_at(at);
         let of_name = |letter: char| letter.is_alphanumeric() || "_-".contains(letter);
         let name = after[1..].split(|letter| !of_name(letter)).next().unwrap_or_default();
-        // `${dir}/a/` and `a/b/c` are relative to something.
+        // Paths such as `${dir}/a/` and `a/b/c` are relative.
         let relative = before
             .ends_with(|letter: char| letter.is_alphanumeric() || "._-})]>*\"'".contains(letter))
             && !before.ends_with(['"', '\'']);
@@ -226,7 +226,7 @@ mod tests {
     use super::{BANS, Part, breaches};
     use crate::source::Source;
 
-    /// Breaches of a file with a purpose.
+    /// Counts the violations in a file that consists of a valid module header and `body`.
     fn found(path: &str, body: &str) -> usize {
         let text = format!("//! What this module is for, in a sentence.\n{body}\n");
         breaches(&Source::new(path, &text)).len()

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-/// What is read as text: anything else in the repository is data.
+/// The extensions or names of the files that the rules check. All other files count as data.
 const TEXTS: [&str; 11] =
     ["rs", "toml", "md", "yml", "yaml", "sh", "json", "txt", "py", "justfile", "run"];
 
@@ -12,7 +12,7 @@ const TEXTS: [&str; 11] =
 pub(crate) struct Source {
     /// Path from the repository's root.
     pub(crate) path: String,
-    /// The file as it is.
+    /// The unmodified contents.
     pub(crate) text: String,
     /// For Rust files, the code outside tests.
     pub(crate) production: String,
@@ -97,7 +97,7 @@ fn code_of(text: &str) -> String {
     code + rest
 }
 
-/// The length of a string with backslash escapes.
+/// The length of the string literal at the start of `text`, including its quotes. Handles backslash escapes.
 fn quoted(text: &str) -> usize {
     let mut letters = text.char_indices().skip(1);
     while let Some((at, letter)) = letters.next() {

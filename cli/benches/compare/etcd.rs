@@ -56,7 +56,7 @@ pub(crate) async fn measure(
     load::measure("etcd", works, connections, seconds, &nodes).await
 }
 
-/// The client port of the member that leads.
+/// The leader's client port.
 async fn leader(ports: &[u16]) -> io::Result<u16> {
     for port in ports {
         let mut channel = Channel::connect(*port).await?;

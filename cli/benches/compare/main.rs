@@ -27,12 +27,12 @@ use serde_json::{Value, json};
 
 use load::Figures;
 
-/// Keys that are written and read.
+/// The number of keys in each workload.
 pub(crate) const KEYS: u64 = 100_000;
-/// Bytes of a value.
+/// The size of each value.
 pub(crate) const VALUE_BYTES: usize = 256;
 
-/// Baseline puts a second, by requests in flight: an upper bound for replication over QUIC on a two-core machine. Measured once, in
+/// Baseline puts a second for each concurrency level: an upper bound for replication over QUIC on a two-core machine. Measured once, in
 /// November 2026, with three processes that keep values in memory without versions, syncs or checks, and forward each put to the other two
 /// over one QUIC connection per pair.
 const FLOOR: [(u32, f64); 2] = [(64, 127_870.0), (256, 253_700.0)];

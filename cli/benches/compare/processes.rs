@@ -34,7 +34,7 @@ impl Processes {
         Ok(place)
     }
 
-    /// Starts a server. What it prints goes to a file beside its data.
+    /// Starts a server, with its output redirected to a log file next to its data directory.
     pub(crate) fn start(&mut self, program: &str, arguments: &[String]) -> io::Result<()> {
         let log = self.directory.path().join(format!("{}.log", self.children.len()));
         let log = File::create(log)?;
@@ -48,12 +48,12 @@ impl Processes {
         Ok(())
     }
 
-    /// Processor seconds that all servers have used.
+    /// CPU seconds used by all servers together.
     pub(crate) fn cpu_seconds(&self) -> io::Result<f64> {
         let mut ticks = 0;
         for child in &self.children {
             let stat = fs::read_to_string(format!("/proc/{}/stat", child.id()))?;
-            // Behind the name in parentheses; user and system time are the 12th and 13th fields from there.
+            // User and system time are the 12th and 13th fields after the parenthesised process name.
             let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace());
             let times = fields.into_iter().flatten().skip(11).take(2);
             ticks += times.filter_map(|field| field.parse::<u64>().ok()).sum::<u64>();
@@ -96,7 +96,7 @@ pub(crate) fn free_ports<const N: usize>() -> io::Result<[u16; N]> {
     Ok(ports)
 }
 
-/// Tries until it works or takes too long.
+/// Retries `attempt` until it succeeds or `PATIENCE` has elapsed.
 pub(crate) async fn eventually<T>(
     what: &str,
     mut attempt: impl AsyncFnMut() -> io::Result<T>,

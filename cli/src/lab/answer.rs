@@ -91,7 +91,7 @@ impl Answer {
         Answer { variations, ..self }
     }
 
-    /// Adds the comparison with a simulation, unless either run left out part of the script.
+    /// Adds the comparison with a simulation, unless this run violated a property or the simulation skipped part of the script.
     pub(crate) fn beside(mut self, Run { record, figures: simulated, .. }: &Run) -> Answer {
         if self.violation.is_some() || !record.left_out.is_empty() {
             return self;

@@ -159,7 +159,7 @@ pub(super) struct Files {
     report: FilesReport,
 }
 
-/// What was stored and what was not.
+/// Counts of the stored and skipped files.
 #[derive(Debug, Clone, Serialize)]
 struct FilesReport {
     pub(super) path: String,
@@ -169,7 +169,7 @@ struct FilesReport {
     pub(super) skipped: Skipped,
 }
 
-/// Stores the sample, reads it back, compares.
+/// Stores the sample, reads it back and verifies it.
 async fn store_and_compare(demo: &Demo, root: &Path, sample: Sample) -> Outcome<Files> {
     let Sample { files, skipped } = sample;
     let bytes = files.iter().map(|(_, value)| value.len() as u64).sum();
@@ -247,13 +247,13 @@ pub(super) struct Siblings {
 
 #[derive(Debug, Clone, Serialize)]
 struct SiblingsReport {
-    /// Both values, as one read saw them.
+    /// The two concurrent values, as one read returned them.
     pub(super) siblings: Vec<String>,
-    /// The one value at the end.
+    /// The merged value that replaced them.
     pub(super) resolved: String,
 }
 
-/// Makes two siblings with one old context and replaces both with a put that has read both.
+/// Creates two siblings by writing twice with the same context, then resolves them with a put whose context covers both.
 async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
     let step = Step::begin(demo.output, "write concurrently", 5);
     let bucket = &demo.bucket;
@@ -302,7 +302,7 @@ async fn read(demo: &Demo) -> Outcome<(Vec<String>, Context)> {
     Ok((values.collect(), context))
 }
 
-/// The results of all stages; it exists only when every check held.
+/// The results of all stages. Created only if every check passed.
 #[derive(Debug)]
 struct Summary {
     pub(super) nodes: usize,

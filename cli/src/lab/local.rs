@@ -45,7 +45,7 @@ impl Sizing {
         Sizing { partitions: 256, store }
     }
 
-    /// As `kv cluster init` sets it for nodes on separate machines.
+    /// The sizing that `kv cluster init` uses for nodes on separate machines.
     pub(crate) fn own_machines() -> Sizing {
         let partitions = kvorum_ring::limits::DEFAULT_PARTITIONS;
         Sizing { partitions, store: StoreConfig::default() }
@@ -62,22 +62,22 @@ pub(crate) const DEFAULT_PORT_BASE: u16 = 7400;
 /// The cluster to create or reopen.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
-    /// How many nodes; `None` takes what the directory holds, or the default.
+    /// The number of nodes. `None` means that of the existing cluster, or else the default.
     pub(crate) nodes: Option<u16>,
     /// The directory; `None` is a temporary one that is removed with the cluster.
     pub(crate) directory: Option<PathBuf>,
-    /// The first port, 0 for free ones; `None` takes what the directory holds, or the default.
+    /// The first port; 0 picks free ports. `None` means that of the existing cluster, or else the default.
     pub(crate) port_base: Option<u16>,
     pub(crate) log_level: String,
     pub(crate) access: Access,
-    /// The size of a new cluster.
+    /// The partition count and store settings. Ignored for an existing cluster.
     pub(crate) sizing: Sizing,
 }
 
 /// The name, zone and weight of a node of a new cluster.
 pub(crate) type InitialMember = (String, Zone, Weight);
 
-/// A cluster on this machine, its processes running or not.
+/// A cluster on this machine. Its nodes may be running or stopped.
 #[derive(Debug)]
 pub(crate) struct LocalCluster {
     directory: PathBuf,
@@ -161,7 +161,7 @@ impl LocalCluster {
         (0..self.file.nodes.len()).filter(|node| !self.is_gone(*node)).collect()
     }
 
-    /// The plaintext client ports.
+    /// The plaintext client endpoints of the nodes that are still members.
     pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.present().into_iter().map(|node| self.file.nodes[node].endpoint()).collect()
     }
@@ -191,17 +191,17 @@ impl LocalCluster {
         }
     }
 
-    /// The process id of a node that runs.
+    /// The process id of a running node.
     pub(crate) fn pid(&self, node: usize) -> Option<u32> {
         self.processes[node].as_ref().and_then(NodeProcess::pid)
     }
 
-    /// Where a node's log is.
+    /// The path of a node's log file.
     pub(crate) fn log(&self, node: usize) -> PathBuf {
         self.directory.join(format!("{}.log", self.file.nodes[node].name))
     }
 
-    /// The command that runs one node of this cluster again.
+    /// The shell command that restarts one node of this cluster.
     pub(crate) fn restart_command(&self, node: usize) -> String {
         let directory = quoted(self.directory.as_os_str().as_encoded_bytes());
         format!("kv dev --dir {directory} --only {}", self.file.nodes[node].name)
@@ -240,7 +240,7 @@ impl LocalCluster {
         killed.map_err(|error| Failure::unavailable(format!("cannot kill a node: {error}")))
     }
 
-    /// Waits until a node ends unexpectedly; never returns when none runs.
+    /// Waits until any node's process exits. Never returns if none is running.
     pub(crate) async fn next_exit(&mut self) -> (usize, Option<ExitStatus>) {
         let (node, status) = {
             let running = self.processes.iter_mut().enumerate();
@@ -261,7 +261,7 @@ impl LocalCluster {
         (node, status)
     }
 
-    /// The nodes that have ended by themselves, without waiting.
+    /// The nodes whose processes have exited. Does not block.
     pub(crate) fn dead(&mut self) -> Vec<(usize, ExitStatus)> {
         let processes = self.processes.iter_mut().enumerate();
         processes
@@ -314,11 +314,11 @@ impl LocalCluster {
 /// How the nodes of a cluster ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stopped {
-    /// All ended by themselves.
+    /// All shut down without being killed.
     Cleanly,
-    /// Some were killed because the user did not wait.
+    /// The remaining nodes were killed because `hurry` completed, for example on a second Ctrl-C.
     Hurried,
-    /// Some were killed because they took too long.
+    /// The remaining nodes were killed after `STOP_TIMEOUT`.
     TooSlow,
 }
 

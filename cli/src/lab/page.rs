@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-/// The page in which `script` draws `report`.
+/// Builds an HTML page in which `script` renders `report`.
 pub(crate) fn page(script: &str, report: &Value) -> String {
     let script = [include_str!("page/draw.js"), script].join("\n");
     // A name with </script> in it would end the element that holds the report.

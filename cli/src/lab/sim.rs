@@ -241,7 +241,7 @@ fn swarm(options: &SwarmArguments, output: Output) -> Outcome<ExitCode> {
     Ok(code_of_swarm(&report))
 }
 
-/// The exit code of a swarm: of its violation, or of a search that missed rare states.
+/// A swarm's exit code. A violation takes precedence over missed rare states.
 fn code_of_swarm(report: &SwarmReport) -> ExitCode {
     match &report.first {
         Some(first) => code_of(first.class),

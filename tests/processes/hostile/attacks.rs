@@ -22,11 +22,11 @@ use crate::hostile::replayed::Recording;
 use crate::hostile::targets::{HOSTILE, PATIENCE, Port, Shown, Stream, Targets};
 use crate::hostile::workload::{BUCKET, VICTIM};
 
-/// Bytes of a slow frame that are sent, and the time between two bytes.
+/// How many bytes of a slow frame are sent, and the pause between them.
 const SLOW_BYTES: usize = 40;
 const SLOW_EVERY: Duration = Duration::from_millis(100);
 
-/// A node closes a connection without a greeting after five seconds. The rest is slack for a busy machine.
+/// A node closes a connection that has sent no greeting for five seconds. The rest is slack for a busy machine.
 const UNGREETED: Duration = Duration::from_secs(300);
 
 /// The attackers' shared resources.
@@ -86,7 +86,7 @@ impl Attack {
         }
     }
 
-    /// Packets that are no QUIC, or look like its beginning.
+    /// Sends random datagrams that start like a QUIC Initial packet.
     async fn datagrams(&mut self, port: Port, node: usize) -> Cut {
         let socket = UdpSocket::bind((HOSTILE, 0)).await?;
         for _ in 0..20 {
@@ -99,14 +99,14 @@ impl Attack {
         Ok(())
     }
 
-    /// What is neither TLS nor a frame.
+    /// Sends garbage over TCP, without a TLS handshake or a greeting.
     async fn raw_bytes(&mut self, port: Port, node: usize) -> Cut {
         let mut stream = self.arms.targets.tcp(port, node).await?;
         stream.write_all(&frames::nonsense(&mut self.draws)).await?;
         until_the_end(&mut stream, PATIENCE).await
     }
 
-    /// A greeting that has to be refused.
+    /// Sends a greeting and asserts that the node refuses it.
     async fn refused_greeting(
         &mut self,
         port: Port,
@@ -134,7 +134,7 @@ impl Attack {
         self.refused_greeting(port, node, shown, &hello).await
     }
 
-    /// A put with a token that may read, which is shown by a get.
+    /// Sends a put with a read-only token, after a get has confirmed that the token is valid.
     async fn writes_of_readers(&mut self, port: Port, node: usize) -> Cut {
         let hello = frames::hello_with(&self.arms.reads);
         let mut answers = self.greeted(port, node, Shown::Nothing, &hello).await?;
@@ -168,7 +168,7 @@ impl Attack {
         }
     }
 
-    /// A greeting that takes longer than a node waits, and never ends: it has to be cut off.
+    /// Sends a greeting slowly and omits its last byte. The node must close the connection.
     async fn slow_greeting(&mut self, port: Port, node: usize) -> Cut {
         let mut stream = self.arms.targets.open(port, node, Shown::Certificate).await?;
         let hello = frames::hello_with(&frames::guessed_token(&mut self.draws));
@@ -183,7 +183,7 @@ impl Attack {
         cut
     }
 
-    /// A frame byte by byte, and then gone.
+    /// Sends part of a frame one byte at a time, then disconnects.
     async fn slow_frame(&mut self, port: Port, node: usize) -> Cut {
         let mut answers = self.welcomed(port, node).await?;
         let mut pace = interval(SLOW_EVERY);
@@ -194,7 +194,7 @@ impl Attack {
         Ok(())
     }
 
-    /// A part of the longest frame, and the rest never: its memory is what a node has to bound.
+    /// Sends only part of a maximum-size frame. The node must bound the memory that such frames take.
     async fn heavy(&mut self, port: Port, node: usize) -> Cut {
         let mut answers = self.welcomed(port, node).await?;
         timeout(PATIENCE, answers.stream.write_all(&frames::heavy(&mut self.draws))).await??;
@@ -211,7 +211,7 @@ impl Attack {
         Ok(())
     }
 
-    /// A context of another key, then forged ones.
+    /// Sends puts with another key's context, a forged context and an empty one.
     async fn wrong_contexts(&mut self, port: Port, node: usize) -> Cut {
         let mut answers = self.welcomed(port, node).await?;
         answers.stream.write_all(&frames::get(1, BUCKET, VICTIM)).await?;
@@ -231,10 +231,10 @@ impl Attack {
         Ok(())
     }
 
-    /// A put that does not wait for the end of the handshake.
+    /// Sends a put as early data (0-RTT).
     ///
     /// # Panics
-    /// When it is taken.
+    /// If the node accepts early data.
     async fn early(&mut self, port: Port) -> Cut {
         match self.arms.impostors.put_early(port).await? {
             Early::Taken => panic!("a node took early data"),
@@ -267,7 +267,7 @@ impl Attack {
     }
 }
 
-/// A stream with what comes back on it.
+/// A stream, and a decoder for the node's replies.
 struct Answers {
     stream: Box<dyn Stream>,
     decoder: FrameDecoder,
@@ -308,7 +308,7 @@ impl Answers {
     }
 }
 
-/// Reads until the node ends it, for a while.
+/// Reads until the node closes the connection, or sends nothing for `patience`.
 pub(super) async fn until_the_end(stream: &mut (impl Stream + ?Sized), patience: Duration) -> Cut {
     let mut some = [0; 1_024];
     while timeout(patience, stream.read(&mut some)).await?? > 0 {}

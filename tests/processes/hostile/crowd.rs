@@ -14,11 +14,11 @@ use tokio::time::timeout;
 use crate::hostile::frames;
 use crate::hostile::targets::{PATIENCE, Port, Targets, connect};
 
-/// The first of the addresses that the crowd comes from, and how many there are.
+/// The last octet of the first source address, and the number of source addresses.
 const FIRST_SOURCE: u8 = 10;
 const SOURCES: usize = 16;
 
-/// The connections.
+/// The idle connections.
 pub(super) struct Crowd(Vec<TcpStream>);
 
 impl Crowd {
@@ -47,7 +47,7 @@ impl Crowd {
     }
 }
 
-/// A connection that has been welcomed.
+/// Opens a connection and exchanges greetings.
 async fn greeted(targets: &Targets, number: usize) -> io::Result<TcpStream> {
     let source = Ipv4Addr::new(127, 0, 0, FIRST_SOURCE + (number % SOURCES) as u8);
     let node = number / SOURCES % targets.count(Port::Plain);

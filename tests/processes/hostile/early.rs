@@ -21,7 +21,7 @@ use crate::hostile::frames;
 use crate::hostile::targets::{HOSTILE, PATIENCE, Port, Targets, over_quic, tls};
 use crate::hostile::workload::BUCKET;
 
-/// What became of early data.
+/// The result of an attempt to send early data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Early {
     /// The client had no ticket.
@@ -30,7 +30,7 @@ pub(super) enum Early {
     Taken,
 }
 
-/// Impostors of a node that speaks TLS and of one that speaks QUIC.
+/// One impostor for TLS over TCP, and one for QUIC.
 pub(super) struct Impostors {
     targets: Arc<Targets>,
     tls: Impostor,
@@ -39,7 +39,7 @@ pub(super) struct Impostors {
     endpoint: quinn::Endpoint,
 }
 
-/// Someone with a node's name and a certificate of an authority of its own.
+/// A server with a node's name, but a certificate from its own CA.
 struct Impostor {
     server: Arc<rustls::ServerConfig>,
     /// A client configuration that trusts both this authority and the cluster's.
@@ -70,7 +70,7 @@ impl Impostor {
         Impostor { server: Arc::new(server), client, name: node.dns_name() }
     }
 
-    /// A handshake with the impostor, who takes early data; it ends with a ticket.
+    /// Connects to the impostor and obtains a session ticket. Sends early data if the client already had one.
     fn be_early_over_tls(&self) -> io::Result<Early> {
         let listener = TcpListener::bind((HOSTILE, 0))?;
         let address = listener.local_addr()?;
@@ -110,7 +110,7 @@ impl Impostor {
         while connection.is_handshaking() {
             match connection.complete_io(&mut stream) {
                 Ok(_) => {}
-                // A node that cannot read what came early may end it there.
+                // A node that cannot decrypt the early data may abort the handshake.
                 Err(_) if is_early => return Ok(Early::Refused),
                 Err(error) => return Err(error),
             }
@@ -201,7 +201,7 @@ impl Impostors {
     }
 }
 
-/// A greeting, and a put that any node would carry out behind a handshake.
+/// A greeting, and a put that a node would execute if it arrived after the handshake.
 fn early_put() -> Vec<u8> {
     let put = frames::latest(1, BUCKET, b"put before the handshake ended");
     [frames::hello(), put].concat()
@@ -213,7 +213,7 @@ async fn welcome_everybody(endpoint: quinn::Endpoint) {
         tokio::spawn(async move {
             let connection = incoming.await?;
             let mut stream = connection.open_uni().await?;
-            // The other end has what it came for, or is gone.
+            // These fail only if the client already has its ticket or has disconnected.
             let _ = stream.write_all(b".").await;
             let _ = stream.finish();
             connection.closed().await;

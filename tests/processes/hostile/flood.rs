@@ -18,16 +18,16 @@ use crate::hostile::kinds::{Tallies, order};
 use crate::hostile::replayed::Recording;
 use crate::hostile::targets::{PATIENCE, Port, Targets, connect};
 
-/// The number of concurrent attacks. Many are deliberately slow and take seconds.
+/// The maximum number of concurrent attacks. Many are deliberately slow and take seconds.
 const UNDER_WAY: usize = 600;
 
-/// Who attacks what, and how often.
+/// The targets and settings of the attacks.
 pub(super) struct Flood {
     pub(super) targets: Arc<Targets>,
     pub(super) seed: u64,
-    /// Attacks that begin in a second.
+    /// Attacks started per second.
     pub(super) rate: u64,
-    /// Connections of the crowd.
+    /// The number of idle connections.
     pub(super) crowd: usize,
     /// Tokens for the single-node cluster.
     pub(super) reads: AccessToken,
@@ -35,11 +35,10 @@ pub(super) struct Flood {
 }
 
 impl Flood {
-    /// Attacks until told to stop. Returns what became of the attacks; how large the crowd was, and how large it still was
-    /// at the end.
+    /// Attacks until `done` is set. Returns the results, and how many idle connections were opened and how many stayed open.
     ///
     /// # Panics
-    /// When a node carried something out.
+    /// If a node executes a request that it should have refused.
     pub(super) async fn attack(
         self,
         recording: Recording,

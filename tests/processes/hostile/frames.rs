@@ -9,17 +9,17 @@ use kvorum_protocol::{AccessToken, Context, Key, OperationId, Replaces, Request,
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-/// A bucket that does not exist, with a name from which a few flipped bits do not lead to one that does.
+/// A bucket that does not exist. A few bit flips cannot turn its name into that of an existing one.
 const NOWHERE: &str = "a-bucket-that-nobody-has-made";
 
-/// A message as a frame.
+/// Encodes a message as a frame.
 pub(super) fn frame<M: Tagged>(request_id: u64, message: &M) -> Vec<u8> {
     let mut out = Vec::new();
     write_message(&mut out, CLIENT_FRAME_BYTES, request_id, message).expect("short enough");
     out
 }
 
-/// A greeting as it should be.
+/// A valid greeting.
 pub(super) fn hello() -> Vec<u8> {
     frame(0, &Greeting::Hello(Hello::current()))
 }
@@ -40,7 +40,7 @@ pub(super) fn hello_with(token: &AccessToken) -> Vec<u8> {
     frame(0, &Greeting::Hello(Hello::current().with_token(token)))
 }
 
-/// The beginning of a frame of the greatest length, with a part of it.
+/// A truncated frame whose header declares the maximum length.
 pub(super) fn heavy(draws: &mut StdRng) -> Vec<u8> {
     let part = vec![0xc0; draws.random_range(0..4 << 20)];
     with_length(CLIENT_FRAME_BYTES as u32, &part)
@@ -51,7 +51,7 @@ pub(super) fn latest(request_id: u64, bucket: &str, key: &[u8]) -> Vec<u8> {
     frame(request_id, &Request::Put(put_request(bucket, key, 64, Replaces::Latest)))
 }
 
-/// A put that would be carried out if its context were right.
+/// A put with the given context. Everything else about it is valid.
 pub(super) fn put(request_id: u64, bucket: &str, key: &[u8], context: Bytes) -> Vec<u8> {
     let context = Context::from_bytes(context);
     frame(request_id, &Request::Put(put_request(bucket, key, 64, Replaces::Context { context })))
@@ -67,7 +67,7 @@ fn put_request(bucket: &str, key: &[u8], bytes: usize, replaces: Replaces<Contex
     )
 }
 
-/// A read.
+/// A valid get.
 pub(super) fn get(request_id: u64, bucket: &str, key: &[u8]) -> Vec<u8> {
     let (bucket, key) = (bucket.parse().expect("a name"), Key::new(key.to_vec()).expect("a key"));
     let options = RequestOptions::new(OperationId(1));

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 
 use crate::hostile::targets::Port;
 
-/// A way to misbehave.
+/// A kind of attack.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Kind {
     Datagrams,
@@ -27,28 +27,28 @@ pub(super) enum Kind {
     Replays,
 }
 
-/// What is known of a kind.
+/// The settings of one kind of attack.
 pub(super) struct Description {
     pub(super) kind: Kind,
     pub(super) what: &'static str,
     /// The percentage of all attacks.
     pub(super) share: usize,
-    /// Where it can be tried.
+    /// The ports that the attack applies to.
     pub(super) ports: &'static [Port],
     /// Whether nodes must explicitly refuse or ignore it at least once.
     pub(super) meets_refusals: bool,
 }
 
-/// Where a client's greeting is understood.
+/// The ports that serve clients.
 const CLIENTS: &[Port] = &[Port::Plain, Port::Tls, Port::Quic];
 
-/// Where clients come over TCP.
+/// The client ports that use TCP.
 const TCP: &[Port] = &[Port::Plain, Port::Tls];
 
-/// Where there are handshakes.
+/// The ports that require a TLS handshake.
 const SECURE: &[Port] = &[Port::Tls, Port::Quic, Port::Peers];
 
-/// How many kinds there are.
+/// The length of `KINDS`.
 const COUNT: usize = 15;
 
 /// All kinds.
@@ -81,7 +81,7 @@ const fn described(
     Description { kind, what, share, ports, meets_refusals }
 }
 
-/// The order in which kinds are tried: a hundred of them, drawn once, again and again.
+/// A shuffled list of 100 indexes into `KINDS`, in proportion to their shares. The attacks cycle through it.
 pub(super) fn order(draws: &mut StdRng) -> Vec<usize> {
     let shares = KINDS.iter().enumerate();
     let mut order: Vec<usize> =
@@ -93,23 +93,23 @@ pub(super) fn order(draws: &mut StdRng) -> Vec<usize> {
     order
 }
 
-/// What became of the attacks of one kind.
+/// The results of one kind of attack.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Tally {
-    /// All of them.
+    /// The number of attacks.
     pub(super) made: u64,
-    /// Of these, cut off by the node or given up.
+    /// Attacks that ended with a closed connection or a timeout.
     pub(super) cut_off: u64,
     /// Requests that nodes refused or ignored. One attack can send several.
     pub(super) refusals: u64,
 }
 
-/// What became of all, by kind.
+/// The results of all attacks, in the order of `KINDS`.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Tallies([Tally; COUNT]);
 
 impl Tallies {
-    /// One attack has ended.
+    /// Records a finished attack.
     pub(super) fn count(&mut self, kind: usize, refusals: u64, is_cut_off: bool) {
         let tally = &mut self.0[kind];
         tally.made += 1;

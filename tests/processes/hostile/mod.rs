@@ -44,20 +44,20 @@ use crate::three_machines::Alone;
 /// The default duration of the attack.
 const TIME: Duration = Duration::from_secs(6);
 
-/// Runs of at least this length use the most idle connections and check the p99.
+/// Runs of at least this length open 10,000 idle connections and, in a release build, check the p99.
 const LONG: Duration = Duration::from_secs(60);
 
-/// The longest that is measured without attackers.
+/// The maximum duration of the baseline phase without attackers.
 const ALONE_MAX: Duration = Duration::from_secs(120);
 
-/// Attacks that begin in a second.
+/// The default number of attacks started per second.
 const RATE: u64 = 100;
 
-/// The part of saturation at which normal clients work.
+/// The load of the normal clients, as a fraction of their saturation throughput.
 const PART: f64 = 0.4;
 
-/// What a node may take. One source may have half of the 256 MiB of large requests and half of as many unread answers
-/// (`node/src/runtime/limits.rs`); the rest is the store's table and the crowd.
+/// The memory limit per node. One source address may use half of the 256 MiB for large requests, and half of the 256 MiB for unread replies
+/// (`node/src/runtime/limits.rs`). The rest is for the store's table and the idle connections.
 const RESIDENT_MAX_MIB: u64 = 900;
 
 #[test]
@@ -174,7 +174,7 @@ fn facts(dev: &Dev, alone: &Alone) -> Vec<String> {
     answers.map(|answer| answer.expect(0).text()).collect()
 }
 
-/// The kernel keeps the highest mark of a process's memory.
+/// The peak resident memory of each process, from the kernel's high-water mark.
 fn high_water_mib(pids: &[u32]) -> Vec<u64> {
     let of_one = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -184,11 +184,11 @@ fn high_water_mib(pids: &[u32]) -> Vec<u64> {
     pids.iter().map(|pid| of_one(pid).expect("a node runs")).collect()
 }
 
-/// Processor time of these processes together, user and kernel.
+/// The total user and system CPU time of these processes.
 fn cpu_of(pids: &[u32]) -> Duration {
     let of_one = |pid: &u32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("a node runs");
-        // The name may hold anything; the state follows it, and eleven fields later come the times, in hundredths.
+        // The process name may contain any character. The 12th and 13th fields after it are the times, in units of 10 ms.
         let (_, rest) = stat.rsplit_once(')').expect("a name");
         let fields = rest.split_whitespace().skip(11).take(2);
         fields.map(|field| field.parse::<u64>().expect("a number")).sum::<u64>()

@@ -15,17 +15,17 @@ use crate::hostile::frames;
 use crate::hostile::targets::{PATIENCE, Port, Shown, Targets};
 use crate::hostile::workload::{BUCKET, bucket, config};
 
-/// What is put over the connection, and then again.
+/// The key that the recorded connection writes.
 pub(super) const KEY: &[u8] = b"replayed";
 
-/// What it holds in the end.
+/// The value that replaces the recorded one, and must survive every replay.
 pub(super) const VALUE: &[u8] = b"what was put later";
 
-/// All that a client sent over TLS.
+/// The encrypted bytes that a client sent on one TLS connection.
 pub(super) struct Recording(Vec<u8>);
 
 impl Recording {
-    /// A client's connection with a put, which then is replaced over another one.
+    /// Records a connection that puts `KEY`, then overwrites the key on another connection.
     pub(super) async fn make(targets: &Arc<Targets>) -> Recording {
         let stream = targets.tcp(Port::Tls, 0).await.expect("a connection");
         let stream = stream.into_std().expect("a socket");
@@ -47,7 +47,7 @@ impl Recording {
     }
 }
 
-/// A socket that remembers what was written to it.
+/// A socket that records the bytes written to it.
 struct Listening {
     stream: TcpStream,
     said: Vec<u8>,
@@ -71,7 +71,7 @@ impl Write for Listening {
     }
 }
 
-/// Greets, puts, and returns what was sent.
+/// Sends a greeting and a put, and returns the bytes written to the socket.
 fn put_once(targets: &Targets, stream: TcpStream) -> io::Result<Vec<u8>> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(PATIENCE))?;

@@ -13,28 +13,28 @@ pub(super) const P99_RATIO_MAX: f64 = 2.0;
 pub(super) struct Phase {
     pub(super) name: &'static str,
     pub(super) groups: [Measured; 2],
-    /// Processor time of all nodes.
+    /// CPU time, summed over all nodes.
     pub(super) nodes_cpu: Duration,
     pub(super) time: Duration,
 }
 
-/// What the attackers did meanwhile.
+/// The attackers' results.
 pub(super) struct Attackers {
     pub(super) tallies: Tallies,
-    /// For how long they attacked.
+    /// The duration of the attack.
     pub(super) time: Duration,
-    /// Connections that the crowd opened, and those of them that were open at the end.
+    /// How many idle connections were opened, and how many were still open at the end.
     pub(super) crowd: (usize, usize),
-    /// The most client connections that the nodes themselves counted at a time.
+    /// The peak number of client connections, according to the nodes' metrics.
     pub(super) counted: usize,
-    /// Processor time of their own thread.
+    /// CPU time of the attackers' thread.
     pub(super) cpu: Duration,
 }
 
-/// The most memory that a node took, in MiB.
+/// A node's peak memory, in MiB.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Memory {
-    /// Until the attack.
+    /// The peak before the attack. `in_all` covers the whole run.
     pub(super) before: u64,
     pub(super) in_all: u64,
 }
@@ -49,7 +49,7 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// The p99 of each group beside attackers, as a multiple of the one before.
+    /// Each group's p99 under attack, divided by its p99 before the attack.
     pub(super) fn p99_ratios(&self) -> [f64; 2] {
         [0, 1].map(|group| {
             let p99 = |phase: &Phase| phase.groups[group].percentile_ms(99.0);
@@ -57,7 +57,7 @@ impl Report {
         })
     }
 
-    /// Whether normal clients hardly noticed.
+    /// Whether both p99 ratios are within `P99_RATIO_MAX`.
     pub(super) fn is_calm(&self) -> bool {
         self.p99_ratios().iter().all(|ratio| *ratio <= P99_RATIO_MAX)
     }

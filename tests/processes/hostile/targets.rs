@@ -20,10 +20,10 @@ use tokio_rustls::TlsConnector;
 use crate::dev::Dev;
 use crate::three_machines::Alone;
 
-/// Where attackers come from.
+/// The attackers' source address.
 pub(super) const HOSTILE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
-/// How long an attacker waits for anything.
+/// The attackers' usual I/O timeout.
 pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A byte stream to a node.
@@ -53,18 +53,18 @@ struct Place {
 /// The credentials that an attacker presents in the handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Shown {
-    /// A client of the cluster: its certificate may have been stolen.
+    /// A valid client certificate, as if stolen.
     Certificate,
     /// No certificate.
     Nothing,
 }
 
-/// All that can be attacked.
+/// The nodes of both test clusters, and the credentials for them.
 pub(super) struct Targets {
-    /// Plaintext for clients over TCP.
+    /// The `kv dev` cluster, whose TCP client ports are plaintext.
     dev: Vec<Place>,
     dev_keys: Keys,
-    /// TLS for clients over TCP.
+    /// The single-node cluster, whose TCP client port uses TLS.
     alone: Place,
     alone_keys: Keys,
     /// Opened on first use, on the attackers' runtime.
@@ -124,7 +124,7 @@ pub(super) fn tls(
     Arc::new(tls)
 }
 
-/// QUIC's side of it.
+/// Converts a TLS client configuration into one for QUIC.
 pub(super) fn over_quic(tls: &Arc<rustls::ClientConfig>) -> quinn::ClientConfig {
     let crypto = QuicClientConfig::try_from(tls.clone()).expect("TLS 1.3");
     quinn::ClientConfig::new(Arc::new(crypto))
@@ -143,7 +143,7 @@ impl Targets {
         }
     }
 
-    /// How many nodes have such a port.
+    /// The number of nodes that are attacked on this kind of port.
     pub(super) fn count(&self, port: Port) -> usize {
         if port == Port::Tls { 1 } else { self.dev.len() }
     }
@@ -155,13 +155,13 @@ impl Targets {
         }
     }
 
-    /// A node's address of a kind.
+    /// The address of a node's port.
     pub(super) fn address(&self, port: Port, node: usize) -> SocketAddr {
         let offset = if port == Port::Peers { 0 } else { 1 };
         (Ipv4Addr::LOCALHOST, self.place(port, node).0.base + offset).into()
     }
 
-    /// The id of the node there.
+    /// The id of the node at that address.
     pub(super) fn node(&self, port: Port, node: usize) -> NodeId {
         self.place(port, node).0.node
     }
@@ -171,7 +171,7 @@ impl Targets {
         self.place(port, node).1.stolen.each_ref().map(Vec::as_slice)
     }
 
-    /// A client's side of TLS there.
+    /// The TLS client configuration for this port and these credentials.
     pub(super) fn tls(&self, port: Port, node: usize, shown: Shown) -> &Arc<rustls::ClientConfig> {
         let keys = self.place(port, node).1;
         match (port, shown) {
@@ -181,7 +181,7 @@ impl Targets {
         }
     }
 
-    /// A TCP connection, whatever is spoken on it.
+    /// Opens a TCP connection from the attackers' address, without a TLS handshake.
     pub(super) async fn tcp(&self, port: Port, node: usize) -> io::Result<TcpStream> {
         connect(HOSTILE, self.address(port, node)).await
     }
@@ -191,10 +191,10 @@ impl Targets {
         self.udp.get_or_init(|| quinn::Endpoint::client((HOSTILE, 0).into()).expect("a UDP socket"))
     }
 
-    /// A QUIC connection, on which nothing has been said; to the peers' port with a client's certificate.
+    /// Opens a QUIC connection and sends nothing. On the peer port, it always presents a client certificate.
     ///
     /// # Panics
-    /// When an earlier connection has been given a ticket: no session may be resumed.
+    /// If an earlier connection received a session ticket: nodes must not allow session resumption.
     pub(super) async fn quic(
         &self,
         port: Port,
@@ -234,12 +234,12 @@ impl Targets {
         }
     }
 
-    /// How normal clients reach the three nodes.
+    /// The endpoints of the three-node cluster, for normal clients.
     pub(super) fn dev_endpoints(&self) -> Vec<Endpoint> {
         self.dev.iter().map(|place| Endpoint::loopback(place.base + 1)).collect()
     }
 
-    /// How they reach the one that speaks TLS.
+    /// The TLS endpoint of the single-node cluster, and a client identity for it.
     pub(super) fn alone_endpoint(&self) -> (Endpoint, Identity) {
         let text = format!("tls://{}@{}", self.alone.node, self.address(Port::Tls, 0));
         let [authority, client, key] = &self.alone_keys.stolen;
@@ -248,7 +248,7 @@ impl Targets {
     }
 }
 
-/// A TCP connection from one address of this machine.
+/// Opens a TCP connection from the given local address.
 pub(super) async fn connect(from: Ipv4Addr, to: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;

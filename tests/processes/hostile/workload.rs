@@ -1,4 +1,4 @@
-//! Normal clients: each writes and reads keys of its own, knows what they hold, and accepts no failure.
+//! Normal clients: each writes its own keys and verifies them by reading. Any failed request fails the test.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use crate::hostile::targets::Targets;
 use crate::pace::Pace;
 
-/// The bucket that everybody uses, hostile clients too.
+/// The bucket of both normal and hostile clients.
 pub(super) const BUCKET: &str = "default";
 
-/// A key that hostile clients aim at.
+/// A normal client's key, which hostile clients try to overwrite.
 pub(super) const VICTIM: &[u8] = b"worker-0-key-0";
 
 /// The name and size of each client group: plaintext to the three-node cluster, and TLS to the single node.
@@ -25,16 +25,16 @@ pub(super) const GROUPS: [(&str, usize); 2] =
 /// Operations a second of each group.
 pub(super) type Rates = [f64; 2];
 
-/// Connections to a node that a group shares.
+/// Connections per node, shared by the workers of a group.
 const CONNECTIONS: usize = 4;
 
-/// Keys of each client.
+/// Keys per worker.
 const KEYS: usize = 10;
 
 /// How long an operation may take, retries included.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// How long the operations of a group took, and in which time.
+/// A group's latencies, and the duration of the measurement.
 pub(super) struct Measured {
     took: Histogram<u64>,
     time: Duration,
@@ -57,7 +57,7 @@ struct Worker {
     bucket: Bucket,
     written: BTreeMap<Vec<u8>, Vec<u8>>,
     turn: usize,
-    /// What was put last and is to be read next.
+    /// The key that was just written, and that the next operation reads back.
     unread: Option<Vec<u8>>,
     took: Histogram<u64>,
 }
@@ -67,7 +67,7 @@ type Workers = Vec<Arc<Mutex<Worker>>>;
 /// The workers of each group.
 pub(super) struct Workload([Workers; 2]);
 
-/// As many operations as can be done, or so many of each group a second.
+/// A closed loop at full speed, or an open loop with a rate for each group.
 #[derive(Clone, Copy)]
 pub(super) enum Load {
     Saturating,
@@ -95,7 +95,7 @@ impl Workload {
         Workload(groups)
     }
 
-    /// Writes and reads for so long.
+    /// Runs both groups concurrently for `time`.
     pub(super) async fn run(&self, time: Duration, load: Load) -> [Measured; 2] {
         let (first, second) =
             tokio::join!(self.run_group(0, time, load), self.run_group(1, time, load));
@@ -156,7 +156,7 @@ pub(super) fn config(targets: &Targets, group: usize) -> Config {
     Config::new([endpoint]).identity(identity)
 }
 
-/// A client's way to the bucket.
+/// Connects a new client and returns its handle to `BUCKET`.
 pub(super) async fn bucket(config: Config) -> Bucket {
     let client = Client::connect(config.deadline(DEADLINE)).await.expect("a node answers");
     client.bucket(BUCKET).expect("a name")
@@ -167,7 +167,7 @@ async fn read(bucket: &Bucket, key: &[u8]) -> Vec<Vec<u8>> {
     done.values.iter().map(|value| value.value.to_vec()).collect()
 }
 
-/// From a microsecond to a minute, in microseconds.
+/// An empty histogram for latencies of up to a minute, in microseconds.
 fn empty() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("sound bounds")
 }
@@ -178,7 +178,7 @@ impl Worker {
         Worker { number, bucket, written, turn: 0, unread: None, took: empty() }
     }
 
-    /// A put and a get of the same key in turns; how long they took.
+    /// Alternates between a put and a get of the same key. Returns the latencies.
     async fn run(&mut self, pace: &Pace) -> Histogram<u64> {
         while let Some(due) = pace.next().await {
             match self.unread.take() {

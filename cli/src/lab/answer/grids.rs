@@ -67,7 +67,7 @@ const COMPLETE: Metric = Metric {
 };
 pub(super) const ALL: [Metric; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
 
-/// The compared metrics, each with its rounding floor and the factor within which it agrees.
+/// The compared metrics: each with the minimum that its values are rounded up to, and the largest factor that counts as agreement.
 const COMPARED: [(Metric, u64, u64); 3] =
     [(GAP, LEAST_GAP_US, FACTOR), (COMPLETE, LEAST_COMPLETE_US, FACTOR), (COPIES, 0, 1)];
 

@@ -7,7 +7,7 @@ use kvorum_simulations::scenario::{Deed, Expect, Figures, Incident, Kind, Scenar
 use crate::lab::answer::run::{Run, Span, moment, time};
 use crate::terminal::output::units::{bytes, count, percent, plural};
 
-/// Incidents that are listed one by one.
+/// The maximum number of incidents listed in the timeline.
 const LISTED: usize = 12;
 
 pub(super) fn setting(scenario: &Scenario) -> String {

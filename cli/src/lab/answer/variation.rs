@@ -19,7 +19,7 @@ pub(crate) struct Variation {
 }
 
 impl Variation {
-    /// Orders runs so that the one most worth investigating is the greatest.
+    /// A sort key: the greater it is, the more the run deserves investigation.
     pub(crate) fn badness(&self) -> impl Ord + use<> {
         let Figures { refused, unknown, gap_us, .. } = self.figures;
         (self.violated.is_some(), !self.unmet.is_empty(), self.excess, refused + unknown, gap_us)

@@ -72,7 +72,7 @@ impl RunArguments {
         Ok(())
     }
 
-    /// Where it happens.
+    /// The arguments that select the cluster.
     pub(crate) fn place(&self) -> Place<'_> {
         Place { cluster: &self.cluster, connection: &self.connection }
     }
@@ -176,19 +176,19 @@ pub(crate) struct ClusterArguments {
     pub(crate) port_base: u16,
 }
 
-/// Where a run happens, as its arguments say.
+/// The arguments that select the cluster under test.
 #[derive(Clone, Copy)]
 pub(crate) struct Place<'a> {
-    /// The cluster to start for it.
+    /// Describes a temporary cluster. Used with `--nodes`.
     pub(crate) cluster: &'a ClusterArguments,
-    /// The cluster that is there.
+    /// Describes how to connect to an existing cluster.
     pub(crate) connection: &'a ConnectionArguments,
 }
 
 /// Bounds the generator's memory: it keeps a context for each key.
 const KEYS_MAX: u64 = 100_000_000;
 
-/// Reads a number of keys, in which `k` stands for thousands and `m` for millions.
+/// Parses a number of keys, with an optional suffix: `k` for thousands or `m` for millions.
 pub(super) fn key_count(text: &str) -> Result<u64, String> {
     let (digits, unit) = match (text.strip_suffix('k'), text.strip_suffix('m')) {
         (Some(digits), _) => (digits, 1_000),
@@ -204,7 +204,7 @@ pub(super) fn key_count(text: &str) -> Result<u64, String> {
     })
 }
 
-/// `--keys` as `kv bench run` takes it.
+/// Makes `--keys` accept a comma-separated list, for `kv bench run`.
 pub(super) fn as_list(keys: Arg) -> Arg {
     keys.value_delimiter(',').value_name("COUNT,...").help(
         "Initial number of keys, such as 5000, 100k or 1m; list several sizes in ascending order to compare them",

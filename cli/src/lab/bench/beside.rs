@@ -123,7 +123,7 @@ struct BesideReport {
     check: Check,
 }
 
-/// The small requests without an upload, and right afterwards with one.
+/// Two consecutive measurements of the small requests: first without an upload, then with one.
 #[derive(Debug, Clone, Serialize)]
 struct Turn {
     alone: Phase,
@@ -131,7 +131,7 @@ struct Turn {
     upload_mb_per_s: f64,
 }
 
-/// Measures both alone, and then the turns.
+/// Measures each load on its own, then runs the turns.
 ///
 /// # Errors
 /// Unavailable when keys or a large value cannot be written, or no small request succeeds.
@@ -183,7 +183,7 @@ struct Uploader {
     thread: Handle,
     bucket: Bucket,
     value: Bytes,
-    /// Uploads started. Each has its own key, so that the nodes do not collect overwritten values during the measurement.
+    /// The number of uploads started. Each has its own key, so that overwrites do not cause fragment GC during the measurement.
     values: Arc<AtomicU64>,
 }
 
@@ -263,7 +263,7 @@ fn turns(turns: &[Turn]) -> Table {
     table
 }
 
-/// The p99 of the median second. A single stall dominates the p99 of a whole turn and would hide the upload's effect.
+/// The median of the per-second p99 latencies. A single stall would dominate the p99 of a whole turn and hide the upload's effect.
 fn usual_p99_ms(phase: &Phase) -> f64 {
     median(phase.seconds.iter().map(|second| second.p99_ms).collect())
 }

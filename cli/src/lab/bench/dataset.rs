@@ -26,7 +26,7 @@ use crate::terminal::output::{Output, Step, units};
 
 /// The connections, keys and options shared by all workloads of a run.
 pub(crate) struct Bench {
-    /// One client for each connection to a node.
+    /// `--connections` clients, each with its own connections to the nodes.
     pub(crate) clients: Vec<Client>,
     pub(crate) bucket: BucketName,
     pub(crate) keys: Arc<Keys>,
@@ -64,7 +64,7 @@ impl Bench {
         Ok(bench)
     }
 
-    /// The same run on the same keys, over other connections and with another deadline.
+    /// A copy that shares the keys, but uses other clients and another deadline.
     pub(crate) fn over(&self, clients: Vec<Client>, deadline: Duration) -> Bench {
         let Bench { bucket, keys, value, options, .. } = self;
         Bench {
@@ -77,7 +77,7 @@ impl Bench {
         }
     }
 
-    /// How many owners a key has, if that is known.
+    /// The bucket's replication factor, if known.
     pub(crate) fn owners(&self) -> Option<u8> {
         let key = Key::new(self.keys.name(0).into_bytes()).ok()?;
         let place = self.clients.first()?.topology().place_of(&self.bucket, &key)?;
@@ -115,16 +115,16 @@ pub(crate) fn put_request(
     options.w.into_iter().fold(put, PutRequest::w)
 }
 
-/// Puts in flight while loading: enough for the group commit of every node.
+/// Concurrent puts while loading: enough to keep every node's group commit busy.
 const IN_FLIGHT: usize = 256;
 
-/// Attempts of a put while loading: the load may be more than a node can sustain.
+/// Retries per put while loading, which may overload the nodes.
 const TRIES: u32 = 10;
 
 /// Writes all keys.
 ///
 /// # Errors
-/// Unavailable when a key could not be written, with the reason of the first one.
+/// Unavailable, with the first error, if a key cannot be written.
 async fn load(bench: &Arc<Bench>, output: Output) -> Outcome<()> {
     let count = bench.options.keys.count();
     let step = Arc::new(Step::begin(output, "loading keys", count));
@@ -162,7 +162,7 @@ async fn write(bench: &Bench, worker: usize, key: u64) -> Result<(), String> {
     loop {
         let name = bench.keys.name(key);
         let put = put_request(&bucket, name, bench.value.clone(), &bench.options.keys);
-        // All attempts have one operation id. With two ids they could become siblings.
+        // All attempts share one operation id; otherwise a retry could create a sibling.
         let put = put.operation(operation);
         let put = if tries > 0 { put.retry() } else { put };
         match put.send().await {
@@ -185,7 +185,7 @@ const CHECKS_IN_FLIGHT: usize = 8;
 /// The maximum number of keys read back. Larger data sets are sampled at random.
 const MAX_KEYS: u64 = 1_000_000;
 
-/// Attempts of a batch, and of a key in it.
+/// Attempts per batch. A retry includes only the keys that failed.
 const CHECK_TRIES: u32 = 10;
 
 /// The result of reading the keys back.
@@ -195,7 +195,7 @@ pub(crate) struct Check {
     pub(crate) keys: u64,
     /// Keys that were read.
     pub(crate) read: u64,
-    /// Values beyond the first one, over all keys.
+    /// The number of values beyond each key's first, summed over all keys.
     pub(crate) siblings: u64,
     /// Keys without a value although their write was acknowledged.
     pub(crate) missing: u64,

@@ -168,7 +168,7 @@ async fn measure(
     let site = Site::of(cluster, arguments.place(), output);
     let transport = site.transport().to_owned();
     let bench = Bench::prepare(&site, arguments, output).await?;
-    // In the middle: neither the first nor the last one that clients try.
+    // Kill the middle node, which clients try neither first nor last.
     let victim = cluster.nodes().len() / 2;
     let (name, client) = (cluster.nodes()[victim].name.clone(), bench.clients[0].clone());
 
@@ -305,7 +305,7 @@ fn wipe(directory: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// Keys of a batch.
+/// Keys per batch read.
 const BATCH: usize = 100;
 
 /// The maximum number of keys compared. Their dots are kept in memory.
@@ -325,14 +325,14 @@ const NAMED: usize = 20;
 struct Alone {
     /// Keys compared. The node owns all of them.
     keys: u64,
-    /// Keys that differ from a read of all owners.
+    /// The number of keys for which the node's reply differs from a read of all owners.
     lacking: u64,
-    /// The first of them.
+    /// The names of the first `NAMED` such keys.
     first_lacking: Vec<String>,
 }
 
 impl Alone {
-    /// Kills all other nodes, and compares.
+    /// Reads the node's keys from all owners, kills the other nodes, reads the keys again, and compares the results.
     async fn compare(
         bench: &Arc<Bench>,
         cluster: &mut LocalCluster,
@@ -434,16 +434,16 @@ struct FailoverReport {
     keys: u64,
     /// Connections to each node, and operations in flight.
     connections: u32,
-    /// The node lost its data.
+    /// Whether the node's data was deleted before its restart.
     wiped: bool,
-    /// The node's name.
+    /// The name of the killed node.
     killed: String,
     /// Measured only with `--part`.
     peak: Option<Phase>,
     before: Phase,
     away: Phase,
     back: Phase,
-    /// From the restart until the node answered.
+    /// The time from the restart until the node answered.
     ready_seconds: f64,
     together: Recovery,
     check: Check,

@@ -80,10 +80,10 @@ struct LargeReport {
     header: Header,
     value_bytes: u64,
     values: u64,
-    /// Through a node.
+    /// `put` and `get` transfer the values through a node.
     put: Speed,
     get: Speed,
-    /// Directly to and from the fragment holders.
+    /// `direct_put` and `direct_get` contact the fragment holders directly.
     direct_put: Speed,
     direct_get: Speed,
 }
@@ -116,7 +116,7 @@ async fn measure(site: &Site<'_>, work: &WorkArguments, output: Output) -> Outco
 
     let put_plain = run.copy(plain.as_ref(), "storing a plain copy", PlainCopy::put).await?;
     let (put, get) = run.put_and_get(&through_node, 0, "through a node").await?;
-    // New keys, so that the nodes do not collect overwritten values during the measurement.
+    // Use new keys, so that overwrites do not cause fragment GC during the measurement.
     let (direct_put, direct_get) = run.put_and_get(&bucket, work.count, "directly").await?;
     let get_plain = run.copy(plain.as_ref(), "reading a plain copy", PlainCopy::get).await?;
     for number in 0..2 * work.count {
@@ -143,7 +143,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Stores values, numbered from `first` on, and reads them.
+    /// Stores values with key numbers starting at `first`, then reads them back.
     async fn put_and_get(&self, bucket: &Bucket, first: u64, how: &str) -> Outcome<(Speed, Speed)> {
         let put = |number, value| put(bucket.clone(), first + number, value);
         let get = |number, value| get(bucket.clone(), first + number, value);

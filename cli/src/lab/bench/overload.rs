@@ -120,7 +120,7 @@ impl OverloadLoad {
         self.calm / 4
     }
 
-    /// How long each measurement of the peak takes: whole seconds, and enough for a mean.
+    /// The duration of each peak measurement: a whole number of seconds, and long enough to average over.
     fn peak_time(&self) -> Duration {
         Duration::from_secs((self.calm.as_secs() / 2).max(SECONDS_MIN))
     }

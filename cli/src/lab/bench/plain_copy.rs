@@ -53,7 +53,7 @@ impl PlainCopy {
     /// Starts the server thread, which stores files in `directory` and ends with the process. Both sides use this node's certificate.
     ///
     /// # Errors
-    /// Unavailable when there is no thread, socket or connection.
+    /// Unavailable if the server cannot be started or connected to.
     pub(crate) async fn start(
         transport: Transport,
         node: NodeId,
@@ -74,7 +74,7 @@ impl PlainCopy {
         self.ask(number, value, SYNCED).await.map_err(|error| failed("cannot be stored", &*error))
     }
 
-    /// Reads what was stored, and compares it.
+    /// Reads a file back and compares it with `value`.
     pub(crate) async fn get(self, number: u64, value: Bytes) -> Outcome<()> {
         let read = self.ask(number, Bytes::new(), &value).await;
         read.map_err(|error| failed("cannot be read", &*error))

@@ -20,7 +20,7 @@ const DIGITS: u8 = 3;
 /// The longest latency in the histograms, in microseconds: more than any deadline.
 const LONGEST_US: u64 = 600_000_000;
 
-/// The kind of failures that were refused as overloaded.
+/// The failure kind of a request that was rejected as overloaded.
 pub(crate) const OVERLOADED: &str = "Overloaded";
 
 /// An empty histogram of microseconds.
@@ -37,7 +37,7 @@ pub(crate) struct Tally {
     pub(crate) in_time: u64,
     /// Failures by kind.
     pub(crate) failures: BTreeMap<String, u64>,
-    /// Latencies of refusals as overloaded.
+    /// Latencies of requests that were rejected as overloaded.
     pub(crate) refusals: Histogram<u64>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Second {
     /// Successes that missed their deadline.
     pub(crate) late: u64,
     pub(crate) failed: u64,
-    /// Failures that were answered as overloaded.
+    /// How many of the failures were overload rejections.
     pub(crate) refused: u64,
     pub(crate) p50_ms: f64,
     pub(crate) p99_ms: f64,
@@ -68,18 +68,18 @@ pub(crate) struct Second {
 }
 
 impl Second {
-    /// Successes in time.
+    /// Goodput: the successes that met their deadline.
     pub(crate) fn good(&self) -> u64 {
         self.done - self.late
     }
 
-    /// The fraction that failed or was late.
+    /// The fraction of operations that failed or were late.
     pub(crate) fn lost(&self) -> f64 {
         (self.failed + self.late) as f64 / (self.done + self.failed).max(1) as f64
     }
 }
 
-/// The median; 0 when there is none.
+/// The median, or 0 for an empty list.
 pub(crate) fn median(mut of: Vec<f64>) -> f64 {
     of.sort_by(f64::total_cmp);
     of.get(of.len() / 2).copied().unwrap_or(0.0)
@@ -95,7 +95,7 @@ struct State {
     seconds: Vec<Second>,
     current: Histogram<u64>,
     last: Option<Instant>,
-    /// When a write succeeded last, or the measured time began.
+    /// The time of the last successful write; initially the start of the measurement.
     last_write: Instant,
     /// The longest time without a successful write.
     write_gap: Duration,
@@ -106,13 +106,13 @@ struct State {
 pub(crate) struct Recorder {
     from: Instant,
     until: Option<Instant>,
-    /// How long a success may take.
+    /// The latency above which a success counts as late.
     within_us: u64,
     state: Mutex<State>,
 }
 
 impl Recorder {
-    /// Counts operations that are due from `from` on. Without `until` the measured time ends with the last operation.
+    /// Records operations that are scheduled at or after `from`. Without `until`, the measurement ends with the last operation.
     pub(crate) fn new(from: Instant, until: Option<Instant>) -> Recorder {
         let state = State {
             tallies: BTreeMap::new(),
@@ -125,7 +125,7 @@ impl Recorder {
         Recorder { from, until, within_us: LONGEST_US, state: Mutex::new(state) }
     }
 
-    /// A success that takes longer is late.
+    /// Sets the latency above which a success counts as late.
     pub(crate) fn within(mut self, time: Duration) -> Recorder {
         self.within_us = u64::try_from(time.as_micros()).unwrap_or(LONGEST_US);
         self
@@ -190,13 +190,13 @@ impl Recorder {
         state.seconds.iter().map(|second| second.done).sum()
     }
 
-    /// The longest time without a write that succeeded, up to a moment.
+    /// The longest time without a successful write, including the time from the last one to `until`.
     pub(crate) fn write_gap(&self, until: Instant) -> Duration {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.write_gap_at(until)
     }
 
-    /// The measured time, and the results.
+    /// Returns the duration of the measurement, the results per kind of operation, and the results per second.
     pub(crate) fn finish(self) -> (Duration, BTreeMap<Operation, Tally>, Vec<Second>) {
         let mut state = self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
         let end = self.until.or(state.last).unwrap_or(self.from);
@@ -211,7 +211,7 @@ impl State {
         self.write_gap.max(now.saturating_duration_since(self.last_write))
     }
 
-    /// Begins a second, if it has not begun. Seconds in which no operation ended are empty.
+    /// Extends `seconds` up to the given second. Seconds in which no operation ended stay empty.
     fn reach(&mut self, second: usize) {
         while self.seconds.len() <= second {
             self.close_second();

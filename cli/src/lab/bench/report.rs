@@ -21,7 +21,7 @@ use crate::terminal::output::{Output, units};
 /// The timeout for a node's metrics.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The version of what `--json` prints.
+/// The version of the `--json` document.
 pub(super) const FORMAT: u32 = 1;
 
 pub(super) fn read_again(check: &Check) -> String {
@@ -39,7 +39,7 @@ pub(super) fn number(value: Option<f64>, digits: usize) -> String {
     value.map_or_else(|| "not known".to_owned(), |value| format!("{value:.digits$}"))
 }
 
-/// The first fields of a report on one cluster.
+/// The fields that all reports on a single cluster share.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Header {
     format: u32,
@@ -72,7 +72,7 @@ pub(crate) struct RunReport {
 }
 
 impl RunReport {
-    /// The page of `--html`: `page.js` draws this report.
+    /// The HTML report for `--html`, which `page.js` renders in the browser.
     pub(crate) fn page(&self) -> String {
         let mut document = json!(self);
         for (position, workload) in self.workloads.iter().enumerate() {
@@ -88,7 +88,7 @@ pub(crate) struct Settings {
     pub(crate) workload: Workload,
     pub(crate) distribution: Distribution,
     pub(crate) in_flight: u32,
-    /// Operations a second of an open loop; `None`: a closed loop.
+    /// Operations per second of an open loop, or `None` for a closed loop.
     pub(crate) rate: Option<u64>,
     pub(crate) connections: u16,
     pub(crate) keys: u64,
@@ -169,13 +169,13 @@ pub(crate) struct Report {
     pub(crate) operations: Vec<OperationReport>,
     pub(crate) over_time: Vec<SecondReport>,
     pub(crate) servers: Costs,
-    /// What the nodes used in each second.
+    /// The nodes' resource use in each second.
     pub(crate) servers_over_time: Vec<Look>,
     /// CPU cores used by the generator. Near 1, it was the bottleneck.
     pub(crate) generator_cores: f64,
     /// Operations of an open loop that were scheduled but never sent.
     pub(crate) unbegun: u64,
-    /// How often a drawn key was being written, so that another was drawn.
+    /// How often a key had to be redrawn because the chosen one had a write in flight or was cooling down.
     pub(crate) redrawn: u64,
     /// Writes that first had to read their key's context.
     pub(crate) read_again: u64,
@@ -219,17 +219,17 @@ impl Report {
         }
     }
 
-    /// Successes of all operations.
+    /// The number of successful operations of all kinds.
     pub(crate) fn succeeded(&self) -> u64 {
         self.operations.iter().map(|operation| operation.count).sum()
     }
 
-    /// Successes of all operations a second.
+    /// Successful operations of all kinds, per second.
     pub(crate) fn per_second(&self) -> f64 {
         self.operations.iter().map(|operation| operation.per_second).sum()
     }
 
-    /// Answers a second, including failures: the work of the nodes.
+    /// Operations per second including failed ones, which also cost the nodes work.
     pub(crate) fn answered_per_second(&self) -> f64 {
         let failed: u64 = self.over_time.iter().map(|second| second.failed).sum();
         self.per_second() + if self.seconds > 0.0 { failed as f64 / self.seconds } else { 0.0 }
@@ -351,7 +351,7 @@ pub(crate) mod samples {
         Look { at_seconds, nodes: BTreeMap::from(nodes) }
     }
 
-    /// A run of that one workload.
+    /// A run whose only workload is `report()`.
     pub(crate) fn run() -> RunReport {
         RunReport {
             header: Header { cluster: "test <&>".to_owned(), ..Header::default() },
@@ -365,14 +365,14 @@ pub(crate) mod samples {
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Cost {
     pub(crate) cpu_cores: Option<f64>,
-    /// Syncs that writes waited for, a second.
+    /// The rate of commit syncs, which are the disk syncs that writes wait for.
     pub(crate) syncs_per_second: Option<f64>,
     pub(crate) sync_p50_ms: Option<f64>,
     pub(crate) sync_p99_ms: Option<f64>,
     /// The fraction of time that a node spent in these syncs.
     pub(crate) sync_share: Option<f64>,
     pub(crate) records_per_sync: Option<f64>,
-    /// Bytes in memory at the end.
+    /// Resident memory at the later sample.
     pub(crate) resident_bytes: Option<f64>,
     pub(crate) peer_bytes_per_second: Option<f64>,
     /// The index backlog at the end, in records.
@@ -414,7 +414,7 @@ impl Costs {
     }
 }
 
-/// Differences of counters.
+/// The change in the metrics between two samples. `resident` and `backlog` are gauges, taken from the later sample.
 #[derive(Debug, Clone, Default)]
 struct Span {
     cpu: f64,
@@ -483,7 +483,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// One day of samples.
 const MAX_SAMPLES: usize = 86_400;
 
-/// One node in one second.
+/// One node's resource use during one second.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Use {
     /// Records not yet indexed at the end of the second.
@@ -491,12 +491,12 @@ pub(crate) struct Use {
     /// `None` if the system does not report it.
     pub(crate) resident_bytes: Option<u64>,
     pub(crate) cpu_cores: f64,
-    /// Syncs that writes waited for.
+    /// The rate of commit syncs.
     pub(crate) syncs_per_second: f64,
     pub(crate) sync_p99_ms: Option<f64>,
 }
 
-/// All nodes in one second.
+/// The resource use of all nodes during one second.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Look {
     /// Seconds since the measured time began.
@@ -527,7 +527,7 @@ impl Look {
     }
 }
 
-/// Samples the nodes every second until it is dropped. Seconds without an answer of a node are left out.
+/// Samples the nodes every second until the future is dropped. A sample omits the nodes that did not answer.
 pub(crate) async fn follow(client: &Client, from: Instant, first: &Moment, looks: &mut Vec<Look>) {
     let mut earlier = first.clone();
     let mut next = from + INTERVAL;

@@ -64,7 +64,7 @@ async fn measure(site: &Site<'_>, options: &RunArguments, output: Output) -> Out
     Ok(RunReport { header: Header::of(site, &bench.clients[0]), workloads, check })
 }
 
-/// Time allowed for operations to finish after the measurement; longer than any deadline. An open loop still starts overdue ones.
+/// Time allowed for operations to finish after the measurement; longer than the default deadline. An open loop still starts overdue ones.
 const DRAIN: Duration = Duration::from_secs(15);
 
 /// Runs one workload.
@@ -134,7 +134,7 @@ async fn drain(workers: &mut JoinSet<()>, work: &Work) -> u64 {
         return 0;
     }
     let unbegun = work.pace.stop();
-    // The others end by their deadlines.
+    // Operations that have already started end by their deadlines.
     while workers.join_next().await.is_some() {}
     unbegun
 }
@@ -168,7 +168,7 @@ impl Speed {
     }
 }
 
-/// Waits until the measured time is over or, when operations are counted, until all have ended.
+/// Waits until the measured time is over or, with `--count`, until all operations have ended.
 async fn wait(
     workers: &mut JoinSet<()>,
     work: &Work,

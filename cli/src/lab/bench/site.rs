@@ -22,7 +22,7 @@ pub(crate) struct Site<'a> {
     output: Output,
 }
 
-/// Runs `work` in a cluster. One that was started for it is stopped afterwards, even after an error.
+/// Runs `work` on the selected cluster. A temporary cluster is stopped afterwards, even after an error.
 pub(crate) async fn at_site<T>(
     place: Place<'_>,
     output: Output,
@@ -107,7 +107,7 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// The processes of the nodes that were started for the run, by name.
+    /// The process ids of a temporary cluster's nodes, by node name.
     pub(crate) fn pids(&self) -> BTreeMap<String, u32> {
         let Some(own) = self.own else { return BTreeMap::new() };
         let nodes = own.nodes().iter().enumerate();
@@ -145,7 +145,7 @@ impl<'a> Site<'a> {
         Ok(clients)
     }
 
-    /// The transport to nodes that were started for the run, if they have certificates.
+    /// The encrypted transport to a temporary cluster, or `None` for plaintext.
     fn secured_by(&self) -> Option<Transport> {
         match self.place.cluster.transport {
             Carrier::Quic => Some(Transport::Quic),

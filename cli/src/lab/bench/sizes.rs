@@ -53,14 +53,14 @@ struct Medians {
     p99_ms: f64,
     /// CPU time, summed over all nodes.
     cpu_us_per_operation: Option<f64>,
-    /// The mean of the nodes.
+    /// Averaged over the nodes.
     resident_bytes_per_node: Option<f64>,
     /// The rate, divided by that of the first size in the same turn.
     ratio: f64,
 }
 
 impl Medians {
-    /// `first` holds the same turns of the first size.
+    /// `first` is the baseline: the reports of the same turns on the smallest size.
     fn of(turns: &[Report], first: &[Report]) -> Medians {
         let rates = |turns: &[Report]| turns.iter().map(Report::per_second).collect::<Vec<_>>();
         let p99 = |turn: &Report| {
@@ -89,10 +89,10 @@ fn ratio(rates: &[f64], first: &[f64]) -> f64 {
     median(rates.iter().zip(first).map(|(rate, first)| rate / first).collect())
 }
 
-/// Loads each cluster as its arguments in `each` say, and compares them. There is at least one.
+/// Loads each cluster with the corresponding arguments in `each`, and compares the clusters. Requires at least one cluster.
 ///
 /// # Errors
-/// Unavailable when keys cannot be written or read, or nothing of a workload succeeded.
+/// Unavailable if keys cannot be written or read, or no operation of a workload succeeds.
 async fn measure(
     clusters: &[LocalCluster],
     each: &[RunArguments],
@@ -114,7 +114,7 @@ async fn measure(
                 if output.is_watched() {
                     output.remark(&format!("{name} on {keys}, turn {turn} of {TURNS}"));
                 }
-                // With the same seed a turn would ask for the keys that the last one left in the caches.
+                // Vary the seed, or this turn would request the keys that the previous one left in the caches.
                 let mut bench = bench.over(bench.clients.clone(), bench.deadline);
                 let load = &mut bench.options.load;
                 load.seed = load.seed.wrapping_add(size.reports.len() as u64);
@@ -235,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_compared_with_that_of_its_own_turn() {
-        // The medians of the rates, 100 and 200, would say 0.5.
+        // Dividing the medians of the rates, 100 and 200, would give 0.5.
         assert_eq!(ratio(&[75.0, 100.0, 300.0], &[100.0, 200.0, 400.0]), 0.75);
     }
 }

@@ -38,7 +38,7 @@ const WORKER_STARTUP: Duration = Duration::from_micros(20);
 pub(crate) struct Load {
     /// Operations per second of an open loop, or `None` for a closed loop.
     pub(crate) rate: Option<u64>,
-    /// The most operations in flight.
+    /// The maximum number of concurrent operations.
     pub(crate) in_flight: u32,
     /// The latency limit for counting towards goodput, measured from an operation's scheduled time.
     #[serde(skip)]
@@ -69,7 +69,7 @@ pub(crate) struct Phase {
     pub(crate) refused_p99_ms: f64,
     /// The longest time without a write that succeeded, in milliseconds.
     pub(crate) write_gap_ms: f64,
-    /// The longest that each worker waited for an operation, in milliseconds, ascending.
+    /// The duration of each worker's slowest operation, in milliseconds, sorted in ascending order.
     #[serde(skip)]
     pub(crate) waits_ms: Vec<f64>,
     /// The p99 latency of successes.
@@ -107,7 +107,7 @@ impl Phase {
         sum as f64 / self.seconds.len().max(1) as f64
     }
 
-    /// How many operations were due in the measured time; 0 for a closed loop, in which none is due.
+    /// The number of operations scheduled in the measured time; 0 for a closed loop, which has no schedule.
     pub(crate) fn offered(&self) -> u64 {
         self.load.rate.unwrap_or(0) * self.seconds.len() as u64
     }
@@ -218,10 +218,10 @@ impl Running {
     }
 }
 
-/// The most keys of one scan, as in YCSB's workload E.
+/// The maximum number of keys per scan, as in YCSB's workload E.
 const SCAN_KEYS: u32 = 100;
 
-/// How much longer than its deadline a write counts as in flight: the time to send and read it on overloaded machines.
+/// A write counts as in flight for this long after its deadline, because overloaded machines may be slow to send and receive it.
 const IN_FLIGHT_MARGIN: Duration = Duration::from_secs(1);
 
 /// The failure kind of a definite not-found for an acknowledged key.
@@ -237,7 +237,7 @@ pub(crate) struct Work {
     keys: Arc<Keys>,
     value: Bytes,
     options: KeyArguments,
-    /// How many owners a key has.
+    /// The bucket's replication factor, if known.
     owners: Option<u8>,
     /// How long a key is not written after a write with unknown outcome.
     cooldown: Duration,
@@ -247,7 +247,7 @@ pub(crate) struct Work {
     pub(crate) read_again: AtomicU64,
     /// Reads that found siblings.
     pub(crate) siblings: AtomicU64,
-    /// The longest that each worker waited for an operation, in milliseconds.
+    /// The duration of each worker's slowest operation, in milliseconds.
     pub(crate) waits: Mutex<Vec<f64>>,
 }
 
@@ -556,7 +556,7 @@ impl OpenLoop {
     }
 }
 
-/// When the operation of this number is due.
+/// The scheduled time of operation `number`, relative to the start.
 fn due_time(number: u64, rate: u64) -> Duration {
     let ns = u128::from(number) * 1_000_000_000 / u128::from(rate);
     Duration::from_nanos(u64::try_from(ns).unwrap_or(u64::MAX))

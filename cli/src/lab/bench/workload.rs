@@ -47,13 +47,13 @@ pub(crate) enum Workload {
 pub(crate) enum Operation {
     /// Get a key.
     Read,
-    /// Overwrite a key under the context of the last reply for it.
+    /// Overwrite a key, using the context of its last reply.
     Update,
-    /// Put a key that is not there yet.
+    /// Put a new key.
     Insert,
-    /// List keys from a key on, and get their values.
+    /// List keys from a random starting key, and get their values.
     Scan,
-    /// Get a key, then overwrite it under the context that came with it.
+    /// Read-modify-write: get a key, then overwrite it using the returned context.
     Modify,
 }
 
@@ -82,7 +82,7 @@ impl Operation {
 pub(crate) struct Mix([u8; 5]);
 
 impl Mix {
-    /// Whether keys that exist are written.
+    /// Whether the mix overwrites existing keys.
     pub(crate) fn overwrites(self) -> bool {
         self.0[1] + self.0[4] > 0
     }
@@ -138,20 +138,20 @@ impl Workload {
     }
 }
 
-/// What is known of a key from its last reply.
+/// The generator's knowledge of a key's context.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Known {
-    /// Nothing: it has to be read before it is written.
+    /// The context is unknown, so the key must be read before it is written.
     #[default]
     Nothing,
-    /// The outcome of its last write is not known: it has to be read from all owners before it is written.
+    /// The last write was indeterminate, so the key must be read from all owners before it is written.
     Doubt,
     /// This context covers all the key's versions.
     Context(Context),
 }
 
 impl Known {
-    /// From the context of a reply. Its bytes are copied, because they are a slice of a large buffer.
+    /// Copies a reply's context. The original is a slice of a large buffer, which it would keep alive.
     pub(crate) fn of(context: Option<&Context>) -> Known {
         match context {
             Some(context) if !context.is_empty() => {
@@ -167,7 +167,7 @@ const COOLING_SHARE: usize = 4;
 
 #[derive(Debug, Default)]
 struct State {
-    /// One for each key that may be overwritten.
+    /// Indexed by key number. Empty if no workload overwrites keys.
     known: Vec<Known>,
     /// Keys that have a write in flight or are cooling down.
     busy: BTreeSet<u64>,
@@ -177,7 +177,7 @@ struct State {
     given: u64,
     /// New keys that are not acknowledged yet.
     pending: BTreeSet<u64>,
-    /// New keys whose put failed: they may be there or not.
+    /// New keys whose put failed, so they may or may not exist.
     doubtful: BTreeSet<u64>,
     redrawn: u64,
 }
@@ -187,7 +187,7 @@ struct State {
 pub(crate) struct Keys {
     /// The initial number of keys.
     loaded: u64,
-    /// Makes the new keys of this run differ from those of others.
+    /// A random suffix that distinguishes this run's new keys from those of other runs.
     run: u32,
     state: Mutex<State>,
 }
@@ -238,7 +238,7 @@ impl Keys {
         }
     }
 
-    /// A key's write has ended.
+    /// Releases a reserved key and stores its context, if known.
     pub(crate) fn written(&self, key: u64, known: Known) {
         let mut state = self.state();
         state.busy.remove(&key);
@@ -258,7 +258,7 @@ impl Keys {
         }
     }
 
-    /// A key was loaded.
+    /// Stores the context from a key's initial write.
     pub(crate) fn loaded(&self, key: u64, known: Known) {
         if let Some(place) = self.state().known.get_mut(key as usize) {
             *place = known;
@@ -274,7 +274,7 @@ impl Keys {
         key
     }
 
-    /// A new key's put has ended.
+    /// Records the result of a new key's put. `is_certain` means that the put was acknowledged.
     pub(crate) fn inserted(&self, key: u64, is_certain: bool) {
         let mut state = self.state();
         state.pending.remove(&key);
@@ -283,7 +283,7 @@ impl Keys {
         }
     }
 
-    /// How often a key was drawn that was being written, and another was drawn instead.
+    /// How often a key had to be redrawn because the chosen one had a write in flight or was cooling down.
     pub(crate) fn redrawn(&self) -> u64 {
         self.state().redrawn
     }
@@ -293,7 +293,7 @@ impl Keys {
         self.state().given
     }
 
-    /// Whether the key of a given number must be there.
+    /// Whether the key must exist: its first put is not pending and has not failed.
     pub(crate) fn is_certain(&self, key: u64) -> bool {
         let state = self.state();
         !state.doubtful.contains(&key) && !state.pending.contains(&key)
@@ -311,13 +311,13 @@ impl State {
         }
     }
 
-    /// Keys below this number have been acknowledged, or have failed.
+    /// The lowest key number whose first put has not finished. Reads use only the keys below it.
     fn readable(&self) -> u64 {
         self.pending.first().copied().unwrap_or(self.given)
     }
 }
 
-/// YCSB's exponent.
+/// The exponent of YCSB's Zipfian distribution.
 const EXPONENT: f64 = 0.99;
 
 /// How keys are drawn.
@@ -333,7 +333,7 @@ pub(crate) enum Distribution {
 }
 
 impl Distribution {
-    /// Draws one of `keys` keys, which are numbered by age.
+    /// Draws a key number below `keys`. Newer keys have higher numbers.
     pub(crate) fn draw(self, keys: u64, random: &mut SmallRng) -> u64 {
         assert!(keys > 0, "there is at least one key");
         match self {
@@ -344,7 +344,7 @@ impl Distribution {
     }
 }
 
-/// Draws a rank from 0; lower ranks are more likely.
+/// Draws a zero-based Zipfian rank; lower ranks are more likely.
 fn rank(keys: u64, random: &mut SmallRng) -> u64 {
     let zipf = Zipf::new(keys as f64, EXPONENT).expect("there are keys, and the exponent is fixed");
     (zipf.sample(random) as u64).clamp(1, keys) - 1

@@ -35,7 +35,7 @@ pub(super) struct Director {
     cluster: LocalCluster,
     relay: Relay,
     state: Rc<RunState>,
-    /// How each node is started next.
+    /// The binary and options for each node's next start.
     launches: Vec<Launch>,
     /// The most recent layout change. The next one waits for it.
     change: Option<JoinHandle<()>>,

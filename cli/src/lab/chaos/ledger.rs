@@ -38,7 +38,7 @@ pub(super) struct Written {
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) shown: Shown,
-    /// Whether "not found" would be certain.
+    /// Whether an empty result is a definite not-found.
     pub(super) is_complete: bool,
     pub(super) context: Option<Context>,
 }
@@ -66,7 +66,7 @@ struct Write {
 #[derive(Debug, Default)]
 struct KeyHistory {
     writes: BTreeMap<WriteId, Write>,
-    /// The context of the last reply, with the versions that came with it.
+    /// The context of the last reply, and the dots of the versions in that reply.
     context: Option<(Context, Vec<Dot>)>,
 }
 
@@ -84,7 +84,7 @@ impl KeyHistory {
 struct Reading {
     /// Describes one missing write.
     lacks: Option<String>,
-    /// No delayed duplicate of a retried write can have replaced the missing write.
+    /// False if a delayed duplicate of a retried write may have replaced the missing write.
     is_certain: bool,
 }
 
@@ -147,7 +147,7 @@ impl Ledger {
         Some(context)
     }
 
-    /// The dot of the last write of a key that was acknowledged before a time.
+    /// The dot of the key's last write that was acknowledged before `at_us`.
     pub(super) fn latest(&self, key: u16, at_us: i64) -> Option<Dot> {
         let writes = self.histories[usize::from(key)].acknowledged_before(at_us);
         writes.filter_map(|(_, write)| write.acknowledged).max().map(|(_, dot)| dot)
@@ -306,7 +306,7 @@ impl Ledger {
         Ok(Reading { is_certain: !writes().any(|write| write.was_repeated), lacks })
     }
 
-    /// All requests, and the number of keys that lost a write with their disks.
+    /// Returns all requests, and the number of keys that lost a write because the scenario destroyed disks.
     pub(super) fn sum_up(&self) -> (Vec<Sighting>, u64) {
         (
             self.sightings.values().map(|(sighting, _)| sighting.clone()).collect(),
@@ -343,7 +343,7 @@ mod tests {
         Dot::new(Actor(1), id.into())
     }
 
-    /// Request `id` takes from `10 * id` to 5 later.
+    /// Records request `id`, which starts at `10 * id` µs and takes 5 µs. Returns the violated property, if any.
     fn ask(ledger: &mut Ledger, id: u32, ended: Ended) -> Option<Property> {
         let is_write = !matches!(ended, Ended::Found(_));
         let request = Request { id, at_us: 0, key: 0, is_write, has_context: true };

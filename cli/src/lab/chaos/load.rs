@@ -210,13 +210,13 @@ async fn send(
     error.map_or(Ok(()), Err)
 }
 
-/// Writes each key once, when every node knows the bucket.
+/// The initial load: writes each key once.
 pub(super) async fn fill(
     client: &Client,
     state: &Rc<RunState>,
     loading: &[Request],
 ) -> Outcome<()> {
-    // A node that does not know the bucket yet would refuse its writes.
+    // Give the bucket time to reach every node. A node that does not know it yet would reject the writes.
     sleep(Duration::from_secs(1)).await;
     let options =
         SendOptions { deadline: TIMEOUT, r: state.scenario.r, strict: false, resume: None };

@@ -20,10 +20,10 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
-/// More than any packet of a node.
+/// Larger than any packet that a node sends.
 const PACKET_BYTES: usize = 65_536;
 
-/// Buffers packets while the relay is not scheduled. As large as a node's receive buffer.
+/// The socket receive buffer, which holds packets while the relay's thread waits for a CPU. A node's buffer has the same size.
 const BUFFER_BYTES: usize = 4 << 20;
 
 /// How a link treats packets.
@@ -121,7 +121,7 @@ impl Drop for Relay {
 fn socket() -> io::Result<Arc<UdpSocket>> {
     let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     socket.set_nonblocking(true)?;
-    // The system may grant less.
+    // The kernel may grant a smaller buffer.
     let _ = socket2::SockRef::from(&socket).set_recv_buffer_size(BUFFER_BYTES);
     UdpSocket::from_std(socket).map(Arc::new)
 }

@@ -167,7 +167,7 @@ impl Watch {
         self.ids.iter().position(|id| *id == node).unwrap_or(0)
     }
 
-    /// Waits until the initial load is fully replicated, then resets the record.
+    /// Waits until the sampled keys are fully replicated after the initial load, then discards the measurements so far.
     pub(super) async fn settle(&mut self) -> Outcome<()> {
         let end = Instant::now() + COMPLETE_WITHIN;
         while self.look(KEYS_SAMPLED, FINAL_TIMEOUT).await.is_none_or(|look| !look.is_complete) {
@@ -243,7 +243,7 @@ impl Watch {
     async fn poll(&mut self, patience: Duration) {
         let next = self.state.instant((self.state.now_us() / LOOK_EVERY_US + 1) * LOOK_EVERY_US);
         let mut look = self.look(KEYS_SAMPLED, patience).await;
-        // The sample would usually miss the last few keys that need repair.
+        // Confirm recovery with a larger sample: the normal one would usually miss the last few keys that need repair.
         let was_repairing = self.record.looks.last().is_some_and(|it| !it.is_complete);
         if was_repairing && look.as_ref().is_some_and(|it| it.is_complete) {
             look = self.look(KEYS_WATCHED, patience).await;
@@ -290,7 +290,7 @@ impl Watch {
         let is_silent = statuses.contains(&None)
             && running.len() == self.nodes_where(|it| it != NodeState::Gone).len();
         let was_complete = self.record.looks.last().is_some_and(|look| look.is_complete);
-        // A node that is briefly slow has lost no data.
+        // Discard the sample if a node of a healthy cluster merely missed the short timeout: it has lost no data.
         let is_hiccup = is_silent && was_complete && patience < FINAL_TIMEOUT;
         Some(Look {
             at_us,
@@ -302,7 +302,7 @@ impl Watch {
         })
     }
 
-    /// Counts the running nodes that hold a key's latest settled write. The flag says that an owner lacks it and can still get it.
+    /// Returns the key, how many running nodes hold its latest settled write, and whether an owner lacks that write but can still get it.
     fn copies(&mut self, key: u16, report: &KeyReport, settled_us: i64) -> Option<(u16, u8, bool)> {
         let wipes = self.state.wipes.borrow().clone();
         for replica in report.testimonies.iter().filter(|_| !report.has_gaps) {

@@ -21,7 +21,7 @@ use crate::lab::local::ready::wait_until_ready;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Step, units};
 
-/// Writes of the load.
+/// The total number of writes, across all writers.
 const WRITES: u32 = 3_000;
 
 /// The node is killed after this many replies.
@@ -30,7 +30,7 @@ const WRITES_BEFORE: u32 = WRITES / 3;
 /// Clients that write at the same time.
 const WRITERS: u32 = 32;
 
-/// Which node dies.
+/// The position of the node to kill.
 const VICTIM: usize = 1;
 
 /// The writes made around the crash, with their results.
@@ -105,7 +105,7 @@ impl Crash {
         Ok(Crash { victim: VICTIM, victim_name, writes })
     }
 
-    /// Reads every key of the load while the node is down, and compares it with the answers.
+    /// Reads every written key while the node is down, and checks the result against the reply to its write.
     pub(super) async fn account(&mut self, demo: &Demo) -> Outcome<Account> {
         let step = Step::begin(demo.output, "verify every write", self.writes.len() as u64);
         let mut account = Account::default();
@@ -150,7 +150,7 @@ impl Crash {
     }
 }
 
-/// One write, and what its client was told.
+/// Sends one write and classifies its reply.
 async fn write(demo: &Demo, key: String, value: String) -> Write {
     let (key, value) = (Bytes::from(key), Bytes::from(value));
     let (reply, attempts) = match demo.bucket.put(key.clone(), value.clone()).send().await {
@@ -161,7 +161,7 @@ async fn write(demo: &Demo, key: String, value: String) -> Write {
     Write { key, value, reply, attempts }
 }
 
-/// What a read of a write's key sees. Keys are written once, so anything but the value or nothing is wrong.
+/// Reads a write back. Each key is written once, so it must either have that value or be absent.
 async fn seen(demo: &Demo, write: &Write) -> Outcome<Seen> {
     let read = demo.bucket.get(write.key.clone()).send().await;
     let read = read.map_err(|error| {
@@ -174,10 +174,10 @@ async fn seen(demo: &Demo, write: &Write) -> Outcome<Seen> {
     })
 }
 
-/// What the client was told about a write.
+/// The outcome of a write, as reported to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// Durable on as many nodes as asked.
+    /// Durable on a write quorum.
     Acknowledged,
     /// Not applied anywhere.
     NotApplied,
@@ -185,21 +185,21 @@ pub(crate) enum Reply {
     Uncertain,
 }
 
-/// What a later read saw.
+/// The result of reading a write back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Seen {
     /// Exactly the bytes that were written.
     Same,
     /// Other bytes, or several values.
     Other,
-    /// Nothing.
+    /// The key was not found.
     Absent,
 }
 
 /// Counts the writes by their reply and by the result of reading them back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Account {
-    /// Writes that were begun.
+    /// The total number of writes.
     pub(crate) writes: u64,
     /// Writes that needed more than one attempt.
     pub(crate) retried: u64,
@@ -211,7 +211,7 @@ pub(crate) struct Account {
     pub(crate) refused_found: u64,
     pub(crate) uncertain_found: u64,
     pub(crate) uncertain_absent: u64,
-    /// Found with bytes that nobody wrote there.
+    /// Found with a different value, or with siblings.
     pub(crate) wrong_bytes: u64,
 }
 
@@ -232,7 +232,7 @@ impl Account {
         *column += 1;
     }
 
-    /// Whether no answer was wrong.
+    /// Whether every read was consistent with the reply to its write.
     pub(crate) fn is_kept(&self) -> bool {
         self.acknowledged_lost == 0 && self.refused_found == 0 && self.wrong_bytes == 0
     }
@@ -249,31 +249,31 @@ impl Account {
         self.refused_absent + self.refused_found
     }
 
-    /// The sum of all columns. It must equal the number of writes.
+    /// The sum of all outcome counts. It must equal the number of writes.
     pub(crate) fn accounted(&self) -> u64 {
         self.acknowledged() + self.not_applied() + self.uncertain() + self.wrong_bytes
     }
 }
 
-/// How long the last repairs may take after the last read was answered.
+/// How long to wait for the restarted node to answer, and for read repair to finish.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How often the node is asked.
+/// The polling interval.
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// How the restarted node caught up.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct RepairReport {
     pub(super) node: String,
-    /// Keys of this demo that it owns.
+    /// How many of the demo's keys the node owns.
     pub(super) owns: u64,
-    /// Keys that it held when it came back.
+    /// The node's key count right after its restart.
     pub(super) held_at_return: u64,
-    /// Keys that it held after everything was read once.
+    /// The node's key count after every key was read once.
     pub(super) held_after_reads: u64,
 }
 
-/// Restarts the node, reads every key, and waits until the node holds all it owns.
+/// Restarts the node, reads every key, and waits until the node holds as many keys as it owns.
 pub(super) async fn catch_up(
     demo: &Demo,
     cluster: &mut LocalCluster,

@@ -24,7 +24,7 @@ const MAX_BYTES: u64 = 64 << 20;
 /// The maximum number of directory entries examined, including skipped ones.
 const MAX_ENTRIES: usize = 20_000;
 
-/// The beginning of the files' keys.
+/// The key prefix of all stored files.
 const PREFIX: &str = "files/";
 
 /// One file to store.
@@ -33,7 +33,7 @@ pub(crate) struct TreeFile {
     pub(crate) path: PathBuf,
     /// Its key: the path relative to the root, with slashes.
     pub(crate) key: String,
-    /// Its length when it was found.
+    /// Its length at the time of the directory walk.
     pub(crate) length: u64,
 }
 
@@ -50,7 +50,7 @@ impl TreeFile {
     }
 }
 
-/// What the demo stores.
+/// The files that the demo stores, read into memory.
 #[derive(Debug)]
 pub(crate) struct Sample {
     /// Keys and values.
@@ -58,7 +58,7 @@ pub(crate) struct Sample {
     pub(crate) skipped: Skipped,
 }
 
-/// What was left out, by reason.
+/// Counts of skipped files and directories, by reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Skipped {
     /// Directories called `.git` or `target`.
@@ -67,18 +67,18 @@ pub(crate) struct Skipped {
     pub(crate) links_and_special: u64,
     /// Files over the inline limit.
     pub(crate) too_large: u64,
-    /// Files and directories that could not be read, or whose name is not text.
+    /// Files and directories that could not be read, or whose path is not UTF-8 or too long for a key.
     pub(crate) unreadable: u64,
-    /// Files after the demo's limit of files or bytes was reached.
+    /// Files that would exceed `MAX_FILES` or `MAX_BYTES`.
     pub(crate) over_limit: u64,
     /// Directories on another file system, such as `/proc` below `/`.
     pub(crate) mount_points: u64,
-    /// Directories that were not listed to their end, because the sample was complete.
+    /// Directories that were not fully listed, because the walk had reached a limit.
     pub(crate) unvisited_directories: u64,
 }
 
 impl Skipped {
-    /// The counts that are not zero, in words.
+    /// Formats the non-zero counts.
     pub(crate) fn in_words(&self) -> String {
         let too_large =
             format!("over {}", units::bytes(kvorum_protocol::limits::INLINE_VALUE_BYTES as u64));
@@ -102,7 +102,7 @@ impl Skipped {
     }
 }
 
-/// The files below a root, in order of their paths.
+/// The files below a root, sorted by name. A directory's files come before those of its subdirectories.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tree {
     pub(crate) files: Vec<TreeFile>,

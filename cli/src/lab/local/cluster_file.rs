@@ -93,7 +93,7 @@ impl LocalNode {
         }
     }
 
-    /// Where clients of this machine reach it in plaintext.
+    /// The node's plaintext client endpoint on loopback.
     pub(crate) fn endpoint(&self) -> Endpoint {
         Endpoint::loopback(self.client_port)
     }

@@ -84,7 +84,7 @@ impl NodeProcess {
         Ok(NodeProcess { child, lifeline })
     }
 
-    /// The process id, for as long as it runs.
+    /// The process id, or `None` once the process has been reaped.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.child.id()
     }
@@ -106,7 +106,7 @@ impl NodeProcess {
     /// Sends a signal, unless the process has ended.
     pub(crate) fn signal(&self, signal: rustix::process::Signal) {
         if let Some(pid) = self.pid().and_then(|pid| Pid::from_raw(pid.try_into().ok()?)) {
-            // It may be ending just now.
+            // The process may have just exited.
             let _ = kill_process(pid, signal);
         }
     }
@@ -114,24 +114,24 @@ impl NodeProcess {
     /// Replaces the node's injected disk and clock faults.
     pub(crate) async fn inject(&mut self, fault: Handicap) {
         if let Some(lifeline) = &mut self.lifeline {
-            // A process that has ended is noticed elsewhere.
+            // The write fails if the process has exited, which `LocalCluster::next_exit` reports.
             let _ = lifeline.write_all(format!("{}\n", json!(fault)).as_bytes()).await;
         }
     }
 
-    /// Asks the node to stop, without waiting for it.
+    /// Asks the node to stop by closing its standard input. Does not wait.
     pub(crate) fn ask_to_stop(&mut self) {
         self.lifeline = None;
     }
 
-    /// Kills the process, without waiting for its end.
+    /// Sends SIGKILL without waiting for the process to exit.
     pub(crate) fn start_kill(&mut self) {
         // It may have ended already.
         let _ = self.child.start_kill();
     }
 }
 
-/// This binary, which is also the node's.
+/// The path of the running `kv` binary, which the nodes run too.
 pub(crate) fn own_binary() -> Outcome<PathBuf> {
     std::env::current_exe()
         .map_err(|error| Failure::unavailable(format!("cannot find the running binary: {error}")))
@@ -148,7 +148,7 @@ pub(crate) fn how_it_ended(status: ExitStatus) -> String {
     }
 }
 
-/// Distance from one node's base to the next.
+/// The distance between the base ports of consecutive nodes.
 const STEP: u16 = 10;
 
 /// Attempts to find free ports. Each fails only if one of three random neighbouring ports is in use.
@@ -167,7 +167,7 @@ const PORT_INTERVAL: Duration = Duration::from_millis(50);
 /// Consecutive ports per node.
 pub(crate) const PORTS: u16 = 3;
 
-/// The sockets of one node's ports, which reserve them.
+/// Bound sockets that reserve one node's ports.
 struct Held {
     base: u16,
     _udp: [UdpSocket; 2],
@@ -180,10 +180,10 @@ fn hold(base: u16) -> Result<Held, u16> {
     Ok(Held { base, _udp: [udp(base)?, udp(base + 1)?], _tcp: [tcp(base + 1)?, tcp(base + 2)?] })
 }
 
-/// The bases of `nodes` nodes from `first` on, after a check that all their ports are free.
+/// The base ports of `nodes` nodes, starting at `first`. Checks that all their ports are free.
 ///
 /// # Errors
-/// A failure that names the taken port, or says that the numbers run out of range.
+/// A port is in use or out of range. The failure names the port.
 pub(crate) fn fixed(first: u16, nodes: u16) -> Outcome<Vec<u16>> {
     let last = u32::from(first) + u32::from(STEP) * u32::from(nodes.saturating_sub(1)) + 2;
     if first == 0 || last > u32::from(u16::MAX) {
@@ -226,10 +226,10 @@ fn taken(port: u16, node: &str) -> Failure {
         .detail("port", port)
 }
 
-/// The bases of `nodes` nodes at ports that are free now.
+/// Picks random base ports for `nodes` nodes, among the ports that are currently free.
 ///
 /// # Errors
-/// A failure when the machine has no three free ports in a row left.
+/// Too few runs of three free ports were found within `MAX_ATTEMPTS`.
 pub(crate) fn free(nodes: u16) -> Outcome<Vec<u16>> {
     let mut held: Vec<Held> = Vec::new();
     for _ in 0..MAX_ATTEMPTS {
@@ -237,7 +237,7 @@ pub(crate) fn free(nodes: u16) -> Outcome<Vec<u16>> {
             break;
         }
         let base: u16 = rand::random_range(FREE_PORTS);
-        // One node's UDP port could have the number of another's TCP port, but a cluster assigns each number to one node.
+        // Binding does not detect every overlap, because UDP and TCP ports are separate. A cluster gives each port number to one node.
         if held.iter().all(|other| other.base.abs_diff(base) >= PORTS) {
             held.extend(hold(base).ok());
         }

@@ -25,10 +25,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Lines of a dead node's log that are shown.
 const LOG_LINES: usize = 8;
 
-/// Waits until these nodes are ready. When they are all nodes of the cluster, each must see every other one.
+/// Waits until these nodes answer. If they are the whole cluster, each must also see all the others.
 ///
 /// # Errors
-/// A failure with the end of the log when a node dies meanwhile, or with what is missing when it takes too long.
+/// A node exits, in which case the failure quotes its log, or the nodes are not ready within `TIMEOUT`.
 pub(crate) async fn wait_until_ready(cluster: &mut LocalCluster, nodes: &[usize]) -> Outcome<()> {
     let begun = Instant::now();
     loop {

@@ -71,7 +71,7 @@ impl Stale {
     }
 }
 
-/// The answer for one setting.
+/// The results for one combination of N, R and W.
 #[derive(Debug, Serialize)]
 struct Setting<'a> {
     #[serde(flatten)]

@@ -114,7 +114,7 @@ pub(super) fn summary(plan: &Plan, path: &Path) -> String {
     format!("shrunk to {events}: kv sim run --plan {}", quoted(path.as_os_str().as_encoded_bytes()))
 }
 
-/// Shrinks the seeds of a swarm into a directory.
+/// Shrinks a swarm's failing seeds and writes their plans to `directory`.
 pub(super) fn add(
     directory: &Path,
     violations: &[(u64, Violation)],
@@ -142,7 +142,7 @@ fn play(source: Source) -> Outcome<RunReport> {
 #[derive(Debug, Serialize)]
 struct Replayed {
     file: String,
-    /// Without a planted bug.
+    /// The violation found when the plan runs without its planted bug.
     violation: Option<Violation>,
     /// Whether the plan detects its planted bug; `None` if it names none, or this build lacks the bug.
     shows_bug: Option<bool>,

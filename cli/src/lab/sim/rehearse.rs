@@ -51,7 +51,7 @@ const BYTES: u64 = 32 << 20;
 /// The range of simulated requests a second: enough to expose a fault, and few enough for a run of [`SECONDS`].
 const RATES: (u64, u64) = (100, 2_400);
 
-/// For how long simulated clients work.
+/// The duration of the simulated workload.
 const SECONDS: u64 = 20;
 
 /// The number of keys in the run that measures a change's fixed cost.
@@ -243,7 +243,7 @@ impl ClusterModel {
         let all_us = took_us + (took_us.saturating_sub(fixed_us) as f64 * (times - 1.0)) as u64;
         let records = (simulated.figures.work.copied as f64 * times) as u64;
         let bytes = records * self.record_bytes;
-        // They are copied, and then dropped by their former owners.
+        // Each record counts twice: it is copied to its new owner, and then dropped by its former owner.
         let busy = Duration::from_secs(2 * (records / RECORDS_PER_S).max(bytes / BYTES_PER_S));
         format!(
             "At full size, {} ({}) would move, in about {} if the time scales as in the simulation. Under client load, rebalancing is throttled and may take {}.",
@@ -322,7 +322,7 @@ pub(super) async fn run(options: &RehearseArguments, output: Output) -> Outcome<
     conclude((&answers, &findings), html, output)
 }
 
-/// The first run is the one without a fault.
+/// Summarises the run without a fault, which must be first in `answers`, and the worst results of the other runs.
 fn summary(change: &str, answers: &[Answer]) -> [String; 2] {
     let describe = |answers: &[Answer]| {
         let figures = || answers.iter().map(|answer| &answer.figures);

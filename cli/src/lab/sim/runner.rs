@@ -15,7 +15,7 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::read_text_up_to;
 use crate::terminal::output::{Output, Step, units};
 
-/// The longest plan file: room for all requests of the largest scenario.
+/// The maximum size of a plan file: enough for all requests of the largest scenario.
 const PLAN_BYTES: u64 = 256 << 20;
 
 pub(super) fn read_plan(path: &Path) -> Outcome<Plan> {
@@ -23,7 +23,7 @@ pub(super) fn read_plan(path: &Path) -> Outcome<Plan> {
     Plan::from_json(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
-/// Does `work` for each of the items, on all cores, and returns the results in their order.
+/// Runs `work` on the items in parallel on all cores, and returns the results in the order of the items.
 pub(super) fn on_all_cores<Item: Sync, Done: Send>(
     items: &[Item],
     (output, title): (Output, &str),
@@ -59,7 +59,7 @@ pub(crate) fn refused(error: RunError) -> Failure {
     }
 }
 
-/// Property, time and place, and what was seen.
+/// Formats a violation: its property, time, node, key and description.
 pub(super) fn describe(violation: &Violation) -> String {
     let mut text = format!(
         "{:?} at {}",

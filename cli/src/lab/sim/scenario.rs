@@ -54,7 +54,7 @@ Examples:
 /// The seed of a scenario when none is given.
 pub(crate) const FIRST_SEED: u64 = 1;
 
-/// The longest scenario file: room for as many steps as a scenario may have.
+/// The maximum size of a scenario file: enough for the largest allowed number of steps.
 const SCENARIO_BYTES: u64 = 1 << 20;
 
 fn parsed(name: &str, argument: String, text: &str) -> Outcome<Named> {

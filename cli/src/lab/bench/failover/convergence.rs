@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Metrics summed over all nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Totals {
-    /// Hints, and deliveries in flight.
+    /// Stored hints plus hint deliveries in flight.
     held: f64,
     /// Records transferred by hinted handoff, anti-entropy and rebuilds.
     given: f64,
@@ -58,11 +58,11 @@ impl Totals {
 /// The progress of recovery, in seconds since the node's restart.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Recovery {
-    /// Until the last record was transferred; `None` if the replicas did not converge.
+    /// When the last record was transferred; `None` if the replicas did not converge.
     pub(crate) complete_seconds: Option<f64>,
-    /// Until 99.9 % of the records were transferred.
+    /// When 99.9 % of the records had been transferred.
     pub(crate) nearly_seconds: Option<f64>,
-    /// Until a wiped node reported the end of its rebuild, if it did.
+    /// When a poll first found that no node was rebuilding.
     pub(crate) filled_seconds: Option<f64>,
     /// Records transferred.
     pub(crate) given: u64,
@@ -153,7 +153,7 @@ impl Convergence {
         before.is_some_and(|(_, before)| all - before <= all * part + records)
     }
 
-    /// Whether there is certainly nothing left to deliver.
+    /// Whether the replicas have converged: no hints remain, and enough anti-entropy rounds have found no difference.
     pub(crate) fn is_certain(&self) -> bool {
         self.has_sample
             && self.last.held == 0.0

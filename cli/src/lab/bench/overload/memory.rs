@@ -33,7 +33,7 @@ impl PeakMemory {
         mark.by_kernel = true;
     }
 
-    /// Compares each node's final peak with the snapshots from the start and end of the overload. `None` if a value is unknown.
+    /// Each node's memory use, given snapshots from the start and end of the overload. `None` if its initial or final peak is unknown.
     pub(crate) fn since(
         &self,
         begin: &PeakMemory,
@@ -85,7 +85,7 @@ pub(crate) struct Watch {
     most: Arc<Mutex<PeakMemory>>,
     task: JoinHandle<()>,
     client: Client,
-    /// Processes of nodes on this machine.
+    /// The process ids of the local nodes, by node name.
     pids: BTreeMap<String, u32>,
 }
 

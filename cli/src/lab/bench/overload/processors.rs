@@ -16,7 +16,7 @@ pub(super) fn pin(pids: impl IntoIterator<Item = u32>) {
     move_to("self", &own);
 }
 
-/// The first processor, and all others, if there are any.
+/// Splits a CPU set into its first CPU and the rest. Returns `None` if it has only one.
 fn halves(all: &CpuSet) -> Option<(CpuSet, CpuSet)> {
     let first = (0..CpuSet::MAX_CPU).find(|processor| all.is_set(*processor))?;
     let (mut own, mut others) = (CpuSet::new(), *all);
@@ -25,7 +25,7 @@ fn halves(all: &CpuSet) -> Option<(CpuSet, CpuSet)> {
     (others.count() > 0).then_some((own, others))
 }
 
-/// Moves every thread of a process. New threads inherit the setting.
+/// Sets the CPU affinity of every thread of a process. New threads inherit it.
 fn move_to(process: &str, processors: &CpuSet) {
     let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
     let ids = threads.filter_map(|thread| thread.file_name().to_str()?.parse().ok());

@@ -46,11 +46,11 @@ const MORE_BYTES: u64 = 256 << 20;
 /// Time allowed for recovery after the overload.
 pub(crate) const BACK_WITHIN: Duration = Duration::from_secs(5);
 
-/// Good seconds in a row that count as recovery.
+/// Recovery requires this many consecutive good seconds, as defined by the constants below.
 const IN_A_ROW: usize = 3;
 
-/// A good second's p99 is at most `SLOWER` times the median p99 before the overload, or `SLOWER_MS` if that is more. Two seconds of the
-/// same load differ that much on a busy machine.
+/// A good second's p99 is at most `SLOWER` times the median p99 before the overload, or `SLOWER_MS` if that is more. On a busy machine, the
+/// p99 of a steady load varies that much from second to second.
 const SLOWER: f64 = 3.0;
 const SLOWER_MS: f64 = 10.0;
 
@@ -62,7 +62,7 @@ const FAILING: f64 = 0.001;
 
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Measurements {
-    /// Good operations a second at the peak.
+    /// Peak goodput, in operations a second.
     pub(crate) peak: f64,
     pub(crate) before: Phase,
     pub(crate) during: Phase,
@@ -79,7 +79,7 @@ pub(crate) struct Criterion {
     pub(crate) found: String,
 }
 
-/// All criteria, in the order of reports.
+/// Evaluates all criteria, in the order in which the report lists them.
 pub(crate) fn verify(course: &Measurements) -> [Criterion; 4] {
     [refusals(&course.during), memory(course), goodput(course), recovery(course)]
 }
@@ -204,7 +204,7 @@ impl Usual {
     }
 }
 
-/// Rows of the table over time; `--json` has every second.
+/// The maximum number of table rows for the overload phase. `--json` lists every second.
 const ROWS: usize = 30;
 
 /// The `--json` document.
