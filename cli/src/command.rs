@@ -35,10 +35,10 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Prints what clap returns in place of arguments: help, the version, or what is wrong.
+/// Prints a clap error, which is the help, the version or a usage error, and returns the exit code.
 fn explain(answer: &clap::Error) -> ExitCode {
     if !answer.use_stderr() {
-        // The reader of standard output may have gone.
+        // Standard output may be a closed pipe.
         let _ = answer.print();
         return ExitCode::Success;
     }

@@ -41,7 +41,7 @@ use crate::terminal::output::Output;
 /// Finds the cluster and connects to it.
 ///
 /// # Errors
-/// Unavailable, with the reason for each endpoint and with advice.
+/// The configuration is invalid, a certificate or token is rejected, or no node answers.
 pub(crate) async fn connect(options: &ConnectionArguments, output: Output) -> Outcome<Client> {
     connect_with(options, output, |config| config).await
 }
@@ -151,7 +151,7 @@ const DEV_PORTS: u16 = 10;
 const ENDPOINTS: &str = "KVORUM_ENDPOINTS";
 const TOKEN: &str = "KVORUM_TOKEN";
 
-/// All environment variables that matter here.
+/// The environment variables that affect the connection.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Environment {
     /// `KVORUM_ENDPOINTS`: endpoints separated by commas or blanks.
@@ -176,7 +176,7 @@ impl Environment {
         self.config_home.as_ref().map(|home| home.join("kvorum").join("config.toml"))
     }
 
-    /// Whether `kv` without options finds another cluster than that of `kv dev`.
+    /// Whether `KVORUM_ENDPOINTS` is set or the default config file exists. Otherwise `kv` defaults to the ports of `kv dev`.
     pub(crate) fn names_a_cluster(&self) -> bool {
         self.endpoints.is_some() || self.default_config().is_some_and(|path| path.is_file())
     }
@@ -191,7 +191,7 @@ pub(crate) enum Origin {
     Environment,
     /// The config file at this path.
     ConfigFile(PathBuf),
-    /// None was named: the ports of `kv dev`.
+    /// The ports of `kv dev`, which are used if no endpoint is configured.
     DevPorts,
 }
 
@@ -223,7 +223,7 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    /// The bare endpoints that want a token, restricted to TLS. The token of the config file is sent only where a certificate is checked.
+    /// The `HOST:PORT` endpoints that demanded a token, to retry over TLS. The config file's token requires a verified certificate.
     fn secured(&self, causes: &[(Endpoint, ConnectError)]) -> Option<Vec<Endpoint>> {
         let wants_token = |(endpoint, cause): &&(Endpoint, ConnectError)| {
             endpoint.is_bare()
@@ -289,7 +289,7 @@ pub(crate) fn find(options: &ConnectionArguments, environment: &Environment) -> 
         _ => named.clone(),
     };
     if config.as_ref().is_some_and(|config| config.identity.is_some()) {
-        // Another member may have taken the address for which the config file has an id.
+        // Also try the address without the config file's node id, because another member may have taken it over.
         let completed = given.iter().zip(&named).filter(|(given, named)| given != named);
         endpoints.extend(completed.map(|(bare, _)| over_tls(bare)));
     }
@@ -378,10 +378,10 @@ pub(crate) enum Access {
     Write,
 }
 
-/// Checks that a command fits the merge rule of a bucket. Deletes fit all of them.
+/// Checks that a command supports the bucket's merge rule. Deletes need no check, because they work with every rule.
 ///
 /// # Errors
-/// Wrong usage, with the right command. Nothing was sent.
+/// A usage failure that names the command to use instead. The request was not sent.
 pub(crate) async fn check_rule(
     client: &Client,
     bucket: &BucketName,
@@ -426,13 +426,13 @@ type Answer<R> = Result<Reply<<R as Request>::Done>, <R as Request>::Error>;
 
 /// A request that writes.
 pub(crate) trait Write: Request {
-    /// Sets the options of the command line.
+    /// Applies the command-line options to the request.
     fn with(self, options: &WriteArguments) -> Self;
 }
 
 /// A request that reads.
 pub(crate) trait Read: Request {
-    /// Sets the options of the command line.
+    /// Applies the command-line options to the request.
     fn with(self, options: &ReadArguments) -> Self;
 }
 
@@ -484,7 +484,7 @@ request!(read GetRequest: GetDone);
 request!(read BatchGetRequest: BatchGetDone);
 request!(read ReadRequest: MergedDone);
 
-/// Runs futures concurrently. The results are in their order.
+/// Runs futures concurrently, and returns their results in input order.
 pub(crate) async fn together<T: Send + 'static>(
     futures: impl IntoIterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> Vec<T> {
@@ -499,8 +499,8 @@ pub(crate) async fn together<T: Send + 'static>(
 
 /// The file of `--session FILE`, if the option was given. It holds the session's token in hex digits.
 ///
-/// The next token replaces the file in one step, so a command that is killed leaves the old one. The new file is created before anything is
-/// sent, so that a directory without write permission is found in time.
+/// The file is replaced atomically, so a killed command leaves the old token intact. The new file is created before anything is sent, so
+/// that an unwritable directory fails the command before it has any effect.
 #[derive(Debug)]
 pub(crate) struct SessionFile(Option<Opened>);
 
@@ -508,7 +508,7 @@ pub(crate) struct SessionFile(Option<Opened>);
 struct Opened {
     path: PathBuf,
     token: SessionToken,
-    /// Will replace `path`.
+    /// The temporary file that replaces `path` when the session is saved.
     next: PathBuf,
     writer: File,
 }
@@ -517,7 +517,7 @@ impl SessionFile {
     /// Reads the file, or begins a session if there is none.
     ///
     /// # Errors
-    /// The file cannot be read or replaced, or holds something else. Nothing was sent.
+    /// The file cannot be read or replaced, or is not a session file. Nothing was sent.
     pub(crate) fn open(arguments: &SessionArguments) -> Outcome<SessionFile> {
         let Some(path) = &arguments.session else { return Ok(SessionFile(None)) };
         let token = read_session(path)?;
@@ -527,7 +527,7 @@ impl SessionFile {
         let writer =
             File::create_new(&next).map_err(|error| Failure::file("write", path, &error))?;
         if let Ok(old) = fs::metadata(&place) {
-            // Only root may change a file's owner.
+            // Best effort: only root may change a file's owner.
             let _ = inherit(&writer, &old);
         }
         Ok(SessionFile(Some(Opened { path: place, token, next, writer })))
@@ -541,7 +541,7 @@ impl SessionFile {
         }
     }
 
-    /// Sends several requests: concurrently, or in a session one after the other. The answers are in their order.
+    /// Sends requests concurrently, or sequentially if there is a session. Returns the replies in request order.
     pub(crate) async fn send_all<R: Request>(
         &mut self,
         requests: impl Iterator<Item = R>,
@@ -557,7 +557,7 @@ impl SessionFile {
     /// Stores the token for the next command.
     ///
     /// # Errors
-    /// It cannot be written. The requests were carried out.
+    /// The file cannot be written. The requests have already taken effect.
     pub(crate) fn save(mut self) -> Outcome<()> {
         let Some(file) = &mut self.0 else { return Ok(()) };
         let written = writeln!(file.writer, "{}", file.token)

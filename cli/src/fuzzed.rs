@@ -39,7 +39,7 @@ fn fuzz_durations() {
     });
 }
 
-/// Reaches the parsers that commands have for their own options. Only the last word is changed: the others choose the parser.
+/// Fuzzes the parsers of option values. Only the last argument is mutated: the earlier ones select the parser.
 #[test]
 fn fuzz_option_values() {
     let commands = [
@@ -96,7 +96,7 @@ fn shows(joined: &Joined) -> Map<String, Value> {
     Map::from_iter([("value".to_owned(), format!("{joined:?}").into())])
 }
 
-/// The buckets and all items of an input; `None` if anything is wrong with it. It is read to its end either way, as an import does.
+/// Parses an input into its buckets and items; `None` on any error. Like an import's validation, it continues after an invalid line.
 fn imported(input: &[u8]) -> Option<(Vec<Bucket>, Vec<Item>)> {
     let bucket = "shop".parse().expect("a name");
     let options = TableOptions { bucket, key: None, value: None, separator: None, blanks: None };
@@ -136,7 +136,7 @@ fn fuzz_exports() {
         for item in items {
             let Item::Holds(entry) = item else { continue };
             let bucket = buckets.iter().find(|bucket| bucket.name == entry.bucket);
-            // A row of a table is never exported, nor is a value that the bucket has yet to stamp.
+            // Skip what an export never contains: CSV rows, and `lossy-lww` values without a timestamp.
             let Some(bucket) = bucket else { continue };
             if entry.held.plain && bucket.settings.rule == MergeRule::LossyLww {
                 continue;
@@ -176,7 +176,7 @@ fn fuzz_tables() {
     });
 }
 
-/// Lines that are not understood are skipped. A text counts as refused when it has no histogram left.
+/// The parser skips invalid lines and never fails, so an input counts as rejected if it yields no histogram.
 #[test]
 fn fuzz_metrics() {
     let sample = "# TYPE a counter\nkvorum_uptime_seconds 9\na{x=\"1\",y=\"p \\\"q\\\"\"} 2\n\

@@ -22,15 +22,15 @@ fn main() -> std::process::ExitCode {
     command::main().into()
 }
 
-/// A node keeps its newest records, a few hundred bytes each, in one large table, and often frees them on another thread than allocated
-/// them. With 4 KiB pages, a put spends much of its time on TLB misses. jemalloc with transparent huge pages saves about 15 % of a put's
-/// CPU time, at the cost of a third more memory.
+/// A node keeps its newest records, a few hundred bytes each, in one large table, and often frees them on a different thread from the one
+/// that allocated them. With 4 KiB pages, a put spends much of its time on TLB misses. jemalloc with transparent huge pages saves about 15
+/// % of a put's CPU time, at the cost of a third more memory.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
 /// The options of jemalloc, which reads them from this symbol: a pointer to a C string. The environment variable `_RJEM_MALLOC_CONF`
-/// overrides them: `thp:default` leaves the choice of pages to the kernel. Other systems have no such pages, and jemalloc would print
-/// an error.
+/// overrides them: `thp:default` leaves the choice of pages to the kernel. Only Linux has transparent huge pages: elsewhere jemalloc would
+/// print an error.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)] // The symbol belongs to jemalloc, and its type is a pointer to a C string.
 #[unsafe(export_name = "_rjem_malloc_conf")]

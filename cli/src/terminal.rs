@@ -11,7 +11,7 @@ pub(crate) mod signals;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
-/// Runs a command on one thread. That is enough to wait for the network, and it keeps batches of frames together.
+/// Runs a command on a single-threaded runtime. One thread suffices for network I/O, and lets frames be sent in batches.
 pub(crate) fn wait(verb: impl Future<Output = Outcome<ExitCode>>) -> Outcome<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| {
@@ -24,9 +24,9 @@ pub(crate) fn wait(verb: impl Future<Output = Outcome<ExitCode>>) -> Outcome<Exi
     ended
 }
 
-/// Lets the tasks of QUIC connections tell the nodes that these are closed. Otherwise the nodes would keep them until a timeout.
+/// Lets the QUIC tasks send their close packets. Otherwise the nodes would keep the connections open until they time out.
 async fn close_connections() {
-    // Three turns are needed: the connection's tasks end, the connection notices it, and the packet is sent.
+    // This takes three scheduler rounds: the connection's tasks end, the connection notices that, and the packet is sent.
     for _ in 0..8 {
         tokio::task::yield_now().await;
     }

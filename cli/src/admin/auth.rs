@@ -1,4 +1,4 @@
-//! `kv auth create|ls|revoke`: access tokens. The secret is created here, printed once, and never sent.
+//! `kv auth create|ls|revoke`: access tokens. The secret is generated locally and printed once. The cluster stores only its digest.
 
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
     let known = list(client).await?;
     let mut revoked = Vec::new();
     for token in known.iter().filter(named).filter(|token| {
-        // Several tokens may have had this name. Those that were revoked before are left out.
+        // Several tokens may share this name. Skip those that are already revoked, unless one was given by its id.
         token.revoked_at_ms.is_none() || token.id.to_string() == wanted
     }) {
         if token.revoked_at_ms.is_some() && !output.is_json() {

@@ -261,7 +261,7 @@ fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
     explain::operation(doing, error, &client.topology())
 }
 
-/// The settings, changed by the options.
+/// Overrides the `known` settings with the options that were given.
 fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings {
     let ttl_ms = match options.ttl {
         None => known.ttl_ms,
@@ -318,7 +318,7 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
     Ok(ExitCode::Success)
 }
 
-/// A time to live in its largest unit.
+/// Formats a time to live in the largest unit that divides it exactly.
 fn ttl(ttl_ms: u64) -> String {
     let whole = args::TIME_UNITS.into_iter().find(|(ms, _)| ttl_ms.is_multiple_of(*ms));
     whole.map_or_else(String::new, |(ms, unit)| format!("{}{unit}", ttl_ms / ms))

@@ -223,21 +223,21 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
         .map_err(|error| refused(&error))
 }
 
-/// The authority of a directory, with its key.
+/// Loads the certificate authority and its private key from a directory.
 pub(crate) fn authority(ca: &Path, now: SystemTime) -> Outcome<ClusterAuthority> {
     let (root, key) =
         (read_text(&ca.join(AUTHORITY_FILE))?, read_text(&ca.join(AUTHORITY_KEY_FILE))?);
     ClusterAuthority::reopen(&root, &key, now).map_err(|error| refused(&error))
 }
 
-/// The authority that the one in `ca` replaces, and its directory, as long as that has not been moved.
+/// The directory and authority that `ca` was created to replace; `None` if there is none, or its directory has moved.
 fn predecessor(ca: &Path, now: SystemTime) -> Option<(PathBuf, ClusterAuthority)> {
     let directory = PathBuf::from(OsString::from_vec(fs::read(ca.join(PREDECESSOR_FILE)).ok()?));
     let former = authority(&directory, now).ok()?;
     (ca.canonicalize().ok()? != directory).then_some((directory, former))
 }
 
-/// An operator's certificate for this one command.
+/// Issues an in-memory operator certificate for the current command.
 pub(crate) fn identity(authority: &ClusterAuthority, now: SystemTime) -> Outcome<Identity> {
     let issued = authority.issue_client(now).map_err(|error| refused(&error))?;
     let (certificate, key) = (issued.certificate_pem.as_bytes(), issued.key_pem.as_bytes());
@@ -249,7 +249,7 @@ pub(crate) fn refused(error: &dyn std::fmt::Display) -> Failure {
     Failure::new(ExitCode::Refused, error.to_string())
 }
 
-/// Creates a client directory as `kv cluster init` does, with the settings of the first client.
+/// Creates the directory of an operator, a scraper or a new authority. An operator also gets a copy of the first client's config.
 fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duration>) -> Outcome<()> {
     if directory.exists() {
         let message = format!("{} already exists", directory.display());
@@ -285,7 +285,7 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
     Ok(())
 }
 
-/// Where `kv cluster init` has put the settings of the first client.
+/// The path of the client config that `kv cluster init` wrote.
 fn first_client_config(ca: &Path) -> PathBuf {
     ca.join("..").join(CLIENT_DIRECTORY).join(CLIENT_CONFIG_FILE)
 }

@@ -46,15 +46,15 @@ pub(crate) struct Creation {
     pub(crate) name: String,
     pub(crate) partitions: u32,
     pub(crate) nodes: Vec<NodeSpec>,
-    /// All nodes on this machine: they listen on loopback only, and clients may use plaintext there.
+    /// Whether all nodes run on this machine. They then listen only on loopback, and clients may use plaintext.
     pub(crate) is_local: bool,
-    /// The store of each node.
+    /// The storage settings, which are the same for all nodes.
     pub(crate) store: StoreConfig,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct CreatedNode {
-    /// Its name and directory.
+    /// The name of both the node and its directory.
     pub(crate) name: String,
     pub(crate) id: NodeId,
 }
@@ -62,7 +62,7 @@ pub(crate) struct CreatedNode {
 /// Creates the cluster's directories in `out`, which must be empty or not exist. Returns the nodes in the order of the specification.
 ///
 /// # Errors
-/// Usage when the specification is invalid, refused when `out` is in use, and errors of the file system with the path.
+/// The specification is invalid, `out` is not empty, or a file cannot be written.
 pub(crate) fn create(creation: &Creation, out: &Path) -> Outcome<Vec<CreatedNode>> {
     let members = members(creation)?;
     let now = SystemTime::now();
@@ -123,7 +123,6 @@ fn members(creation: &Creation) -> Outcome<Vec<MemberConfig>> {
     Ok(creation.nodes.iter().map(member).collect())
 }
 
-/// The settings of one node.
 fn config(
     creation: &Creation,
     member: &MemberConfig,
@@ -133,8 +132,8 @@ fn config(
     let partitions = PartitionCount::new(creation.partitions).map_err(|error| {
         Failure::usage(format!("--partitions {}: {error}", creation.partitions))
     })?;
-    // Nodes connect from the address on which they listen, so each listens on every address family that any of them uses. A host name may
-    // stand for both.
+    // A node also connects from its listening socket, so that socket must support the address family of every peer. A host name may resolve
+    // to either IPv4 or IPv6.
     let is_ipv4 = |spec: &NodeSpec| spec.host.parse::<Ipv4Addr>().is_ok();
     let interface: IpAddr = match creation.is_local {
         true => Ipv4Addr::LOCALHOST.into(),
@@ -183,7 +182,7 @@ fn write_client_config(
         .map_err(|error| Failure::file("write", &path, &error))
 }
 
-/// A new directory beside `out`, after a check that `out` is not in use. It is removed unless it is put in place.
+/// Checks that `out` is empty or absent, and creates a temporary directory beside it, which is removed when dropped.
 fn empty_place(out: &Path) -> Outcome<TempDir> {
     match fs::read_dir(out) {
         Ok(mut entries) => {
@@ -210,7 +209,7 @@ fn empty_place(out: &Path) -> Outcome<TempDir> {
 /// Renames the new directory to `out`, which replaces an empty directory.
 fn put_in_place(place: TempDir, out: &Path) -> Outcome<()> {
     fs::rename(place.path(), out).map_err(|error| Failure::file("create", out, &error))?;
-    // The old name is gone, so there is nothing to remove.
+    // Disable the cleanup: the temporary path no longer exists.
     let _ = place.keep();
     Ok(())
 }

@@ -58,14 +58,14 @@ pub(crate) struct InitArguments {
 /// One node of a new cluster, as `--node` names it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeSpec {
-    /// Its name, and that of its directory.
+    /// The name of both the node and its directory.
     pub(crate) name: String,
     /// The DNS name or address at which others reach it.
     pub(crate) host: String,
     /// The first of its three ports.
     pub(crate) port_base: u16,
     pub(crate) zone: Zone,
-    /// Its share, relative to the others.
+    /// Its share of the partitions, relative to the other nodes.
     pub(crate) weight: Weight,
 }
 
@@ -78,7 +78,7 @@ impl NodeSpec {
         if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() }
     }
 
-    /// Whether its address is loopback.
+    /// Whether its host is this machine: a loopback address, a wildcard address or `localhost`.
     pub(crate) fn is_here(&self) -> bool {
         match self.host.parse::<IpAddr>().map(|address| address.to_canonical()) {
             Ok(address) => address.is_loopback() || address.is_unspecified(),
@@ -102,7 +102,7 @@ impl NodeSpec {
     }
 }
 
-/// Reads the name of a new node.
+/// Validates the name of a new node.
 pub(crate) fn node_name(text: &str) -> Result<String, String> {
     let name = text.trim();
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
@@ -192,7 +192,7 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
     Ok(ExitCode::Success)
 }
 
-/// Where a node's directory goes on its machine.
+/// The suggested path of a node's directory on its machine.
 const HOME: &str = "/var/lib/kvorum";
 
 /// Instructions for starting the cluster and storing a first value. Every command can be pasted into a shell.

@@ -104,7 +104,7 @@ impl BugArguments {
         None
     }
 
-    /// The bug, for a real node.
+    /// Looks up the requested bug among those that a real node, as opposed to the simulator, can enable.
     pub(crate) fn in_engine(&self) -> Outcome<Option<Planted>> {
         let named = |name: String| {
             Planted::named(&name).ok_or_else(|| {
@@ -214,9 +214,9 @@ impl Home {
     }
 }
 
-/// Completes when standard input ends. A thread reads it, because that blocks. The thread also kills a node that does not stop in time.
+/// Completes when standard input ends. A separate thread does the blocking read, and exits the process if the node stops too slowly.
 ///
-/// Until then `kv chaos` may send faults to inject there, one on each line.
+/// While standard input is open, `kv chaos` may write faults to it, one per line, which the node injects.
 fn parent_gone(home: Home) -> Outcome<impl Future<Output = ()>> {
     let (gone, wait) = oneshot::channel::<()>();
     let watch = move || {
@@ -233,12 +233,12 @@ fn parent_gone(home: Home) -> Outcome<impl Future<Output = ()>> {
     started
         .map_err(|error| Failure::unavailable(format!("cannot watch standard input: {error}")))?;
     Ok(async {
-        // Without the thread the parent cannot be watched, so the node stops, too.
+        // If the thread dies, nothing watches the parent any more, so the node stops in that case too.
         let _ = wait.await;
     })
 }
 
-/// Why a node did not start or had to stop.
+/// Converts a node's startup error or fatal error into an exit code, a message and advice.
 fn explain(error: &RunError) -> Failure {
     let code = match error {
         RunError::Config(_)
@@ -273,10 +273,10 @@ fn explain(error: &RunError) -> Failure {
 /// Sets up logging. Call it once per process.
 ///
 /// # Errors
-/// Usage when the level is neither a level nor a filter.
+/// The configured level is neither a log level nor a filter, or logging is already set up.
 pub(crate) fn begin(config: &LogConfig) -> Outcome<()> {
     let filter = filter(&config.level)?;
-    // Lines that cannot be written are lost. A report of that on standard error would panic.
+    // Drop log lines that cannot be written: reporting the error on the same broken standard error would panic.
     let lines = fmt::layer().with_writer(io::stderr).log_internal_errors(false);
     let lines = match config.format {
         config::LogFormat::Json => lines.json().flatten_event(true).boxed(),

@@ -392,10 +392,10 @@ impl Operator {
         lines.into_iter().try_for_each(|line| self.output.line(&line))
     }
 
-    /// Asks on a terminal, unless `--yes` was given.
+    /// Asks for confirmation on the terminal, unless `--yes` was given.
     ///
     /// # Errors
-    /// The answer is no, or there is no terminal. With `--json` the `document` is printed then.
+    /// The answer is no, or there is no terminal. With `--json`, `document` is printed before the error is returned.
     fn confirm(&self, question: &str, document: &Value) -> Outcome<()> {
         if self.consent.yes {
             return Ok(());
@@ -432,7 +432,7 @@ impl Operator {
         let failure = explain::operation(doing, &error, &self.client.topology());
         let look = "kv cluster status shows the members and any change in progress.";
         Err(match failure.code() {
-            // The same exit code, whether the survey or a node finds that another operator was quicker.
+            // Another operator changed the cluster first. Use the same exit code as when the survey detects that.
             ExitCode::Conflict => Failure::new(ExitCode::Refused, failure.message()).advise(look),
             ExitCode::Unknown => failure.advise(
                 "kv cluster status shows whether it took effect. It is safe to repeat the command.",

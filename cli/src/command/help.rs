@@ -53,9 +53,9 @@ const ADVICE: [(&[&str], &str); 8] = [
     ),
 ];
 
-/// The command with its commands listed under headings. clap itself has only one heading for them.
+/// Sets a help template that lists the subcommands under several headings. clap itself supports only one.
 ///
-/// Programs that read help texts take the lines from "Commands:" to the next empty line, so the groups have none between them.
+/// No empty line separates the groups, because programs that parse help texts read from "Commands:" to the next empty line.
 pub(super) fn grouped(command: Command) -> Command {
     let (header, literal) = (command.get_styles().get_header(), command.get_styles().get_literal());
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();

@@ -22,7 +22,7 @@ pub(crate) struct ConfigText {
     /// The cluster's name. Nodes of other clusters are refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<String>,
-    /// Nodes to ask first, as `--endpoint` takes them.
+    /// The seed nodes, in the syntax of `--endpoint`.
     pub(crate) endpoints: Vec<String>,
     /// The cluster's CA certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,7 +71,7 @@ const HEADER: &str = "\
 pub(crate) struct ClientConfig {
     pub(crate) path: PathBuf,
     pub(crate) cluster: Option<String>,
-    /// Nodes to ask first.
+    /// The seed nodes.
     pub(crate) endpoints: Vec<Endpoint>,
     /// The client's certificate and the authority; `None` only for a cluster without certificates.
     pub(crate) identity: Option<Identity>,
@@ -79,7 +79,7 @@ pub(crate) struct ClientConfig {
     pub(crate) token_file: Option<PathBuf>,
 }
 
-/// Reads a file that holds nothing but an access token. No message repeats its content.
+/// Reads a file that holds nothing but an access token. Error messages never quote its content.
 ///
 /// # Errors
 /// A usage failure that names the file and the form of a token.
@@ -170,7 +170,7 @@ impl ClientConfig {
         self.endpoints.contains(endpoint)
     }
 
-    /// The endpoint with the node id that this file knows for the same address.
+    /// Completes a plain `HOST:PORT` endpoint with the node id and transport that this file lists for the same address.
     pub(crate) fn complete(&self, endpoint: Endpoint) -> Endpoint {
         if endpoint.node.is_some() || endpoint.transport.is_some() {
             return endpoint;

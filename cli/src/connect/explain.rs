@@ -55,7 +55,7 @@ pub(crate) fn large_read(error: &OperationError, topology: &Topology) -> Failure
     with_details(failure, error)
 }
 
-/// `unchanged` ends the message when the cluster was unavailable.
+/// `unchanged` is appended to the message if the cluster was unavailable.
 fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topology) -> Failure {
     let code = match &error.kind {
         ErrorKind::Answered { error: RequestError::SessionUnmet { .. }, .. } => {
@@ -77,7 +77,7 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
         .iter()
         .map(|cause| format!("{}: {}", topology.name_of(cause.node), cause.cause))
         .collect();
-    // A holder of several fragments fails once for each.
+    // A node that stores several fragments is listed once per fragment, so remove the duplicates.
     causes.sort();
     causes.dedup();
     causes.extend(too_few_members(error, topology));
@@ -124,7 +124,7 @@ pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) ->
     let failure = failure.advise(format!(
         "operation {operation}: retry with this id, so that the write takes effect only once:"
     ));
-    // Without its secrets the command would write something else.
+    // Do not print a command that contains secrets: once redacted, it would write a different value.
     match without_secrets(command.clone()) == command {
         true => failure.detail("retry", command.as_str()).advise(format!("  {command}")),
         false => failure.advise(format!("  the same command with --operation {operation} --retry")),
@@ -258,7 +258,7 @@ pub(crate) async fn wanted(client: &Client, node: Option<&str>) -> Outcome<Vec<(
     }
 }
 
-/// Asks all nodes at once. The answers are in their order.
+/// Queries the nodes concurrently, and returns the replies in the order of `nodes`.
 pub(crate) async fn ask_each<T, F>(
     nodes: &[(NodeId, String)],
     ask: impl Fn(NodeId) -> F,
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(text(b"\xff1'\\!\x1b\xc2\x85"), r"$'\xff1\'\\\x21\x1b\xc2\x85'");
     }
 
-    /// Every byte but zero, alone and before digits that could be taken for a part of its escape.
+    /// Covers every non-zero byte, both alone and followed by hex digits that a shell could mistake for part of its escape.
     #[test]
     fn a_shell_reads_back_every_key_that_an_argument_can_hold() {
         let bytes = (1..=255).flat_map(|byte| [byte, b'1', b'a', b' ']);

@@ -38,7 +38,7 @@ pub(crate) struct MembersFile {
 }
 
 impl MembersFile {
-    /// Reads the file of a config; `None` if the config has no authority that could verify members.
+    /// Reads the member cache of a config; `None` if the config has no CA certificate to verify the members with.
     pub(crate) fn of(config: &ClientConfig) -> Option<MembersFile> {
         config.identity.as_ref()?;
         let path = fs::canonicalize(&config.path).ok().filter(|path| path.is_file())?;
@@ -57,7 +57,7 @@ impl MembersFile {
         MembersFile { members: members.collect(), path, configured }
     }
 
-    /// Whether it holds any members.
+    /// Whether any members are cached.
     pub(crate) fn is_saved(&self) -> bool {
         !self.members.is_empty()
     }

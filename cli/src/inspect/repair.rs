@@ -128,7 +128,7 @@ Exit 0: no large value is at risk or lost. Exit 14: some are below full redundan
 was found, but a node has not answered or is still checking.
 ";
 
-/// Parts of a partition's progress bar.
+/// The resolution of a partition's progress bar.
 const PARTS: u64 = 1_000;
 
 pub(crate) async fn run(verb: RepairVerb, output: Output) -> Outcome<ExitCode> {
@@ -349,7 +349,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         let preference = topology.layout.preference(place.class, place.partition);
         let owners: Vec<NodeId> =
             preference.into_iter().flat_map(|owners| owners.owners()).collect();
-        // This node may lack much, so the other owners coordinate first.
+        // The node under repair may lack many records, so prefer the other owners as coordinators.
         let mut walk = Walk::new(&client, place, &owners, Some(node), KeyHash(0));
         while walk.next().is_some() {
             let ended = tokio::select! {
@@ -459,14 +459,14 @@ struct Place {
 struct Walk<'a> {
     client: &'a Client,
     place: Place,
-    /// Owners in the order in which they are asked to lead.
+    /// The owners, in the order in which they are tried as coordinator.
     leaders: Vec<NodeId>,
     rest: Option<KeyHash>,
     stalled: u32,
 }
 
 impl<'a> Walk<'a> {
-    /// Begins at a hash. Owners that are up coordinate first, `last` after all others that are up.
+    /// Starts at the hash `from`. Coordinators are tried in this order: owners that are up, `last` if it is up, owners that are down.
     pub(super) fn new(
         client: &'a Client,
         place: Place,
@@ -481,7 +481,7 @@ impl<'a> Walk<'a> {
         Walk { client, place, leaders, rest: Some(from), stalled: 0 }
     }
 
-    /// The hash at which the next step begins; `None` when there is none, or when it would fail.
+    /// The hash at which the next step begins; `None` if the repair is complete or has stalled.
     pub(super) fn next(&self) -> Option<KeyHash> {
         self.rest.filter(|_| self.stalled < STALLED_STEPS_MAX)
     }
@@ -509,7 +509,7 @@ impl<'a> Walk<'a> {
                 }
                 Err(error) if leaders.len() == 0 => return Err(error),
                 Err(_) => {
-                    // It is tried last in later steps.
+                    // Try this owner last in later steps.
                     self.leaders.retain(|node| *node != leader);
                     self.leaders.push(leader);
                 }
@@ -518,7 +518,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-/// What was done at one owner.
+/// The repair totals of one owner.
 #[derive(Clone, Copy, Default, Debug)]
 struct Owner {
     given: u64,
@@ -556,17 +556,17 @@ impl Sums {
         }
     }
 
-    /// A partition could not be repaired, or not to its end.
+    /// Records the error that stopped a partition's repair.
     pub(super) fn fail(&mut self, place: Place, error: &OperationError) {
         self.failures.push(format!("partition {}: {error}", place.partition.0));
     }
 
-    /// The owners of a partition are overloaded.
+    /// Records that a partition's repair stalled because its owners are overloaded.
     pub(super) fn give_up(&mut self, place: Place) {
         self.failures.push(format!("partition {}: its owners are overloaded", place.partition.0));
     }
 
-    /// The steps of one partition have ended.
+    /// Counts a finished partition, and the owners that were skipped in it.
     pub(super) fn end_partition(&mut self) {
         self.partitions += 1;
         for owner in self.owners.values_mut() {
@@ -586,7 +586,7 @@ impl Sums {
         &self.failures
     }
 
-    /// A line for the end of the step.
+    /// The summary that replaces the progress bar.
     pub(super) fn told(&self) -> String {
         format!(
             "{} compared, {} differed",

@@ -68,9 +68,9 @@ struct Share {
     id: String,
     zone: String,
     weight: u16,
-    /// Partitions that it holds a copy of.
+    /// The number of partitions for which it is a replica.
     owned: u32,
-    /// Partitions whose preference list it leads.
+    /// The number of preference lists in which it comes first.
     first: u32,
     /// Its fraction of all replicas.
     part: f64,
@@ -158,7 +158,7 @@ fn ownership(topology: &Topology, class: ReplicationClass) -> Ownership {
     }
 }
 
-/// How even the copies are: 1 when no node has more than its fair share, less otherwise.
+/// How evenly the replicas are distributed: 1 when no node has more than its fair share, less otherwise.
 ///
 /// The fair share follows the weights. A node holds at most one replica of each partition, so any excess goes to the other nodes.
 fn balance(nodes: &[Share], partitions: u32) -> f64 {
@@ -167,7 +167,7 @@ fn balance(nodes: &[Share], partitions: u32) -> f64 {
     1.0 / loads.fold(1.0, f64::max)
 }
 
-/// The shares by weight of all copies, none above `most`.
+/// Divides all replicas among the nodes by weight, giving no node more than `most`.
 fn fair_shares(nodes: &[Share], most: f64) -> Vec<f64> {
     let mut shares = vec![0.0; nodes.len()];
     let mut left: f64 = nodes.iter().map(|share| f64::from(share.owned)).sum();

@@ -59,7 +59,7 @@ pub(crate) fn interval(text: &str) -> Result<Duration, String> {
 /// The default time between two samples: long enough for a rate, short enough to wait for.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// One node between two samples.
+/// One node's metrics over the interval between two samples.
 pub(super) struct Row {
     pub(super) node: NodeId,
     pub(super) name: String,
@@ -76,7 +76,7 @@ pub(super) struct NodeFigures {
 /// The metrics between two samples.
 pub(super) struct Stats {
     pub(super) rows: Vec<Row>,
-    /// All nodes that answered, together.
+    /// The totals over all nodes that answered.
     pub(super) all: Figures,
 }
 
@@ -191,13 +191,13 @@ pub(super) mod samples {
     use crate::state::metrics::Moment;
     use crate::state::metrics::figures::samples::metrics;
 
-    /// Two nodes of 1,001 requests a second each, and one that does not answer.
+    /// Two nodes that each serve 1,001 requests per second, and one that does not answer.
     pub(crate) fn stats() -> Stats {
         let [earlier, later] = moments();
         Stats::between(&earlier, &later)
     }
 
-    /// The two samples for them.
+    /// The two samples from which `stats` is computed.
     pub(crate) fn moments() -> [Moment; 2] {
         [10, 12].map(|uptime| {
             let told = || Some(metrics(uptime));
@@ -206,7 +206,7 @@ pub(super) mod samples {
     }
 }
 
-/// The first line.
+/// The heading: the cluster's name, how many nodes answered, and the sampling interval.
 pub(super) fn head(cluster: &str, stats: &Stats, style: Style) -> String {
     let (answering, nodes) = (stats.answering(), stats.rows.len());
     let answers = format!("{answering} of {} answer", units::plural(nodes as u64, "node"));

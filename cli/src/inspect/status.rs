@@ -120,7 +120,7 @@ fn summary(health: &Health, style: Style) -> String {
     )
 }
 
-/// `; catching up: n3; disk full: n1, n2`: each trouble once, with the nodes that have it.
+/// Lists each problem with the affected nodes, as in `; catching up: n3; disk full: n1, n2`.
 fn troubles(health: &Health) -> String {
     let mut having: Vec<(&str, Vec<&str>)> = Vec::new();
     for node in &health.nodes {
@@ -193,7 +193,7 @@ fn index_memory(health: &Health) -> Option<String> {
     (!told.is_empty()).then(|| format!("index memory: {}", told.join(", ")))
 }
 
-/// Before a certificate expires there are this many days of warning.
+/// How many days before a certificate's expiry the warning starts.
 const WARNED_DAYS: u64 = 30;
 
 /// A warning if a node's certificate expires soon or has expired. An expiry of 0 means unknown.
@@ -211,7 +211,7 @@ fn certificate_remark(expires_at_ms: u64, now_ms: u64) -> Option<String> {
     }
 }
 
-/// What is unusual about a node: its troubles first.
+/// The remarks in a node's row: its problems, then its hints, tasks and certificate warnings.
 fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
     let mut remarks: Vec<String> = node.troubles.iter().map(Trouble::remark).collect();
     if let Ok(status) = &node.status {
@@ -219,7 +219,7 @@ fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
             let keys = units::plural(status.node.hinted_keys, "key");
             remarks.push(format!("holds hints for {keys}"));
         }
-        // A node that copies has a task for each node that it copies from.
+        // A node has one rebalancing task per source node. Show their sum.
         let is_move = |task: &&TaskStatus| task.name == TaskKind::Moves.name();
         let moves = status.tasks.iter().filter(is_move).cloned().reduce(|all, one| TaskStatus {
             done: all.done + one.done,
@@ -238,7 +238,7 @@ fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
 }
 
 fn task_remark(task: &TaskStatus) -> String {
-    // Nodes send the names that JSON uses: a kind, or a phrase that ends with a peer's name.
+    // Translate the released task names, which are either a task kind or a phrase that ends with a peer's name.
     let phrase = task.name.replace("exchange of partitions ", "anti-entropy ");
     let phrase = phrase.replace("refill from ", "rebuild from ");
     let name = TaskKind::named(&task.name).map(tasks::label).unwrap_or(&phrase);

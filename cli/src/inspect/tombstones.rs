@@ -39,7 +39,6 @@ confirm that, so a node that is down blocks its partitions. In a healthy cluster
 Exit 0: every node answered, 12: some did not.
 ";
 
-/// A node and its reply.
 struct NodeReply {
     name: String,
     id: NodeId,
@@ -72,7 +71,7 @@ pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
     Ok(if all { ExitCode::Success } else { ExitCode::SomeSilent })
 }
 
-/// The most detailed answer for each partition.
+/// Picks one report per partition: the GC coordinator's, or else the one with the most tombstones.
 fn by_partition(told: &[NodeReply]) -> BTreeMap<(ClassId, PartitionId), &WaitingTombstones> {
     let mut rows: BTreeMap<(ClassId, PartitionId), &WaitingTombstones> = BTreeMap::new();
     let waiting = told.iter().filter_map(|told| told.tombstones.as_ref().ok());

@@ -83,7 +83,7 @@ const FIRST: Duration = Duration::from_millis(300);
 /// How long a node may take to answer. After that its row says so.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The size of a frame that no terminal limits.
+/// The frame size for `--once`, and for output that is not a terminal.
 const PLAIN: Size = Size { columns: 160, rows: usize::MAX };
 
 /// Shows the cluster until the user ends it.
@@ -160,16 +160,16 @@ const ENTER: &str = "\x1b[?1049h\x1b[?25l";
 /// Restores the screen and the cursor.
 const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
-/// Keys read at once: more than are typed between two frames.
+/// The size of the keyboard read buffer, which exceeds what a user types between two frames.
 const TYPED_BYTES: usize = 64;
 
-/// Reads that wait to be handled. Further keys stay in the terminal.
+/// The capacity of the keyboard queue, in reads. Further input stays in the terminal's buffer.
 const WAITING_READS: usize = 4;
 
 /// The size assumed for a terminal that reports none.
 const USUAL: Size = Size { columns: 80, rows: 24 };
 
-/// The terminal, until it is dropped.
+/// The terminal in full-screen mode. Dropping it restores the terminal.
 struct Screen {
     output: Output,
     keys: Option<mpsc::Receiver<Vec<u8>>>,
@@ -177,7 +177,7 @@ struct Screen {
     restore: Arc<Restore>,
 }
 
-/// Whether the terminal has been restored.
+/// Restores the terminal's original modes exactly once, on exit or on a panic.
 struct Restore {
     modes: Option<Termios>,
     done: AtomicBool,
@@ -251,7 +251,7 @@ impl Screen {
     pub(super) fn draw(&self, lines: &[String]) -> Outcome<()> {
         let mut text = String::from("\x1b[?2026h\x1b[H");
         for (position, line) in lines.iter().enumerate() {
-            // Cleared before it is written: after a full line the cursor stands on its last character.
+            // Erase first: after a full-width line the cursor is on the last character, which a later erase would remove.
             text.push_str(if position == 0 { "\x1b[K" } else { "\r\n\x1b[K" });
             text.push_str(line);
         }
@@ -271,8 +271,8 @@ impl Screen {
     }
 }
 
-/// Reads keys in a thread of its own, because only a thread can wait for a terminal on every system. It ends with the process
-/// or the terminal.
+/// Reads key presses in a separate thread, because a blocking read is the only portable way to wait for a terminal. The thread runs until
+/// the process exits or the terminal closes.
 fn read_keys() -> mpsc::Receiver<Vec<u8>> {
     let (sender, keys) = mpsc::channel(WAITING_READS);
     let read = move || {
@@ -285,7 +285,7 @@ fn read_keys() -> mpsc::Receiver<Vec<u8>> {
             }
         }
     };
-    // Without keys the view still runs, until a signal ends it.
+    // If the thread cannot start, `kv top` runs without keyboard input until a signal ends it.
     let _ = thread::Builder::new().name("keys".to_owned()).spawn(read);
     keys
 }

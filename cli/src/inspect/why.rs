@@ -61,7 +61,7 @@ impl KeyReport<'_> {
         self.topology.name_of(node)
     }
 
-    /// Names in a row: `n1, n2 and n3`.
+    /// Lists the nodes' names, as in `n1, n2 and n3`.
     fn names(&self, nodes: &[NodeId]) -> String {
         let names: Vec<String> = nodes.iter().map(|node| self.name(*node)).collect();
         match &names[..] {
@@ -106,7 +106,7 @@ pub(crate) async fn run(
     Ok(code(&explanation))
 }
 
-/// The exit code: of the worst finding.
+/// The exit code for the worst finding.
 fn code(explanation: &Explanation) -> ExitCode {
     let cannot_be = |finding: &Finding| match finding {
         Finding::Contradiction { .. } => true,
@@ -139,7 +139,7 @@ fn verdict(report: &KeyReport<'_>) -> String {
     }
 }
 
-/// The verdict of the nodes that answered.
+/// The verdict in one line, based on the nodes that answered.
 fn known(report: &KeyReport<'_>) -> String {
     let owners = report.done.owners.len();
     let siblings = report.explanation.siblings.0.len();
@@ -392,7 +392,7 @@ fn sibling_lines(report: &KeyReport<'_>) -> Vec<String> {
     line.collect()
 }
 
-/// Prints the detail behind the verdict.
+/// Prints each node's record and the key's history.
 fn print(report: &KeyReport<'_>, output: Output) -> Outcome<()> {
     let style = output.style();
     output.line("")?;

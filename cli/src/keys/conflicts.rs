@@ -120,9 +120,9 @@ pub(crate) struct ResolveArguments {
 /// The value that replaces the siblings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resolution {
-    /// The one with this dot or number.
+    /// The sibling with this dot or list number.
     Pick(String),
-    /// The one that was written last.
+    /// The most recently written sibling.
     Newest,
     Value(Source),
 }
@@ -253,7 +253,7 @@ fn conflict_json((bucket, item): &(BucketName, ListItem)) -> Value {
 /// A key's siblings and their history.
 struct Shown {
     pub(super) read: Reply<GetDone>,
-    /// `None` when no node answered.
+    /// `None` if the request for the history failed.
     explanation: Option<Explanation>,
 }
 
@@ -276,7 +276,7 @@ async fn look(client: &Client, key: &KeyArguments, access: Access) -> Outcome<Sh
     if read.values.is_empty() {
         return Err(Failure::new(ExitCode::NotFound, format!("{name} has no value")));
     }
-    // The siblings can be shown without it.
+    // Ignore a failure: the siblings can be shown without their history.
     let why = bucket.why(key.key.to_bytes()).await;
     Ok(Shown { read, explanation: why.ok().map(|why| explain(&why.answer)) })
 }
@@ -424,7 +424,7 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
     put::report(&client, &reply, "resolution", output)
 }
 
-/// The sibling of a dot, or of a number in the list.
+/// Finds a sibling by its dot, or by its 1-based number in the list.
 fn picked<'a>(values: &'a [GetValue], pick: &str) -> Outcome<&'a GetValue> {
     let by_dot = values.iter().find(|value| value.dot.to_string() == pick);
     let number = pick.parse::<usize>().ok().and_then(|number| number.checked_sub(1));

@@ -375,7 +375,7 @@ async fn read(rule: MergeRule, options: &KeyReadArguments, output: Output) -> Ou
     }
 }
 
-/// What was read, as JSON; without a kind and a value when there is none.
+/// The result of a read as JSON. The kind and value are omitted if the key has no value.
 fn document(key: &Key, read: &Reply<MergedDone>) -> Value {
     let mut document = key_json(key);
     let value = read.value.as_ref().map(shown).unwrap_or_default();
@@ -440,7 +440,7 @@ fn number(negative: bool, magnitude: u64) -> String {
     format!("{}{magnitude}", if negative { "-" } else { "" })
 }
 
-/// A counter as a JSON number; null when it is below the range of 64 bits.
+/// A counter as a JSON number; null if it is below `i64::MIN`.
 fn number_json(negative: bool, magnitude: u64) -> Value {
     match negative {
         true => json!(0i64.checked_sub_unsigned(magnitude)),
@@ -477,7 +477,7 @@ pub(super) fn shown(value: &Joined) -> Map<String, Value> {
     }
 }
 
-/// Bytes: always as base64, and as text when they are text.
+/// Bytes as JSON: always in base64, and also as text if they are UTF-8.
 fn bytes_json(bytes: &Bytes) -> Value {
     json!({ "text": std::str::from_utf8(bytes).ok(), "base64": base64(bytes) })
 }

@@ -33,7 +33,7 @@ pub(crate) enum DeleteVerb {
 pub(crate) struct PrefixArguments {
     pub(crate) bucket: BucketName,
     pub(crate) prefix: Bytes,
-    /// Without a confirmation.
+    /// Whether to skip the confirmation.
     pub(crate) yes: bool,
     pub(crate) write: WriteArguments,
 }
@@ -110,7 +110,7 @@ impl DeleteArguments {
     /// The context of the versions to delete. Without one, the latest versions are deleted.
     ///
     /// # Errors
-    /// One context for several keys.
+    /// `--context` was given with several keys.
     pub(crate) fn context(&self) -> Outcome<Option<&Context>> {
         match &self.replaces.context {
             Some(_) if self.keys.keys.len() > 1 => Err(Failure::usage(
@@ -128,7 +128,7 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
     let client = connect(&options.write.connection, output).await?;
     let KeysArguments { keys, bucket: name } = &options.keys;
     let bucket = client.bucket_named(name.clone());
-    // The whole command can be repeated under this id.
+    // Each key's operation id is derived from this one, so a single id is enough to retry the whole command.
     let command = options.write.operation.unwrap_or_else(Client::draw_operation);
     let request = |key: &Key| {
         let operation = if keys.len() == 1 { command } else { of_key(command, name, key) };
@@ -158,7 +158,7 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
     .await
 }
 
-/// The operation id of one of several deletes. It is the same when the command is repeated under its id.
+/// Derives one key's operation id from the command's id, so that a retry of the command uses the same ids.
 fn of_key(command: OperationId, bucket: &BucketName, key: &Key) -> OperationId {
     OperationId(command.0 ^ KeyHash::of(bucket.as_bytes(), key.as_bytes()).0)
 }

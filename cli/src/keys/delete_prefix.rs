@@ -88,7 +88,6 @@ async fn list(client: &Client, options: &PrefixArguments) -> Outcome<Vec<Key>> {
     }
 }
 
-/// Asks for a confirmation on the terminal.
 fn confirm(what: &str) -> Outcome<bool> {
     let mut stderr = io::stderr().lock();
     write!(stderr, "Delete {what}? [y/N] ")?;
@@ -98,7 +97,6 @@ fn confirm(what: &str) -> Outcome<bool> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// The results of the deletes.
 struct Deleted {
     deleted: u64,
     /// Keys that expired or were deleted by another client after they were counted.

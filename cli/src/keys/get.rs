@@ -93,11 +93,11 @@ fn range(text: &str) -> Result<ByteRange, &'static str> {
 /// The siblings to print.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Selection {
-    /// The only one; several are a conflict.
+    /// The key's only value. Siblings are reported as a conflict.
     Only,
-    /// This one, counted from zero.
+    /// The sibling with this 0-based index.
     Sibling(usize),
-    /// All of them.
+    /// All siblings.
     All,
 }
 
@@ -105,7 +105,8 @@ impl GetArguments {
     /// Which siblings are wanted.
     ///
     /// # Errors
-    /// `--all` without `--json`, because raw values in a row cannot be told apart; `--sibling`, `--file` or `--range` with several keys.
+    /// `--all` without `--json`, because concatenated raw values cannot be told apart; `--sibling`, `--file` or `--range` with several
+    /// keys.
     pub(crate) fn selection(&self, is_json: bool) -> Outcome<Selection> {
         let is_one = self.file.is_some() || self.range.is_some();
         match (self.sibling, self.all) {
@@ -185,11 +186,11 @@ pub(crate) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
     .await
 }
 
-/// Requests that are sent at once. Each answer may hold siblings of some megabytes.
+/// The maximum number of concurrent requests. It is low because each reply may contain several megabytes of siblings.
 const AT_ONCE: usize = 16;
 
-/// Sends a request for each of several keys. `report` is called in the order of the keys, and returns the JSON document of a key and what
-/// went wrong with it. The exit code is the worst that one of the keys alone would give.
+/// Sends one request per key. `report` is called in key order, and returns the key's JSON document and its failure, if any. The exit code
+/// is the worst among the keys.
 pub(super) async fn each_key<'a, R: Request<Error = OperationError>>(
     keys: &'a [Key],
     mut session: SessionFile,
@@ -268,7 +269,7 @@ impl Delivery<'_> {
         while let Some(bytes) = reader.next().await.map_err(|error| self.failed(&error))? {
             written += bytes.len() as u64;
             let output = self.output;
-            // A slow reader must not keep the connections from being served.
+            // Write on another thread, so that a slow consumer does not block the runtime that serves the connections.
             let writing = spawn_blocking(move || output.raw(&bytes));
             writing.await.expect("writing does not panic")?;
             if is_large {
@@ -311,7 +312,7 @@ impl Delivery<'_> {
     }
 }
 
-/// What was found under one key.
+/// A key and the reply to its read.
 struct Found<'a> {
     key: &'a Key,
     bucket: &'a BucketName,
@@ -325,7 +326,7 @@ pub(super) fn failed(key: &Key, failure: &Failure) -> Value {
     document
 }
 
-/// The line of one of several keys; empty when there is no value.
+/// One key's output line in a get of several keys. The line is blank unless a single inline value was selected.
 fn line(chosen: Chosen<'_>) -> Vec<u8> {
     let mut line = match chosen {
         Chosen::One(value) => value.value.to_vec(),
@@ -337,7 +338,6 @@ fn line(chosen: Chosen<'_>) -> Vec<u8> {
     line
 }
 
-/// The result of a selection.
 #[derive(Debug, PartialEq)]
 enum Chosen<'a> {
     Nothing,
@@ -360,7 +360,7 @@ fn choose(values: &[GetValue], selection: Selection) -> Chosen<'_> {
 }
 
 impl Found<'_> {
-    /// What was read, as JSON: the one value that was asked for, or all there are.
+    /// The reply as JSON: the selected value, or all siblings if no single one is selected.
     fn document(&self, selection: Selection) -> Value {
         let Found { key, read, .. } = self;
         let mut document = key_json(key);

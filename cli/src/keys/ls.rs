@@ -84,7 +84,7 @@ pub(crate) async fn run(options: &ListArguments, output: Output) -> Outcome<Exit
     let client = connect(&options.connection, output).await?;
     let mut listed = Listed { after, ..Listed::default() };
     let gone_wrong = list(&client, options, &mut listed, output).await.err();
-    // The keys so far have been printed. The cursor says where to continue.
+    // Even after a failure, finish the output of the keys listed so far, with the cursor at which to resume.
     if gone_wrong.is_none() || listed.keys > 0 {
         end(options, listed, output)?;
     }
@@ -94,14 +94,14 @@ pub(crate) async fn run(options: &ListArguments, output: Output) -> Outcome<Exit
 /// The progress of a listing.
 #[derive(Default)]
 struct Listed {
-    /// Keys and prefixes so far.
+    /// The number of keys and prefixes listed so far.
     keys: usize,
     /// The keys for `--json`, printed at the end.
     documents: Vec<Value>,
     prefixes: Vec<Value>,
     /// The table of `--long`, printed at the end.
     known: MetadataTable,
-    /// Where it continues; `None` after the last key.
+    /// The cursor for the next page; `None` after the last key.
     after: Option<Key>,
     uncovered: usize,
 }
@@ -165,13 +165,13 @@ async fn stat(
     Ok(replies.into_iter().flat_map(|reply| reply.answer.outcomes).collect())
 }
 
-/// The keys of a page, with its prefixes between them.
+/// Merges a page's keys and common prefixes in sorted order. Prefixes map to `None`.
 fn in_order(page: &ListDone) -> BTreeMap<&Key, Option<&ListItem>> {
     let keys = page.items.iter().map(|item| (&item.key, Some(item)));
     keys.chain(page.prefixes.iter().map(|prefix| (prefix, None))).collect()
 }
 
-/// Lists page by page. A page may be short, or empty, with more to come.
+/// Lists page by page. A short or empty page does not mean that the listing is complete.
 async fn list(
     client: &Client,
     options: &ListArguments,

@@ -25,7 +25,7 @@ impl Partial {
     /// Opens `.NAME.part` beside the file. An existing file stays until the new one is complete, and keeps its owner and permissions.
     ///
     /// # Errors
-    /// It cannot be written, or another command writes it now.
+    /// The file cannot be written, or another command is writing it.
     pub(crate) fn open(path: &Path) -> io::Result<Partial> {
         let path = match Target::of(path)? {
             Target::Stream(file) => {
@@ -35,12 +35,12 @@ impl Partial {
         };
         let (old, part) = (fs::metadata(&path).ok(), beside(&path, "part"));
         let (file, part) = match lock(&part) {
-            // The file may be written, but not its directory.
+            // The file is writable, but its directory is not.
             Err(error) if old.is_some() && is_forbidden(&error) => (tempfile::tempfile()?, None),
             locked => (locked?, Some(part)),
         };
         if old.is_some() {
-            // The old file may be secret.
+            // The existing file may be private, so restrict the download until it inherits that file's permissions.
             file.set_permissions(Permissions::from_mode(0o600))?;
         }
         Ok(Partial { file, written: 0, path: Some(path), part })
@@ -65,7 +65,7 @@ impl Partial {
         Ok(self.written)
     }
 
-    /// Whether this part comes next in the file.
+    /// Whether the bytes at offset `written` match this part's hash.
     fn has(&self, part: &Part) -> io::Result<bool> {
         let mut hashes = Vec::new();
         let mut bytes = Vec::new();
@@ -104,7 +104,7 @@ impl Partial {
     }
 }
 
-/// Removes a file that has nothing to resume from.
+/// Removes the temporary file if it is empty. Otherwise it is kept, so that the download can resume.
 impl Drop for Partial {
     fn drop(&mut self) {
         if let Some(part) = &self.part

@@ -116,12 +116,12 @@ pub(crate) enum Source {
 /// What a put replaces.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Replacing {
-    /// What the coordinator holds.
+    /// The versions that the coordinator stores.
     Latest,
-    /// What was read together with this context.
+    /// The versions that this context covers.
     Context(Context),
     Nothing,
-    /// What a read just before the write returns.
+    /// The versions returned by a read just before the write.
     WhatIsRead,
 }
 
@@ -256,12 +256,12 @@ pub(super) fn remark(client: &Client, reply: &Reply<PutDone>, verb: &str, output
 }
 
 impl Source {
-    /// What `--file` names.
+    /// The source for `--file`, where `-` means standard input.
     pub(super) fn of_file(path: &Path) -> Source {
         if is_standard(path) { Source::Stdin } else { Source::File(path.to_owned()) }
     }
 
-    /// What the client library reads.
+    /// Opens the source for the client library.
     ///
     /// # Errors
     /// The file cannot be opened.
@@ -275,7 +275,7 @@ impl Source {
         })
     }
 
-    /// How many bytes there are, if that is known.
+    /// The value's length, if the source is a regular file.
     pub(super) fn bytes(&self) -> Option<u64> {
         let Source::File(path) = self else { return None };
         fs::metadata(path).ok().filter(fs::Metadata::is_file).map(|file| file.len())
@@ -309,7 +309,7 @@ pub(super) fn store(
     })
 }
 
-/// Why a value could not be stored. `doing` completes "cannot ..". Without a `source` it was read from the cluster.
+/// Converts a put error into a failure. `doing` completes "cannot ..". `source` is `None` if the value was streamed from the cluster.
 pub(super) fn failed(
     doing: &str,
     error: &PutError,

@@ -31,7 +31,7 @@ pub(crate) struct StatArguments {
     pub(crate) read: ReadArguments,
 }
 
-/// The maximum number of keys requested concurrently.
+/// The maximum number of keys in one batch request.
 const AT_ONCE: usize = 256;
 
 pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<ExitCode> {
@@ -121,7 +121,7 @@ impl MetadataTable {
         })
     }
 
-    /// Prints a table, if there is anything.
+    /// Prints the table, unless it is empty.
     pub(super) fn print(self, output: Output) -> Outcome<()> {
         let left = |name| (name, Align::Left);
         let size = ("size", Align::Right);

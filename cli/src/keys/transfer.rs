@@ -16,18 +16,18 @@ use crate::terminal::args::ConnectionArguments;
 use crate::terminal::failure::Failure;
 use crate::terminal::output::{Output, Step, units};
 
-/// The most keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
+/// The limit on keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
 const KEYS_IN_FLIGHT: usize = 128;
 
-/// The most bytes of values in flight, unless one key has more.
+/// The limit on value bytes in flight. A key that exceeds it is processed alone.
 const BYTES_IN_FLIGHT: u64 = 32 * 1024 * 1024;
 
-/// The deadline for one of many keys: several times that of a single one, because it waits for those before it.
+/// The deadline of a pipelined request. It is a multiple of `--timeout`, because the request queues behind earlier ones.
 pub(crate) fn deadline(options: &ConnectionArguments) -> Duration {
     (options.timeout * 6).min(Duration::from_millis(DEADLINE_MAX_MS.into()))
 }
 
-/// The R of a strict read that meets every write that W owners have acknowledged: N - W + 1, whatever the bucket's own R is.
+/// The strict read quorum that overlaps every write acknowledged by W owners: N - W + 1, regardless of the bucket's own R.
 ///
 /// It is at least a majority, because a strict read also needs N - R + 1 owners to hold its result.
 pub(crate) fn read_quorum(client: &Client, settings: &BucketSettings) -> u8 {
@@ -37,7 +37,7 @@ pub(crate) fn read_quorum(client: &Client, settings: &BucketSettings) -> u8 {
     (n.saturating_sub(settings.w.unwrap_or(majority).max(1)) + 1).max(majority)
 }
 
-/// Why a key could not be read or written. `doing` completes "cannot ..".
+/// Converts the error of a read or write into a failure. `doing` completes "cannot ..".
 pub(crate) fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
     explain::operation(doing, error, &client.topology())
 }
@@ -98,7 +98,7 @@ impl<T: Send + 'static> InFlight<T> {
         InFlight { tasks: VecDeque::new(), bytes: 0 }
     }
 
-    /// Begins a request of about this size. Returns the results of the oldest ones that had to end first.
+    /// Starts a request of about this size. If the window is full, first waits for the oldest requests, and returns their results.
     pub(crate) async fn begin(
         &mut self,
         bytes: u64,
@@ -116,7 +116,7 @@ impl<T: Send + 'static> InFlight<T> {
         ended
     }
 
-    /// The result of the oldest one; `None` when none is in flight.
+    /// Waits for the oldest request; `None` if none is in flight.
     pub(crate) async fn next(&mut self) -> Option<T> {
         let (bytes, task) = self.tasks.pop_front()?;
         self.bytes -= bytes;
@@ -165,25 +165,25 @@ impl KeyProgress {
         self.step.reach_saying(self.done, format!("{}, {bytes}", units::plural(self.done, "key")));
     }
 
-    /// Ends it, and prints the result and the rate.
+    /// Removes the progress bar, and prints the result and the rate.
     pub(crate) fn end(self, result: &str) {
         let rate = rate(self.done, self.begun.elapsed());
         self.step.end(&format!("{result}, {}/s", units::count(rate)));
     }
 }
 
-/// The progress of one value's bytes: shown on a terminal, and gone at the end.
+/// A progress bar for the transfer of one value. It appears only on a terminal, and is erased when dropped.
 pub(crate) struct ByteProgress {
     output: Output,
     title: &'static str,
-    /// Bytes of the value, if that is known.
+    /// The value's length, if known.
     total: Option<u64>,
     /// The bar, its start time, and the bytes that were already done at that time.
     begun: Option<(Step, Instant, u64)>,
 }
 
 impl ByteProgress {
-    /// Nothing is shown before bytes move.
+    /// The bar stays hidden until the first call of `reach`.
     pub(crate) fn new(output: Output, title: &'static str, total: Option<u64>) -> ByteProgress {
         ByteProgress { output, title, total, begun: None }
     }

@@ -76,7 +76,6 @@ struct Share {
     dropped: f64,
 }
 
-/// The shares of all nodes.
 #[derive(Debug, Default)]
 struct Shares(BTreeMap<NodeId, Share>);
 

@@ -24,10 +24,10 @@ use crate::state::survey::{is_gone, members_if_available};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::output::units;
 
-/// The most partitions below quorum that are named.
+/// The maximum number of below-quorum partitions to list.
 const NAMED_PARTITIONS: usize = 16;
 
-/// Hints for a node that is up are delivered at once. Only older ones show that the node lacks something.
+/// The age at which a hint for a node that is up counts as overdue. Such hints are normally delivered at once.
 const HANDED_OVER_MS: u64 = 10_000;
 
 /// An index is low on memory once it uses this percentage of its limit.
@@ -60,9 +60,9 @@ pub(crate) struct NodeHealth {
 /// The number of partitions by the state of their owners.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Partitions {
-    /// A coordinator reaches all owners, and all take writes.
+    /// Some owner reaches all owners, and all of them accept writes.
     pub(crate) healthy: u32,
-    /// A coordinator reaches a majority of the owners that take writes, and not all.
+    /// Some owner reaches a majority of the owners, but none reaches all. Only owners that accept writes count as reached.
     pub(crate) degraded: u32,
     /// No owner reaches a majority.
     pub(crate) below_quorum: u32,
@@ -70,7 +70,6 @@ pub(crate) struct Partitions {
     pub(crate) first_below_quorum: Vec<u32>,
 }
 
-/// The answers by node.
 type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
@@ -101,7 +100,7 @@ impl Partitions {
         judged
     }
 
-    /// The exit code by the partitions alone.
+    /// The exit code based only on the partitions, ignoring the problems of individual nodes.
     pub(crate) fn code(&self) -> ExitCode {
         match self {
             Partitions { below_quorum: 1.., .. } => ExitCode::BelowQuorum,
@@ -116,7 +115,7 @@ impl Partitions {
 struct Reachability {
     /// Nodes that take writes: they answer this client or a peer, and their disk is not full.
     taking: BTreeSet<NodeId>,
-    /// Pairs, the lower id first, of which one does not reach the other.
+    /// Pairs of nodes in which at least one sees the other as down. The lower id comes first.
     apart: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -142,7 +141,7 @@ impl Reachability {
         reachability
     }
 
-    /// The most owners of a partition that one of them reaches, itself included.
+    /// The largest quorum that any of these owners could gather as coordinator, counting itself.
     fn most_reached(&self, owners: &[NodeId]) -> usize {
         let taking: Vec<NodeId> =
             owners.iter().copied().filter(|owner| self.taking.contains(owner)).collect();
@@ -157,7 +156,7 @@ fn pair(one: NodeId, other: NodeId) -> (NodeId, NodeId) {
     (one.min(other), one.max(other))
 }
 
-/// How a node sees all others.
+/// A node's view of its peers, excluding itself.
 fn others(node: NodeId, status: &StatusDone) -> impl Iterator<Item = &PeerStatus> {
     status.peers.iter().filter(move |peer| peer.node != node)
 }
@@ -175,7 +174,7 @@ impl Health {
         let cluster = members_if_available(client).await;
         let mut answers = Answers::new();
         while let Some(answer) = asking.join_next().await {
-            // A task that panicked is a node without an answer. The panic was printed.
+            // If a task panicked, its node is omitted. The panic hook has already printed the message.
             if let Ok((id, status)) = answer {
                 answers.insert(id, status);
             }
@@ -243,7 +242,7 @@ impl Health {
         Health { nodes, partitions, progress }
     }
 
-    /// The large values of the nodes that answer.
+    /// The large-value totals of the nodes that answered.
     pub(crate) fn large_values(&self) -> Totals {
         let nodes = self.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.large);
         Totals::of(&nodes.collect::<Vec<_>>())
@@ -259,7 +258,7 @@ impl Health {
     }
 }
 
-/// Nodes that were declared lost. The topology lists them as down while the layout names them, but they are nobody's peers any more.
+/// The nodes that were declared lost. While they are in the layout, the topology lists them as down, but peer lists omit them.
 pub(crate) async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
     let down = topology.nodes.iter().filter(|node| !node.up).map(|node| node.id);
     let mut down: Vec<NodeId> = down.collect();
@@ -274,7 +273,7 @@ pub(crate) async fn lost(client: &Client, topology: &Topology) -> Vec<NodeId> {
     down
 }
 
-/// The nodes that reach a node, and those that do not.
+/// The peers that see this node as up, and those that see it as down.
 fn seen_by(node: NodeId, answers: &Answers) -> (Vec<NodeId>, Vec<NodeId>) {
     let said = answers.iter().filter_map(|(observer, status)| {
         let peer = others(*observer, status.as_ref().ok()?).find(|peer| peer.node == node)?;
@@ -363,9 +362,9 @@ pub(crate) enum Trouble {
         /// The peers with which anti-entropy is pending.
         with: Vec<String>,
     },
-    /// Others cannot deliver their hints for it.
+    /// Its peers store overdue hints for it.
     NotHandedOver { keys: u64 },
-    /// It has started, and may lack fragments of large values.
+    /// It has just started, and may lack fragments of large values.
     MayLackFragments,
     /// It has yet to check the redundancy of large values.
     CheckingValues { values: u64 },
@@ -416,7 +415,7 @@ impl Trouble {
             DiskRoom::Low => Some(Trouble::DiskLow { free_bytes }),
             DiskRoom::Enough | DiskRoom::Unknown(_) => None,
         };
-        // A full disk is named once.
+        // Do not report a full disk twice.
         let is_news =
             |fault: &DiskFault| (*fault, figures.disk) != (DiskFault::NoSpace, DiskRoom::Full);
         let fault = figures.disk_fault.filter(is_news).map(Trouble::DiskFault);
@@ -513,7 +512,7 @@ impl Trouble {
         }
     }
 
-    /// Its title before the names of the nodes that have it.
+    /// Its label in the summary line, where the names of the affected nodes follow it.
     pub(crate) fn title(&self) -> &'static str {
         match self {
             Trouble::Down { .. } => "down",
@@ -603,7 +602,7 @@ pub(crate) mod tests {
     use crate::state::survey::Survey;
     use crate::terminal::exit_code::ExitCode;
 
-    /// Three nodes, each an owner of everything.
+    /// Three nodes that each own every partition.
     fn topology() -> Topology {
         let ids = [1, 2, 3].map(NodeId);
         let input = LayoutInput {

@@ -8,12 +8,12 @@ use serde::Serialize;
 
 use crate::terminal::output::units;
 
-/// The large values of all nodes that report them.
+/// Large-value totals over all nodes that report them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Totals {
     pub(crate) fragments: u64,
     pub(crate) bytes: u64,
-    /// The most values that one node has yet to check.
+    /// The largest number of unchecked values on any one node.
     pub(crate) unchecked: u64,
     pub(crate) at_risk: u64,
     pub(crate) lost: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Totals {
 
 impl Totals {
     pub(crate) fn of(nodes: &[LargeValueStatus]) -> Totals {
-        // The node responsible for counting a value may not have checked it yet.
+        // Exactly one node counts each value, but it may not have checked it yet. So the total is at least what any node knows of.
         let values = |count: fn(&LargeValueStatus) -> ValueCount| {
             let counted = nodes.iter().map(|node| count(node).counted).sum();
             nodes.iter().map(|node| count(node).known).fold(counted, u64::max)
@@ -51,13 +51,13 @@ impl Totals {
     }
 }
 
-/// What the large values of buckets with `n` copies survive at full redundancy.
+/// The fault tolerance and storage overhead of large values at full redundancy, in buckets with replication factor `n`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Survival {
     pub(crate) n: u8,
-    /// Nodes that may be lost, whichever they are.
+    /// How many arbitrary nodes can be lost without losing a value.
     pub(crate) nodes: usize,
-    /// Whether one zone may be lost instead.
+    /// Whether values also survive the loss of any one zone, as an alternative to `nodes` nodes.
     pub(crate) zone: bool,
     /// The most space that a new value takes, as a multiple of its size.
     pub(crate) space: f64,
@@ -82,7 +82,7 @@ impl Survival {
         copies.map(survival).collect()
     }
 
-    /// `large values survive the loss of any one node or any one zone, and take 1.5 times their size`, for each of them.
+    /// One line per entry, such as `large values survive the loss of any one node; new ones take 1.5 times their size`.
     pub(crate) fn lines(all: &[Survival]) -> Vec<String> {
         let line = |Survival { n, nodes, zone, space }: &Survival| {
             let whose =

@@ -16,7 +16,7 @@ use crate::state::health;
 
 pub(crate) mod figures;
 
-/// One line of the text.
+/// One line of the Prometheus text format.
 #[derive(Debug, Clone, PartialEq)]
 struct Sample {
     name: String,
@@ -25,7 +25,7 @@ struct Sample {
 }
 
 impl Sample {
-    /// Name and labels as in the text.
+    /// Formats the name and labels in Prometheus syntax.
     fn series(&self) -> String {
         let mut out = self.name.clone();
         for (position, (label, text)) in self.labels.iter().enumerate() {
@@ -49,7 +49,7 @@ impl Metrics {
         Metrics { samples: lines.filter_map(sample).collect() }
     }
 
-    /// The sum of all samples of this name that carry these labels among theirs; `None` when there is none.
+    /// The sum of all samples with this name and at least these labels; `None` if there are none.
     pub(crate) fn sum(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         let mut values = self.matching(name, labels).map(|sample| sample.value).peekable();
         values.peek()?;
@@ -83,7 +83,7 @@ impl Metrics {
         samples.filter_map(|sample| sample.labels.get(label)).map(String::as_str).collect()
     }
 
-    /// Every series whose name has this prefix, with its value. Of histograms only sum and count.
+    /// Every series whose name has this prefix, with its value. Histogram buckets are omitted.
     pub(crate) fn series<'a>(
         &'a self,
         prefix: &'a str,
@@ -107,7 +107,7 @@ impl Metrics {
     }
 }
 
-/// `name{label="text",..} value`.
+/// Parses a line of the form `name{label="text",..} value`.
 fn sample(line: &str) -> Option<Sample> {
     let (series, value) = line.rsplit_once(' ')?;
     let (name, rest) = series.split_once('{').unwrap_or((series, "}"));
@@ -121,7 +121,7 @@ fn sample(line: &str) -> Option<Sample> {
     Some(Sample { name: name.to_owned(), labels, value: value.parse().ok()? })
 }
 
-/// The text up to the closing quote, and where the rest begins.
+/// Unescapes a label value up to its closing quote. Also returns the offset after that quote.
 fn quoted(text: &str) -> Option<(String, usize)> {
     let mut out = String::new();
     let mut characters = text.char_indices();
@@ -141,7 +141,7 @@ fn quoted(text: &str) -> Option<(String, usize)> {
 /// The section of a diagnosis that holds the metrics.
 const SECTION: &str = "metrics";
 
-/// Why there are no metrics of a node.
+/// Why a node's metrics are unavailable.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum Silence {
     /// It is unreachable at this endpoint.
@@ -159,7 +159,7 @@ pub(crate) enum Silence {
 }
 
 impl Silence {
-    /// Whether the node refused the request. That is no outage, and a retry fails, too.
+    /// Whether the node refused the request. Unlike an outage, this persists on a retry.
     pub(crate) fn is_refusal(&self) -> bool {
         matches!(self, Silence::Failed(error) if error.class() == ErrorClass::Refused)
     }
@@ -183,7 +183,7 @@ pub(crate) struct Told {
     pub(crate) metrics: Result<Metrics, Silence>,
 }
 
-/// The metrics of the nodes at one moment, by name.
+/// One sample of the nodes' metrics, sorted by node name.
 #[derive(Debug, Clone)]
 pub(crate) struct Moment {
     /// When the last answer arrived, by this machine's clock.
@@ -226,7 +226,6 @@ impl Moment {
                 });
             }
         }
-        // A task that panicked has no answer. The panic was printed.
         let mut nodes = asking.join_all().await;
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
         Moment { at: Instant::now(), nodes }
@@ -263,7 +262,7 @@ impl Moment {
 struct Pair<'a> {
     before: Option<&'a Metrics>,
     after: &'a Metrics,
-    /// The time between them; 0 when there is no earlier one.
+    /// The time between the samples, or since the restart if the node restarted; 0 if there is only one sample.
     seconds: f64,
 }
 
@@ -281,7 +280,7 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// The increase of a counter. Gauges can decrease, too.
+    /// The increase of a counter. A decrease, which is possible for a gauge, counts as 0.
     fn gained(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
         let of = |metrics: &Metrics| metrics.sum(name, labels).unwrap_or(0.0);
         if self.seconds > 0.0 {
@@ -299,12 +298,12 @@ pub(crate) struct Interval<'a> {
 }
 
 impl<'a> Interval<'a> {
-    /// One node.
+    /// The interval between two samples of one node.
     pub(crate) fn of(before: Option<&'a Metrics>, after: &'a Metrics) -> Interval<'a> {
         Interval { pairs: vec![Pair::new(before, after)] }
     }
 
-    /// Both together.
+    /// Adds the nodes of another interval.
     pub(crate) fn and(mut self, other: &Interval<'a>) -> Interval<'a> {
         self.pairs.extend(&other.pairs);
         self
@@ -321,7 +320,7 @@ impl<'a> Interval<'a> {
         known.map(|pair| pair.gained(name, labels) / pair.seconds).sum()
     }
 
-    /// The sum of the values now; `None` when no node has it.
+    /// The sum of a metric over all nodes at the later sample; `None` if no node reports it.
     pub(crate) fn sum(&self, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
         let told = self.pairs.iter().filter_map(|pair| pair.after.sum(name, labels));
         told.reduce(|sum, value| sum + value)
@@ -333,17 +332,17 @@ impl<'a> Interval<'a> {
         told.reduce(f64::max)
     }
 
-    /// How many samples of this name there are now.
+    /// The number of series with this name at the later sample, over all nodes.
     pub(crate) fn count(&self, name: &str) -> usize {
         self.pairs.iter().map(|pair| pair.after.count(name)).sum()
     }
 
-    /// The values that a label has now.
+    /// The values of a label at the later sample.
     pub(crate) fn values_of(&self, name: &str, label: &str) -> BTreeSet<&'a str> {
         self.pairs.iter().flat_map(|pair| pair.after.values_of(name, label)).collect()
     }
 
-    /// What histograms counted between the samples.
+    /// The histogram of the observations between the two samples, summed over all nodes.
     pub(crate) fn times(&self, name: &str, labels: &[(&str, &str)]) -> Buckets {
         let known = self.pairs.iter().filter(|pair| pair.seconds > 0.0);
         known.fold(Buckets::default(), |sum, pair| {
@@ -354,7 +353,7 @@ impl<'a> Interval<'a> {
     }
 }
 
-/// Cumulative counts by upper bound in seconds, ascending; the last bound is infinite.
+/// A histogram: cumulative counts by ascending upper bound in seconds. The last bound is infinite.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Buckets {
     bounds: Vec<(f64, f64)>,
@@ -384,13 +383,13 @@ impl Buckets {
         Buckets { bounds: self.bounds.iter().map(difference).collect() }
     }
 
-    /// Both together.
+    /// The sum of two histograms.
     pub(crate) fn and(mut self, other: &Buckets) -> Buckets {
         other.bounds.iter().for_each(|(bound, count)| self.add(*bound, *count));
         self
     }
 
-    /// How many were counted.
+    /// The number of observations.
     pub(crate) fn count(&self) -> f64 {
         self.bounds.last().map_or(0.0, |(_, count)| *count)
     }

@@ -66,7 +66,7 @@ pub(crate) struct Moves {
     pub(crate) left: Option<Duration>,
 }
 
-/// Why a node is waited for.
+/// Why the change is waiting for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wait {
     Down,
@@ -94,7 +94,7 @@ impl Wait {
 pub(crate) struct NodeProgress {
     pub(crate) member: ClusterMember,
     pub(crate) role: Role,
-    /// Before and after the change; equal if there is none.
+    /// The number of partitions that it owns before and after the change; equal if no change is in progress.
     pub(crate) partitions: Both,
     pub(crate) wait: Option<Wait>,
     pub(crate) left: Option<Duration>,
@@ -169,7 +169,7 @@ impl Progress {
         }
     }
 
-    /// `layout 3 -> 4: copying`.
+    /// The layout versions and the phase, as in `layout 3 -> 4: copying`.
     pub(crate) fn headline(&self) -> String {
         let (before, after) = self.cluster.course();
         let (before, after) = (before.name().version, after.name().version);
@@ -181,7 +181,7 @@ impl Progress {
         }
     }
 
-    /// A line for other commands to say that a change is under way.
+    /// The line that other commands print while a change is in progress.
     pub(crate) fn notice(&self) -> Option<String> {
         let what = match self.cluster.phase {
             _ if self.phase() == "at_rest" => return None,
@@ -203,7 +203,7 @@ impl Progress {
         those.map(|node| node.member.name.as_str()).collect()
     }
 
-    /// The names of the removed nodes, each once. A name that a present node has taken over is left out.
+    /// The distinct names of the removed nodes, except those that a current member reuses.
     pub(crate) fn removed(&self) -> Vec<&str> {
         let names = self.names(Role::Removed).into_iter();
         let names: BTreeSet<&str> = names.filter(|name| !self.is_in_use(name)).collect();
@@ -215,7 +215,7 @@ impl Progress {
         self.nodes.iter().any(|node| node.role != Role::Removed && node.member.name == name)
     }
 
-    /// The part of this phase's partitions that is done, from 0 to 1.
+    /// The fraction of partitions that have completed the current phase, from 0 to 1.
     pub(crate) fn part_done(&self) -> f64 {
         let duties = self.nodes.iter().filter_map(|node| node.member.duty.as_ref());
         let (done, all) = duties.fold((0.0, 0.0), |(done, all), duty| {
@@ -283,7 +283,7 @@ fn wait_for_fragments(member: &ClusterMember) -> Option<Wait> {
 }
 
 impl NodeProgress {
-    /// `62 % of its partitions, 1.2 GiB, 3 min left`; empty when it has nothing to do.
+    /// The node's progress, as in `62 % of its partitions, 1.2 GiB, 3 min left`; empty if it has nothing to do.
     pub(crate) fn work(&self) -> String {
         let mut said = Vec::new();
         if let Some(duty) = self.member.duty.as_ref().filter(|duty| !duty.done) {

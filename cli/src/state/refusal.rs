@@ -7,7 +7,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Failure;
 use crate::terminal::output::units;
 
-/// Why there is no plan. Nodes are given by their names.
+/// Why a membership change is refused. Nodes are identified by name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("no node of this cluster is called {name}")]

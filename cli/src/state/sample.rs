@@ -75,7 +75,7 @@ fn input(version: u64, members: Vec<Member>) -> LayoutInput {
     }
 }
 
-/// The next layout, of these nodes.
+/// Plans the next layout with exactly these nodes as members.
 pub(crate) fn layout_of(survey: &Survey, nodes: &[u128]) -> Layout {
     let members = nodes.iter().map(|node| Member::new(NodeId(*node))).collect();
     Layout::plan(input(2, members), Some(&survey.cluster.layout)).expect("a layout")

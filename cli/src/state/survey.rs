@@ -28,11 +28,11 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(10);
 pub(crate) struct Survey {
     pub(crate) cluster: Cluster,
     pub(crate) buckets: BTreeMap<BucketName, BucketSettings>,
-    /// Only the nodes that answered.
+    /// The load of each node that answered.
     pub(crate) loads: BTreeMap<NodeId, Load>,
 }
 
-/// What one node holds, and how much more it can take.
+/// A node's data volume and free disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Load {
     pub(crate) records: u64,
@@ -42,9 +42,9 @@ pub(crate) struct Load {
     pub(crate) fragment_bytes: u64,
     /// `None` if unknown; 0 if the node refuses writes.
     pub(crate) free_bytes: Option<u64>,
-    /// It has lost records and does not have them back yet.
+    /// Whether the node is being rebuilt after losing records.
     pub(crate) is_refilling: bool,
-    /// `None` from a release that does not report them.
+    /// The status of its large values; `None` if its release does not report it.
     pub(crate) large: Option<LargeValueStatus>,
 }
 
@@ -130,7 +130,7 @@ impl Survey {
         names
     }
 
-    /// Whether any node that answers holds a part of a large value.
+    /// Whether any node that answered stores fragments of large values.
     pub(crate) fn has_large_values(&self) -> bool {
         self.loads.values().any(|load| load.fragments > 0)
     }
@@ -159,7 +159,7 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
     }
     let mut cluster = cluster
         .map_err(|error| explain::operation("ask for the members", &error, &client.topology()))?;
-    // A node that has just started, or is cut off, calls most of the others down. Ask another one before repeating that.
+    // A node that has just started, or is cut off, sees most members as down. In that case, ask a second node.
     let up = |cluster: &Cluster| cluster.members.iter().filter(|member| member.up).count();
     if 2 * up(&cluster) <= cluster.members.iter().filter(|member| !is_gone(member)).count()
         && let Ok(Ok(other)) = timeout(TIMEOUT, client.cluster()).await
@@ -171,7 +171,7 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
     let topology = client.topology();
     let is_known = |member: &ClusterMember| topology.node(member.id).is_some() != is_gone(member);
     if !cluster.members.iter().all(is_known) {
-        // If it fails, the new members count as silent.
+        // If the refresh fails, the new members are reported as not answering.
         let _ = client.refresh_topology().await;
     }
     Ok(cluster)
@@ -188,7 +188,7 @@ pub(crate) fn follow_members(client: &Client) {
     tokio::spawn(async move {
         loop {
             sleep(FOLLOW_EVERY).await;
-            // If it fails, the last one stays.
+            // If the refresh fails, the client keeps its previous topology.
             let _ = client.refresh_topology().await;
         }
     });

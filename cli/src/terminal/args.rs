@@ -69,7 +69,7 @@ impl AboutKeys {
     }
 }
 
-/// The key that was typed.
+/// Parses a key from the command line.
 ///
 /// # Errors
 /// The key is empty, too long or not base64.
@@ -84,7 +84,7 @@ pub(crate) fn key(typed: OsString, is_base64: bool) -> Outcome<Key> {
     Key::new(bytes).map_err(|invalid| Failure::usage(invalid.to_string()))
 }
 
-/// Parses arguments as another type, and converts them.
+/// Implements clap's traits for `$arguments` by parsing a `$typed` and converting it with `$from`.
 macro_rules! typed_as {
     ($arguments:ident, $typed:ident, $from:expr) => {
         impl FromArgMatches for $arguments {
@@ -259,7 +259,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// Parses the lifetime of a token or certificate: `90s`, `30d`.
 ///
 /// # Errors
-/// As for [`duration`], from a minute to ten years.
+/// As for [`duration`], but the valid range is from a minute to ten years.
 pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
     duration_in(text, 60_000..=3_650 * DAY_MS, "from 1m to 3650d")
 }
@@ -267,7 +267,7 @@ pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
 /// Parses a time to live: `90s`, `12h`, `30d`, or `never`, which is zero.
 ///
 /// # Errors
-/// As for [`duration`], from a millisecond to ten years.
+/// As for [`duration`], but the valid range is from a millisecond to ten years.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
     match text {
         "never" => Ok(Duration::ZERO),
@@ -324,14 +324,14 @@ mod tests {
                 .unwrap_or_default()
                 .replace("\\\n", " ");
             for line in help.lines() {
-                // What a substitution puts in is a context; any hex digits will do.
+                // Every command substitution in the examples yields a context, so replace it with arbitrary hex digits.
                 let line = match (line.find("\"$("), line.rfind(")\"")) {
                     (Some(from), Some(to)) => format!("{}00{}", &line[..from], &line[to + 2..]),
                     _ => line.to_owned(),
                 };
                 let Some((_, command)) = line.split_once("kv ") else { continue };
                 let command = command.split("  ").next().unwrap_or_default();
-                // Every second part stands in double quotes, and is one word.
+                // Every second part was in double quotes, so it is a single argument.
                 let words = command.split('"').enumerate().flat_map(|(place, part)| {
                     if place % 2 == 1 { vec![part] } else { part.split_whitespace().collect() }
                 });

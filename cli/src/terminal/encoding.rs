@@ -53,7 +53,7 @@ pub(crate) fn key_arguments(key: &Key, bucket: &BucketName) -> String {
     }
 }
 
-/// A key in JSON: as text when it is text, always as base64.
+/// A key as JSON: always in base64, and also as text if it is UTF-8.
 pub(crate) fn key_json(key: &Key) -> Value {
     let bytes = key.as_bytes();
     json!({ "key": std::str::from_utf8(bytes).ok(), "key_base64": base64(bytes) })
@@ -63,7 +63,7 @@ fn printable(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok().filter(|text| !text.chars().any(is_unseen))
 }
 
-/// Control characters, invisible ones, and those that reverse the text around them. Joiners are allowed: they are parts of words and emoji.
+/// Whether a character is a control, invisible or bidirectional formatting character. Joiners are exempt: words and emoji need them.
 fn is_unseen(character: char) -> bool {
     character.is_control()
         || matches!(

@@ -15,13 +15,13 @@ pub(crate) enum ExitCode {
     Usage = 2,
     /// No node, or too few nodes, could be reached. Nothing was applied.
     Unavailable = 3,
-    /// Siblings where one value was asked for, or a context that does not fit.
+    /// The key has siblings but a single value was requested, or the context does not match.
     Conflict = 4,
     /// The cluster rejected the request, or one side does not accept the other's certificate. Nothing was applied.
     Refused = 5,
     /// The outcome is unknown, or the write was applied on fewer nodes than asked. The operation id is printed.
     Unknown = 6,
-    /// Bytes that do not verify, or an acknowledged write that cannot be found.
+    /// Data failed verification, or an acknowledged write cannot be found.
     Damaged = 7,
     /// `--session`: no reachable replica is as recent as the session.
     SessionUnmet = 8,
@@ -29,8 +29,8 @@ pub(crate) enum ExitCode {
     Degraded = 10,
     /// `kv status`: for some partition no owner reaches a majority of the owners.
     BelowQuorum = 11,
-    /// `kv stats`, `kv top --once`, `kv hints`, `kv tombstones`, `kv key why`, `kv conflicts`: some node did not answer. What the others
-    /// said is printed.
+    /// `kv stats`, `kv top --once`, `kv hints`, `kv tombstones`, `kv key why`, `kv conflicts`: some node did not answer. The other nodes'
+    /// replies are printed.
     SomeSilent = 12,
     /// `kv bench overload`: a criterion failed, or the run is inconclusive.
     OverloadFailed = 13,
@@ -42,18 +42,18 @@ pub(crate) enum ExitCode {
     SimulationCrash = 20,
     /// `kv sim`, `kv chaos`: a safety property was violated.
     SimulationSafety = 21,
-    /// `kv sim`, `kv chaos`: something did not happen in bounded time.
+    /// `kv sim`, `kv chaos`: a liveness property was violated.
     SimulationLiveness = 22,
     /// `kv sim`: one seed gave two different traces.
     SimulationNotDeterministic = 23,
-    /// `kv sim swarm`: no property was violated, and a rare state was missed by so many seeds that the swarm proves little.
+    /// `kv sim swarm`: no property was violated, but coverage is too low: despite many seeds, a rare state was never reached.
     SimulationMissed = 24,
-    /// `kv sim run`, `kv chaos run`: no property was violated, and a result is not what the scenario expects.
+    /// `kv sim run`, `kv chaos run`: no property was violated, but a result is not what the scenario expects.
     ExpectationUnmet = 25,
 }
 
 impl ExitCode {
-    /// Every code, in order: help and tests walk over it.
+    /// All codes in ascending order, for the help text and for tests.
     pub(crate) const ALL: [ExitCode; 21] = [
         ExitCode::Success,
         ExitCode::NotFound,

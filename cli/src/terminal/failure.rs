@@ -48,7 +48,7 @@ impl Failure {
         Failure::usage(format!("cannot {doing} {}: {error}", path.display()))
     }
 
-    /// The reader of standard output has gone: the process ends at once without a message, as a filter should.
+    /// Standard output is a closed pipe. Like a Unix filter, the process exits at once without a message.
     pub(crate) fn closed_pipe() -> Failure {
         Failure {
             quiet: true,
@@ -98,14 +98,14 @@ impl Failure {
     }
 }
 
-/// The beginning of an access token, and the number of hex digits after which a text counts as one.
+/// Text counts as an access token if this prefix is followed by at least `TOKEN_DIGITS` hex digits or underscores.
 const TOKEN_PREFIX: &str = "kvorum_";
 const TOKEN_DIGITS: usize = 12;
-/// A part of the first line of a private key.
+/// The end of a private key's PEM header line.
 const PRIVATE_KEY: &str = "PRIVATE KEY-----";
 
-/// Removes access tokens and private keys from a text. Messages repeat arguments and settings, and a secret may be in the wrong one: in
-/// `--token-file` in place of a path, for instance.
+/// Redacts access tokens and private keys. Messages quote arguments and settings, and a user may have put a secret in the wrong one, such
+/// as the token itself in `--token-file`.
 pub(crate) fn without_secrets(mut text: String) -> String {
     if let Some(at) = text.find(PRIVATE_KEY) {
         text.truncate(at + PRIVATE_KEY.len());
@@ -124,7 +124,7 @@ pub(crate) fn without_secrets(mut text: String) -> String {
     text
 }
 
-/// Removes context keys from a message about a node's settings. Elsewhere that many digits may be data.
+/// Redacts context keys, which are 64 hex digits. Use it only for messages about a node's settings: elsewhere such digits may be data.
 pub(crate) fn without_context_keys(text: &str) -> String {
     const DIGITS: usize = 64;
     let is_other = |character: char| !character.is_ascii_hexdigit();

@@ -18,13 +18,13 @@ use rustix::fs::{Access, access};
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
 
-/// The longest file of settings, certificates or latencies. The limit keeps an endless or wrong file out of memory.
+/// The size limit for text files such as settings, certificates or latencies. It keeps an endless or wrong file from filling memory.
 const TEXT_BYTES: u64 = 16 << 20;
 
-/// Links that are followed, as many as Linux follows.
+/// The maximum number of symbolic links to follow, as on Linux.
 const LINKS: usize = 40;
 
-/// Bytes of a name that are repeated in the name of its temporary file. File systems allow 143 to 255 bytes for both.
+/// How much of a file's name is reused in its temporary file's name. File systems limit the whole name to between 143 and 255 bytes.
 const NAME_BYTES: usize = 100;
 
 /// Whether a path stands for standard input or output.
@@ -32,7 +32,7 @@ pub(crate) fn is_standard(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-/// Reads a text file in any Unicode encoding.
+/// Reads a text file and decodes it to UTF-8.
 ///
 /// # Errors
 /// A usage failure that names the file.
@@ -40,7 +40,7 @@ pub(crate) fn read_text(path: &Path) -> Outcome<String> {
     read_text_up_to(path, TEXT_BYTES)
 }
 
-/// The same with another limit.
+/// Like `read_text`, with a custom size limit.
 ///
 /// # Errors
 /// As for [`read_text`].
@@ -57,7 +57,7 @@ pub(crate) fn read_text_up_to(path: &Path, most_bytes: u64) -> Outcome<String> {
     text.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
-/// Writes a report, a page or a plan.
+/// Writes text to a file or stream. A file is overwritten in place.
 ///
 /// # Errors
 /// A usage failure that names the file.
@@ -89,7 +89,7 @@ impl Target {
         let (mut path, descriptors) = (path.to_owned(), fs::canonicalize("/dev/fd").ok());
         for _ in 0..LINKS {
             let directory = path.parent().unwrap_or(Path::new(""));
-            // Behind /dev/stdout there may be a log that the shell appends to. It must not be replaced.
+            // `/dev/stdout` may resolve to a log file that the shell appends to, which must not be replaced.
             if descriptors.is_some() && fs::canonicalize(directory).ok() == descriptors {
                 return descriptor(&path).map(Target::Stream);
             }
@@ -127,7 +127,7 @@ pub(crate) fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().as_bytes().to_vec();
     if name.len() > NAME_BYTES {
         let hash = KeyHash::of(b"", &name).0 as u64;
-        // Some file systems take only UTF-8.
+        // Cut at a character boundary, because some file systems accept only UTF-8 names.
         let whole = name[..NAME_BYTES].utf8_chunks().next().map_or(0, |chunk| chunk.valid().len());
         name.truncate(whole);
         name.extend(format!("-{hash:016x}").bytes());

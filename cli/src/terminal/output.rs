@@ -40,7 +40,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Looks at the terminal and at `NO_COLOR` once.
+    /// Detects once whether each stream is a terminal, and whether `NO_COLOR` is set.
     pub(crate) fn new(format: Format, choice: ColorChoice, verbose: bool) -> Output {
         let no_color = std::env::var_os("NO_COLOR");
         let decide = |is_terminal| Style::decide(choice, is_terminal, no_color.as_deref());
@@ -119,7 +119,7 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{}", self.stderr_style.escape(text));
     }
 
-    /// Prints a remark, which is composed only with `-v`.
+    /// Prints a remark only with `-v`. Otherwise `text` is not called.
     pub(crate) fn detail(&self, text: impl FnOnce() -> String) {
         if self.verbose {
             self.remark(&self.stderr_style.dim(&text()));
@@ -177,7 +177,7 @@ pub(crate) struct Style {
 }
 
 impl Style {
-    /// Decides once. `no_color` is the variable of that name (<https://no-color.org>): any non-empty value turns colour off.
+    /// Decides whether to use colour. `no_color` is `NO_COLOR` (<https://no-color.org>): any non-empty value turns colour off.
     pub(crate) fn decide(
         choice: ColorChoice,
         is_terminal: bool,
@@ -258,7 +258,7 @@ pub(crate) fn visible_width(text: &str) -> usize {
     console::measure_text_width(text)
 }
 
-/// The first `width` columns of `text`. Escapes behind them are kept, so that no colour runs on.
+/// Truncates `text` to `width` columns. Escape sequences after the cut are kept, so that colours are still reset.
 pub(crate) fn clip(text: &str, width: usize) -> String {
     console::truncate_str(text, width, "").into_owned()
 }
@@ -320,14 +320,12 @@ impl Table {
     }
 }
 
-/// The bar's line.
+/// The template of a progress bar with a counter.
 const PLAIN: &str = "  {msg:<28} {bar:30} {pos:>6}/{len:<6} {elapsed}";
-/// The same with colour.
 const COLOURED: &str = "  {msg:<28} {bar:30.cyan/dim} {pos:>6}/{len:<6} {elapsed:.dim}";
 
-/// The bar's line when the progress is given in words.
+/// The template of a progress bar with a status text.
 const PLAIN_SAID: &str = "  {msg:<28} {bar:30} {prefix}";
-/// The same with colour.
 const COLOURED_SAID: &str = "  {msg:<28} {bar:30.cyan/dim} {prefix}";
 
 /// The progress of a step: a bar on a terminal, and a line at the end.
@@ -339,12 +337,12 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    /// Begins a step of `parts` parts, which the bar counts.
+    /// Begins a step whose bar shows a counter from 0 to `parts`.
     pub(crate) fn begin(output: Output, title: &str, parts: u64) -> Step {
         Step::with([PLAIN, COLOURED], output, title, parts)
     }
 
-    /// The same, with the progress given in words.
+    /// Like `begin`, but the bar shows the text passed to `reach_saying` instead of a counter.
     pub(crate) fn measured(output: Output, title: &str, parts: u64) -> Step {
         Step::with([PLAIN_SAID, COLOURED_SAID], output, title, parts)
     }
@@ -363,14 +361,14 @@ impl Step {
         Step { title: title.to_owned(), bar, begun: Instant::now(), output }
     }
 
-    /// `parts` more are done.
+    /// Advances the bar by `parts`.
     pub(crate) fn advance(&self, parts: u64) {
         if let Some(bar) = &self.bar {
             bar.inc(parts);
         }
     }
 
-    /// `parts` are done in total; `said` is the progress in words.
+    /// Sets the bar's position to `parts`, and its status text to `said`.
     pub(crate) fn reach_saying(&self, parts: u64, said: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(parts);

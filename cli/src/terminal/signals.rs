@@ -17,10 +17,10 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// From now on these signals no longer end the process by themselves.
+    /// Installs the handlers. From then on, these signals no longer terminate the process.
     ///
     /// # Errors
-    /// The system does not allow to watch them.
+    /// A handler cannot be installed.
     pub(crate) fn watch() -> Outcome<Signals> {
         let watch = |kind| {
             signal(kind)
@@ -39,7 +39,7 @@ impl Signals {
         })
     }
 
-    /// Waits for the first of them.
+    /// Waits until any of the signals arrives.
     pub(crate) async fn first(&mut self) {
         let hung_up = async {
             match &mut self.hang_up {

@@ -92,7 +92,7 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
             if let Some(former) = &former {
                 former.distribute(&client).await?;
             }
-            // Only this list outlives the rotation, so it is the one to report on.
+            // Report only on the new authority's list, because the old list no longer applies after the CA rotation.
             Ok(revocation.distribute(&client).await?)
         }
         Err(failure) => Err(failure),

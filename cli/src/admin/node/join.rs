@@ -82,7 +82,7 @@ fn place(text: &str) -> Result<NodeSpec, String> {
     }
 }
 
-/// Makes the directory, and runs its node.
+/// Creates the node's directory from the invitation, and runs the node unless `--no-start` was given.
 pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode> {
     let invitation = read(&options.invitation)?;
     let config = settings(&invitation, &options.at)?;
@@ -129,7 +129,7 @@ fn read(path: &Path) -> Outcome<Invitation> {
 fn settings(invitation: &Invitation, at: &NodeSpec) -> Outcome<Config> {
     let address = |offset| format!("{}:{}", at.bracketed_host(), at.port_base + offset);
     let addresses = NodeAddresses { peers: address(0), clients: address(1), admin: address(2) };
-    // Nodes connect from the address on which they listen, so it has to be of every family that any of them uses.
+    // A node also connects from its listening socket, so that socket must support the address family of every peer.
     let is_ipv4 = |address: &str| address.parse::<SocketAddrV4>().is_ok();
     let interface = match is_ipv4(&addresses.peers) && invitation.peer_addresses().all(is_ipv4) {
         true => IpAddr::from(Ipv4Addr::UNSPECIFIED),

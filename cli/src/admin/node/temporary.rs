@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use crate::terminal::failure::{Failure, Outcome};
 
-/// A directory with this file is removed after its last user has ended.
+/// The marker file. A directory that contains it is removed when the last process that uses it exits.
 const MARK: &str = "temporary";
 
-/// Marks a directory for removal after its last user has ended.
+/// Marks a directory for removal when the last process that uses it exits.
 ///
 /// # Errors
 /// A failure that names the file.
@@ -17,7 +17,7 @@ pub(crate) fn mark(directory: &Path) -> Outcome<()> {
     File::create(&path).map(drop).map_err(|error| Failure::file("create", &path, &error))
 }
 
-/// Removes the mark.
+/// Removes the marker file, so that the directory is kept.
 pub(crate) fn keep(directory: &Path) {
     // There may be no mark.
     let _ = fs::remove_file(directory.join(MARK));
@@ -31,14 +31,14 @@ pub(crate) struct Occupant {
 }
 
 impl Occupant {
-    /// Uses the directory from now on; `None` when it is not marked, or is being removed.
+    /// Takes a shared lock on the directory; `None` if it is not marked, or is being removed.
     pub(crate) fn enter(directory: &Path) -> Option<Occupant> {
         let lock = File::open(directory.join(MARK)).ok()?;
         lock.try_lock_shared().ok()?;
         Some(Occupant { directory: directory.to_owned(), lock })
     }
 
-    /// Ends the use, and removes the directory if there is no other user. Errors are ignored: no process is left to report them to.
+    /// Releases the lock, and removes the directory if no other process holds one. Errors are ignored: no parent is left to report them.
     pub(crate) fn leave(self) {
         let is_last = self.lock.unlock().is_ok() && self.lock.try_lock().is_ok();
         if is_last && self.directory.join(MARK).exists() {

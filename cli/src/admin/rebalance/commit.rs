@@ -177,7 +177,7 @@ fn redundancy(Copies { n, lowest, after }: &Copies, is_one_of_several: bool) -> 
     }
 }
 
-/// `a -> b`, or `a` where they are the same.
+/// Formats `before -> after`, or just one value if they are equal.
 pub(super) fn arrow(before: String, after: String) -> String {
     if before == after { before } else { format!("{before} -> {after}") }
 }

@@ -21,7 +21,7 @@ pub(crate) struct Loss {
     pub(crate) nodes: BTreeSet<NodeId>,
     /// The buckets that may have lost data.
     pub(crate) buckets: Vec<Missing>,
-    /// Partitions whose parts of large values may be unreadable; 0 when no large value is known.
+    /// The number of partitions in which parts of large values may be unreadable; 0 if no node reports large values.
     pub(crate) large_value_partitions: usize,
 }
 
@@ -30,9 +30,9 @@ pub(crate) struct Loss {
 pub(crate) struct Missing {
     pub(crate) bucket: BucketName,
     pub(crate) w: usize,
-    /// Partitions of which w owners or more are lost, and not all.
+    /// The number of partitions in which at least w owners are lost or being rebuilt, but at least one owner remains.
     pub(crate) in_doubt: usize,
-    /// Partitions of which all owners are lost.
+    /// The number of partitions whose owners are all lost.
     pub(crate) gone: usize,
 }
 

@@ -19,7 +19,7 @@ use crate::terminal::output::units;
 pub(crate) struct Changes {
     pub(crate) join: Vec<String>,
     pub(crate) leave: Vec<String>,
-    /// The old node and the new one.
+    /// Pairs of an old node and its replacement.
     pub(crate) replace: Vec<(String, String)>,
     pub(crate) weights: Vec<(String, Weight)>,
     pub(crate) zones: Vec<(String, Zone)>,
@@ -30,7 +30,7 @@ pub(crate) struct Changes {
 pub(crate) struct Plan {
     pub(crate) target: Layout,
     pub(crate) cost: Cost,
-    /// What the operator should know before it is committed.
+    /// Warnings to show the operator before the plan is committed.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -96,7 +96,7 @@ struct Draft<'a> {
     members: BTreeMap<NodeId, Member>,
     /// The layout from which data movement is minimised. Replacement nodes already occupy the positions of the nodes they replace.
     previous: Layout,
-    /// Nodes that join or leave.
+    /// The nodes that join or leave, to detect one that appears in conflicting changes.
     named: BTreeSet<NodeId>,
 }
 
@@ -237,7 +237,7 @@ fn check_nodes(
         let load = survey.loads.get(&member.id).copied().unwrap_or_default();
         match (load.large, member.duty.as_ref().and_then(|duty| duty.fragments)) {
             (Some(large), _) => !large.is_safe() && survey.has_large_values(),
-            // An older release counts fragments that are merely out of place, too.
+            // Older releases report only this count, which also includes fragments that are intact but on the wrong node.
             (None, Some(fragments)) => fragments.to_move > 0,
             (None, None) => load.fragments > 0,
         }
@@ -303,7 +303,7 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
     warnings
 }
 
-/// Empty for a cluster that does not use zones.
+/// Warns of too few zones, and of new nodes without a zone. A cluster that does not use zones gets no warnings.
 fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
     let zones = |layout: &Layout| -> BTreeSet<Zone> {
         layout.members().iter().map(|member| member.zone.clone()).collect()

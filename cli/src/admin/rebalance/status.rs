@@ -29,7 +29,7 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(30);
 /// Polling backs off to this interval, because each poll queries every node.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-/// The steps of the bar.
+/// The resolution of the progress bar.
 const PARTS: u64 = 1_000;
 
 pub(super) async fn run(
@@ -100,7 +100,7 @@ pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
             sleep((begun.elapsed() / 20).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
             match look(client).await {
                 Ok(later) if later.cluster.epoch >= progress.cluster.epoch => break later,
-                // That node lags behind.
+                // Ignore a reply from a node that is still at an older epoch.
                 Ok(_) => {}
                 Err(failure) if failure.code() == ExitCode::Refused => return Err(failure),
                 Err(_) => watch.advise(vec!["no node reports the progress; retrying".to_owned()]),
@@ -110,7 +110,7 @@ pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
     Ok(progress)
 }
 
-/// What is shown while waiting: a live line on a terminal, else a line now and then. Nothing with `--json`.
+/// The progress display of `--wait`: a live bar on a terminal, otherwise periodic lines. It prints nothing with `--json`.
 struct Watch {
     output: Output,
     step: Option<Step>,
@@ -156,7 +156,7 @@ impl Watch {
     }
 }
 
-/// The nodes that stay, as `--endpoint` and the config file take them.
+/// The endpoints of the nodes that remain in the cluster, in the syntax of `--endpoint` and the config file.
 fn endpoints(progress: &Progress) -> Vec<String> {
     let stays =
         |node: &&NodeProgress| matches!(node.role, Role::Owner | Role::Joining | Role::Gateway);

@@ -37,7 +37,7 @@ impl Damaged {
         self.0.values().filter(|is_lost| **is_lost).count() as u64
     }
 
-    /// The exit code, if it is not that of success.
+    /// The exit code; `None` if no value is damaged.
     fn code(&self) -> Option<ExitCode> {
         let code = if self.lost() > 0 { ExitCode::Damaged } else { ExitCode::NotRepaired };
         (!self.0.is_empty()).then_some(code)
@@ -51,7 +51,7 @@ impl Damaged {
         self.0.iter().map(one).collect()
     }
 
-    /// A table of the keys, if there are any, and a line with their numbers.
+    /// A table of the keys, if there are any, and a line with the totals.
     fn lines(&self, style: Style) -> Vec<String> {
         let mut table =
             Table::new(&[("bucket", Align::Left), ("key", Align::Left), ("state", Align::Left)]);
@@ -117,11 +117,11 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
     Ok(damaged.code().unwrap_or(if is_complete { ExitCode::Success } else { ExitCode::SomeSilent }))
 }
 
-/// The check of every large value. It begins with the records, so it also finds a value of which no fragment is left.
+/// A check of all large values. It finds them by listing keys, so it also detects a value that has lost every fragment.
 #[derive(Default)]
 pub(super) struct Check {
     checked: u64,
-    /// Keys whose values lacked fragments, which were reconstructed.
+    /// The number of keys whose missing fragments were reconstructed.
     repaired: u64,
     damaged: Damaged,
     /// Why not all values were checked.
@@ -187,7 +187,7 @@ impl Check {
         Ok(())
     }
 
-    /// Repairs one key. What cannot be reconstructed now is noted as damaged.
+    /// Repairs one key, and returns it if reconstruction is pending. Records it as damaged if its fragments cannot be reconstructed now.
     async fn repair(
         &mut self,
         client: &Client,
@@ -196,7 +196,7 @@ impl Check {
     ) -> Result<Option<Lacking>, OperationError> {
         let Some(values) = client.repair_key(bucket.clone(), key.clone()).await?.answer.large
         else {
-            // Too few owners answered to say which values there are.
+            // Too few owners answered to determine the key's large values.
             self.damaged.add(bucket, key, false);
             return Ok(None);
         };
@@ -210,7 +210,7 @@ impl Check {
         Ok((parts > 0).then_some((bucket, key, parts)))
     }
 
-    /// The exit code, if it is not that of success.
+    /// The exit code; `None` if all values were checked and none is damaged.
     pub(super) fn code(&self) -> Option<ExitCode> {
         self.damaged.code().or(self.failure.as_ref().map(|_| ExitCode::NotRepaired))
     }
@@ -219,7 +219,7 @@ impl Check {
         json!({ "checked": self.checked, "repaired": self.repaired, "values": self.damaged.json(), "failure": self.failure })
     }
 
-    /// Nothing if there are no large values.
+    /// The result as text; empty if there are no large values.
     pub(super) fn lines(&self, style: Style) -> Vec<String> {
         let (checked, repaired) = (units::count(self.checked), units::count(self.repaired));
         match (&self.failure, self.damaged.0.is_empty()) {

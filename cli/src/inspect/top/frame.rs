@@ -17,10 +17,10 @@ pub(super) struct Size {
 /// Space for this many nodes is reserved before other sections are shown.
 const FEW_NODES: usize = 5;
 
-/// Kinds of operations that are shown: the busiest.
+/// How many of the busiest operation kinds are shown.
 const OPERATIONS: usize = 4;
 
-/// The lines of a frame, at most as many as the screen has. A live frame ends with the list of keys.
+/// Renders a frame that fits the screen. A `live` frame ends with the keyboard shortcuts.
 pub(super) fn frame(view: &View, size: Size, live: bool, style: Style) -> Vec<String> {
     let keys = live.then(|| keys(view, style));
     let room = size.rows.saturating_sub(if live { 2 } else { 0 });
@@ -28,7 +28,7 @@ pub(super) fn frame(view: &View, size: Size, live: bool, style: Style) -> Vec<St
     match &view.stats {
         None => lines.push(style.dim("waiting for metrics")),
         Some(stats) => {
-            // The nodes matter most, then the history.
+            // Space goes to the node table first, then to the history, then to the operations.
             let needed = stats.rows.len().min(FEW_NODES) + 3;
             for part in [past(view, stats, size, style), operations(&stats.all, style)] {
                 if lines.len() + 1 + part.len() + needed <= room {
@@ -180,9 +180,9 @@ fn operations(all: &Figures, style: Style) -> Vec<String> {
 /// A column of the table of nodes.
 struct Column {
     name: &'static str,
-    /// The usual width, so that the columns after it do not move.
+    /// The minimum width, which keeps later columns from shifting between frames.
     width: usize,
-    /// Columns with higher levels are left out first.
+    /// On a narrow screen, columns with a higher value are dropped first.
     dispensable: u8,
     cell: fn(&Figures) -> String,
 }
@@ -227,10 +227,10 @@ fn commits(figures: &Figures) -> (f64, Option<f64>) {
 /// How wide a node's own sparkline is.
 const NODE_SPARK: usize = 20;
 
-/// The table of nodes in `width` columns and `height` lines, the one of all nodes included.
+/// Fits the node table, including its row of totals, into `width` columns and `height` lines.
 fn nodes(view: &View, stats: &Stats, width: usize, height: usize, style: Style) -> Vec<String> {
     let most = COLUMNS.iter().map(|column| column.dispensable).max().unwrap_or(0);
-    // Leaves out one level after the other until the table fits. The sparkline is above all levels.
+    // Drop the sparkline, then the most dispensable columns, until the table fits.
     let fitting = (0..=most + 1).rev().map(|level| table(view, stats, level, level > most, style));
     let mut lines = Vec::new();
     for table in fitting {
@@ -255,7 +255,7 @@ fn nodes(view: &View, stats: &Stats, width: usize, height: usize, style: Style) 
     lines
 }
 
-/// The table with the columns up to a level.
+/// Renders the node table with the columns whose `dispensable` is at most `level`.
 fn table(view: &View, stats: &Stats, level: u8, spark: bool, style: Style) -> Vec<String> {
     let kept: Vec<&Column> = COLUMNS.iter().filter(|column| column.dispensable <= level).collect();
     let names: Vec<String> =

@@ -1,4 +1,4 @@
-//! The state of `kv top`: the last two samples of the metrics, a minute of history, and the user's choices. Pure.
+//! The state of `kv top`: the latest metrics, their recent history, and the user's display settings. It does no I/O.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
@@ -8,7 +8,7 @@ use crate::inspect::stats::{Row, Stats};
 use crate::inspect::top::Sort;
 use crate::state::metrics::Moment;
 
-/// Samples in the history.
+/// The number of samples in the history.
 pub(super) const REMEMBERED: usize = 60;
 
 /// A keyboard command.
@@ -21,8 +21,8 @@ pub(super) enum Key {
 }
 
 impl Key {
-    /// The keys in one read from the terminal. Escape sequences (arrows, function keys) are skipped, so that their letters do not count as
-    /// keys.
+    /// Parses one read from the terminal. Everything from the first escape byte on is ignored, so that the letters in the sequences of
+    /// arrow and function keys are not taken for commands.
     pub(super) fn typed(bytes: &[u8]) -> Vec<Key> {
         const INTERRUPT: u8 = 3;
         let plain = bytes.split(|byte| *byte == 0x1b).next().unwrap_or_default();
@@ -37,7 +37,7 @@ impl Key {
     }
 }
 
-/// The newest values last; at most [`REMEMBERED`].
+/// The last [`REMEMBERED`] values of a metric, oldest first.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct History(VecDeque<f64>);
 
@@ -49,12 +49,12 @@ impl History {
         self.0.push_back(value);
     }
 
-    /// The newest `count` of them, the oldest first.
+    /// The last `count` values, oldest first.
     pub(super) fn newest(&self, count: usize) -> impl Iterator<Item = f64> + '_ {
         self.0.iter().copied().skip(self.0.len().saturating_sub(count))
     }
 
-    /// The largest of all.
+    /// The maximum value.
     pub(super) fn most(&self) -> f64 {
         self.0.iter().copied().fold(0.0, f64::max)
     }
@@ -66,7 +66,7 @@ pub(crate) struct Past {
     pub(super) rate: History,
     pub(super) p99_ms: History,
     pub(super) cpu_cores: History,
-    /// The rate of each node.
+    /// The request rate of each node, by name.
     pub(super) nodes: BTreeMap<String, History>,
 }
 
@@ -116,7 +116,7 @@ impl View {
         }
     }
 
-    /// The rows in the order in which they are shown; nodes that do not answer come last, unless the order is that of names.
+    /// The rows in display order. Nodes that do not answer come last, except when sorting by name.
     pub(super) fn rows(&self) -> Vec<&Row> {
         let mut rows: Vec<&Row> = self.stats.iter().flat_map(|stats| &stats.rows).collect();
         rows.sort_by(|one, other| {
@@ -154,7 +154,7 @@ fn next(sort: Sort) -> Sort {
     }
 }
 
-/// The figure by which rows are sorted, the largest first; equal for all when sorted by name. `None`: the node does not answer.
+/// A row's sort key, for descending order; `None` if the node does not answer. When sorting by name, all rows have the same key.
 fn weight(row: &Row, sort: Sort) -> Option<f64> {
     let told = row.figures.as_ref().ok().map(|told| &told.figures);
     match sort {
@@ -167,7 +167,7 @@ fn weight(row: &Row, sort: Sort) -> Option<f64> {
     }
 }
 
-/// n2 comes before n10.
+/// Compares names in natural order: n2 comes before n10.
 fn by_name(one: &str, other: &str) -> Ordering {
     let split = |name: &str| {
         let stem = name.trim_end_matches(|letter: char| letter.is_ascii_digit());
@@ -191,7 +191,7 @@ mod tests {
         )))
     }
 
-    /// n1 does 10 a second, n2 30, n3 does not answer, n4 does 20.
+    /// A sample in which n1, n2 and n4 serve 10, 30 and 20 puts per second, and n3 does not answer.
     fn moment(uptime: u64) -> Moment {
         let of = |rate| node(uptime, uptime * rate);
         Moment::sample(Instant::now(), [of(10), of(30), None, of(20)])

@@ -18,13 +18,13 @@ impl Cell {
         self.trimmed().len() < self.text.len()
     }
 
-    /// The text without such blanks.
+    /// The text, trimmed unless the cell is quoted.
     pub(crate) fn trimmed(&self) -> &str {
         if self.is_quoted { &self.text } else { self.text.trim() }
     }
 }
 
-/// The next row that is not empty, without its line end, and the number of its first line. A line break in a quoted cell does not end it.
+/// Returns the next non-empty row's line number, and its bytes without the line ending. Quoted cells may span several lines.
 ///
 /// # Errors
 /// The input cannot be read, or a quotation mark is not closed.
@@ -110,7 +110,7 @@ pub(crate) fn cells(text: &str, separator: char) -> Result<Vec<Cell>, &'static s
     }
 }
 
-/// The most cells in a row: four times the columns of a spreadsheet. It bounds the memory for one row.
+/// The maximum number of cells in a row, which bounds its memory. It is four times a spreadsheet's column limit.
 const COLUMNS: usize = 65_536;
 
 /// Parses a quoted cell, starting after its opening quote. Returns the cell and the text after its closing quote.

@@ -1,8 +1,8 @@
 //! Makes a key hold exactly the values of an import: `--existing replace`.
 //!
 //! The key is read from a quorum and compared. Plain values are put with the context of that read, under random operation ids, so that the
-//! key cannot take them for retries of an earlier import. A CRDT state or a stamped value is joined if that yields it. Otherwise the key is
-//! deleted first, and is briefly absent. Another read confirms the result.
+//! nodes do not treat them as retries of an earlier import. A CRDT state or timestamped value is merged in if the merge yields exactly that
+//! value. Otherwise the key is deleted first, and is briefly absent. Another read confirms the result.
 
 use kvorum_client::{Bucket, OperationError, PutError};
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
@@ -28,8 +28,8 @@ pub(crate) struct Replacement<'a> {
 }
 
 impl Replacement<'_> {
-    /// Replaces the key's values. `incoming` has the bytes of each large one at the same index. Returns `None` if other writes keep
-    /// interfering.
+    /// Replaces the key's values. `incoming[i]` streams the bytes of `wanted[i]` if that value is large. Returns `None` if other writes
+    /// keep interfering.
     ///
     /// # Errors
     /// The key cannot be read or written.
@@ -58,7 +58,7 @@ impl Replacement<'_> {
 
     async fn is_equal(&self, found: &GetDone, wanted: &[Held]) -> Result<bool, OperationError> {
         let WritePolicy { settings, bucket_ttl, .. } = self.policy;
-        // A row of a table gets the bucket's full time to live, so it is written in any case.
+        // Importing a CSV row restarts the bucket's default TTL, so write it even if the value is unchanged.
         let is_renewed = *bucket_ttl && settings.ttl_ms.is_some_and(|ttl_ms| ttl_ms > 0);
         if is_renewed && !self.has_written {
             return Ok(false);
@@ -81,7 +81,7 @@ impl Replacement<'_> {
         Ok(there == wanted || (is_renewed && there.is_empty()))
     }
 
-    /// Puts all values. Each replaces what was read, and none replaces the others.
+    /// Puts all values with the context of `found`, so that they replace the stored values and become siblings of each other.
     async fn put(
         &mut self,
         found: &GetDone,
@@ -99,8 +99,8 @@ impl Replacement<'_> {
         Ok(())
     }
 
-    /// Writes a state or a stamped value. After a failed attempt it always deletes first: an expired value is not read, but its stamp still
-    /// wins.
+    /// Writes a CRDT state or timestamped value, deleting the key first if a merge would give another result. It always deletes after a
+    /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge.
     async fn restore(
         &mut self,
         found: &GetDone,
@@ -135,7 +135,7 @@ fn merged(rule: MergeRule, wanted: &[Held]) -> Option<Held> {
     })
 }
 
-/// The state that joining `held` to a stored one yields.
+/// Merges `held` into the stored CRDT state `there`; `None` if they cannot be decoded or merged.
 fn joined(there: &bytes::Bytes, held: &Held) -> Option<bytes::Bytes> {
     let [there, other] = [there, &held.stored].map(|stored| State::decode(stored.clone()).ok());
     Some(there?.taking_in(&other?).ok()?.encode())

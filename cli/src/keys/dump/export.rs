@@ -127,7 +127,7 @@ pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     })
 }
 
-/// Why something could not be read. `doing` completes "cannot ..".
+/// Converts a read error into a failure. `doing` completes "cannot ..".
 fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
     explain::read(doing, error, &client.topology())
 }
@@ -171,7 +171,7 @@ struct Export {
     values: u64,
     /// A JSON document for each value that could not be read.
     left_out: Vec<Value>,
-    /// The worst exit code of these.
+    /// The worst exit code among the values that could not be read.
     code: ExitCode,
     deadline: Duration,
     progress: KeyProgress,
@@ -222,7 +222,7 @@ impl Export {
         }
     }
 
-    /// Writes the lines of a key. One that was deleted since it was listed, or has expired, has none.
+    /// Writes the lines of a key. Writes nothing if the key was deleted or expired after it was listed.
     async fn write_key(&mut self, described: &Bucket, (key, mut values): Read) -> Outcome<()> {
         let bucket = self.client.bucket_named(described.name.clone());
         // Read it again: earlier keys may have taken long, and the fragments of a value that was replaced meanwhile may be gone.
@@ -284,7 +284,7 @@ impl Export {
         fingerprint.map(Some).map_err(|error| self.unreadable(&error))
     }
 
-    /// Writes the lines of all siblings, then their pieces. Stops at a value that cannot be read, and returns its place and the cause.
+    /// Writes the lines of all siblings, then their pieces. Stops at a value that cannot be read, and returns its index and the cause.
     async fn write_siblings(
         &mut self,
         described: &Bucket,
@@ -361,7 +361,7 @@ fn unread(key: &Key, error: &OperationError, client: &Client) -> Failure {
     failed(&format!("read {}", key_text(key)), error, client)
 }
 
-/// Writes the lines, in a thread: requests must not wait for a slow reader.
+/// Writes the lines in a separate thread, so that a slow consumer of the output does not block the requests in flight.
 struct Sink {
     edits: mpsc::Sender<Edit>,
     writer: JoinHandle<io::Result<Destination>>,
@@ -451,7 +451,7 @@ impl Destination {
         };
         let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
         let folder = folder.unwrap_or(Path::new("."));
-        // An error of the temporary file would name a path that the user has never seen.
+        // Check the directory first: an error from creating the temporary file would name a path that the user has never seen.
         fs::metadata(folder)?;
         let file = match NamedTempFile::new_in(folder) {
             // The file is writable, but its directory is not.
@@ -469,8 +469,8 @@ impl Destination {
         file.seek(SeekFrom::Start(bytes)).map(drop)
     }
 
-    /// Gives a new file its name. If it `lacks_values`, an older file of that name may be their last copy: it is renamed, and its new name
-    /// is returned.
+    /// Moves the finished export to its path. If it `lacks_values`, an existing file at that path may hold their last copy, so that file is
+    /// renamed instead of replaced, and its new path is returned.
     fn persist(self, lacks_values: bool) -> io::Result<Option<PathBuf>> {
         let Destination::File(mut file, path) = self else { return Ok(None) };
         let mut names = (1_u64..).map(|number| {
@@ -481,7 +481,7 @@ impl Destination {
         let older =
             (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
         if let Some(older) = &older {
-            // Only root may change a file's owner.
+            // Best effort: only root may change a file's owner.
             let _ = inherit(file.as_file(), &fs::metadata(&path)?);
             file.as_file().sync_all()?;
             fs::rename(&path, older)?;

@@ -94,7 +94,7 @@ impl ImportArguments {
         self.prefix.clone().into_vec().into()
     }
 
-    /// How a table would be read.
+    /// The options that apply if the input is a CSV table.
     pub(crate) fn table(&self) -> TableOptions {
         let separator = self.separator.map(|separator| match separator {
             Separator::Comma => ',',
@@ -111,7 +111,7 @@ impl ImportArguments {
     /// Checks that the options fit the kind of file.
     ///
     /// # Errors
-    /// Wrong usage.
+    /// Table options were given for an export, or several buckets for a table.
     pub(crate) fn check(&self, is_table: bool) -> Outcome<()> {
         let is_about_tables = self.key_column.is_some()
             || self.value_column.is_some()
@@ -132,7 +132,7 @@ impl ImportArguments {
 /// The capacity of the write queue, in keys or pieces.
 const KEYS_WAITING: usize = 16;
 
-/// The most keys that may fail before the import ends.
+/// The import stops after this many keys have failed.
 const FAULTS: usize = 10;
 
 pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<ExitCode> {
@@ -198,7 +198,7 @@ fn takes_large_values(bucket: &Bucket, name: &str, line: u64) -> Outcome<()> {
     .advise(format!("Larger values need a siblings bucket with at least {LARGE_VALUE_COPIES} replicas.")))
 }
 
-/// The buckets of the import, with their settings in the cluster. Missing ones are created with the merge rule that the export names.
+/// Returns the import's buckets with their settings in the cluster. Creates an export's missing buckets with the exported settings.
 async fn prepare(
     client: &Client,
     keys: &Keys,
@@ -274,7 +274,7 @@ impl Import {
     /// Writes the keys. Stops at the first invalid line and returns it.
     async fn write(&mut self, keys: Keys) -> Option<Wrong> {
         let (read, mut wanted) = mpsc::channel(KEYS_WAITING);
-        // Reading may block, and requests must not wait for it.
+        // Read in a separate thread, so that blocking input does not stall the requests in flight.
         std::thread::spawn(move || {
             for key in keys {
                 let is_wrong = key.is_err();
@@ -345,7 +345,7 @@ impl Import {
                 Err(PutError::Operation(error)) if has_expired(&error) => return Ok(None),
                 Err(PutError::Operation(error)) => failed(&doing(), &error, &client),
                 Err(error) => {
-                    // Siblings of it may have been written.
+                    // If the key has several values, some may already have been written.
                     let code = if held.len() > 1 { ExitCode::Unknown } else { ExitCode::Usage };
                     Failure::new(code, format!("cannot {}: {error}", doing()))
                 }
@@ -436,7 +436,7 @@ impl Tally {
         let failure = failure.detail("done", counts);
         let failure =
             wrong.iter().fold(failure, |failure, wrong| failure.advise(format!("{name}: {wrong}")));
-        // Keys that fail for the same cause have the same text after their line number.
+        // Print each cause only once. The cause is the part of the message after the line number.
         let mut causes = BTreeSet::new();
         let distinct = failures.iter().filter(|one| {
             causes.insert(one.message().split_once("): ").map_or(one.message(), |(_, cause)| cause))

@@ -1,6 +1,6 @@
 //! Turns a saved file into UTF-8 text: decompresses it, converts UTF-16, and removes a byte order mark.
 //!
-//! The first bytes decide, not the file's name, so the same works on standard input.
+//! The format is detected from the first bytes, not from the file name, so this also works on standard input.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
@@ -11,10 +11,10 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 /// A stream of bytes.
 pub(crate) type Input = Box<dyn BufRead + Send>;
 
-/// The most memory for decompressing xz, in KiB. `xz -9` needs a quarter of it. The zstd decoder has its own limit of 128 MiB.
+/// The memory limit for decompressing xz, in KiB. `xz -9` needs a quarter of it. The zstd decoder has its own limit of 128 MiB.
 const XZ_MEMORY_KIB: u32 = 256 * 1024;
 
-/// Why a file that is not text is refused.
+/// The error message for input that is not text.
 pub(crate) const BINARY: &str = "this is binary data or an archive, not text. Import reads an export or a CSV table, plain or compressed with gzip, zstd, xz or bzip2";
 
 /// The text of a file.
@@ -42,7 +42,7 @@ pub(crate) fn text(file: impl Read + Send + 'static) -> io::Result<Input> {
     Err(io::Error::other(refused))
 }
 
-/// The first bytes of an input, and the whole input.
+/// Returns the first six bytes, and a reader that still yields the whole input.
 fn peek(mut input: Input) -> io::Result<(Vec<u8>, Input)> {
     let mut start = Vec::new();
     input.by_ref().take(6).read_to_end(&mut start)?;
@@ -181,7 +181,7 @@ mod tests {
 
     const TABLE: &str = "key,value\na,1\n";
 
-    /// `TABLE` as the command of each format writes it.
+    /// `TABLE` compressed by each format's command-line tool, in base64.
     const COMPRESSED: [(&str, &str); 4] = [
         ("gzip", "H4sIAAAAAAAAA8tOrdQpS8wpTeVK1DHkAgB9b3A7DgAAAA=="),
         ("zstd", "KLUv/QRYcQAAa2V5LHZhbHVlCmEsMQq7Puev"),

@@ -37,7 +37,7 @@ pub(crate) struct Keys {
     buckets: Vec<BucketName>,
     prefix: Bytes,
     existing: Existing,
-    /// Absent if repeated keys have been ruled out.
+    /// Detects duplicate keys; `None` if a validation pass has already ruled them out.
     seen: Option<Seen>,
     /// The lookahead item after the key that was returned last.
     next: Option<Result<Item, Wrong>>,
@@ -76,10 +76,10 @@ impl Keys {
         Keys { seen: None, ..self }
     }
 
-    /// Reads the file `name` to its end.
+    /// Validates the whole input. `name` identifies it in messages.
     ///
     /// # Errors
-    /// The wrong lines, each cause once.
+    /// Some lines are invalid. The failure lists each cause once.
     pub(crate) fn check(self, name: &str) -> Outcome<Checked> {
         let (mut checked, mut wrong) = (Checked { keys: 0, large: None }, Vec::new());
         for read in self {
@@ -194,7 +194,7 @@ impl Iterator for Keys {
     }
 }
 
-/// Lists wrong lines by cause. Causes that differ only in numbers or in quoted text count as one.
+/// Lists invalid lines by cause. Causes that differ only in numbers or in quoted text count as one.
 fn refusal(wrong: &[Wrong], name: &str) -> Failure {
     let mut causes: BTreeMap<String, Vec<&Wrong>> = BTreeMap::new();
     for line in wrong {
@@ -234,7 +234,7 @@ mod tests {
     use crate::keys::dump::source::Source;
     use crate::keys::dump::source::tests::{HEAD, options};
 
-    /// The number of keys, or the lines of the refusal.
+    /// The number of keys, or the lines of the error message.
     fn check(text: String, existing: Existing) -> Result<u64, Vec<String>> {
         let input = crate::keys::dump::input::text(Cursor::new(text)).expect("text");
         let source = Source::open(input, &options(), |_| serde_json::Map::new()).expect("opened");

@@ -9,10 +9,10 @@
 //! {"end":4}
 //! ```
 //!
-//! Keys and values are any bytes, as text or as base64. Siblings are consecutive lines of one key. A counter, set, register or map is a *state*,
-//! which an import merges with the stored state; its readable value is for people and other programs.
-//! The bytes of large values follow the last line of their key, in pieces, so that an import knows all siblings before it writes one.
-//! The last line counts the others, so that an incomplete export is noticed. Files of other programs may lack it, and `ends` with it.
+//! Keys and values are any bytes, as text or as base64. Siblings are consecutive lines of one key. A CRDT is exported as its `state`, which
+//! an import merges with the stored state. Its readable value, `shows`, is for people and other programs. The bytes of large values follow
+//! the last line of their key, in pieces, so that an import knows all siblings before it writes one. The last line counts the others, so
+//! that an incomplete export is noticed. Other programs may omit both it and `ends`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,31 +31,31 @@ use crate::keys::dump::lines::excerpt;
 use crate::terminal::encoding::{base64, from_base64};
 use crate::terminal::output::units;
 
-/// The format in the first line.
+/// The value of `format` in the header line.
 pub(crate) const FORMAT: &str = "kvorum-export";
 
 /// The format version. Newer files are refused. Version 2 has metadata and large values.
 const VERSION: u32 = 2;
 
-/// Bytes of a large value in one line. Dozens of lines wait in memory.
+/// The maximum bytes of a large value per line. It is small because dozens of lines are queued in memory.
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 
-/// The readable value of a counter, set, register or map.
+/// Renders the readable value of a CRDT, for the `shows` field.
 pub(crate) type Shows = fn(&Joined) -> Map<String, Value>;
 
-/// The first line.
+/// The header, which is the first line of an export.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Head {
     format: String,
     version: u32,
-    /// Whether the last line counts the others.
+    /// Whether the export must end with a trailer that counts its lines.
     #[serde(default)]
     ends: bool,
     buckets: Vec<Described>,
 }
 
-/// A bucket in the first line.
+/// A bucket's name and settings in the header.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Described {
@@ -71,7 +71,7 @@ struct Described {
     ttl_ms: Option<u64>,
 }
 
-/// Any other line.
+/// Any line after the header: a value, a piece or the trailer.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Line {
@@ -150,7 +150,7 @@ struct Large {
 }
 
 impl Large {
-    /// Checks that it is the only value of its line, in a bucket that takes it.
+    /// Returns the fingerprint, after checking that the line has no inline value and that the merge rule supports large values.
     fn checked(&self, line: &Line, rule: MergeRule) -> Result<Fingerprint, &'static str> {
         if rule != MergeRule::Siblings {
             return Err("only a siblings bucket has large values");
@@ -191,7 +191,7 @@ impl Held {
         }
     }
 
-    /// The length and hash of its bytes, wherever they are.
+    /// The length and hash of the value, whether it is inline or large.
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         self.large.unwrap_or_else(|| Fingerprint::of(&self.stored))
     }
@@ -225,7 +225,7 @@ pub(crate) fn head(buckets: &[Bucket]) -> String {
 /// Parses the first line. Returns the buckets, and whether the export must have an end line.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The line is not a valid header, or its format version is too new.
 pub(crate) fn read_head(text: &str) -> Result<(Vec<Bucket>, bool), String> {
     let signature: Signature = serde_json::from_str(text).map_err(|error| not_json(&error))?;
     if signature.format.is_none_or(|format| format != FORMAT) {
@@ -271,7 +271,7 @@ fn bucket(described: Described) -> Result<Bucket, String> {
     })
 }
 
-/// The line of one value of a key. `shows` gives the readable value of a state.
+/// Formats one value of a key as a line. `shows` renders the readable value of a CRDT state.
 pub(crate) fn holds(
     bucket: &Bucket,
     key: &Key,
@@ -310,7 +310,7 @@ pub(crate) fn holds(
     Ok(text(&line))
 }
 
-/// The line of the next bytes of a large value.
+/// Formats a piece of a large value as a line.
 pub(crate) fn piece(bytes: &[u8]) -> String {
     text(&Line { piece: Some(base64(bytes)), ..Line::default() })
 }
@@ -324,10 +324,10 @@ pub(crate) fn end(lines: u64, left_out: u64) -> String {
     })
 }
 
-/// Parses any line but the first one, which named these buckets. `shows` gives the readable value that a state must match.
+/// Parses a line after the header, which listed `buckets`. `shows` renders a CRDT state, to check it against the line's `shows` field.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The line is invalid.
 pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body, String> {
     let mut line: Line = serde_json::from_str(text).map_err(|error| match read_head(text) {
         Ok(_) => "a second export begins here. Import one export at a time".to_owned(),
@@ -426,7 +426,7 @@ fn about(
     }
 }
 
-/// Checks that a state fits the merge rule and the readable value of its line.
+/// Decodes a CRDT state, and checks that it matches the merge rule and `said`, the line's `shows` field.
 fn state_of(
     rule: MergeRule,
     text: &str,
@@ -474,7 +474,7 @@ fn bytes(
     }
 }
 
-/// The message of serde. Its line numbers count from the start of the object.
+/// Rewords a serde error, whose position is relative to the start of the JSON object and not of the file.
 fn not_json(error: &serde_json::Error) -> String {
     let message = error.to_string();
     let cause = excerpt(message.rsplit_once(" at line ").map_or(&message[..], |(cause, _)| cause));

@@ -1,6 +1,6 @@
 //! Splits an import into numbered lines, for exports and tables alike, and reports what is wrong with a line.
 //!
-//! Lines end with LF, CR LF or CR. After an error of the input, or a line beyond the limit, nothing more is read.
+//! Lines end with LF, CR LF or CR. After an I/O error or an overlong line, nothing more is read.
 
 use std::fmt;
 use std::io::{self, BufRead};
@@ -8,7 +8,7 @@ use std::io::{self, BufRead};
 use crate::terminal::encoding::bytes_text;
 use crate::terminal::output::units;
 
-/// The longest line, row or object: a value of 1 MiB takes 6 MiB of text when all of it is escaped.
+/// The size limit of a line, CSV row or JSON object. It allows for escaping, which can turn a 1 MiB value into 6 MiB of text.
 pub(crate) const LINE_BYTES: usize = 64 * 1024 * 1024;
 
 /// The limit on consecutive empty lines, which stops an endless input. It is twice a spreadsheet's row limit.
@@ -18,12 +18,12 @@ const EMPTY_LINES: u64 = 2_000_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Wrong {
     pub(crate) line: u64,
-    /// Text from the file goes through [`excerpt`].
+    /// The message. Any text that it quotes from the file must be passed through [`excerpt`].
     pub(crate) cause: String,
 }
 
 impl Wrong {
-    /// A line, by its number from 1, with the cause.
+    /// An error at a 1-based line number.
     pub(crate) fn new(line: u64, cause: impl Into<String>) -> Wrong {
         Wrong { line, cause: cause.into() }
     }

@@ -1,9 +1,9 @@
 //! Adds the missing values of an import to a key, and removes none.
 //!
-//! The key is read first, and only missing values are written. States are joined, and in `lossy-lww` buckets the latest stamp wins; both
-//! are decided by the node, so concurrent writes are safe. In buckets with siblings a missing value becomes a sibling, under an operation
-//! id made from key and value. So two concurrent imports write it once, and a value that was replaced since an earlier import does not
-//! return: the key remembers the id. After a delete the values are written under other ids.
+//! The key is read first, and only missing values are written. The node merges CRDT states and `lossy-lww` values, so concurrent writes are
+//! safe. In buckets with siblings a missing value becomes a sibling, under an operation id derived from key and value. Nodes deduplicate by
+//! that id, so concurrent imports write the value once, and a repeated import does not resurrect a value that was overwritten since. A
+//! deleted key is written with new ids.
 //!
 //! A large value counts as present only if it can be read: its manifest outlives the loss of its fragments.
 
@@ -40,11 +40,11 @@ pub(crate) enum Existing {
 /// The result for a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Done {
-    /// It had all values.
+    /// The key already had all values.
     Unchanged,
     /// Missing values were written.
     Written,
-    /// It has different values, which were kept.
+    /// The key has different values, which were kept.
     Kept,
 }
 
@@ -62,7 +62,8 @@ pub(crate) struct WritePolicy {
 }
 
 impl WritePolicy {
-    /// Reads a key. A stale answer is harmless only if values are merely added. `keep` falls back to the bucket's R while owners are down.
+    /// Reads a key. `beside` only adds values, so a stale read is harmless. The other modes need a strict quorum, but `keep` falls back to
+    /// the bucket's R if that read fails.
     pub(super) async fn read(&self, bucket: &Bucket, key: &Key) -> Result<GetDone, OperationError> {
         let request = || bucket.get_stored(key.to_bytes()).any_size().deadline(self.deadline);
         if self.existing != Existing::Beside {
@@ -74,7 +75,7 @@ impl WritePolicy {
         Ok(request().send().await?.answer)
     }
 
-    /// Joins a state, or a value with a stamp.
+    /// Merges a CRDT state or a timestamped value into the key.
     pub(super) async fn join(
         &self,
         bucket: &Bucket,
@@ -128,7 +129,7 @@ pub(crate) fn has_expired(error: &OperationError) -> bool {
     matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
 }
 
-/// Adds these values to a key. `incoming` has the bytes of each large one at the same index.
+/// Adds the `wanted` values that a key lacks. `incoming[i]` streams the bytes of `wanted[i]` if that value is large.
 ///
 /// # Errors
 /// After an error, only some of the values may have been written.
@@ -152,14 +153,14 @@ pub(crate) async fn add_missing(
         return Write { salt: context, ..write }.missing(wanted, incoming).await;
     }
     let done = write.missing(wanted, incoming).await?;
-    // The key was deleted. If an earlier import had written it, the key remembers the ids, and took this write for a retry.
+    // If an import wrote this key before its deletion, the nodes ignored the write above as a retry. Check, and repeat it with new ids.
     let again = policy.read(bucket, key).await?;
     let policy = &WritePolicy { existing: Existing::Beside, ..policy.clone() };
     Write { bucket, key, policy, found: &again, salt: context }.missing(wanted, incoming).await?;
     Ok(done)
 }
 
-/// Joins the states or stamped values that the key has not seen.
+/// Merges in the CRDT states or timestamped values that the stored value does not already cover.
 async fn join(
     bucket: &Bucket,
     key: &Key,
@@ -179,7 +180,7 @@ async fn join(
     Ok(done)
 }
 
-/// Whether the present state includes another one.
+/// Whether `there` already covers `other`: it includes that CRDT state, or its `lossy-lww` timestamp is at least as recent.
 pub(super) fn has_seen(rule: MergeRule, there: &Bytes, other: &Bytes) -> bool {
     if rule == MergeRule::LossyLww {
         let at_ms = |stored: &Bytes| Stamped::decode(stored.clone()).map(|stamped| stamped.at_ms);
@@ -201,7 +202,7 @@ struct Write<'a> {
 }
 
 impl Write<'_> {
-    /// Writes what is missing.
+    /// Writes the `wanted` values that the key lacks.
     async fn missing(
         self,
         wanted: &[Held],
@@ -212,9 +213,9 @@ impl Write<'_> {
         for value in &self.found.values {
             there.extend(Content::read(self.bucket, self.key, value, has_stamp, wanted).await?);
         }
-        // The context replaces all siblings, so lost values are replaced only if the key has no others.
+        // A context replaces all siblings, so use it to overwrite lost large values only if no readable value exists.
         let context = self.found.context.as_ref().filter(|_| there.is_empty());
-        // A lost value may have come from an earlier import, whose operation id the key remembers.
+        // A lost value may come from an earlier import. Use new operation ids, or the nodes would ignore the write as a retry.
         let salt: &[u8] = match &self.found.context {
             Some(context) if there.len() < self.found.values.len() => context,
             _ => self.salt,
@@ -235,7 +236,7 @@ impl Write<'_> {
             let twins = wanted[..place].iter().filter(|other| content(other) == content(held));
             let id = Some(operation(self.bucket, self.key, held, twins.count(), salt));
             let dot = self.policy.put(self.bucket, self.key, held, pieces, context, id).await?;
-            // A node that knows the id returns the earlier write, and makes no new one.
+            // A node that recognises the operation id writes nothing, and returns the dot of the earlier write.
             if !self.found.values.iter().any(|value| value.dot == dot) {
                 done = Done::Written;
             }
@@ -244,7 +245,7 @@ impl Write<'_> {
     }
 }
 
-/// The operation id of an imported value: always the same for the same key and value.
+/// Derives a deterministic operation id from the key, value and salt. `twins` counts earlier identical siblings, to keep ids distinct.
 fn operation(bucket: &Bucket, key: &Key, held: &Held, twins: usize, salt: &[u8]) -> OperationId {
     let numbers = [held.expires_at_ms.unwrap_or(0), twins as u64].map(u64::to_be_bytes).concat();
     let mut text = Vec::new();
@@ -301,9 +302,9 @@ impl Content {
 /// The present values of a key, compared with those of the file.
 #[derive(Debug, PartialEq)]
 struct Compared {
-    /// The positions of missing values.
+    /// The indexes of the file's values that the key lacks.
     missing: Vec<usize>,
-    /// Whether there are other values.
+    /// Whether the key has values that are not in the file.
     others: bool,
 }
 

@@ -20,7 +20,7 @@ const PIECES_WAITING: usize = 4;
 /// The large values whose pieces have yet to be read.
 #[derive(Default)]
 pub(crate) struct Announced {
-    /// Each with the number of its line.
+    /// The line number and fingerprint of each value, in file order.
     values: VecDeque<(u64, Fingerprint)>,
     /// Hashes the first value in the queue.
     hasher: Hasher,
@@ -31,7 +31,7 @@ impl Announced {
         self.values.push_back((line, value));
     }
 
-    /// Takes the next piece.
+    /// Hashes the next piece, and verifies the value if the piece completes it.
     ///
     /// # Errors
     /// It belongs to no value, or completes a value with the wrong length or hash.

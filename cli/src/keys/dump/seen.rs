@@ -7,17 +7,17 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Keys that stay in memory: about 5 MiB.
+/// The number of keys kept in memory. They take about 5 MiB.
 const KEYS_IN_MEMORY: usize = 1 << 17;
 
-/// A slot has the hash of a key, then its line. Line 0 marks a free slot.
+/// A slot stores a key's hash, then its line number. Line 0 marks a free slot.
 const SLOT_BYTES: u64 = 24;
 
-/// The keys so far, by their hashes.
+/// A map from the hash of each key seen so far to its line number.
 pub(crate) struct Seen {
     memory: BTreeMap<u128, u64>,
     memory_keys: usize,
-    /// Each with its number of slots, of which at most half are used.
+    /// The on-disk hash tables and their slot counts. Each is at most half full.
     tables: Vec<(File, u64)>,
     /// Keys that the last table can still take.
     room: u64,
@@ -28,7 +28,7 @@ impl Seen {
         Seen { memory: BTreeMap::new(), memory_keys: KEYS_IN_MEMORY, tables: Vec::new(), room: 0 }
     }
 
-    /// Records the line of a key, from 1. If the key was seen before, returns that line instead.
+    /// Records a key's 1-based line number. If the key was seen before, returns the earlier line number instead.
     ///
     /// # Errors
     /// A temporary file cannot be used.
@@ -61,7 +61,7 @@ impl Seen {
     }
 }
 
-/// The slot that has this hash, or else the first free one, with its line.
+/// Probes linearly for this hash. Returns its slot and line number, or the first free slot and 0.
 fn probe(file: &File, slots: u64, hash: u128) -> io::Result<(u64, u64)> {
     let mut slot = hash as u64 % slots;
     loop {

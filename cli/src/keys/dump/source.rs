@@ -35,7 +35,7 @@ pub(crate) struct Entry {
     pub(crate) held: Held,
 }
 
-/// Entries and wrong lines, in the order of the input.
+/// An iterator over the items and errors of an input, in order.
 pub(crate) enum Source<R> {
     Export(Export<R>),
     Table(Table<R>),
@@ -45,7 +45,7 @@ impl<R: BufRead> Source<R> {
     /// Detects the input's format from its beginning.
     ///
     /// # Errors
-    /// What is wrong with its first line.
+    /// The input cannot be read, or has no valid header.
     pub(crate) fn open(input: R, options: &TableOptions, shows: Shows) -> Result<Source<R>, Wrong> {
         let mut lines = Lines::new(input);
         let first = lines.next_filled()?;
@@ -86,18 +86,18 @@ impl<R: BufRead> Iterator for Source<R> {
     }
 }
 
-/// The lines of an export.
+/// A parser for an export.
 pub(crate) struct Export<R> {
     lines: Lines<R>,
     shows: Shows,
     buckets: Vec<Bucket>,
-    /// How many lines had a value or a piece; `None` after a wrong line.
+    /// The number of value and piece lines so far, to check against the trailer; `None` after an invalid line.
     said: Option<u64>,
-    /// `None` from a wrong line to the next key: the pieces in between cannot be checked.
+    /// The large values that await pieces. `None` from an invalid line to the next key, because the pieces in between cannot be checked.
     announced: Option<Announced>,
-    /// The key of the line before, of which more siblings may come.
+    /// The key of the previous line. More of its siblings may follow.
     last: Option<(BucketName, Key)>,
-    /// Whether the last line has yet to come.
+    /// Whether a trailer is still expected.
     ends: bool,
 }
 
@@ -162,7 +162,7 @@ impl<R: BufRead> Export<R> {
         pieces.map(|()| None).map_err(|cause| Wrong { line, cause })
     }
 
-    /// Checks the last line, which counts the others.
+    /// Checks that the trailer is the last line, and that its line count is correct.
     fn end(&mut self, line: u64, count: u64) -> Result<(), Wrong> {
         self.ends = false;
         if self.lines.next_filled()?.is_some() {
@@ -215,7 +215,7 @@ fn next_object<R: BufRead>(lines: &mut Lines<R>) -> Result<Option<(u64, String)>
     Ok(Some((first, text)))
 }
 
-/// What is open at the end of some JSON text.
+/// Tracks the unclosed objects, arrays and string in the JSON text scanned so far.
 #[derive(Default)]
 struct Nesting {
     objects: usize,
@@ -257,7 +257,7 @@ pub(super) mod tests {
         TableOptions { bucket, key: None, value: None, separator: None, blanks: None }
     }
 
-    /// Each entry or error as a line.
+    /// Parses an input, and formats each item or error as one string.
     pub(crate) fn read_with(bytes: &[u8], options: &TableOptions) -> Vec<String> {
         let source = match Source::open(bytes, options, |_| serde_json::Map::new()) {
             Ok(source) => source,

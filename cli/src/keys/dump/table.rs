@@ -21,17 +21,17 @@ pub(crate) const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 const KEY_COLUMNS: &[&str] = &["key", "id"];
 const VALUE_COLUMNS: &[&str] = &["value"];
 
-/// The rows in which the header is looked for. Titles and comments may precede it.
+/// The header must be within this many rows. Titles and comments may precede it.
 const HEADER_ROWS: usize = 20;
 
 /// How to read a table, and the bucket for its rows.
 #[derive(Debug, Clone)]
 pub(crate) struct TableOptions {
     pub(crate) bucket: BucketName,
-    /// The names of the columns; the usual ones when absent.
+    /// The names of the key and value columns; `None` selects the default names.
     pub(crate) key: Option<String>,
     pub(crate) value: Option<String>,
-    /// These follow from the header when absent.
+    /// The separator and the handling of blanks are inferred from the header if they are `None`.
     pub(crate) separator: Option<char>,
     pub(crate) blanks: Option<Blanks>,
 }
@@ -55,11 +55,11 @@ struct Header {
     value: usize,
 }
 
-/// Why a row is not the header, and how close it comes: the number of wanted columns that it has, then of all its columns.
+/// A score and the reason why a row is not the header. The score is the number of wanted columns found, then the total column count.
 type Mismatch = ((usize, usize), String);
 
 impl Header {
-    /// The first row that has the wanted columns, and whether other rows precede it.
+    /// Finds the first row that has the wanted columns. Also returns its line number, and whether rows were skipped before it.
     fn find<R: BufRead>(
         lines: &mut Lines<R>,
         options: &TableOptions,
@@ -144,7 +144,7 @@ fn other_format(row: &[u8]) -> Option<&'static str> {
 
 const NOT_UTF8: &str = "the text is not UTF-8. Save the table as UTF-8 (in Excel: \"CSV UTF-8\")";
 
-/// The column of this name, or of one of the usual names.
+/// The index of the column named `wanted`, or by default of the column with one of the `usual` names.
 fn column(
     names: &[Cell],
     wanted: Option<&str>,
@@ -181,16 +181,16 @@ pub(crate) struct Table<R> {
     lines: Lines<R>,
     bucket: BucketName,
     header: Header,
-    /// `None` until a cell has blanks, unless the user has chosen.
+    /// Set by `--blanks`, or else inferred at the first cell with surrounding blanks.
     blanks: Option<Blanks>,
     /// Warnings that have not been returned yet.
     warnings: Vec<String>,
-    /// False after the first such warning, or if the user has chosen the column.
+    /// Whether to warn of data in an unnamed column. False after the first warning, and with `--value-column`.
     warns_of_unnamed: bool,
 }
 
 impl<R: BufRead> Table<R> {
-    /// Reads up to the header.
+    /// Finds and parses the header.
     ///
     /// # Errors
     /// There is no header with the wanted columns.
@@ -216,7 +216,7 @@ impl<R: BufRead> Table<R> {
         })
     }
 
-    /// The next entry, warning or wrong row.
+    /// The next entry, warning or error.
     pub(crate) fn next(&mut self) -> Option<Result<Item, Wrong>> {
         loop {
             if let Some(warning) = self.warnings.pop() {

@@ -24,7 +24,7 @@ pub(crate) struct Operation {
     pub(crate) per_second: f64,
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
-    /// How they ended.
+    /// The counts by result, such as `ok` or `overloaded`.
     pub(crate) results: BTreeMap<String, Count>,
 }
 
@@ -32,14 +32,14 @@ pub(crate) struct Operation {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Quorum {
     pub(crate) outcomes: BTreeMap<String, Count>,
-    /// The nodes in the quorums that were met.
+    /// The nodes that counted towards successful quorums, by role.
     pub(crate) holders: BTreeMap<String, Count>,
 }
 
-/// Requests in flight, and the results of others.
+/// Request rates, latencies, requests in flight, and related counters.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Requests {
-    /// All operations on keys, without requests of operators.
+    /// The rate of all operations on keys. Admin requests are excluded.
     pub(crate) per_second: f64,
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
@@ -62,7 +62,7 @@ pub(crate) struct LargeValues {
     pub(crate) lost: u64,
 }
 
-/// The log, the index and their queues. The last three count nodes.
+/// The log, the index and their queues. `disk_full`, `refilling` and `rebuilding` count the nodes in that state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Store {
     pub(crate) keys: u64,
@@ -82,7 +82,7 @@ pub(crate) struct Store {
     pub(crate) rebuilding: u64,
 }
 
-/// Syncs of one purpose.
+/// The disk syncs with one purpose, such as `commit`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Syncs {
     pub(crate) total: u64,
@@ -96,7 +96,7 @@ pub(crate) struct Syncs {
 pub(crate) struct Network {
     pub(crate) peers: u64,
     pub(crate) peers_up: u64,
-    /// To the farthest peer.
+    /// The round-trip time to the slowest peer.
     pub(crate) rtt_ms: Option<f64>,
     pub(crate) sent_bytes_per_second: f64,
     pub(crate) received_bytes_per_second: f64,
@@ -109,7 +109,7 @@ pub(crate) struct Network {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct Figures {
     pub(crate) interval_seconds: f64,
-    /// Processors kept busy.
+    /// CPU usage, in cores.
     pub(crate) cpu_cores: f64,
     pub(crate) resident_bytes: Option<u64>,
     pub(crate) requests: Requests,
@@ -121,7 +121,7 @@ pub(crate) struct Figures {
     pub(crate) network: Network,
 }
 
-/// The kind under which requests of operators are counted.
+/// The `operation` label of admin requests.
 pub(crate) const ADMIN: &str = "admin";
 
 fn ms(times: &Buckets, share: f64) -> Option<f64> {
@@ -293,7 +293,7 @@ pub(crate) mod samples {
 
     use crate::state::metrics::Metrics;
 
-    /// A node that has been up for `uptime` seconds, having done 1,000 puts in each, all in 1 to 2 ms, 10 to a sync.
+    /// The metrics of a node after `uptime` seconds at 1,000 puts per second, with latencies of 1 to 2 ms and 10 puts per sync.
     pub(crate) fn metrics(uptime: u64) -> Metrics {
         let (puts, syncs) = (uptime * 1_000, uptime * 100);
         Metrics::parse(&format!(
@@ -361,7 +361,7 @@ mod tests {
 
     fn names(value: &Value, found: &mut BTreeSet<String>) {
         for (name, field) in value.as_object().into_iter().flatten() {
-            // The names below these are the nodes' own, explained with their family.
+            // Skip the keys of these maps: they are label values, which are documented with their metric family.
             let own = ["operations", "results", "outcomes", "holders"].contains(&name.as_str());
             found.insert(name.clone());
             for field in field.as_object().into_iter().flatten().filter(|_| own) {

@@ -32,7 +32,7 @@ pub(crate) fn bytes(number: u64) -> String {
     format!("{size:.1} {}", UNITS[unit])
 }
 
-/// A duration with three digits at most: `950 µs`, `12.3 ms`, `4.2 s`, `3 min 20 s`, `5 h 10 min`, `12 days`.
+/// A duration, rounded in a suitable unit: `950 µs`, `12.3 ms`, `4.2 s`, `3 min 20 s`, `5 h 10 min`, `12 days`.
 pub(crate) fn duration(time: Duration) -> String {
     const HOUR_S: f64 = 3_600.0;
     let seconds = time.as_secs_f64();
@@ -52,7 +52,7 @@ pub(crate) fn duration(time: Duration) -> String {
     }
 }
 
-/// An estimated duration, with no more digits than it deserves: `40 s`, `9 min`, `5 h 10 min`.
+/// An estimated duration, coarsely rounded: `40 s`, `9 min`, `5 h 10 min`.
 pub(crate) fn rough_duration(time: Duration) -> String {
     match time.as_secs() {
         seconds @ ..120 => format!("{} s", seconds.max(1)),
@@ -67,7 +67,7 @@ pub(crate) fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A moment in milliseconds since 1970 as `2026-11-21 12:00`, UTC.
+/// Formats a Unix time in milliseconds as a UTC date and time: `2026-11-21 12:00`.
 pub(crate) fn date(since_1970_ms: u64) -> String {
     let seconds = i64::try_from(since_1970_ms / 1_000).unwrap_or(i64::MAX);
     let Ok(date) = OffsetDateTime::from_unix_timestamp(seconds) else {
@@ -77,7 +77,7 @@ pub(crate) fn date(since_1970_ms: u64) -> String {
     format!("{year:04}-{:02}-{day:02} {:02}:{:02}", u8::from(month), date.hour(), date.minute())
 }
 
-/// The time of day of a moment in milliseconds since 1970 as `12:03:10.250`, UTC.
+/// Formats a Unix time in milliseconds as a UTC time of day: `12:03:10.250`.
 pub(crate) fn time_of_day(since_1970_ms: u64) -> String {
     let ms = since_1970_ms % 86_400_000;
     let (hours, minutes, seconds) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
@@ -89,7 +89,7 @@ pub(crate) fn percent(part: f64) -> String {
     format!("{:.1} %", part * 100.0)
 }
 
-/// A bar of `width` columns that is filled by `part` (0 to 1) of it, in eighths of a column.
+/// Draws a bar over the fraction `part` (0 to 1) of `width` columns, with a resolution of an eighth of a column.
 pub(crate) fn bar(part: f64, width: usize) -> String {
     const EIGHTHS: [char; 8] = [' ', '▏', '▎', '▍', '▌', '▋', '▊', '▉'];
     let filled = (part.clamp(0.0, 1.0) * width as f64 * 8.0).round() as usize;
