@@ -1,7 +1,7 @@
-//! A set of small numbers as bits: how the oracle stores shadow pasts.
+//! A bit set of small numbers. The oracle uses it for sets of versions and writes.
 //!
-//! A key of a run has a few hundred versions at most, so a past is a few words and a union a few instructions. That
-//! makes the checks cheap enough for every store event.
+//! A key has at most a few hundred versions in a run, so a set takes a few words and a union a few instructions. That makes the checks
+//! cheap enough for every store event.
 
 /// A growable set of small numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

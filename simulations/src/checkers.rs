@@ -27,6 +27,6 @@ pub mod p7_sessions;
 pub mod p8_resurrection;
 pub mod p9_hints;
 
-// Released names.
+// Aliases for the names under which these modules were released.
 #[doc(hidden)]
 pub use self::{p16_reconstruction as p16_mending, p17_fragment_gc as p17_dropping};

@@ -43,7 +43,7 @@ pub enum LatencyError {
 }
 
 impl Latencies {
-    /// Reads round trips: one on each line, in milliseconds or with a unit, or what `ping` prints. `#` begins a comment.
+    /// Parses `ping` output, or one round-trip time per line, in milliseconds or with a unit. `#` begins a comment.
     ///
     /// # Errors
     /// [`LatencyError`] names the line.
@@ -68,7 +68,7 @@ impl Latencies {
         (!delays_us.is_empty()).then_some(Self(delays_us)).ok_or(LatencyError::Empty)
     }
 
-    /// How many were measured.
+    /// The number of samples.
     pub fn count(&self) -> usize {
         self.0.len()
     }
@@ -82,7 +82,7 @@ impl Latencies {
 /// The quorums and latencies for which staleness is estimated.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Question<'a> {
-    /// Owners, from 1 to 5.
+    /// The replication factor, from 1 to 5.
     pub n: u8,
     /// Answers that a read waits for, from 1 to n.
     pub r: u8,
@@ -91,7 +91,7 @@ pub struct Question<'a> {
     /// The mean time of a sync, in microseconds.
     #[serde(skip)]
     pub disk_us: u64,
-    /// The network.
+    /// The measured network delays.
     #[serde(skip)]
     pub latencies: &'a Latencies,
 }
@@ -104,7 +104,7 @@ impl Question<'_> {
         stale.count() as f64 / f64::from(limits::MODEL_TRIALS)
     }
 
-    /// The modelled time after the acknowledgement from which at most `share` of the reads are stale.
+    /// How long after the acknowledgement the modelled fraction of stale reads falls to `share`.
     pub fn fresh_after_us(&self, share: f64) -> u64 {
         let (mut low, mut high) = (0, self.latencies.percentile_us(100));
         while high - low > high / 100 {

@@ -1,4 +1,4 @@
-//! From a seed to a plan.
+//! Expands a seed into a plan.
 //!
 //! This is swarm testing: a seed first draws which faults, operations and settings it uses at all, and then uses
 //! those often. With every fault in every run, hardly any request would succeed. Most published failures needed three
@@ -133,7 +133,7 @@ pub fn expand(seed: u64) -> Plan {
     plan
 }
 
-/// Some seeds play an episode, some store large values, some change the cluster, and some do the last two at once.
+/// Turns some plans into an episode (a scripted failure), and adds large values, layout changes or both to some.
 fn specialise(plan: &mut Plan) {
     let is_episode = episodes::replace_plan(plan);
     let is_large_episode = large::store(plan);
@@ -382,7 +382,7 @@ fn disk_error(stream: &mut Stream, node: u16, down_us: u64) -> Fault {
     Fault::DiskError { node, after, error, down_us }
 }
 
-/// A fault of links or detectors.
+/// A random fault of a link or a failure detector.
 fn network_fault(stream: &mut Stream, switch: Switch, nodes: u16, node: u16) -> Fault {
     let other = (node + 1 + stream.below(u64::from(nodes) - 1) as u16) % nodes;
     let for_us = length(stream);
@@ -514,7 +514,7 @@ fn clocks(stream: &mut Stream, nodes: u16) -> Vec<ClockPlan> {
         .collect()
 }
 
-/// The longest deadline in plans that reclaim: a round completes only when no older request is under way.
+/// The longest request timeout in plans with tombstone GC. A GC round must wait for all older requests to end.
 const TIMEOUT_US: u64 = 300_000;
 
 /// An eighth of the seeds run tombstone GC during faults.

@@ -57,7 +57,7 @@ pub struct Fragments {
     wiped: BTreeSet<(u16, Fragment)>,
     /// Wiped fragments that were not sealed again. The node that migrated one may not know of the loss.
     missed: BTreeSet<Fragment>,
-    /// The parts that were wiped since the status was last healthy, each with the node.
+    /// The parts that lost fragments in a wipe since the status was last healthy, each with the wiped node.
     struck: BTreeSet<(PartName, u16)>,
     promises: BTreeMap<PartName, Promise>,
     /// For each part, the number of fragments needed to decode it.
@@ -75,7 +75,7 @@ impl Fragments {
         self.needed.insert(fragment.part, needed.into());
     }
 
-    /// Records that a node has a fragment under another upload, too. It is the same file.
+    /// Records that a node shares an existing fragment file with another upload.
     pub fn share(&mut self, node: u16, fragment: Fragment) {
         self.held.entry(node).or_default().insert(fragment);
         let same = |(holder, other): &(u16, Fragment)| *holder == node && other.is_file(&fragment);
@@ -139,7 +139,7 @@ impl Fragments {
         self.promises.get(&part).copied()
     }
 
-    /// The parts that have a promise.
+    /// The parts that have a redundancy guarantee.
     pub fn promised(&self) -> Vec<PartName> {
         self.promises.keys().copied().collect()
     }
@@ -171,7 +171,7 @@ impl Fragments {
         self.held.get(&node).into_iter().flatten().copied()
     }
 
-    /// Whether any node may be believed to hold a fragment, even if it was just corrupted or wiped.
+    /// Whether some node holds a fragment, or peers may still believe so because it was corrupted or wiped only recently.
     pub fn is_held(&self, fragment: Fragment) -> bool {
         self.held.values().any(|held| held.contains(&fragment)) || self.missed.contains(&fragment)
     }

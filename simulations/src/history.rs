@@ -47,7 +47,7 @@ pub struct Row {
     /// For a strict read: the writes that a quorum of owners had acknowledged when it began.
     #[serde(skip)]
     pub owed: Bits,
-    /// For a strict read: the writes that earlier strict reads returned and that its own owners must include.
+    /// For a strict read: the writes that earlier strict reads returned, and made durable on enough owners to overlap this read's quorum.
     #[serde(skip)]
     pub told: Bits,
     /// For a write with a context: the versions that came with the context.

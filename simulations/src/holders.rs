@@ -15,7 +15,7 @@ use crate::violation::{Property, Violation};
 struct Copies {
     owned: Bits,
     hinted: Bits,
-    /// Both together.
+    /// The union of `owned` and `hinted`.
     all: Bits,
 }
 
@@ -56,7 +56,7 @@ pub enum Shelf {
 #[derive(Clone, Debug, Default)]
 pub struct Holders {
     durable: BTreeMap<(u16, u16), Copies>,
-    /// What each node ever held durably, including what it has lost or delivered since.
+    /// The versions that each node has ever held durably, including those that it has since lost or handed over.
     ever: BTreeMap<(u16, u16), Copies>,
     /// Copies that were corrupted. They do not count until they are rewritten, whatever their node reports.
     rotten: BTreeSet<(u16, u16)>,
@@ -98,7 +98,7 @@ impl Holders {
         all
     }
 
-    /// Records that `node` has ended its hint or removed its record of `key`.
+    /// Records that `node` has removed its hint or record of `key`.
     pub fn let_go(&mut self, node: u16, key: u16, shelf: Shelf) {
         if let Some(copies) = self.durable.get_mut(&(node, key)) {
             copies.clear(shelf);
@@ -147,7 +147,7 @@ impl Holders {
         self.in_doubt.contains(&(node, key))
     }
 
-    /// Whether the record of `key` on `node` may be corrupted: all its durable versions are also durable elsewhere.
+    /// Whether the fault budget allows corrupting the record of `key` on `node`: all its durable writes must be durable elsewhere too.
     pub fn may_rot(&self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) -> bool {
         let Some(held) = self.held(node, key) else { return false };
         held.iter().all(|version| {
@@ -207,7 +207,7 @@ impl Holders {
         }
     }
 
-    /// Whether `write` is acknowledged, and the hint of `node` may have counted for that.
+    /// Whether `write` is acknowledged, and the hint on `node` may have counted towards its quorum.
     pub fn has_counted(&self, node: u16, write: WriteId) -> bool {
         self.counted.get(&node).is_some_and(|writes| writes.contains(write as usize))
     }
@@ -228,7 +228,7 @@ impl Holders {
         held().flat_map(Bits::iter).filter(|version| copies(*version) > owners.len() / 2).collect()
     }
 
-    /// Records which writes will be gone with the disk of `node`: it holds their last durable copies.
+    /// Marks as lost the writes whose last durable copy is on `node`.
     pub fn lose(&mut self, node: u16, nodes: u16, keys: &[KeyOracle]) {
         for (oracle, key) in keys.iter().zip(0..) {
             self.lose_key(node, nodes, key, oracle);
@@ -245,7 +245,7 @@ impl Holders {
         self.lost.entry(key).or_default().union_with(&lost);
     }
 
-    /// Those of `writes` to `key` whose last copy was not destroyed by the plan.
+    /// The subset of `writes` to `key` whose last copy the plan has not destroyed.
     pub fn left(&self, key: u16, writes: &Bits) -> Bits {
         let lost = self.lost.get(&key);
         writes.iter().filter(|write| !lost.is_some_and(|lost| lost.contains(*write))).collect()
@@ -254,7 +254,7 @@ impl Holders {
     /// Records that `node` has lost all its copies.
     pub fn wipe(&mut self, node: u16) {
         self.durable.retain(|(holder, _), _| *holder != node);
-        // It may have reported these versions to peers as well.
+        // The node may have recovered these versions after a crash, and reported them to peers as durable.
         for (place, perhaps) in self.perhaps.range_mut((node, 0)..=(node, u16::MAX)) {
             self.ever.entry(*place).or_default().add(Shelf::Owned, &std::mem::take(perhaps));
         }
@@ -285,7 +285,7 @@ impl Holders {
             .count()
     }
 
-    /// Checks what `node` holds of `key`: it must account for all that was durable there, unless it was wiped or reclaimed since.
+    /// Checks that a node's record or hint still accounts for every version that was durable there, except wiped or garbage-collected ones.
     pub fn check_kept(
         &self,
         (node, key, shelf): (u16, u16, Shelf),

@@ -12,6 +12,9 @@
 //! - *mint*: a store assigns a new dot to a write, which creates a version;
 //! - *healing*: the moment at which all faults end and the liveness checks begin;
 //! - *fault budget*: the losses that the cluster promises to survive; faults beyond it are skipped;
+//! - *reclaimed*: removed by tombstone GC;
+//! - *machine*: a production state machine, such as the one for a request, for gossip, or for large values (the *bulk machine*);
+//! - *run of a node*: the life of one process, from its start until it dies;
 //! - *planted bug*: a deliberate defect behind the feature `planted`, which shows that the checkers can fail.
 //!
 //! Not simulated: QUIC, client frames and threads. Peer messages are delivered whole, and only some runs encode them.

@@ -52,7 +52,7 @@ struct Link {
     late: Stream,
     last_arrival_ns: u64,
     connection: u32,
-    /// Until when messages of the previous connection still arrive: those ahead of the break.
+    /// Messages sent on the previous connection are still delivered until this time.
     old_until_ns: u64,
     cut_until_ns: u64,
     clogged_until_ns: u64,
@@ -60,7 +60,7 @@ struct Link {
     degraded_until_ns: u64,
 }
 
-/// The rule for late messages: how many of a million, by how much at most, and until when they are sent.
+/// The late-message fault: its rate per million messages, its maximum delay, and its end.
 #[derive(Clone, Copy, Debug, Default)]
 struct Late {
     ppm: u32,
@@ -127,7 +127,7 @@ impl Network {
         &mut self.links[index]
     }
 
-    /// Changes the links from one node to another.
+    /// Applies `change` to both lanes from `from` to `to`.
     fn change(&mut self, from: u16, to: u16, change: impl Fn(&mut Link)) {
         LANES.into_iter().for_each(|lane| change(self.link(lane, from, to)));
     }
@@ -198,7 +198,7 @@ impl Network {
         self.overtakes
     }
 
-    /// How many messages arrived late by the rule for late messages.
+    /// How many messages the late-message fault has affected.
     pub const fn delayed(&self) -> u64 {
         self.delayed
     }
@@ -230,7 +230,7 @@ impl Network {
         self.links[self.index(Lane::Requests, from, to)].connection
     }
 
-    /// Whether messages from `from` to `to` are lost.
+    /// Whether the link from `from` to `to` is cut.
     pub fn is_cut(&mut self, now_ns: u64, from: u16, to: u16) -> bool {
         now_ns < self.link(Lane::Requests, from, to).cut_until_ns
     }
@@ -250,7 +250,7 @@ impl Network {
         self.change(from, to, |link| (link.degraded, link.degraded_until_ns) = (rates, until_ns));
     }
 
-    /// Delivers `ppm` of a million messages once more, up to `by_ns` later.
+    /// Until `until_ns`, delivers an extra copy of `ppm` per million messages, up to `by_ns` late.
     pub fn delay_some(&mut self, ppm: u32, by_ns: u64, until_ns: u64) {
         self.late = Late { ppm, by_ns, until_ns };
     }
@@ -271,7 +271,7 @@ impl Network {
         }
     }
 
-    /// Breaks all connections of a process that died. Messages to it are lost, and the last ones that it sent.
+    /// Breaks all connections of a dead process. All messages in flight to it are lost, as are the last ones that it sent.
     pub fn process_died(&mut self, now_ns: u64, node: u16) {
         for peer in (0..self.nodes).filter(|peer| *peer != node) {
             self.reset(now_ns, node, peer);
@@ -279,7 +279,7 @@ impl Network {
         }
     }
 
-    /// Ends all faults, the usual rates too: from here on every message arrives once and in order.
+    /// Ends all faults, including the baseline rates. From now on every message arrives once and in order.
     pub fn heal(&mut self) {
         self.usual = Rates::default();
         for link in &mut self.links {

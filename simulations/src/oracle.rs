@@ -1,11 +1,10 @@
 //! The shadow history of one key: what every version really superseded, as recorded by the simulator.
 //!
-//! The system under test decides with clocks which version replaces which. The oracle keeps the same relation without them. When a write is
-//! minted, it notes which versions the client had been given (or, for a `latest` write, which ones the coordinator reports as replaced),
-//! with all that those had superseded. This closure is the version's *shadow past*. Every checker compares what clocks claim with the
-//! shadow pasts.
+//! The system under test uses vector clocks to decide which version replaces which. The oracle tracks the same relation without them. At
+//! each mint, it records the versions that the client had read or, for a `latest` write, those that the coordinator reports as replaced.
+//! These versions and all that they superseded form the new version's *shadow past*. The checkers compare the clocks with the shadow pasts.
 //!
-//! A clock *covers* a version when it counts the version's dot. A stored set *knows* a version that is live in it, in the past of a live
+//! A clock *covers* a version if it includes the version's dot. A stored set *knows* a version that is live in it, in the past of a live
 //! one, or in the past of a delete that the clock covers. A version that is covered but not known is lost.
 //!
 //! One write can have two versions, *twins*, when a retry through another coordinator mints the same operation again. Both have the same
@@ -19,7 +18,7 @@ use crate::bits::Bits;
 /// The number of a write in the plan. Its value contains it.
 pub type WriteId = u32;
 
-/// The event of one mint: an actor and its counter.
+/// The oracle's form of a dot: an actor and its counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ShadowDot {
     /// The random id that a node drew for this key.
@@ -37,7 +36,7 @@ pub struct Seen {
     pub live: Vec<ShadowDot>,
 }
 
-/// Whether `clock` counts `dot`.
+/// Whether `clock` includes `dot`.
 pub fn covers(clock: &[(u64, u64)], dot: ShadowDot) -> bool {
     clock.iter().any(|(actor, counter)| *actor == dot.actor && *counter >= dot.counter)
 }
@@ -64,7 +63,7 @@ impl Version {
     }
 }
 
-/// The dots of one actor in ascending order, each with all versions up to it.
+/// One actor's counters in ascending order. `covered` holds the versions that each counter covers.
 #[derive(Clone, Debug, Default)]
 struct ActorLine {
     counters: Vec<u64>,
@@ -94,7 +93,7 @@ pub struct KeyOracle {
 }
 
 impl KeyOracle {
-    /// The versions in the order of their minting; a version's index is its name in every [`Bits`] of this key.
+    /// The versions in minting order. Every [`Bits`] of versions of this key holds indexes into this slice.
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
@@ -114,8 +113,7 @@ impl KeyOracle {
         self.actors.get(&actor).and_then(|line| line.counters.last().copied())
     }
 
-    /// Registers a mint. The dot must be new and its counter the actor's highest, which `checkers::p5_dots` checks
-    /// before.
+    /// Registers a mint. The dot must be new and have the actor's highest counter; `checkers::p5_dots` checks that first.
     pub fn register(&mut self, write: WriteId, dot: ShadowDot, delete: bool, past: Bits) -> usize {
         let index = self.versions.len();
         let line = self.actors.entry(dot.actor).or_default();
@@ -185,7 +183,7 @@ impl KeyOracle {
         self.with_twins(self.recorded(seen), is_covered)
     }
 
-    /// These versions, and those of their twins that count, with their pasts.
+    /// Extends `all` by the twins of its versions for which `counts` is true, and by their pasts.
     fn with_twins(&self, mut all: Bits, counts: impl Fn(&usize) -> bool) -> Bits {
         // A twin's past can contain another twin, so this repeats until nothing is added. Twins are rare.
         while let Some(twin) = self.twins.iter().copied().find(|twin| {
@@ -227,9 +225,8 @@ impl KeyOracle {
         })
     }
 
-    /// Whether this version, or what superseded it, is still a value: it is no delete, has not expired, and neither it
-    /// nor a twin is in the past of a delete. A client that deletes one twin has read the value of both, so what either
-    /// twin superseded is deleted too.
+    /// Whether this version is live, or superseded only by values. False for a delete, an expired version, anything in the past of either,
+    /// and their twins. Twins have the same value, so deleting one also deletes the versions that the other superseded.
     pub fn is_undeleted(&self, version: usize) -> bool {
         let deleted = self.closure(self.deletes.iter().chain(&self.lapsed).copied());
         !self.with_twins(deleted, |_| true).contains(version)

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 pub use changes::{Moment, Move, Operator, Step, Trigger};
 pub use timing::{Placement, Probe, Timing};
-// Released names.
+// Aliases for the names under which these types were released.
 #[doc(hidden)]
 pub use self::{Placement as Placing, Timing as Lifelike, Trigger as Ambush};
 
@@ -43,10 +43,10 @@ pub struct Plan {
     pub rule: Rule,
     /// The size of the cluster.
     pub topology: Topology,
-    /// How many of the last nodes are in no layout at the start. They serve clients, and hold nothing until they join.
+    /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub spares: u16,
-    /// How links behave while no fault touches them.
+    /// The links' behaviour outside of faults.
     pub network: NetworkPlan,
     /// How disks behave.
     pub disk: DiskPlan,
@@ -60,16 +60,15 @@ pub struct Plan {
     pub clocks: Vec<ClockPlan>,
     /// Whether peer messages are encoded and decoded on their way. Slower, but checks the codec.
     pub through_codec: bool,
-    /// Shrinks the buffers and segments of stores, so that rare paths are taken often: from 0, the usual size, to 3,
-    /// the smallest.
+    /// Shrinks the stores' buffers and queues, so that rare code paths run often: from 0 (the usual size) to 3 (the smallest).
     pub buggify: u8,
     /// A seed that reduces the page sizes, batch sizes and intervals of engines and stores; 0 for the usual ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub shrink: u64,
     /// When all faults end and the healed phase begins.
     pub heal_at_us: u64,
-    /// What all indexes lose in a last power cut, after which every record is read again. No such cut if absent.
-    /// Before it, tombstones on which all owners agree are removed.
+    /// If set, the run ends with a power cut that does this damage to all indexes, and every record is then read again. Before the cut, the
+    /// simulator removes the tombstones on which all owners agree.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub final_cut: Option<IndexDamage>,
     /// Whether, before the last power cut, open indexes lose entries and the logs are compacted.
@@ -78,8 +77,7 @@ pub struct Plan {
     /// The anti-entropy interval during faults; 0 disables anti-entropy.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub exchange_every_ms: u64,
-    /// Milliseconds between two requests for the clock of the same peer; 0 for none, so that every node uses its own
-    /// clock.
+    /// The interval at which a node asks each peer for its clock, in milliseconds. With 0, every node uses only its own clock.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub ask_clock_every_ms: u64,
     /// The timing of tombstone GC, which is disabled if this is absent.
@@ -88,17 +86,16 @@ pub struct Plan {
     /// Moments during faults at which `why` requests for all keys are sent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub explain_at_us: Vec<u64>,
-    /// Present if every client keeps a session: the number of versions for which its token has room.
+    /// If set, every client uses a session whose token has room for this many versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u8>,
-    /// Whether wipes may destroy the last copies of acknowledged writes. The checkers accept the loss of these writes
-    /// only.
+    /// Whether wipes may destroy the last copy of an acknowledged write. The checkers then excuse the loss of exactly those writes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub over_budget: bool,
     /// The hedge delay, after which a client also sends the operation to the next node; 0 disables hedging.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub patience_us: u64,
-    /// For each client the nodes that it reaches during faults; all nodes for clients without an entry.
+    /// The nodes that each client can reach during faults. A client without an entry reaches all nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reach: Vec<Vec<u16>>,
     /// Present if clients store large values.
@@ -120,9 +117,9 @@ pub enum Rule {
     Siblings,
     /// Puts and deletes are increments, each by a different amount.
     Counter,
-    /// A put adds the operation's number to the key's set; a delete removes the few numbers before its own.
+    /// A put adds its operation id to the key's set. A delete removes the few ids that precede its own.
     Set,
-    /// Puts replace the latest value, and the last one wins. Deletes delete.
+    /// Last write wins. Puts and deletes replace the latest value.
     LossyLww,
 }
 
@@ -139,19 +136,19 @@ fn is_zero<Number: Default + PartialEq>(number: &Number) -> bool {
 /// The size of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Topology {
-    /// Nodes, from 1.
+    /// The number of nodes, at least 1.
     pub nodes: u16,
-    /// Owners of each key, n of the one replication class.
+    /// The replication factor.
     pub replicas: u8,
-    /// Partitions, a power of two.
+    /// The number of partitions, a power of two.
     pub partitions: u32,
-    /// Keys of the workload.
+    /// The number of keys in the workload.
     pub keys: u16,
-    /// Clients.
+    /// The number of clients.
     pub clients: u16,
 }
 
-/// How links behave while no fault touches them.
+/// The links' behaviour outside of faults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPlan {
     /// The minimum delay of a message.
@@ -200,9 +197,9 @@ pub struct ReclaimPlan {
 /// How large values are split and maintained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LargePlan {
-    /// Bytes of a piece.
+    /// The size of a piece in bytes.
     pub piece_bytes: u32,
-    /// Pieces of a part.
+    /// The number of pieces in a part.
     pub part_pieces: u32,
     /// Milliseconds between two fragment maintenance rounds.
     pub round_ms: u64,
@@ -214,7 +211,7 @@ pub struct LargePlan {
 }
 
 impl LargePlan {
-    /// Bytes of a part.
+    /// The size of a part in bytes.
     pub const fn part_bytes(&self) -> u32 {
         self.piece_bytes * self.part_pieces
     }
@@ -265,7 +262,7 @@ pub enum Action {
 /// An operation of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
-    /// Unique in the plan; values name it. A batch uses `id`, `id + 1` and so on, one for each of its keys.
+    /// Unique in the plan, and embedded in the written value. A batch uses `id`, `id + 1` and so on, one for each key.
     pub id: u32,
     /// The client.
     pub client: u16,
@@ -299,7 +296,7 @@ pub enum OperationKind {
         key: u16,
         /// What the write replaces.
         replaces: ContextChoice,
-        /// Bytes of the value, from 4.
+        /// The size of the value in bytes, at least 4.
         size: u32,
         /// The time to live of the value, in milliseconds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -314,7 +311,7 @@ pub enum OperationKind {
     },
     /// Lists the bucket's keys, one page.
     List {
-        /// Keys on a page.
+        /// The maximum number of keys on the page.
         limit: u16,
         /// The key after which the page begins.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -322,7 +319,7 @@ pub enum OperationKind {
         /// Whether the page may leave out partitions that cannot be read.
         #[serde(default)]
         partial: bool,
-        /// Whether keys are rolled up at the digit 1.
+        /// Whether keys are grouped into common prefixes, with the digit 1 as the delimiter.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         rolls_up: bool,
         /// Whether a quorum of owners is asked.
@@ -333,7 +330,7 @@ pub enum OperationKind {
     BatchPut {
         /// The keys.
         keys: Vec<u16>,
-        /// Bytes of each value, from 4.
+        /// The size of each value in bytes, at least 4.
         size: u32,
     },
     /// Reads several keys at once.
@@ -341,7 +338,7 @@ pub enum OperationKind {
         /// The keys.
         keys: Vec<u16>,
     },
-    /// Stores a large value: begins an upload, sends its parts, and ends it.
+    /// Stores a large value: begins an upload, sends its parts, and finishes it.
     Upload {
         /// The key.
         key: u16,
@@ -369,7 +366,7 @@ pub enum OperationKind {
         /// Where the range begins and ends, in thousandths of a value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         range: Option<(u32, u32)>,
-        /// Whether its client asks the holders of the bytes. Otherwise a node does.
+        /// Whether the client reads directly from the fragment holders. Otherwise it reads through a node.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         direct: bool,
     },
@@ -390,7 +387,7 @@ pub enum UploadEnd {
     Contested,
     /// The client waits this many microseconds before finishing it.
     Late(u64),
-    /// Its client is interrupted just before the end, and resumes it as another upload.
+    /// The client is interrupted just before finishing, and resumes with a new upload.
     Resumed {
         /// The delay before it resumes.
         after_us: u64,
@@ -399,13 +396,13 @@ pub enum UploadEnd {
     },
 }
 
-/// What a write says that it replaces.
+/// The context that a write sends, which determines the versions that it replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ContextChoice {
-    /// What the coordinator holds.
+    /// No context: the write replaces the coordinator's current versions.
     Latest,
-    /// Nothing: a sibling.
+    /// The write replaces nothing and becomes a sibling.
     Nothing,
     /// The client's newest context of the key; nothing if it has none.
     Held,
@@ -431,7 +428,7 @@ impl Operation {
         }
     }
 
-    /// Whether it is more than one request, and needs a plan with large values.
+    /// Whether it transfers a large value, which takes several requests and needs `Plan::large`.
     pub const fn is_large(&self) -> bool {
         matches!(self.kind, OperationKind::Upload { .. } | OperationKind::Read { .. })
     }
@@ -485,7 +482,7 @@ impl Plan {
         self.events.iter().any(|event| matches!(event.action.bare(), Action::Operator(_)))
     }
 
-    /// Checks the topology, and that every node, key and client of an event exists.
+    /// Checks the format, the topology, and the nodes, keys and clients that events refer to.
     pub fn validate(&self) -> Result<(), PlanError> {
         let topology = &self.topology;
         if self.format != PLAN_FORMAT {
@@ -532,7 +529,7 @@ impl Plan {
 /// Why a text is not a plan.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    /// Not JSON of a plan's shape.
+    /// The text is not JSON, or does not have the structure of a plan.
     #[error("not a plan: {0}")]
     Syntax(serde_json::Error),
     /// A format that this version does not know.
@@ -552,21 +549,21 @@ pub enum PlanError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IndexDamage {
-    /// It comes back as it was last made durable.
+    /// The index returns to its last durable state.
     Whole,
-    /// It comes back with everything, durable or not, as after a killed process.
+    /// The index keeps all entries, even unflushed ones, as when only the process is killed.
     Unflushed,
-    /// It comes back at an older checkpoint.
+    /// The index returns to an older checkpoint.
     Stale,
-    /// It comes back empty, without an error.
+    /// The index opens without an error, but is empty.
     Empty,
     /// A random subset of its entries is missing.
     Subset,
-    /// It does not open.
+    /// The index fails to open.
     Refuses,
 }
 
-/// A fault. Each one that lasts has its own end, and all end at healing.
+/// An injected fault. A lasting fault ends after its own duration, or at healing if that is earlier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "fault")]
 pub enum Fault {
@@ -629,14 +626,14 @@ pub enum Fault {
         ppm: u32,
         /// The longest delay.
         by_us: u64,
-        /// How long messages that are sent are affected.
+        /// How long the fault applies to newly sent messages.
         for_us: u64,
     },
     /// All links of a node take many times longer.
     SlowNode {
         /// The node.
         node: u16,
-        /// How many times.
+        /// The slowdown factor.
         factor: u32,
         /// How long.
         for_us: u64,
@@ -663,9 +660,9 @@ pub enum Fault {
     CrashAfterMint {
         /// The node.
         node: u16,
-        /// Which mint, from 1.
+        /// The number of mints until the crash, at least 1.
         mints: u32,
-        /// How long after it.
+        /// The delay between that mint and the crash.
         delay_us: u64,
         /// How long it is down.
         down_us: u64,
@@ -683,11 +680,11 @@ pub enum Fault {
         /// What the indexes lose.
         index: IndexDamage,
     },
-    /// The first owners of a key die at once, as in a cut of their rack's power.
+    /// The first owners of a key die at once, as if their rack lost power.
     OwnersAway {
         /// The key.
         key: u16,
-        /// How many of its owners.
+        /// The number of owners that die.
         owners: u8,
         /// How long they are down.
         down_us: u64,
@@ -698,7 +695,7 @@ pub enum Fault {
         down_us: u64,
         /// How many times longer their disks take.
         factor: u32,
-        /// How long that lasts.
+        /// How long the disks stay slow after the restart.
         slow_us: u64,
         /// Whether their files cannot be read for that time.
         #[serde(default)]
@@ -711,8 +708,7 @@ pub enum Fault {
         /// How long.
         for_us: u64,
     },
-    /// The process dies and its disk is emptied. Skipped if that would destroy the last durable copy of an
-    /// acknowledged write.
+    /// The process dies and its disk is erased. Skipped if that exceeds the fault budget.
     Wipe {
         /// The node.
         node: u16,
@@ -723,7 +719,7 @@ pub enum Fault {
     DiskError {
         /// The node.
         node: u16,
-        /// Which operation from now on, from 1.
+        /// Which disk operation fails: 1 is the next one.
         after: u32,
         /// How it fails.
         error: DiskErrorKind,
@@ -737,7 +733,7 @@ pub enum Fault {
         node: u16,
         /// The key.
         key: u16,
-        /// The bit, from the beginning of the record's frame, modulo its length.
+        /// The bit's offset in the record's frame, modulo the frame's length.
         bit: u32,
     },
     /// An operator replaces the disks of these nodes in turn, each as soon as the status says "healthy".
@@ -746,10 +742,10 @@ pub enum Fault {
         nodes: Vec<u16>,
         /// How long each is down.
         down_us: u64,
-        /// When the operator gives up.
+        /// How long the operator keeps trying.
         for_us: u64,
     },
-    /// A node's bulk machine receives no new epoch, while its engine does.
+    /// A node's bulk machine, which serves large values, misses new epochs while its engine adopts them.
     StaleView {
         /// The node.
         node: u16,
@@ -760,7 +756,7 @@ pub enum Fault {
     RotFragment {
         /// The node.
         node: u16,
-        /// Which fragment, and where in it.
+        /// A number that selects the fragment and the bit.
         place: u32,
     },
     /// A node's disk has no room for fragments, but still has room for the log.
@@ -774,12 +770,12 @@ pub enum Fault {
     SlowDisk {
         /// The node.
         node: u16,
-        /// How many times.
+        /// The slowdown factor.
         factor: u32,
         /// How long.
         for_us: u64,
     },
-    /// No file of a node can be read, though writes succeed. Ends with the process.
+    /// All file reads of a node fail, while writes succeed. The fault also ends when the process dies.
     Unreadable {
         /// The node.
         node: u16,
@@ -802,7 +798,7 @@ pub enum Fault {
         /// What its index loses.
         index: IndexDamage,
     },
-    /// In a timed plan: a link loses packets, which its connections send again.
+    /// In a timed plan: a link loses packets, which are then retransmitted.
     Lossy {
         /// The sender.
         from: u16,
@@ -828,7 +824,7 @@ pub enum Fault {
     SlowSync {
         /// The node.
         node: u16,
-        /// By how much.
+        /// The added delay.
         by_us: u64,
         /// How long.
         for_us: u64,
@@ -866,7 +862,7 @@ pub enum DiskErrorKind {
 }
 
 impl Fault {
-    /// A crash that loses only what was in memory.
+    /// A crash that loses only memory and unsynced writes.
     pub fn restart(node: u16, down_us: u64) -> Self {
         Self::Crash { node, down_us, within_io: false, index: IndexDamage::Whole }
     }

@@ -41,7 +41,7 @@ rare_states! {
     CrashWithinDiskOperation: 5,
     /// All nodes were down at once.
     AllDown: 20,
-    /// A node died again before it had served anything.
+    /// A process died before its store had applied any write.
     CrashLoop: 5,
     /// A recovery found its index damaged and rebuilt it.
     IndexRebuilt: 5,
@@ -63,7 +63,7 @@ rare_states! {
     ThreeSiblings: 5,
     /// A strict read was checked against acknowledged writes.
     StrictReadOwed: 5,
-    /// A write replaced less than its coordinator held.
+    /// A write replaced only some of its coordinator's versions, and left siblings.
     StaleContext: 5,
     /// A forged or foreign context was refused.
     BadContextRefused: 20,
@@ -89,11 +89,11 @@ rare_states! {
     DuplicateDelivered: 5,
     /// A message overtook another one on its link.
     Reordered: 20,
-    /// A message arrived from a process that had died.
+    /// A message arrived after its connection had broken, for example because its sender had died.
     MessageFromTheDead: 20,
     /// A healthy peer was considered down.
     WrongSuspicion: 20,
-    /// A node woke from a pause with events that had waited.
+    /// A node resumed from a pause and found queued events.
     WokeLate: 20,
     /// A log was compacted.
     Compacted: 20,
@@ -103,13 +103,13 @@ rare_states! {
     Removed: 40,
     /// A listing was checked against keys that are certainly live.
     ListingOwed: 20,
-    /// A listing said that it could not cover everything.
+    /// A listing reported partitions that it could not read.
     ListingPartial: 100,
     /// A read did not return a value that had expired.
     ExpiredHidden: 20,
     /// The last copy of a write was destroyed, where the plan allows it.
     LastCopyDestroyed: 400,
-    /// A client did not reach the node that the plan names.
+    /// A client could not reach the planned node, and used another.
     OutOfReach: 20,
     /// Gossip correctly declared a node down.
     DeclaredDown: 64,
@@ -117,7 +117,7 @@ rare_states! {
     FalselyDown: 64,
     /// A node learned that it had been declared down, and rejoined with a new incarnation.
     Renewed: 64,
-    /// A request was forwarded past the first owner that was up, because that one had failed repeatedly.
+    /// Forwarding skipped the first live owner, because that owner had failed repeatedly.
     PassedOver: 20,
     /// A read of a mergeable value was checked against acknowledged operations.
     MergedOwed: 20,
@@ -135,7 +135,7 @@ rare_states! {
     FallbackMinted: 40,
     /// A read used replies of fallbacks.
     FallbackRead: 40,
-    /// A hint was delivered and ended.
+    /// A hint was delivered and removed.
     HintDelivered: 40,
     /// A delivery of a hint failed.
     HintUndelivered: 40,
@@ -147,19 +147,17 @@ rare_states! {
     HintDropped: 400,
     /// Anti-entropy repaired a replica.
     ExchangeRepaired: 5,
-    /// The same during faults.
+    /// Anti-entropy repaired a replica during faults.
     ExchangedAmidFaults: 40,
     /// A Merkle tree was recomputed.
     TreeCounted: 5,
-    /// An owner lacked a version because its write was under way, its record damaged, or its records lost, and the
-    /// explanation said so.
+    /// An explanation correctly attributed a missing version to a pending write, a corrupt record, a rebuild or tombstone GC.
     DifferenceExplained: 5,
     /// An owner lacked a version, and the node that minted it explained why.
     ExplainedByWriter: 5,
-    /// An owner lacked a version, and the explanation said that the node that minted it had forgotten or did not
-    /// reply.
+    /// An explanation of a missing version said that its minter had no log entry for it or did not reply.
     WriterForgot: 5,
-    /// A record was needed whose file could not be read.
+    /// A store could not read the file of a record that it needed.
     Unreadable: 40,
     /// A hint was set aside because it could not be read, and was read later.
     HintReadable: 400,
@@ -169,7 +167,7 @@ rare_states! {
     RecordDamaged: 40,
     /// A corrupt record was repaired from all other owners.
     RecordHealed: 40,
-    /// A client sent a write to another node while the first one still had it.
+    /// A client hedged a write while the first attempt was still pending.
     WrittenTwiceAtOnce: 40,
     /// A step of background work waited for the rate limit.
     StepWaited: 40,
@@ -177,15 +175,15 @@ rare_states! {
     Yielded: 40,
     /// A session's token listed versions that some owner may lack.
     SessionRemembers: 5,
-    /// A session's token had no room for them, so its reads were strict.
+    /// A session's token ran out of room, so its reads became strict.
     SessionStrict: 20,
-    /// A read of a session failed because what the session had seen could not be read.
+    /// A session's read failed because the versions that the session had seen were unavailable.
     SessionUnmet: 20,
     /// A store that had lost records was rebuilt.
     Refilled: 40,
     /// A tombstone GC round removed a tombstone.
     Reclaimed: 64,
-    /// The same during faults.
+    /// A tombstone GC round removed a tombstone during faults.
     ReclaimedAmidFaults: 64,
     /// A tombstone GC round was aborted.
     ReclaimBrokenOff: 64,
@@ -209,15 +207,15 @@ rare_states! {
     UploadBroken: 40,
     /// A client resumed an interrupted upload and reused its parts.
     PartsTaken: 1_000,
-    /// Two nodes ended the same upload.
+    /// Two nodes finished the same upload.
     UploadEndedTwice: 150,
     /// A fragment of a value was reconstructed or copied.
     FragmentMended: 40,
-    /// A fragment was given up for another node's copy after the layout had begun to change.
+    /// After a layout change had begun, a node removed a fragment that another node also held.
     FragmentFollowed: 40,
     /// The fragments of a replaced value were removed.
     FragmentsDropped: 40,
-    /// The same while an owner was down, so that a majority decided.
+    /// The fragments of a replaced value were removed while an owner was down, so a majority decided.
     DroppedByMajority: 150,
     /// A fragment was corrupted on disk.
     FragmentRotted: 150,
@@ -235,7 +233,7 @@ rare_states! {
     FellBackInMidPart: 400,
     /// A client read a range from the holders of its bytes.
     RangeReadDirectly: 64,
-    /// A disk was wiped after something had been reclaimed.
+    /// A disk was wiped after tombstone GC had removed a version.
     WipedAfterReclaim: 150,
     /// An epoch with two layouts was chosen.
     CopyingBegan: 5,
@@ -253,7 +251,7 @@ rare_states! {
     NodeLeft: 10,
     /// A node was declared lost.
     NamedLost: 20,
-    /// The same while data was copied.
+    /// A node was declared lost during streaming.
     LostWhileCopying: 64,
     /// A node that was declared lost ran again with its old disk.
     LostNodeReturned: 64,
@@ -261,15 +259,15 @@ rare_states! {
     HarmOverBudget: 40,
     /// A forced recovery began a new generation.
     NewLineage: 100,
-    /// A layout with fewer members than copies began to serve.
+    /// A layout with fewer members than the replication factor began to serve.
     FewerMembersThanCopies: 20,
-    /// A disk was wiped while data was copied.
+    /// A disk was wiped during streaming.
     WipedWhileCopying: 40,
     /// A disk was wiped while former owners handed over.
     WipedWhileHandingOver: 64,
     /// A disk was wiped after a change had finished.
     WipedAfterChange: 100,
-    /// An epoch was chosen only to name a new store.
+    /// An epoch was chosen only to record a node's new store id.
     StoreNamedAnew: 40,
     /// A node died before its epoch or its vote was on its disk.
     KeepLost: 40,
@@ -386,7 +384,7 @@ mod tests {
         assert_eq!(Rare::CrashLoop.name(), "crash loop");
     }
 
-    /// The sum of a run that reached everything but `missing`.
+    /// The totals of a swarm whose only run reached every state except `missing`.
     fn all_but(missing: Rare) -> Reached {
         let mut reached = Reached::default();
         for state in Rare::ALL.into_iter().filter(|state| *state != missing) {

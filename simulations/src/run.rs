@@ -40,7 +40,7 @@ pub enum RunError {
     /// The plan is invalid.
     #[error(transparent)]
     Plan(#[from] PlanError),
-    /// A run that was only to measure something has violated a property.
+    /// A measurement run violated a property.
     #[error("{:?} was violated: {}", .0.property, .0.what)]
     Violated(Violation),
     /// No such planted bug in this build.
@@ -62,15 +62,15 @@ pub struct RunReport {
     pub planted: Option<String>,
     /// The hash over everything that happened, 16 hex digits.
     pub trace_hash: String,
-    /// Events of the run.
+    /// The number of events in the run.
     pub events: u64,
     /// Virtual time of the run in milliseconds.
     pub virtual_ms: u64,
     /// The violation, if there was one.
     pub violation: Option<Violation>,
-    /// Its class, which has an exit code.
+    /// The violation's class, which determines the exit code.
     pub class: Option<FailureClass>,
-    /// The command that runs the same again.
+    /// The command that replays the run.
     pub replay: String,
     /// The whole trace if it was asked for; otherwise, after a violation, its last lines about the violation's key.
     pub last_events: Vec<String>,
@@ -118,8 +118,7 @@ pub fn twins(options: &RunOptions) -> Result<RunReport, RunError> {
     Ok(report(options, plan, second))
 }
 
-/// Looks for the smallest plan that violates the same property, within `runs` runs. `None` if the plan violates
-/// nothing.
+/// Searches for the smallest plan that violates the same property, in at most `runs` runs. `None` if the plan violates nothing.
 pub fn shrink(options: &RunOptions, runs: u32) -> Result<Option<Shrunk>, RunError> {
     let plan = plan_of(&options.source, options.planted.as_deref())?;
     let Some(violation) = play(&plan, false)?.violation else { return Ok(None) };
@@ -134,15 +133,14 @@ pub const fn planted_bugs() -> Vec<&'static str> {
     Vec::new()
 }
 
-/// The names of the planted bugs in this build. A swarm that does not find one of them within its budget is a defect
-/// of the simulator.
+/// The names of the planted bugs in this build. If a swarm misses one within its seed budget, the simulator has a defect.
 #[cfg(feature = "planted")]
 pub fn planted_bugs() -> Vec<&'static str> {
     use kvorum_node::engine::planted::Planted;
     use kvorum_store::Planted::{DigestStale, EmptyIndexTrusted, TreeHidesLoss};
     let in_engine = Planted::ALL.map(|planted| planted.name());
-    // `TreeHidesLoss` needs a disk that loses only its log, which `store/tests/store/planted.rs` has and no plan does. The other two
-    // are found there, too: a plan has too few keys for the index to be asked much.
+    // `store/tests/store/planted.rs` covers these three instead. `TreeHidesLoss` needs a disk that loses only its log, which no plan has.
+    // The other two need many index lookups, and plans have too few keys for that.
     let is_found = |planted: &kvorum_store::Planted| {
         !matches!(planted, TreeHidesLoss | DigestStale | EmptyIndexTrusted)
     };
@@ -154,7 +152,7 @@ pub fn planted_bugs() -> Vec<&'static str> {
     names
 }
 
-/// The plan of a source, with the planted bug `armed` if one is named.
+/// The validated plan of a source. `armed` overrides its planted bug.
 pub(crate) fn plan_of(source: &Source, armed: Option<&str>) -> Result<Plan, RunError> {
     let mut plan = match source {
         Source::Seed(seed) => expand(*seed),

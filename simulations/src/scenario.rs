@@ -4,8 +4,8 @@
 //! and incident with its time. The simulator plays the script as a plan; `kv chaos` plays it on real processes. Both produce a [`Record`],
 //! from which the results ([`Figures`]) are computed.
 //!
-//! In that order: `file` and `action` parse, `script` draws, `plan` translates, `record` holds the measurements, and `results` sums them
-//! up.
+//! The modules follow that order: `file` and `action` parse the scenario, `script` generates the script, `plan` translates it, `record`
+//! holds the measurements, and `results` summarises them.
 
 mod action;
 mod file;
@@ -54,13 +54,13 @@ pub struct Scenario {
     pub nodes: Vec<Node>,
     /// Partitions of the cluster.
     pub partitions: u32,
-    /// Owners of each key.
+    /// The replication factor.
     pub n: u8,
     /// Answers that a read waits for.
     pub r: u8,
     /// Durable copies that a write waits for.
     pub w: u8,
-    /// Whether requests count owners alone.
+    /// Whether requests are strict, so that only owners count towards a quorum.
     pub strict: bool,
     /// How long the workload runs. All faults end then.
     pub time_us: u64,
@@ -94,7 +94,7 @@ pub struct Node {
 /// An open-loop workload: requests begin at random times, even if earlier ones are pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Workload {
-    /// What a key holds.
+    /// The type of the values.
     pub kind: Kind,
     /// Requests a second.
     pub rate: u32,
@@ -114,18 +114,18 @@ pub struct Workload {
     pub late_us: u64,
 }
 
-/// What a key holds.
+/// The type of a workload's values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// A value. Every other put names the context of the last reply for its key; the others replace the latest value.
+    /// A plain value. About half of the puts send the context of the key's last reply; the others replace the latest value.
     #[default]
     Register,
     /// A set, to which each write adds an element.
     Set,
     /// A counter, to which each write adds an amount.
     Counter,
-    /// A value that is stored in fragments. It goes through a node, because steps disturb the links between nodes alone.
+    /// An erasure-coded value. Clients transfer it through a node, because steps affect only the links between nodes.
     Large,
 }
 
@@ -143,19 +143,19 @@ pub struct Machines {
 /// Bounds on the results of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Expect {
-    /// The most requests that may be refused, or end without a known outcome.
+    /// The maximum number of requests that are refused or have an unknown outcome.
     pub failed: Option<u64>,
-    /// The most answers that may be late.
+    /// The maximum number of late responses.
     pub late: Option<u64>,
-    /// The most reads that may be stale.
+    /// The maximum number of stale reads.
     pub stale: Option<u64>,
     /// The maximum number of keys that may lose an acknowledged write to destroyed disks.
     pub lost: u64,
-    /// The longest gap in the writes of a key.
+    /// The longest time for which a key may accept no write.
     pub gap_us: Option<u64>,
-    /// The fewest copies.
+    /// The minimum number of copies that every key must keep on running nodes.
     pub copies: Option<u8>,
-    /// The longest time from the last step until the cluster is complete.
+    /// The longest allowed time from the last step until the cluster has fully recovered.
     pub complete_us: Option<u64>,
 }
 

@@ -24,7 +24,7 @@ pub struct Fired<E> {
 #[derive(Debug)]
 pub struct Schedule<E> {
     heap: BinaryHeap<Reverse<(u64, u64, u32)>>,
-    /// The events stay in place while their small keys move through the heap.
+    /// The events with their causes. The heap holds only slot indexes, so it never moves an event.
     slots: Vec<Option<(u64, E)>>,
     free: Vec<u32>,
     next_number: u64,

@@ -147,7 +147,7 @@ impl Search<'_> {
     }
 }
 
-/// Moves an action to the nodes below `nodes`; false if it needs the others.
+/// Restricts an action to the first `nodes` nodes. Returns false if it needs another node.
 fn keep_within(action: &mut Action, nodes: u16) -> bool {
     match action {
         Action::Operation(operation) => {

@@ -1,14 +1,13 @@
-//! Random streams: one for each purpose and entity, so that runs can be edited.
+//! Random streams: one for each purpose and entity, so that editing a plan leaves the rest of its run unchanged.
 //!
-//! A simulator with one generator reshuffles everything when a single event is taken out: the next message draws the
-//! number that the removed one would have drawn. Shrinking would then search noise. Here a draw is a pure function of
-//! `(seed, purpose, entity, counter)`: the delays of one link do not depend on what another link, a disk or a client
-//! drew, and removing a fault leaves every other draw where it was.
+//! With a single generator, removing one event would shift all later draws, and shrinking would compare unrelated runs. Here a draw is a
+//! pure function of `(seed, purpose, entity, counter)`. The delays of one link do not depend on the draws of another link, a disk or a
+//! client, and removing a fault does not shift any other stream.
 //!
 //! All arithmetic is on integers, the exponential distribution too: a logarithm from the platform's maths library
 //! could differ in its last bit between machines, and a saved plan must replay on all of them.
 
-/// What a stream of random numbers is for. The number of a purpose is part of every saved plan's meaning: append only.
+/// The purpose of a random stream. Saved plans depend on these numbers, so only append new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u64)]
 pub enum Purpose {
@@ -26,7 +25,7 @@ pub enum Purpose {
     WorkLatency = 6,
     /// How long a failure detector takes to notice.
     Detector = 7,
-    /// What a disk keeps of its unsynced writes, and what an index keeps of its entries.
+    /// Which unsynced writes and index entries survive a crash.
     DiskRemains = 8,
     /// The seed of an engine's own streams, one for each run of a node.
     EngineSeed = 9,
@@ -38,7 +37,7 @@ pub enum Purpose {
     ClientChoice = 12,
     /// The seed of a membership machine, one for each run of a node.
     Gossip = 13,
-    /// Whether a message comes once more, and how late.
+    /// Whether a message gets a late copy, and that copy's delay.
     LateMessage = 14,
     /// How long a worker takes for a fragment job.
     FragmentLatency = 15,
@@ -60,7 +59,7 @@ pub enum Purpose {
 
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The finalizer of SplitMix64: every input bit reaches every output bit.
+/// The finalizer of SplitMix64: every input bit affects every output bit.
 const fn mix(mut word: u64) -> u64 {
     word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

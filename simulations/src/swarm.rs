@@ -15,7 +15,7 @@ use crate::reached::{Rare, Reached, Visits};
 use crate::run::{RunError, RunOptions, RunReport, Source, plan_of, play, run};
 use crate::violation::{Property, Violation};
 
-/// One run of this many is played twice to compare the traces.
+/// One in this many seeds is played twice to compare the traces.
 const TWIN_EVERY: u64 = 100;
 
 /// The options of a swarm.
@@ -36,7 +36,7 @@ pub struct SwarmOptions {
 pub struct SwarmProgress {
     /// Seeds played.
     pub seeds: u64,
-    /// Events of all of them.
+    /// The total events of all seeds.
     pub events: u64,
     /// Seeds that violated something.
     pub violations: u64,
@@ -49,15 +49,15 @@ pub struct SwarmReport {
     pub start_seed: u64,
     /// Seeds played.
     pub seeds: u64,
-    /// Events of all of them.
+    /// The total events of all seeds.
     pub events: u64,
-    /// Events a second of all threads together; 0 if no time was given.
+    /// Events per second over all threads; 0 if no elapsed time was given.
     pub events_per_s: u64,
     /// Runs that were played twice to compare their traces.
     pub twins: u64,
     /// The seeds that violated something, ascending.
     pub violations: Vec<(u64, Violation)>,
-    /// The report of the lowest such seed, played again with its text.
+    /// The report of the lowest violating seed, replayed to get a readable trace.
     pub first: Option<Box<RunReport>>,
     /// Differences between replicas that were explained correctly during faults.
     pub explained: u64,
@@ -99,7 +99,7 @@ struct Found {
 }
 
 impl Swarm {
-    /// A swarm that has not begun. Fails where the planted bug does not exist.
+    /// Creates a swarm. Fails if the planted bug does not exist.
     pub fn new(options: SwarmOptions) -> Result<Self, RunError> {
         plan_of(&Source::Seed(options.start_seed), options.planted.as_deref())?;
         Ok(Self {
@@ -159,7 +159,7 @@ impl Swarm {
         self.found().progress
     }
 
-    /// The result after `elapsed_ms` of the caller's clock. Plays the lowest violating seed again for its text.
+    /// The results so far, given the swarm's real running time. Replays the lowest violating seed to get a readable trace.
     pub fn report(&self, elapsed_ms: u64) -> Result<SwarmReport, RunError> {
         let found = self.found();
         let mut violations = found.violations.clone();

@@ -24,7 +24,7 @@ impl TraceHash {
         self.0 = (self.0 ^ word).wrapping_mul(0x9fb2_1c65_1e98_df25).rotate_left(29);
     }
 
-    /// Adds bytes and their number.
+    /// Adds bytes and their length.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
         let (chunks, rest) = bytes.as_chunks::<8>();
@@ -73,7 +73,7 @@ impl std::fmt::Display for TraceLine {
     }
 }
 
-/// Hash and, if wanted, text of a run.
+/// The hash of a run and, optionally, its readable trace.
 #[derive(Debug, Default)]
 pub struct Trace {
     /// The hash so far.
@@ -108,8 +108,7 @@ impl Trace {
     }
 }
 
-/// The last of `lines` about `key`, or about all keys if it is `None`, with those about no key (crashes, cuts), the
-/// oldest first.
+/// The last lines about `key` (or about any key if it is `None`), oldest first. Includes lines without a key, such as crashes.
 pub fn last_lines(lines: &[TraceLine], key: Option<u16>) -> Vec<String> {
     let concerns = |line: &&TraceLine| key.is_none() || line.key.is_none() || line.key == key;
     let last = lines.iter().rev().filter(concerns).take(limits::TRACE_LINES);

@@ -21,11 +21,11 @@ pub enum Property {
     P7,
     /// Deleted and reclaimed values never come back.
     P8,
-    /// A hint ends only when its owner has it, and is dropped only when the write has its W copies without it.
+    /// A hint is removed only after its owner has stored it, or if the write has W other copies.
     P9,
     /// All nodes agree on each epoch, every change ends, and records follow their owners.
     P10,
-    /// While owners change, a write has its copies among the old and the new ones, and no earlier epoch is served.
+    /// During a layout change, a write reaches its quorum among both old and new owners, and no request from an earlier epoch is served.
     P11,
     /// Merkle trees match the records, and anti-entropy converges.
     P12,
@@ -152,16 +152,16 @@ pub struct Violation {
     pub property: Property,
     /// What was seen and what was expected.
     pub what: String,
-    /// The virtual time at which it showed, in nanoseconds.
+    /// The virtual time at which it was detected, in nanoseconds.
     pub at_ns: u64,
-    /// The node at which it showed.
+    /// The node at which it was detected.
     pub node: Option<u16>,
-    /// The key at which it showed, by its number in the plan.
+    /// The affected key, by its number in the plan.
     pub key: Option<u16>,
 }
 
 impl Violation {
-    /// A violation without time and place, which the world adds.
+    /// Creates a violation. The event loop fills in the time, node and key.
     pub fn new(property: Property, what: String) -> Self {
         Self { property, what, at_ns: 0, node: None, key: None }
     }

@@ -72,7 +72,7 @@ pub(crate) enum Packet {
 /// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// The plan's event of this index.
+    /// The plan event with this index is due.
     Plan(usize),
     /// A message reaches a node. `digest` is the hash of its bytes, taken when it was sent.
     Message { from: u16, to: u16, connection: u32, digest: u64, packet: Packet },
@@ -144,7 +144,7 @@ pub(crate) enum Event {
     Datagram { from: u16, to: u16, connection: u32, datagram: Bytes },
     /// A timer of a node's membership machine fires.
     DetectorTick { node: u16, run: u32 },
-    /// The bound within which membership must notice a change has passed.
+    /// The time limit for gossip to detect a failure or return has passed.
     Absence(Absence),
     /// An event has finished waiting for its node's CPU.
     Turn(Box<Event>),
@@ -155,7 +155,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    /// Whether events of this kind never end, so that no phase waits for them.
+    /// Whether events of this kind recur for ever, so that no phase waits for them.
     const fn is_background(&self) -> bool {
         matches!(self, Self::Datagram { .. } | Self::DetectorTick { .. } | Self::BulkTick { .. })
     }
@@ -199,7 +199,7 @@ pub(crate) struct Verdict {
 pub(crate) struct World {
     plan: Plan,
     schedule: Schedule<Event>,
-    /// Scheduled events that no phase waits for.
+    /// The number of scheduled events that no phase waits for.
     background: usize,
     /// Whether the membership machines have stopped.
     detectors_stopped: bool,
@@ -257,7 +257,7 @@ pub(crate) struct World {
     acked_by_owners: Vec<Bits>,
     /// For each key, the writes that strict reads returned.
     told: Vec<Told>,
-    /// The latest reading of any wall clock before a jump.
+    /// The highest time that any node may have used before the last clock jump.
     latest_ms: u64,
     /// When a wall clock last jumped.
     jumped_ns: u64,
@@ -267,7 +267,7 @@ pub(crate) struct World {
     explanations: Explanations,
     /// For each rebuilding node, the versions that it must get back.
     losses: BTreeMap<u16, Vec<Owed>>,
-    /// For each node, the versions that it must copy in the latest change.
+    /// For each node, the versions that it must stream in the latest layout change.
     copies: BTreeMap<u16, Vec<Owed>>,
     /// Whether a record was corrupted on its disk.
     has_rotted: bool,
@@ -280,7 +280,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// The cluster of `plan`, started. `text` asks for the trace's text.
+    /// Creates and starts the cluster of `plan`. `text` enables the readable trace.
     pub(crate) fn new(plan: Plan, text: bool) -> Result<Self, PlanError> {
         plan.validate()?;
         let view = view(&plan.topology, plan.spares, plan.rule, Some(&plan));
@@ -417,7 +417,7 @@ impl World {
     /// Counts consecutive ticks after healing. Background work that waits for ever is a violation.
     fn count_idle_ticks(&mut self, event: &Event) {
         self.idle_ticks = match event {
-            // Tombstone GC rounds tick for ever. Their phase limits them.
+            // Tombstone GC rounds tick for ever. Their phase has its own time limit.
             Event::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
             // A slow link may still deliver the awaited message.
             Event::Tick { .. } if self.network.free_ns() > self.schedule.now_ns() => {
@@ -732,7 +732,7 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         Rule::Set => MergeRule::Set,
         Rule::LossyLww => MergeRule::LossyLww,
     };
-    // Requests name their own quorums, but a strict write may not ask for less than its bucket.
+    // Each request sets its own quorum, but a strict write may not go below the bucket's w.
     let w = timing.map(|timing| timing.w).filter(|w| (1..=replicas / 2).contains(w));
     let settings =
         BucketSettings { class: ClassId::default(), rule, w, ..BucketSettings::default() };

@@ -27,7 +27,7 @@ pub fn check_chosen<Epoch: PartialEq>(
     check(first == taken, || format!("two epochs were chosen under the number {number}"))
 }
 
-/// Checks an outgoing vote against the vote on disk. `has_taken` claims that the promised ballot's proposal was accepted.
+/// Checks an outgoing vote against the vote on disk. `has_taken` means that the sender accepted the promised ballot's proposal.
 pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Violation> {
     check(sent.promised <= on_disk.promised, || {
         "a promise is sent before it is on disk".to_owned()
@@ -37,7 +37,7 @@ pub fn check_vote(on_disk: &Vote, sent: &Vote, has_taken: bool) -> Result<(), Vi
     check(claimed <= accepted(on_disk), || {
         "an acceptance is sent before it is on disk".to_owned()
     })?;
-    // The disk may be ahead of the message, but only by proposals from the promised ballot on.
+    // The disk may hold a later accepted proposal than the message reports, but only one at or above the promised ballot.
     let is_hidden = claimed < accepted(on_disk) && accepted(on_disk) < sent.promised;
     check(!is_hidden, || "a promise is sent without the proposal that was accepted".to_owned())
 }
@@ -50,7 +50,7 @@ pub fn check_next_vote(on_disk: &Vote, written: &Vote) -> Result<(), Violation> 
     check(is_allowed && is_promised, || "a voter breaks its promise, or forgets a vote".to_owned())
 }
 
-/// Checks a proposal: a majority of the voters must have promised, and the highest proposal that they report must be adopted.
+/// Checks a proposal: a majority must have promised, and the proposer must adopt the highest accepted proposal that they reported.
 pub fn check_proposal(
     (promised, voters): (usize, usize),
     is_adopted: bool,
@@ -84,7 +84,7 @@ pub fn check_kept(on_disk: u64, written: u64) -> Result<(), Violation> {
     check(written >= on_disk, || format!("epoch {written} is written over epoch {on_disk}"))
 }
 
-/// Checks that a node does not restart in an earlier epoch than it had adopted with the same disk.
+/// Checks that a node with an intact disk does not restart in an earlier epoch than the last one it adopted.
 pub fn check_resumed(acted_by: u64, resumed: u64) -> Result<(), Violation> {
     check(resumed >= acted_by, || {
         format!("a node had adopted epoch {acted_by}, but restarts in epoch {resumed}")
@@ -96,15 +96,15 @@ pub fn check_version(before: u64, version: u64) -> Result<(), Violation> {
     check(version >= before, || format!("layout {version} serves again after layout {before}"))
 }
 
-/// Checks one replica set at a layout switch: a majority of its `owners` must be `left`, or no write could succeed.
+/// Checks one replica set at a layout switch. `left` of its `owners` remain; without a majority, no write could succeed.
 pub fn check_switch(owners: usize, left: usize) -> Result<(), Violation> {
     check(2 * left > owners, || {
         format!("a layout takes over with only {left} of a key's {owners} owners")
     })
 }
 
-/// Checks the removal of a former owner's record: `held` are the versions that it covers, `owners` the current owners, each with the
-/// versions that it ever held durably.
+/// Checks a former owner's removal of a record that covers the versions in `held`. `owners` lists each current owner with the versions that
+/// it has ever stored durably.
 pub fn check_released(
     oracle: &KeyOracle,
     held: &Bits,

@@ -4,7 +4,7 @@
 //! A fallback counts for one absent owner, in the sets that contain that owner. No write waits for owners of a retired layout, and no node
 //! serves a request from an earlier epoch than its own.
 //!
-//! A node that saves its streaming progress durably holds its sources' versions of the finished partitions.
+//! Before a node saves its streaming progress, it must durably hold every version that its sources had in the finished partitions.
 //!
 //! After a switch, cancel or wipe, no majority of owners may lack an acknowledged write while reporting complete records. This is checked
 //! even if no client reads. P1 checks actual reads and the final state.
@@ -18,11 +18,11 @@ use crate::violation::{Property, Violation};
 pub struct ReplicaSet {
     /// The owners.
     pub owners: Vec<u16>,
-    /// The copies that a write needs among them.
+    /// The write quorum within this set.
     pub needed: usize,
 }
 
-// The released name.
+// An alias for the name under which the type was released.
 #[doc(hidden)]
 pub use ReplicaSet as Row;
 
@@ -55,7 +55,8 @@ pub fn check_acknowledged(
     Err(Violation::new(Property::P11, what))
 }
 
-/// Checks a write refused for lack of copies while one replica set serves. If it blames non-owners, too few owners must remain as well.
+/// Checks a write that missed its quorum while a single replica set serves. The error may blame non-owners only if the owners that it does
+/// not blame are too few for the quorum.
 pub fn check_refused(write: WriteId, row: &ReplicaSet, blamed: &[u16]) -> Result<(), Violation> {
     let waits_for_others = blamed.iter().any(|node| !row.owners.contains(node));
     let left = row.owners.iter().filter(|node| !blamed.contains(node)).count();
@@ -79,7 +80,7 @@ pub fn check_findable(write: WriteId, owners: usize, denying: &[u16]) -> Result<
     Err(Violation::new(Property::P11, what))
 }
 
-/// Checks one key at a node that saves its progress: `owed` are the versions that it had to copy from `source`, `here` its durable ones.
+/// Checks one key when a node saves its streaming progress. Its durable versions (`here`) must include those `owed` from `source`.
 pub fn check_copied(
     oracle: &KeyOracle,
     source: u16,

@@ -18,7 +18,7 @@ pub fn value_of(write: WriteId, size: u32) -> Vec<u8> {
     value
 }
 
-/// The write that `value` names. The rest is not checked.
+/// The write number at the start of `value`. The remaining bytes are not checked.
 pub fn write_of(value: &[u8]) -> Option<WriteId> {
     Some(WriteId::from_le_bytes(*value.first_chunk::<4>()?))
 }
@@ -50,7 +50,7 @@ pub fn check_about(write: WriteId, about: &About) -> Result<(), Violation> {
     Err(Violation::new(Property::P13, what))
 }
 
-/// Checks a scrub: whether it completed, how many damaged records it found, and how many are still in doubt.
+/// Checks that a scrub finished, raised no false alarm, and left no corrupt record unrepaired (`in_doubt`).
 pub fn check_scrubbed(
     is_over: bool,
     found: u64,

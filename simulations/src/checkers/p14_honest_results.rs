@@ -66,7 +66,7 @@ pub fn check_sync_reported(unsynced: Option<WriteId>) -> Result<(), Violation> {
     Err(Violation::new(Property::P14, what))
 }
 
-/// Checks a "not found" that claims to be complete. `held` are the versions that nodes held from the request until the response.
+/// Checks a "not found" that claims to be certain. `held` lists the versions that each node held throughout the request.
 pub fn check_complete(oracle: &KeyOracle, held: &[(u16, Bits)]) -> Result<(), Violation> {
     let is_there =
         |version: &usize| oracle.is_undeleted(*version) && !oracle.reclaimed().contains(*version);

@@ -36,13 +36,13 @@ impl Promise {
         Self { nodes: nodes.min(members.len().saturating_sub(1)), zone }
     }
 
-    /// Whether it covers the loss of these nodes.
+    /// Whether the guarantee covers the loss of these nodes.
     pub fn covers(self, lost: &BTreeSet<u16>, zones: &Zones) -> bool {
         let struck: BTreeSet<Option<&Zone>> = lost.iter().map(|node| zones.get(node)).collect();
         lost.len() <= self.nodes || self.zone && struck.len() == 1 && !struck.contains(&None)
     }
 
-    /// A loss that it covers, and after which fewer than `needed` fragments are left.
+    /// Finds a set of nodes whose loss the guarantee covers, but which would leave fewer than `needed` fragments.
     pub fn breach(self, held: &Holdings, needed: usize, zones: &Zones) -> Option<BTreeSet<u16>> {
         let nodes = || held.keys().copied();
         let pairs = nodes().flat_map(|one| nodes().map(move |other| BTreeSet::from([one, other])));

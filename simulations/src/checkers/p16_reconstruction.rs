@@ -14,13 +14,13 @@ use crate::violation::{Property, Violation};
 /// The fragments of one part after healing.
 #[derive(Clone, Debug)]
 pub struct Spread {
-    /// How many there should be.
+    /// The expected number of fragments.
     pub fragments: u8,
     /// How many are needed to decode the part.
     pub needed: usize,
     /// The fragments on each node of the preference list.
     pub held: Holdings,
-    /// The other nodes that hold some.
+    /// The nodes outside the preference list that hold fragments of the part.
     pub outside: Vec<u16>,
 }
 
@@ -52,7 +52,7 @@ pub fn check(part: u64, spread: &Spread, members: &Zones, copies: usize) -> Resu
     Err(Violation::new(Property::P16, what))
 }
 
-/// Checks what a node reports in the end.
+/// Checks that a node's final status reports no value as unchecked, at risk or lost.
 pub fn check_status(node: u16, status: LargeValueStatus) -> Result<(), Violation> {
     if status.is_safe() && status.lost.known == 0 {
         return Ok(());

@@ -71,7 +71,7 @@ pub fn check_unanimous(upload: u64, unable: Option<u16>) -> Result<(), Violation
     Err(Violation::new(Property::P17, what))
 }
 
-/// Checks that no such conclusion is drawn during a layout change.
+/// Checks that a node does not conclude during a layout change that all nodes agree on an upload, or that none knows it.
 pub fn check_resting(upload: u64, is_resting: bool) -> Result<(), Violation> {
     Property::P17.check(is_resting, || {
         format!(
@@ -88,12 +88,13 @@ pub fn check_offer(part: u64, absent: Option<u16>) -> Result<(), Violation> {
     Err(Violation::new(Property::P17, what))
 }
 
-/// Checks that no offer is abandoned. Its fragment would be neither removed nor vouched for, which could block a layout change for ever.
+/// Checks that no offer to give up a fragment stays pending. The holder would neither remove that fragment nor confirm it to its peers,
+/// which could block a layout change for ever.
 pub fn check_offers_end(is_abandoned: bool) -> Result<(), Violation> {
     Property::P17.check(!is_abandoned, || "a fragment offer was never withdrawn".to_owned())
 }
 
-/// Checks a start: `lost` is a fragment that was durable and is not there.
+/// Checks a node's fragments after a restart. `lost` is one that was durable but is now missing.
 pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
     match lost {
         None => Ok(()),

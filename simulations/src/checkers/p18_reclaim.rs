@@ -16,7 +16,7 @@ pub fn check(node: u16, seen: &Seen) -> Result<(), Violation> {
     Err(Violation::new(Property::P18, what))
 }
 
-/// Checks a node's disk: `left` is a fragment that no live version names.
+/// Checks a node's disk. `left` is a remaining fragment that no live version refers to.
 pub fn check_left(node: u16, left: Option<Fragment>) -> Result<(), Violation> {
     match left {
         None => Ok(()),

@@ -9,7 +9,7 @@
 use crate::history::{Outcome, Row};
 use crate::violation::{Property, Violation};
 
-/// Checks an operation whose coordinator was up all the time, after its deadline and the response's delay.
+/// Checks that an operation got a response in time. Applies only if its coordinator was up throughout.
 pub fn check_ended(row: &Row) -> Result<(), Violation> {
     if row.outcome == Outcome::Pending {
         return Err(Violation::new(
@@ -60,7 +60,7 @@ pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks whether a node is still rebuilding when all others have been up and connected for long enough.
+/// Checks that a node's rebuild has finished, once all other nodes have been up and connected for long enough.
 pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
     match is_refilling {
         true => Err(Violation::new(Property::P19, "a rebuild does not finish".to_owned())),
@@ -77,8 +77,8 @@ pub fn check_turn(steps: u64, allowed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks membership: `seen` are the peers that a node considers alive, `expected` those that are up and reachable, `within_ms` after the
-/// last change. Both ascend.
+/// Checks a node's membership view `within_ms` after the last change. `seen` are the peers that it considers alive, `expected` those that
+/// are up and reachable. Both lists are sorted.
 pub fn check_members(seen: &[u16], expected: &[u16], within_ms: u64) -> Result<(), Violation> {
     if seen == expected {
         return Ok(());

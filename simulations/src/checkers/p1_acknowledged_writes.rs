@@ -1,7 +1,7 @@
 //! P1: no acknowledged write is lost.
 //!
-//! At the end, what all owners of a key hold together must account for every acknowledged write: it is live, superseded by a known version,
-//! deleted, or reclaimed after a delete. A write with an unknown outcome may be there or not.
+//! At the end, the union of the owners' records must account for every acknowledged write: it is live, superseded by a known version,
+//! deleted, or garbage-collected after a delete. A write with an unknown outcome may be present or absent.
 //!
 //! A strict read whose quorum overlaps the write's (`r + w > n`) must account for every write that was acknowledged before the read began.
 //!
@@ -15,7 +15,7 @@ use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Checks what all owners together hold at the end. `owed` are the acknowledged writes that must be accounted for.
+/// Checks that the owners' final records together account for the acknowledged writes in `owed`.
 pub fn check_final(oracle: &KeyOracle, owed: &Bits, owners: &[Seen]) -> Result<(), Violation> {
     let mut known = oracle.reclaimed().clone();
     for seen in owners {
@@ -99,8 +99,8 @@ pub fn check_listed(page: &Page<'_>, certain: &[&[u8]]) -> Result<(), Violation>
     }
 }
 
-/// Checks one key at an owner that was rebuilt. `held` are the versions that another owner held when the loss was noticed and still holds,
-/// `here` those that the rebuilt one has.
+/// Checks one key at a rebuilt owner. Its versions (`here`) must include `held`: those that another owner held when the loss was noticed,
+/// and still holds.
 pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
     match held.first_missing_from(here) {
         None => Ok(()),

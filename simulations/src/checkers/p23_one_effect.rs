@@ -27,7 +27,7 @@ pub fn check_counter(
     let rest = value - sum(&mut must.iter().copied());
     let open: Vec<WriteId> = may.difference(must).copied().collect();
     let amounts = || open.iter().map(|write| i128::from(amount(*write)));
-    // The amounts ascend, so this yields the smallest and largest sum of one open write, of two, and so on.
+    // The amounts are sorted, so this yields the smallest and largest sum of k writes with unknown outcomes, for k = 1, 2 and so on.
     let bounds = amounts().zip(amounts().rev()).scan((0, 0), |(least, most), (low, high)| {
         (*least, *most) = (*least + low, *most + high);
         Some(*least..=*most)

@@ -7,19 +7,19 @@
 
 use crate::violation::{Property, Violation};
 
-/// Nanoseconds of a millisecond, to which ages are rounded.
+/// One millisecond in nanoseconds. Reported ages are rounded to it.
 const MS: u64 = 1_000_000;
 
-/// A reason that the system gives, in plain numbers.
+/// A reason that `kv key why` gives for a missing write, in the simulator's node numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// The coordinator did not get the write to the owner.
+    /// The coordinator failed to replicate the write to the owner.
     LeftBehind {
         /// The coordinator.
         by: u16,
-        /// Why.
+        /// Why replication failed.
         cause: Cause,
-        /// How many nanoseconds before its report it gave up.
+        /// The time from the coordinator giving up until its report, in nanoseconds.
         ago_ns: u64,
     },
     /// The write is still under way.
@@ -29,44 +29,44 @@ pub enum Claim {
     },
     /// The owner cannot read its record.
     Damaged,
-    /// The owner lost records.
+    /// The owner lost records and is being rebuilt.
     Refilling,
     /// A tombstone GC round removed the owner's record.
     Reclaimed,
-    /// The coordinator is unknown, and one of these.
+    /// The coordinator is one of these nodes, but it is not known which.
     OneOf(Vec<Suspect>),
-    /// The records contradict each other, or nothing explains it.
+    /// The records contradict each other, or the difference is unexplained.
     Nothing,
 }
 
-/// Why a coordinator did not get a write to an owner.
+/// Why a coordinator failed to replicate a write to an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It could not be reached.
+    /// The owner was unreachable.
     Unreachable,
-    /// It did not reply in time.
+    /// The owner did not reply in time.
     Late,
-    /// It refused.
+    /// The owner refused the write.
     Refused,
 }
 
-/// A node that may have minted an event.
+/// A node that may have minted a dot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Suspect {
     /// The node.
     pub node: u16,
-    /// How many nanoseconds before its report its event log begins; `None` if it did not reply or has no entry for the event.
+    /// How far back its event log reaches from its report, in nanoseconds. `None` if it did not reply or has no entry for the dot.
     pub remembers_ns: Option<u64>,
-    /// Whether it lacked the event when it replied.
+    /// Whether it lacked the dot when it replied.
     pub lacks: bool,
 }
 
-/// What the simulator saw.
+/// The simulator's ground truth about one dot and the owner that lacks it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Truth {
-    /// The node that minted the event.
+    /// The node that minted the dot.
     pub minter: u16,
-    /// When, in the run's nanoseconds.
+    /// The time of the mint, in virtual nanoseconds.
     pub minted_ns: u64,
     /// When its client began the write.
     pub invoked_ns: u64,
@@ -74,9 +74,9 @@ pub struct Truth {
     pub deadline_ns: u64,
     /// When the owner's acknowledgement first reached the minter.
     pub acked_ns: Option<u64>,
-    /// Whether a refusal of the owner reached the minter.
+    /// Whether the minter received a refusal from the owner.
     pub refused: bool,
-    /// Spans within which the minter's detector reported the owner down; an open one has no end.
+    /// The intervals in which the minter considered the owner down. An ongoing interval ends in `None`.
     pub down: Vec<(u64, Option<u64>)>,
     /// Whether the owner's store found a damaged record.
     pub damaged: bool,
@@ -145,7 +145,7 @@ fn judge(is_true: bool, claim: &Claim, truth: &Truth) -> Result<(), Violation> {
     }
 }
 
-/// Checks that the findings name exactly what an owner lacks. Each list has actors with their highest known counters.
+/// Checks that the reported dots (`told`) are exactly those that the owner lacks. Each list holds `(actor, highest counter)` pairs.
 pub fn check_noticed(
     others: &[(u64, u64)],
     own: &[(u64, u64)],

@@ -8,7 +8,7 @@ use crate::violation::{Property, Violation};
 /// second, and a clock reading is off by half its round trip, at most one second.
 pub const BOUND_MS: u64 = 3_000;
 
-/// Checks the expiry of a value with a time to live that was written between two moments.
+/// Checks the expiry time of a value that was written with a time to live between `from_ms` and `to_ms`.
 pub fn check_written(
     at_ms: u64,
     ttl_ms: u64,

@@ -1,8 +1,7 @@
 //! P3: no false concurrency, no sibling explosion.
 //!
-//! The live values of every stored or returned set are an antichain under the shadow order: none of them supersedes
-//! another. There are never more of them than maximal versions among those that the set covers. A store that keeps
-//! superseded values grows without bound when two clients take turns.
+//! In every stored or returned version set, no live value supersedes another according to the oracle. The live values also never outnumber
+//! the covered versions that are not superseded. A store that keeps superseded values grows without bound when two clients take turns.
 
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen};

@@ -1,15 +1,15 @@
 //! P4: no false domination.
 //!
-//! Whatever a stored clock covers must be live in the record or superseded by a version that is known there. If a
-//! clock covers more, every later merge silently discards the uncounted value. This is checked at every store event,
-//! so the loss is found where it begins and not when a client misses the value.
+//! Every version that a stored clock covers must be live in the record, or superseded by a version that the record knows. Otherwise every
+//! later merge silently discards that version. This is checked at every store event, so the loss is found at its origin and not when a
+//! client misses the value.
 
 use crate::oracle::{KeyOracle, Seen};
 use crate::violation::{Property, Violation};
 
 /// Checks one stored set.
 pub fn check(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
-    // A tombstone GC round may have dropped the clock entries of what superseded a version.
+    // Tombstone GC may have pruned the clock entry of the write that superseded a version.
     let known = oracle.with_reclaimed(oracle.recorded(seen));
     match oracle.covered(&seen.clock).first_missing_from(&known) {
         None => Ok(()),
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_covers_an_unseen_write_is_caught() {
-        // The actor was continued after a loss: its second dot covers a first one that was never read.
+        // A node reused its actor after losing its record, so the second dot covers a first one that the writer never read.
         let (first, second) =
             (ShadowDot { actor: 7, counter: 1 }, ShadowDot { actor: 7, counter: 2 });
         let mut key = KeyOracle::default();

@@ -1,8 +1,8 @@
 //! P6: a context covers exactly what was returned with it.
 //!
-//! A context that covers more erases versions that its client never saw. One that covers less leaves superseded
-//! versions alive, unless these were reclaimed. A write with a context descends from it. A context that is forged or
-//! of another key is refused, and the write has no effect.
+//! A context that covers more erases versions that its client never saw. One that covers less leaves superseded versions alive, unless they
+//! were garbage-collected. The clock after a write must descend from the write's context. A write with a forged context, or another key's,
+//! is refused and has no effect.
 
 use crate::oracle::{KeyOracle, Seen, covers};
 use crate::violation::{Property, Violation};

@@ -22,7 +22,7 @@ pub fn check_read(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Resu
     }
 }
 
-/// Checks a session's token. `owed` are the writes that it has seen and that a read could miss, `listed` the dots in the token.
+/// Checks that the dots `listed` in a session's token account for `owed`: the writes that the session has seen and a read could miss.
 pub fn check_token(
     oracle: &KeyOracle,
     owed: &Bits,
@@ -67,8 +67,8 @@ pub fn check_strict_read(
     }
 }
 
-/// Checks a write that a strict read returns: `copies` owners durably hold it, and `needed` must, so that every later strict read meets one
-/// of them.
+/// Checks a write that a strict read returns. It is durable on `copies` owners. At least `needed` are required, so that every later strict
+/// read reaches one of them.
 pub fn check_lasting(write: WriteId, copies: usize, needed: usize) -> Result<(), Violation> {
     if copies >= needed {
         return Ok(());

@@ -9,7 +9,7 @@ use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Checks what `node` holds of a key whose record it had durably removed.
+/// Checks that a record which `node` durably removed has not reappeared.
 pub fn check_removed(node: u16, seen: &Seen) -> Result<(), Violation> {
     if seen.clock.is_empty() && seen.live.is_empty() {
         return Ok(());
@@ -71,7 +71,8 @@ pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violat
     }
 }
 
-/// Checks a node that reports an undisturbed watch. The same process must have watched throughout, with no hint and no loss of records.
+/// Checks a node that tells tombstone GC that a watched partition stayed undisturbed. The node must not have restarted, held a hint or lost
+/// records during the watch.
 pub fn check_quiet(is_undisturbed: bool) -> Result<(), Violation> {
     let what = "a node reports an undisturbed watch to tombstone GC, although it has restarted, held a hint or lost records";
     Property::P8.check(is_undisturbed, || what.to_owned())
@@ -80,7 +81,7 @@ pub fn check_quiet(is_undisturbed: bool) -> Result<(), Violation> {
 /// One participant's answers to the leader of a tombstone GC round.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Answers {
-    /// When it first reported that it watches.
+    /// When it first confirmed that it is watching the partition.
     pub watching_ns: Option<u64>,
     /// Whether it has reported that its earlier requests have ended.
     pub is_settled: bool,

@@ -7,7 +7,7 @@ use crate::bits::Bits;
 use crate::oracle::KeyOracle;
 use crate::violation::{Property, Violation};
 
-/// Checks the end of a hint: `held` are the versions that it covers, `given` those that its owner ever held durably.
+/// Checks the removal of a delivered hint. The versions that it covers (`held`) must all have been durable at its owner (`given`).
 pub fn check_forgotten(
     oracle: &KeyOracle,
     held: &Bits,
@@ -67,7 +67,7 @@ pub fn check_bounded(bytes: usize, most: usize) -> Result<(), Violation> {
     Err(Violation::new(Property::P9, what))
 }
 
-/// Checks the number of hinted keys after all owners have been up for long.
+/// Checks that no hints remain after all owners have been up for long enough.
 pub fn check_drained(keys: usize) -> Result<(), Violation> {
     if keys == 0 {
         return Ok(());

@@ -19,8 +19,8 @@ const MOST_NODES: u16 = 7;
 /// Enough operator retries to outlast the previous change.
 const RETRIES: u8 = 12;
 
-/// Lets operators change the cluster in two plans of five. One in eight of those is an episode about epochs, and one in
-/// twelve of the others is an episode about a copy. One in 32 of the rest is an episode with two rival proposals.
+/// Adds layout changes to two in five plans. Without large values, such a plan may become an episode instead: about epochs (1 in 8), else
+/// about streaming (1 in 12), else about competing Paxos proposals (1 in 32).
 pub(super) fn operate(plan: &mut Plan) {
     let mut own = Stream::new(plan.seed, Purpose::Operators, 0);
     if own.below(5) >= 2 {
@@ -72,8 +72,8 @@ pub(super) fn operate(plan: &mut Plan) {
     plan.events.sort_by_key(|event| event.at_us);
 }
 
-/// Adds nodes that are in no layout yet, and gives them their share of requests and faults. Some clusters begin with fewer members
-/// than copies.
+/// Adds spare nodes, which are in no layout yet, and redirects a share of the requests and faults to them. Some clusters begin with fewer
+/// members than the replication factor.
 fn add_spares(own: &mut Stream, plan: &mut Plan) {
     let before = plan.topology.nodes;
     let nodes = (before + own.pick(&[1, 1, 2, 3])).min(MOST_NODES);
@@ -112,7 +112,7 @@ struct ChangeGenerator {
     /// The plan's operations, which triggers copy.
     operations: Vec<Operation>,
     next_id: u32,
-    /// When the current change is asked for.
+    /// When the current change is requested.
     at_us: u64,
     events: Vec<PlanEvent>,
 }
@@ -131,7 +131,7 @@ impl ChangeGenerator {
         Action::Operator(Operator { node: self.any_node(), step, retries })
     }
 
-    /// One change, and sometimes a second operator who wants another one at the same time.
+    /// Adds one layout change. Sometimes a node is lost first, or a second operator requests a competing change.
     fn change(&mut self) {
         if self.members.len() > 1 && self.own.below(5) == 0 {
             let lost = self.members.remove(self.own.below(self.members.len() as u64) as usize);

@@ -73,10 +73,10 @@ fn rare_episode(plan: &mut Plan, own: Stream, rare: u64) {
 /// Keys that are written only to fill the store.
 const OTHERS: u16 = 12;
 
-/// More keys than the buffers, batches and lists of stores hold in most seeds.
+/// More keys than fit in a store's buffers, batches and lists in most seeds.
 const MANY: u16 = 150;
 
-/// More keys than a page of hints lists.
+/// More keys than fit in one page of hints.
 const HUNDREDS: u16 = 300;
 
 /// Kinds of damage after which most indexes catch up from the log. A full rebuild would index every record.
@@ -119,7 +119,6 @@ pub(super) fn calm(plan: &mut Plan) {
     };
 }
 
-/// The events of an episode so far.
 struct Episode {
     own: Stream,
     events: Vec<PlanEvent>,
@@ -172,7 +171,7 @@ impl Episode {
         self.ask(ms, node, OperationKind::Get { key: 0 }, strict);
     }
 
-    /// Three nodes in any order.
+    /// Nodes 0, 1 and 2 in random order.
     fn three(&mut self) -> [u16; 3] {
         let first = self.own.below(3) as u16;
         let step = self.own.between(1, 2) as u16;
@@ -214,8 +213,8 @@ impl Episode {
         self.get(700, behind, true);
     }
 
-    /// A node that is neither owner nor fallback forwards a write only after its client has repeated it elsewhere and
-    /// deleted it, and the tombstone was reclaimed.
+    /// A node outside the preference list forwards a write very late. By then the client has retried it elsewhere and deleted the key, and
+    /// tombstone GC has removed the tombstone.
     fn passes_on_a_write_too_late(&mut self) {
         let slow = self.own.below(7) as u16;
         let other = (slow + self.own.between(1, 6) as u16) % 7;
@@ -226,8 +225,8 @@ impl Episode {
         self.get(10_500, other, false);
     }
 
-    /// A key is written while owners are down, and deleted when they are back. Copies of the write remain in hints,
-    /// which may have to be read again, and in messages that arrive after the tombstone was reclaimed.
+    /// A key is written while owners are down, and deleted when they are back. Copies of the write remain in hints, which a restarted
+    /// fallback must read from disk, and in messages that arrive after tombstone GC.
     fn deletes_what_is_still_on_its_way(&mut self) {
         let by_us = self.own.pick(&[1_500_000, 8_000_000]);
         self.fault(5, Fault::Late { ppm: 300_000, by_us, for_us: 60_000_000 });
@@ -268,8 +267,8 @@ impl Episode {
         }
     }
 
-    /// A coordinator does not reach an owner and sends a fallback a hint, after another node has deleted the key and while a tombstone GC
-    /// round for it runs.
+    /// A coordinator cannot reach an owner, and sends a hint to a fallback. By then another node has deleted the key, and a tombstone GC
+    /// round for it is running.
     fn deletes_what_a_fallback_is_still_given(&mut self) {
         for _ in 0..3 {
             let from = self.own.below(4) as u16;
@@ -306,8 +305,7 @@ impl Episode {
         self.ask(400, node, list, false);
     }
 
-    /// Stores crash repeatedly with more keys than a batch, a page or a list has in most seeds, and before most of
-    /// them are indexed.
+    /// Stores crash repeatedly before most of their keys are indexed. In most seeds the keys exceed one batch, page or list.
     fn restarts_with_many_keys(&mut self) {
         let size = self.own.pick(&[16, 100]);
         for _ in 0..4 {

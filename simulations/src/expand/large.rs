@@ -14,7 +14,7 @@ use crate::streams::{Purpose, Stream};
 /// The maximum number of operations in such a plan. Each upload takes about ten requests.
 const MOST: usize = 40;
 
-/// Lets one seed in six store large values. Returns whether the plan has become an episode.
+/// Adds large values to one in six plans. Returns whether the plan has become an episode.
 pub(super) fn store(plan: &mut Plan) -> bool {
     let mut own = Stream::new(plan.seed, Purpose::Topology, 63);
     if own.below(6) > 0 {
@@ -69,7 +69,7 @@ pub(super) fn store(plan: &mut Plan) -> bool {
     is_episode
 }
 
-/// Some clusters get four or six nodes, and some of five or more keep five copies.
+/// Grows some clusters to four, five or six nodes. Some clusters of five or more get a replication factor of five.
 fn widen(own: &mut Stream, plan: &mut Plan) {
     plan.topology.nodes = plan.topology.nodes.max(own.pick(&[0, 0, 0, 4, 5, 6]));
     if plan.topology.nodes < 5 || own.below(4) > 0 {
@@ -138,8 +138,8 @@ fn go_directly(own: &mut Stream, plan: &mut Plan) {
     }
 }
 
-/// In one direct upload of three a node fails at about the time of the first pieces. Random faults seldom come between the placing of a
-/// part and its sealing.
+/// For one in three direct uploads, makes a node fail at about the time of the first pieces. Random faults seldom hit between placing a
+/// part and sealing it.
 fn disturb_holders(own: &mut Stream, plan: &mut Plan) {
     let begun_us = plan.disk.commit_us + 2 * (plan.network.minimum_us + plan.network.mean_us);
     let is_direct = |event: &&PlanEvent| match &event.action {

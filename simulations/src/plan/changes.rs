@@ -92,7 +92,7 @@ pub enum Moment {
     Accepted,
     /// A node adopts an epoch in which requests use both the old and the new layout.
     Copying,
-    /// A new owner of some key has copied everything.
+    /// A new owner of at least one key has finished streaming.
     Copied,
     /// A node uses a single layout again, after the switch or a cancellation.
     Switched,

@@ -12,11 +12,11 @@ use super::{DetectorPlan, DiskPlan, NetworkPlan, PLAN_FORMAT, Plan, ReclaimPlan,
 /// The settings that make a plan model real timings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
-    /// The zone and weight of each node; the usual ones for those without an entry.
+    /// The zone and weight of each node. Nodes without an entry get the defaults.
     pub placings: Vec<Placement>,
-    /// The bucket's w.
+    /// The bucket's write quorum.
     pub w: u8,
-    /// The processor time for a message or a request. A record that is stored takes three times as much.
+    /// The CPU time for one message or request. Storing a record costs three times as much.
     pub cpu_us: u64,
     /// When loading the keys is finished and measuring begins.
     pub begins_at_us: u64,
@@ -34,14 +34,14 @@ pub struct Placement {
     pub weight: Option<u16>,
 }
 
-/// A read that follows each acknowledged write, through any owner, under the next operation id.
+/// A staleness probe: a read through a random owner after each acknowledged write. Its id is the write's id plus one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// How long after the acknowledgement it begins.
     pub after_us: u64,
     /// Its quorum.
     pub r: u8,
-    /// Each message between nodes takes one of these times.
+    /// The one-way delays between nodes. Each message draws one at random.
     pub delays_us: Vec<u64>,
 }
 

@@ -15,13 +15,12 @@ use crate::streams::{Purpose, Stream};
 /// Wall-clock time at the start, in milliseconds since 1970.
 const WALL_START_MS: u64 = 1_750_000_000_000;
 
-/// Writing an epoch durably: a file and its directory are synced.
+/// The time to write an epoch durably, which syncs a file and its directory.
 const KEEP_NS: u64 = 5 * NS_PER_MS;
 
-/// Nodes begin within this time, so that their timers are not in step.
+/// Node starts are spread over this time, so that their timers do not fire together.
 const SPREAD_NS: u64 = 1_000 * NS_PER_MS;
 
-/// What happens to a node.
 enum Event {
     Start,
     Serve,
@@ -36,7 +35,7 @@ enum Event {
         bytes: Bytes,
     },
     Kept,
-    /// The operator commits the move. If it fails, the operator does so again.
+    /// The operator submits the layout change, and retries if it fails.
     Order,
 }
 
@@ -53,7 +52,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes that are about to look for each other.
+    /// Creates the nodes and schedules the start of their gossip.
     pub(super) fn new(options: &ScaleOptions) -> Cluster {
         let (nodes, seed) = (usize::from(options.nodes), options.seed);
         let bootstrap = Bootstrap::new(nodes);

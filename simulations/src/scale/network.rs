@@ -8,23 +8,23 @@ use crate::streams::{Purpose, Stream};
 /// Headers of IP, UDP and QUIC, and QUIC's tag. An acknowledgement or a keep-alive is a packet of about this size.
 pub(super) const HEADER_BYTES: u64 = 60;
 
-/// What a packet carries at an MTU of 1,500.
+/// The payload of a packet at an MTU of 1,500.
 const PAYLOAD_BYTES: u64 = 1_440;
 
-/// The length in front of a frame.
+/// The size of a frame's length prefix.
 const LENGTH_BYTES: u64 = 4;
 
 /// One-way latency.
 const LATENCY_NS: u64 = 500_000;
 
-/// Until a lost packet is sent again: QUIC's probe timeout with this latency and the nodes' delay of acknowledgements.
+/// The retransmission delay: QUIC's probe timeout for this latency and the nodes' acknowledgement delay.
 const RETRANSMISSION_NS: u64 = 10_000_000;
 
-/// Packets of a stream in one round trip, acknowledged together: the window that a loss of one in ten leaves, 1.22 / sqrt(0.1) (Mathis and
-/// others, 1997).
+/// The packets that a stream sends per round trip, with one acknowledgement. This is the congestion window at 10% loss: 1.22 / sqrt(0.1)
+/// (Mathis and others, 1997).
 const WINDOW_PACKETS: u64 = 4;
 
-/// A node's line carries a gigabit a second, and its streams share it.
+/// A node's streams share one 1 Gbit/s network interface.
 const NS_PER_BYTE: u64 = 8;
 
 /// The category under which traffic is counted.
@@ -59,7 +59,7 @@ pub(super) enum Channel {
 pub(super) struct Network {
     loss_ppm: u32,
     losses: Stream,
-    /// For each sender and receiver, when each stream has sent all that it was given.
+    /// By sender and receiver: when each stream's send queue will be empty.
     streams_free_ns: Vec<Vec<[u64; 3]>>,
     /// When each node's network interface will be idle.
     lines_free_ns: Vec<u64>,
@@ -77,13 +77,13 @@ impl Network {
         }
     }
 
-    /// What each node has sent since the last call.
+    /// Returns and resets each node's byte counts.
     pub(super) fn take_sent(&mut self) -> Vec<Sent> {
         let nothing = vec![Sent::default(); self.sent.len()];
         std::mem::replace(&mut self.sent, nothing)
     }
 
-    /// When a datagram of membership arrives, if it does.
+    /// Sends a gossip datagram. Returns its arrival time, or `None` if it is lost.
     pub(super) fn datagram(
         &mut self,
         now_ns: u64,
@@ -98,7 +98,7 @@ impl Network {
         Some(now_ns + LATENCY_NS)
     }
 
-    /// When a frame arrives.
+    /// Sends a frame and returns its arrival time.
     pub(super) fn frame(
         &mut self,
         now_ns: u64,

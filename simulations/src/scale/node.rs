@@ -35,7 +35,7 @@ pub(super) enum Output {
     Keep,
     /// The node has declared a peer down.
     Down,
-    /// Its answer to the operator.
+    /// The node's response to the operator.
     Reply(Box<Response>),
 }
 

@@ -115,11 +115,11 @@ impl Deed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Selector {
     Those(Vec<u16>),
-    /// One that the seed draws.
+    /// A random node, chosen by the seed.
     Any,
-    /// The next one at each repetition.
+    /// The next node at each repetition.
     Each,
-    /// All that the step does not name otherwise.
+    /// All nodes except those on the other side of the cut.
     Others,
 }
 

@@ -17,7 +17,7 @@ const SECOND_US: u64 = 1_000_000;
 /// Why a scenario is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
-    /// It is not TOML, or has a key or a value that scenarios do not have.
+    /// The text is not TOML, or has an unknown key or an invalid value.
     #[error("{}", .0.to_string().trim_end())]
     Syntax(#[from] toml::de::Error),
     /// A setting is out of its range, or does not fit another one.
@@ -156,7 +156,7 @@ fn wrong<T>(setting: &'static str, problem: impl Into<String>) -> Result<T, Scen
     Err(ScenarioError::Setting { setting, problem: problem.into() })
 }
 
-/// A number in its range. Numbers are read at full width, so that a huge one is refused with the limit, too.
+/// Checks that a number is in range. It is parsed as `i64`, so that the error states the limits even if it would overflow `T`.
 fn within<T: PartialOrd + std::fmt::Display + TryFrom<i64>>(
     setting: &'static str,
     value: i64,
@@ -168,7 +168,7 @@ fn within<T: PartialOrd + std::fmt::Display + TryFrom<i64>>(
     }
 }
 
-/// A time from a microsecond to `most_us`, if it is given.
+/// Checks that an optional duration is between one microsecond and `most_us`.
 fn at_most(
     setting: &'static str,
     time: Option<Time>,
@@ -283,7 +283,7 @@ impl Scenario {
     }
 }
 
-/// The nodes that are listed, or else n1, n2 and so on, in zone1, zone2 and so on in turn.
+/// The listed nodes. Without a list, generates n1, n2 and so on, and assigns any zones round-robin.
 fn nodes(file: &mut ScenarioText) -> Result<Vec<Node>, ScenarioError> {
     let mut nodes = std::mem::take(&mut file.node);
     if nodes.is_empty() {

@@ -13,7 +13,7 @@ use crate::plan::{
     UploadEnd,
 };
 
-/// How long the nodes have to find each other, and later to store the last of the keys.
+/// The pause before loading the keys, for node discovery, and again after it, for the last writes to finish.
 const REST_US: u64 = 2_000_000;
 
 /// Extra network and sync delays allowed for loading the last key, in case it is a large value.
@@ -124,7 +124,7 @@ impl Scenario {
         }
     }
 
-    /// All zones that nodes have or get. A plan names them by their positions.
+    /// All zones, including those that steps assign later. A plan refers to a zone by its index here.
     fn zones<'a>(&'a self, script: &'a Script) -> Vec<&'a str> {
         let later = script.incidents.iter().filter_map(|incident| match &incident.deed {
             Deed::Change(Change { zone: Some((_, zone)), .. }) => Some(zone.as_str()),
@@ -158,7 +158,7 @@ impl Scenario {
             Deed::ReplaceDisks => {
                 vec![Fault::ReplaceDisks { nodes: incident.nodes.clone(), down_us: 0, for_us }]
             }
-            // A connection outlives a short cut, and sends again what was lost.
+            // A connection survives a short cut and retransmits the lost packets.
             Deed::Cut { .. } if u128::from(for_us) < IDLE_TIMEOUT.as_micros() => {
                 of_links(&|from, to| Fault::Clog { from, to, for_us })
             }

@@ -9,7 +9,7 @@ use crate::violation::Violation;
 /// The raw measurements of one run.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
-    /// Every request, those that load the keys included, in the order in which they were due.
+    /// Every request, including the initial loading of the keys, in the order of their scheduled times.
     pub sightings: Vec<Sighting>,
     /// Samples of the cluster, a few per second, until it has recovered.
     pub looks: Vec<Look>,
@@ -62,7 +62,7 @@ pub struct Look {
     pub behind: f64,
     /// Hinted keys on running nodes.
     pub hints: u64,
-    /// Whether a change of the cluster was asked for and is not over.
+    /// Whether a requested layout change is unfinished.
     pub is_changing: bool,
     /// Whether the cluster has fully recovered: all nodes are up and connected, with no stale replica, hint, rebuild or layout change.
     pub is_complete: bool,

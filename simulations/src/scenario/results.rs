@@ -44,7 +44,7 @@ pub struct Figures {
     /// The time from the end of the last incident, or the request of the last change, until the cluster had fully recovered. `None` if it
     /// never did, or if a property was violated.
     pub complete_us: Option<u64>,
-    /// For how long the cluster was changing; absent without a change.
+    /// The total duration of layout changes; `None` if there were none.
     pub changing_us: Option<u64>,
     /// Keys that lost an acknowledged write to destroyed disks.
     pub lost: u64,
@@ -57,9 +57,9 @@ pub struct Figures {
 pub struct Moment {
     /// The middle of the interval.
     pub at_us: u64,
-    /// The median time that they took, with or without success.
+    /// The median latency, including failed requests.
     pub p50_us: u64,
-    /// The longest.
+    /// The maximum latency.
     pub longest_us: u64,
     /// The share that succeeded.
     pub done: f64,

@@ -29,7 +29,7 @@ pub struct Request {
     pub key: u16,
     /// Whether it writes.
     pub is_write: bool,
-    /// Whether it names the context of the last reply for its key, and does not replace the latest value.
+    /// Whether the write sends the context of the key's last reply, instead of replacing the latest value.
     pub has_context: bool,
 }
 
@@ -40,7 +40,7 @@ pub struct Incident {
     pub at_us: u64,
     /// When it ends. Equal to `at_us` for a layout change, whose duration depends on the cluster.
     pub until_us: u64,
-    /// The words of its step, with names for `any` and `each`.
+    /// The step's text, with `any` and `each` replaced by node names.
     pub words: String,
     /// The action.
     pub deed: Deed,
@@ -74,7 +74,7 @@ impl Incident {
 }
 
 impl Script {
-    /// Draws the script.
+    /// Generates the script of a scenario from a seed.
     pub fn of(scenario: &Scenario, seed: u64) -> Self {
         let first = |key: u16| {
             let id = WriteId::from(key) + 1;
@@ -85,7 +85,7 @@ impl Script {
         Self { seed, loading, requests: requests(scenario, seed, &incidents), incidents }
     }
 
-    /// How many disks are emptied or given up.
+    /// The number of disks that `wipe` and `replace --lost` steps destroy.
     pub fn lost_disks(&self) -> usize {
         let disks = |incident: &Incident| match &incident.deed {
             Deed::Wipe => incident.nodes.len(),

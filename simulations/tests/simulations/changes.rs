@@ -1,7 +1,7 @@
 //! Scripted reproductions of bugs that similar systems had during membership changes.
 //!
-//! Every script must pass without planted bugs. With a bug that it names, it must violate the named property. There is one partition, so in
-//! a layout of three members or fewer, every member is an owner.
+//! Every script must pass without planted bugs. With each planted bug that it lists, it must violate the listed property. There is one
+//! partition, so in a layout of three members or fewer, every member is an owner.
 
 use kvorum_simulations::plan::{
     Action, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation, OperationKind,
@@ -167,7 +167,7 @@ fn bug_25_an_owner_that_is_left_alone_has_copied_what_it_had_missed() {
         (10, isolate(0, 200)),
         (50, strict(put(1))),
         (300, change(0, &[], &[1, 2])),
-        // Nothing is handed over to node 0 before it is asked.
+        // Node 0 serves the read before any former owner can hand the write over.
         (300, when(Moment::Switched, 0, 0, isolate(0, 500))),
         (300, when(Moment::Switched, 0, 100, strict_get(0))),
     ];
@@ -177,7 +177,7 @@ fn bug_25_an_owner_that_is_left_alone_has_copied_what_it_had_missed() {
 
 #[test]
 fn bug_26_a_node_that_has_missed_an_epoch_is_not_served() {
-    // Node 2 hears nothing until after its request has gone out.
+    // Node 2 receives no message until after it has sent its request.
     let clog = |from| Action::Fault(Fault::Clog { from, to: 2, for_us: 300_000 });
     let events = [0, 1, 3].map(|from| (10, when(Moment::Promised, 0, 0, clog(from))));
     let later = [(110, when(Moment::Copying, 1, 10, strict_get(2))), (110, change(0, &[3], &[0]))];
@@ -215,7 +215,7 @@ fn bug_28_a_restart_after_a_move_moves_nothing() {
 
 #[test]
 fn bug_28_a_restart_during_a_move_resumes_where_it_was() {
-    // Only node 2 and node 1 have the write, and one of them is away for long.
+    // Only nodes 1 and 2 have the write, and node 2 is down for a long time.
     let events = [
         (10, isolate(0, 100)),
         (20, strict(put(1))),
@@ -254,7 +254,7 @@ fn bug_42_clocks_are_pruned_under_puts_while_a_key_moves_twice() {
 fn bug_45_a_node_that_has_lost_its_disk_comes_back_as_itself_or_as_another() {
     let before = [(10, put(0)), (100, change(0, &[3], &[0])), (1_500, isolate(1, 200))];
     let before = || before.clone().into_iter().chain([(1_550, strict(put(2)))]);
-    // The last read meets only the node that was wiped and the one that has missed the write.
+    // The last read reaches only the wiped node and the node that missed the write.
     let after = || [(4_000, isolate(2, 500)), (4_100, strict_get(1))];
     let same = script(3, 2, before().chain([(2_000, wipe(3))]).chain(after()));
     let states = ["wiped after change", "store named anew", "strict read owed"];
@@ -270,7 +270,7 @@ fn bug_48_new_owners_copy_from_every_old_one() {
         (10, isolate(0, 200)),
         (50, strict(put(1))),
         (300, change(0, &[3, 4], &[0, 1])),
-        // Only the new owners can answer, and nobody has handed anything over to them.
+        // Nodes 1 and 2, which had the write, are cut off before any handover, so only the new owners can answer.
         (300, when(Moment::Switched, 3, 0, isolate(1, 500))),
         (300, when(Moment::Switched, 3, 0, isolate(2, 500))),
         (300, when(Moment::Switched, 3, 100, strict_get(3))),
@@ -280,7 +280,7 @@ fn bug_48_new_owners_copy_from_every_old_one() {
 
 #[test]
 fn bug_48_a_former_owner_hands_over_what_a_new_one_never_got() {
-    // Node 4 has copied already when it misses the write.
+    // Node 4 misses the write after it has finished streaming.
     let cut = Action::Fault(Fault::Cut { from: 0, to: 4, both: false, for_us: 100_000 });
     let events = [
         (100, change(0, &[3, 4, 5], &[0, 1, 2])),
@@ -312,7 +312,7 @@ fn bug_53_two_members_get_over_the_loss_of_one() {
 
 #[test]
 fn bug_53_a_voter_that_has_forgotten_its_vote_does_not_give_another() {
-    // Nodes 0 and 1 choose an epoch. Then node 2, which has missed that, meets node 1 with an empty disk.
+    // Nodes 0 and 1 choose an epoch that node 2 misses. Node 1 is then wiped, and node 2 asks for its vote.
     let events = [
         (10, isolate(2, 400)),
         (10, isolate(3, 400)),
@@ -370,7 +370,7 @@ fn bug_57_a_hint_for_a_node_that_leaves_goes_to_the_owners() {
 
 #[test]
 fn bug_58_tombstones_move_like_values() {
-    // Node 2 has neither the value nor its delete, and the fallback holds the value for it until the owners have changed.
+    // Node 2 misses both the put and the delete. The fallback cannot deliver its hint of the put until the owners have changed.
     let cut = Fault::Cut { from: FALLBACK, to: 2, both: true, for_us: 3_000_000 };
     let events = [
         (10, restart(2, 400)),
@@ -404,7 +404,7 @@ fn bug_62_a_move_waits_to_be_cancelled_when_most_new_owners_have_died() {
 
 #[test]
 fn a_wiped_owner_is_rebuilt_from_former_owners_before_their_handover() {
-    // The key goes from node 0 to node 1, which is wiped after it has said that it is done. Node 0 is slow to hand over.
+    // The key moves from node 0 to node 1, which is wiped after it has reported its streaming as done. Node 0 is slow to hand over.
     let slow = Action::Fault(Fault::SlowDisk { node: 0, factor: 5_000, for_us: 1_000_000 });
     let events = [
         (10, put(0)),
@@ -420,7 +420,7 @@ fn a_wiped_owner_is_rebuilt_from_former_owners_before_their_handover() {
 
 #[test]
 fn changes_and_tombstone_gc_wait_for_a_former_owner_that_is_down() {
-    // Otherwise the copy of node 0 outlives the next change and a tombstone.
+    // If they did not wait, node 0's copy would outlive the next change and the tombstone, and resurrect the value.
     let events = [
         (10, put(0)),
         (100, change(0, &[1], &[0])),

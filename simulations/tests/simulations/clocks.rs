@@ -21,7 +21,7 @@ const TTL_MS: u64 = 600_000;
 /// Milliseconds between two operations.
 const GAP_MS: u64 = 10;
 
-/// Nodes that ask each other for their clocks, of which the first is wrong.
+/// A plan in which nodes exchange clock readings, and node 0's clock is off by `wrong_ms`.
 fn with_wrong_clock(wrong_ms: i64) -> Plan {
     Plan {
         topology: Topology { nodes: NODES, replicas: 3, partitions: 16, keys: VALUES, clients: 1 },

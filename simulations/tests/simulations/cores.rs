@@ -3,7 +3,7 @@
 use std::num::NonZero;
 use std::thread;
 
-/// Does the same work on every core until all are done.
+/// Runs `work` on one thread per core, and waits for all of them.
 #[expect(clippy::disallowed_methods, reason = "each run stays on one thread")]
 pub(crate) fn on_all(work: impl Fn() + Sync) {
     thread::scope(|scope| {

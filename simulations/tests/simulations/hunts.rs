@@ -88,10 +88,10 @@ const SEEDS: &[(&str, u64)] = &[
 /// wipe, and is scripted in `changes.rs`.
 const BY_HAND: &[&str] = &["91-old-row-drops", "112-refill-own-row", "154-asks-keeper-alone"];
 
-/// The most events of a readable plan.
+/// The maximum number of events in a plan that counts as readable.
 const READABLE: usize = 30;
 
-/// Runs of one shrinking. Plans that are not small after two hundred rarely become so.
+/// The maximum runs spent on shrinking one plan. Plans that are not small after two hundred rarely become so.
 const SHRINK_RUNS: u32 = 500;
 
 /// Searches for a seed that exposes a bug with a readable plan. Some plans do not shrink, because the violation depends on all their
@@ -112,7 +112,7 @@ fn hunt(bug: &str) {
     panic!("no readable plan exposed {bug} within {BUDGET} seeds");
 }
 
-/// The first of these seeds that shows the bug, and whether its plan can be read, as it is or shrunk.
+/// The first of these seeds that exposes the bug, and whether its plan has at most `READABLE` events, after shrinking if necessary.
 fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
     let planted = Some(bug.to_owned());
     let seeds = Some(seeds);

@@ -1,7 +1,7 @@
 //! Scripted reproductions of bugs that similar systems had.
 //!
-//! Every script must pass without planted bugs. With a bug that it names, it must violate the named property. A planted bug has the same
-//! number as its test.
+//! Every script must pass without planted bugs. With each planted bug that it lists, it must violate the listed property. A planted bug has
+//! the same number as its test.
 
 use kvorum_simulations::plan::{
     Action, ClockPlan, ContextChoice, DiskErrorKind, Fault, GossipPlan, IndexDamage, Operation,
@@ -85,7 +85,7 @@ fn bug_02_a_node_does_not_continue_an_actor_that_a_clock_names() {
     check(&dot_that_outlives_its_minter(), &[("2-actor-from-clock", Property::P5)]);
 }
 
-/// Messages from one node to another are lost for some time, or in both directions.
+/// Cuts the link from `from` to `to` for `for_ms`, and the reverse link too if `both` is set.
 fn cut(from: u16, to: u16, both: bool, for_ms: u64) -> Action {
     Action::Fault(Fault::Cut { from, to, both, for_us: for_ms * 1_000 })
 }
@@ -114,7 +114,7 @@ fn bug_03_a_node_that_is_given_back_its_own_older_write_does_not_continue_from_t
                 for_us: 2_000_000,
             }),
         ),
-        // A read repairs node 0 with what node 1 has, which is the first write.
+        // Read repair gives node 0 the record of node 1, which has only the first write.
         (1_200, strict_get(3, 0, 1)),
         (1_800, put(4, 0, 0, ContextChoice::Latest)),
         (3_000, get(5, 0, 1)),
@@ -123,7 +123,7 @@ fn bug_03_a_node_that_is_given_back_its_own_older_write_does_not_continue_from_t
     assert!(reached(&report, "dot outlived its minter") && reached(&report, "read repair"));
 }
 
-/// Reclaims tombstones after `rest_ms`.
+/// Enables tombstone GC with a grace period of `rest_ms`.
 fn reclaiming(rest_ms: u64, plan: Plan) -> Plan {
     Plan { reclaim: Some(ReclaimPlan { every_ms: 50, rest_ms }), ..plan }
 }
@@ -224,7 +224,7 @@ fn bug_51_an_older_value_does_not_return_when_the_one_that_replaced_it_has_expir
 
 #[test]
 fn bug_52_a_write_that_was_on_its_way_all_the_time_is_refused_after_the_round() {
-    // Messages that the coordinator sends to the last owner at one moment take seconds. All later ones overtake them.
+    // For a short time, the coordinator's messages to the last owner are delayed by seconds. All later messages overtake them.
     let reorder_ppm = 1_000_000;
     let degrade = Fault::Degrade {
         from: 0,
@@ -248,8 +248,8 @@ fn bug_52_a_write_that_was_on_its_way_all_the_time_is_refused_after_the_round() 
 
 #[test]
 fn bug_52_a_write_that_was_passed_on_long_ago_is_not_carried_out_after_the_round() {
-    // A node that takes no part in the round forwards the write seconds later. Its client has repeated it elsewhere
-    // and deleted it by then.
+    // A node outside the tombstone GC round forwards the write seconds late. By then the client has retried it elsewhere and deleted the
+    // key.
     let topology = Topology { nodes: 7, replicas: 3, partitions: 1, keys: 1, clients: 1 };
     let kind =
         OperationKind::Put { key: 0, replaces: ContextChoice::Latest, size: 64, ttl_ms: None };
@@ -384,7 +384,7 @@ fn with_all_owners_away_what_fallbacks_took_is_read_and_reaches_the_owners() {
     }
 }
 
-/// One owner is cut off while keys are written and deleted. No client reads them afterwards.
+/// One owner is cut off while key 0 is overwritten and key 1 is deleted. No client reads them afterwards.
 fn missed_by_one_owner() -> Plan {
     let isolate = Fault::Isolate { node: 2, inbound: true, outbound: true, for_us: 900_000 };
     let delete = OperationKind::Delete { key: 1, replaces: ContextChoice::Latest };
@@ -427,8 +427,7 @@ fn bug_14_a_delete_leaves_the_tree_as_if_the_key_had_never_been() {
     check(&script(plan, events), &[("14-tree-keeps-deleted", Property::P12)]);
 }
 
-/// Three nodes with the production membership machines. After healing, node 0 is cut off until it considers all others
-/// down.
+/// Three nodes that run production gossip. After healing, node 0 is cut off until it considers all others down.
 fn detected() -> Plan {
     Plan { gossip: Some(GossipPlan { node: 0, dies: false }), ..quiet(1, 1) }
 }
@@ -506,8 +505,7 @@ fn bug_38_the_newest_copy_rots_and_an_older_one_does_not_win() {
     // Node 2 misses the second write, and node 0's copy of it is corrupted. Only node 1 still has it, and is paused for some time.
     let [rot, crash] = rots(0, 3_500);
     let pause = Action::Fault(Fault::Pause { node: 1, for_us: 700_000 });
-    // Many other writes follow, so that the index contains it: a start reads only records that the index does not
-    // contain.
+    // Many other writes follow, so that the record gets indexed. Recovery reads only unindexed records, so it misses the corruption.
     let others = (1..=40).map(|key| {
         let replaces = ContextChoice::Latest;
         let write = OperationKind::Put { key, replaces, size: 64, ttl_ms: None };
@@ -641,8 +639,7 @@ fn bug_56_a_late_retry_elsewhere_does_not_revive_what_was_overwritten() {
     let events = [
         (10, self::put(1, 0, 0, ContextChoice::Latest)),
         (200, get(3, 0, 0)),
-        // The write reaches all owners, but the acknowledgements are lost. It is replaced before it is retried
-        // elsewhere.
+        // The write reaches all owners, but their acknowledgements are lost. Another client replaces it before it is retried elsewhere.
         (500, cut(1, 0, false, 3_000)),
         (500, cut(2, 0, false, 3_000)),
         (500, retried),
@@ -666,8 +663,7 @@ fn bug_61_an_increment_retried_on_another_branch_counts_once() {
     };
     let events = [
         (1, operation(1, 1, 1, kind())),
-        // The detectors have not noticed the cut yet: the first attempt stays at node 0, and the second one goes
-        // elsewhere.
+        // The cut is not detected yet, so the first attempt is applied only at node 0, and the retry goes to another node.
         (500, Action::Fault(isolated)),
         (500, retried(2)),
         (1_500, operation(3, 1, 2, kind())),
@@ -683,8 +679,8 @@ fn bug_61_an_increment_retried_on_another_branch_counts_once() {
 fn bug_59_an_actor_whose_clock_entry_was_dropped_is_not_continued() {
     let crash =
         Fault::Crash { node: 1, down_us: 5_000, within_io: false, index: IndexDamage::Whole };
-    // Both nodes write with their own actors. When the round begins, only the first one's clock entry is left of its
-    // write.
+    // Nodes 0 and 1 write under their own actors. Write 3 replaces node 0's write, so tombstone GC prunes node 0's clock entry before node
+    // 0 writes again.
     let events = [
         (10, put(1, 0, 1, ContextChoice::Latest)),
         (200, Action::Fault(crash)),

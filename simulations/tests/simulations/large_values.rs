@@ -67,7 +67,7 @@ fn a_part_goes_through_a_node_when_a_holder_is_full_or_silent() {
         plan.events.insert(0, PlanEvent { at_us: 390_000, action: Action::Fault(fault.clone()) });
         plan.events.push(PlanEvent { at_us: 2_500_000, action: operation(2, 0, 0, read) });
         plan.heal_at_us = 3_000_000;
-        // The part is placed before anybody has noticed.
+        // The part is placed before any node detects the fault.
         plan.detector.minimum_us = 200_000;
         let report = play(&plan, None, false);
         assert_eq!(report.violation, None, "{fault:?}: {}", report.last_events.join("\n"));

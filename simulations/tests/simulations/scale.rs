@@ -10,13 +10,13 @@ fn options(nodes: u16) -> ScaleOptions {
 fn thirty_nodes_cost_each_hardly_more_than_ten() {
     let [ten, thirty] = [10, 30].map(|nodes| run(&options(nodes)).expect("the change ends"));
     let both = format!("kv sim scale --nodes 10,30 --seconds 30\n{ten:?}\n{thirty:?}");
-    // Membership and times depend on which packets are lost, and have bounds of their own.
+    // Gossip traffic and durations depend on which packets are lost, so they get absolute bounds below.
     let steady: [fn(&ScaleReport) -> u64; 2] = [
         |report| report.rest.bytes_per_s - report.rest.membership,
         |report| report.change.bytes_per_node_and_member,
     ];
     for figure in steady {
-        // log 30 / log 10 is 1.48.
+        // Allow logarithmic growth: log 30 / log 10 is 1.48.
         assert!(figure(&thirty) * 100 <= figure(&ten) * 148, "{both}");
     }
     for ScaleReport { rest, change, false_downs, .. } in [ten, thirty] {

@@ -12,7 +12,7 @@ use crate::{cores, fuzz};
 
 const SECOND_US: u64 = 1_000_000;
 
-/// A short scenario with few keys, and these settings and steps: words, when, and for how long.
+/// A short scenario with few keys and these settings. Each step is `(action, start, duration)`.
 fn text(settings: &str, steps: &[(&str, &str, &str)]) -> String {
     let mut text = format!("time = \"6s\"\npartitions = 16\n{settings}\n");
     if !settings.contains("[workload]") {

@@ -30,8 +30,8 @@ pub(super) fn replace_plan(own: Stream, plan: &mut Plan) {
     script.end(plan);
 }
 
-/// Replaces a plan by an episode in which a slow copy of several keys is cancelled or interrupted, or in which a copy or rebuild loses a
-/// source.
+/// Replaces a plan by an episode in which slow streaming of several keys is cancelled or interrupted, or in which streaming or a rebuild
+/// loses a source.
 pub(super) fn disturb_copy(own: Stream, plan: &mut Plan) {
     let shrink = plan.shrink;
     let mut script = Episode::begin(own, plan);
@@ -57,13 +57,12 @@ pub(super) fn contest_vote(own: Stream, plan: &mut Plan) {
     script.end(plan);
 }
 
-/// Keys of such an episode: more than a reduced page holds.
+/// The number of keys in a streaming episode: more than fit in a reduced page.
 const COPIED_KEYS: u16 = 6;
 
-/// The events of an episode so far.
 struct Episode {
     own: Stream,
-    /// The members and the spares, in any order.
+    /// The initial members, randomly rotated. `new` holds the spares in the same way.
     old: [u16; 3],
     new: [u16; 3],
     at_us: u64,
@@ -131,7 +130,7 @@ impl Episode {
     /// Adds an event about `ms` after the last one.
     fn after(&mut self, ms: u64, mut action: Action) {
         if let Action::Operation(operation) = action.bare_mut() {
-            // Each key of a batch takes a number.
+            // A batch uses one operation id per key.
             let extra = |event: &PlanEvent| match event.action.bare() {
                 Action::Operation(earlier) => earlier.keys().len().max(1) as u32,
                 _ => 1,
@@ -142,7 +141,7 @@ impl Episode {
         self.events.push(PlanEvent { at_us: self.at_us, action });
     }
 
-    /// Adds an action about `ms` after the next such moment at a node.
+    /// Adds a trigger that fires `action` about `ms` after `node` next reaches `moment`.
     fn when(&mut self, (moment, node): (Moment, u16), ms: u64, action: Action) {
         let (at, delay_us, action) = (Some(node), self.about(ms), Box::new(action));
         self.after(0, Action::Ambush(Trigger { moment, at, delay_us, aimed: false, action }));
@@ -178,8 +177,8 @@ impl Episode {
         self.after(400, change(late, &[], &[away]));
     }
 
-    /// Only its proposer accepts a first proposal. The other two voters choose a second one, whose proposer is cut off before it tells
-    /// anybody. The next ballot finds both proposals, the outdated one first.
+    /// A first proposal is accepted only by its proposer. The other two voters choose a second one, whose proposer is cut off before it can
+    /// announce the result. The next ballot finds both proposals, the outdated one first.
     fn finds_two_accepted_proposals(&mut self) {
         let ([first, second, slow], [one, two, _]) = (self.old, self.new);
         let mute =
@@ -212,7 +211,7 @@ impl Episode {
         self.after(100, get(behind));
     }
 
-    /// A write does not reach a new owner that has copied already.
+    /// A new owner misses a write after it has finished streaming.
     fn misses_a_write_after_it_has_copied(&mut self) {
         let ([writer, ..], [behind, ..]) = (self.old, self.new);
         let cut = Fault::Cut { from: writer, to: behind, both: false, for_us: 100_000 };
@@ -221,7 +220,7 @@ impl Episode {
         self.after(20, change(writer, &self.new.clone(), &self.old.clone()));
     }
 
-    /// A new owner cannot reach one source, and bookmarks the others. The change is cancelled, and later ordered again.
+    /// A new owner cannot reach one source, and saves its progress with the others. The change is cancelled, and later requested again.
     fn cancels_and_repeats_a_slow_copy(&mut self) {
         let ([writer, slow, leaver], [joiner, ..]) = (self.old, self.new);
         self.after(10, put_all(writer));
@@ -254,8 +253,8 @@ impl Episode {
         self.after(1_500, get(joiner));
     }
 
-    /// A wiped owner reads the owner that has missed a write. Read repair then brings the write there, and its other holder is wiped before
-    /// the first owner could read it.
+    /// A wiped owner rebuilds from an owner that missed a write. Read repair then updates that source. The third owner, which had the
+    /// write, is wiped before the rebuild can read from it.
     fn loses_a_source_of_a_rebuild(&mut self) {
         let [wiped, holder, behind] = self.old;
         self.after(10, isolate(behind, 200));
@@ -268,8 +267,8 @@ impl Episode {
         self.after(1_500, get(wiped));
     }
 
-    /// One of the two owners that have a write is wiped, and a new owner reads it before it is rebuilt. Then the other one is wiped or lost
-    /// before the new owner could read it.
+    /// Two owners have a write. One is wiped, and a new owner streams from it before it is rebuilt. The other is then wiped or lost before
+    /// the new owner can stream from it.
     fn loses_a_source_of_a_copy(&mut self) {
         let ([wiped, holder, behind], [joiner, ..]) = (self.old, self.new);
         self.after(10, isolate(behind, 200));
@@ -296,7 +295,7 @@ impl Episode {
         self.after(2_500, get(joiner));
     }
 
-    /// Two of three new owners die before they have copied.
+    /// Two of the new layout's three owners are lost before they finish streaming.
     fn loses_most_new_owners(&mut self) {
         let ([first, second, staying], [one, two, _]) = (self.old, self.new);
         self.after(10, put(first));
@@ -308,7 +307,7 @@ impl Episode {
         }
     }
 
-    /// A former owner goes away before its handover. Meanwhile the key is deleted, and an operator wants the next change.
+    /// A former owner goes down before its handover. Meanwhile an operator requests the next change, and the key is deleted.
     fn is_away_with_what_is_deleted(&mut self) {
         let ([away, second, third], [one, two, _]) = (self.old, self.new);
         self.after(10, put(away));

@@ -18,7 +18,7 @@ const READ: OperationKind = OperationKind::Read { key: KEY, range: None, direct:
 const LARGE: LargePlan =
     LargePlan { piece_bytes: 40, part_pieces: 1, round_ms: 50, away_ms: 5_000, zones: 0 };
 
-/// Requests after which an upload has stored its one part.
+/// The number of requests after which a single-part upload has sealed its part.
 const SEALED: u16 = 4;
 
 const fn upload(end: UploadEnd, doubled: bool) -> OperationKind {
@@ -57,12 +57,11 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     true
 }
 
-/// An episode so far.
 struct Episode<'a> {
     own: &'a mut Stream,
     plan: &'a mut Plan,
     at_us: u64,
-    /// How long clients wait.
+    /// The timeout of client requests.
     timeout_us: u64,
 }
 
@@ -91,8 +90,8 @@ impl Episode<'_> {
         std::array::from_fn(|place| nodes[place])
     }
 
-    /// A node asks two owners whether a value was replaced. One of them has said so, and loses its disk before the other, whose links are
-    /// slow, has answered. The third has missed the later write.
+    /// A node that missed an overwrite asks the other two owners whether its value was replaced. One confirms it, and loses its disk before
+    /// the other's answer arrives over a slow link.
     fn loses_an_owner_that_has_answered(&mut self) {
         self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
         let [misses, lost, slow] = self.cast();
@@ -123,7 +122,7 @@ impl Episode<'_> {
         self.ask(7_500, 1, READ);
     }
 
-    /// Uploads have stored their parts, and a holder fails before they end. They end one after the other, so some do before any repair.
+    /// A holder fails after uploads have stored their parts. The uploads then finish in turn, some before any fragment is reconstructed.
     fn fails_before_the_end(&mut self) {
         let nodes = self.own.between(3, 6) as u16;
         (self.plan.topology.nodes, self.plan.network.mean_us) = (nodes, 1_000);
@@ -148,8 +147,8 @@ impl Episode<'_> {
         self.ask(1_000, 0, READ);
     }
 
-    /// A value is put while only two nodes are up. Later, disks are lost while the answers of another node are slow, and somebody watches
-    /// the status.
+    /// A value is uploaded while only two nodes are up. Later, disks are wiped while another node's replies are delayed. An operator polls
+    /// the status throughout.
     fn outlives_outages(&mut self) {
         self.plan.large = Some(LargePlan { round_ms: 200, away_ms: 100, ..LARGE });
         let [first, second, third, fallback] = self.cast();
@@ -183,8 +182,8 @@ impl Episode<'_> {
         self.ask(1_600, other, READ);
     }
 
-    /// Only two fallbacks know of an upload. A third holds fragments of it and asks the owners. The two deliver their hints before its
-    /// request reaches them.
+    /// Only two fallbacks have an upload's record. A third holds fragments and asks the owners about the upload. The first two deliver
+    /// their hints before its request reaches them.
     fn hands_over_between_two_questions(&mut self) {
         let [owners @ .., first, second, asks] = self.cast::<6>();
         self.timeout_us = 4_000_000;
@@ -193,7 +192,7 @@ impl Episode<'_> {
                 self.fault(0, Fault::Cut { from, to, both: true, for_us: 600_000 });
             }
         }
-        // The third fallback misses the upload's record. The delay outlasts that message loss, so it does receive fragments.
+        // The third fallback misses the upload's record. The clog delays the upload until the loss ends, so the fragments do reach it.
         self.fault(300, lossy(first, asks, 10_000));
         self.fault(0, Fault::Clog { from: second, to: first, for_us: 10_000 });
         self.ask(0, first, upload(UploadEnd::Broken(SEALED), false));
@@ -202,7 +201,7 @@ impl Episode<'_> {
         self.ask(2_000, asks, READ);
     }
 
-    /// An upload is aborted and forgotten before its holders ask about it. By then an owner has lost its disk, and cannot reach all others.
+    /// An upload is aborted and its record removed before the holders ask about it. By then a wiped owner is stuck in its rebuild.
     fn asks_a_rebuilding_owner(&mut self) {
         self.plan.large = Some(LargePlan { round_ms: 1_000, ..LARGE });
         let [asks, lost, cut] = self.cast();

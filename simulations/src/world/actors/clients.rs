@@ -54,7 +54,7 @@ pub(crate) struct Client {
     choice: Stream,
     /// For each key, the contexts that it was given, the newest last.
     held: Vec<VecDeque<Held>>,
-    /// Its session. Unused in plans without sessions.
+    /// Unused in plans without sessions.
     pub(crate) session_state: SessionState,
 }
 
@@ -129,7 +129,7 @@ pub(crate) struct Running {
     replaces: Replaces<Context>,
     /// The latest attempt.
     pub(crate) attempt: u8,
-    /// Earlier attempts that the client still waits for. A success of one of them ends the operation.
+    /// Earlier attempts that were hedged and are still awaited. The operation ends if one of them succeeds.
     overtaken: Vec<u8>,
     pub(crate) node: u16,
     /// When the latest attempt reached its node.
@@ -140,7 +140,7 @@ pub(crate) struct Running {
     pub(crate) done: bool,
     /// Whether it belongs to its client's session.
     pub(crate) in_session: bool,
-    /// What replicas held when each attempt reached its node.
+    /// The replicas' durable versions when each attempt reached its node.
     pub(crate) arrivals: Vec<Arrival>,
     /// For a listing: the versions of each key that all its owners held when it was requested.
     pub(crate) held: Vec<Bits>,
@@ -150,7 +150,7 @@ pub(crate) struct Running {
     pub(crate) asked_in: u64,
 }
 
-/// What a write replaces, for the request and for the oracle.
+/// The context chosen for a write, and the versions that the oracle expects it to replace.
 struct Choice {
     replaces: Replaces<Context>,
     shown: Option<Bits>,
@@ -252,7 +252,7 @@ impl World {
         );
     }
 
-    /// What a write that begins now replaces.
+    /// Chooses the context of a write that begins now.
     fn choose(&mut self, operation: &Operation) -> Choice {
         let names_reads = self.plan.rule == Rule::Siblings;
         match &operation.kind {
@@ -276,7 +276,7 @@ impl World {
         }
     }
 
-    /// The first node from `node` on that the client reaches.
+    /// The first node that the client can reach, starting at `node` and wrapping around.
     fn reachable_from(&mut self, client: u16, node: u16) -> u16 {
         // Clients know which members were removed.
         let nodes = self.plan.topology.nodes;
@@ -338,7 +338,7 @@ impl World {
         self.retry_or_end(attempt.slot, 0);
     }
 
-    /// A layout change can leave fewer owners than the replication factor. In such plans a majority quorum is left to the bucket's default.
+    /// The quorum to request. Layout changes can leave fewer than N owners, so plans with them use the bucket's default for a majority.
     fn asked_quorum(&self, operation: &Operation) -> Option<u8> {
         let is_majority = usize::from(operation.quorum) == self.copies() / 2 + 1;
         // The bucket's default quorum is a majority only for up to three replicas.
@@ -468,7 +468,7 @@ impl World {
         }
     }
 
-    /// Whether an attempt is the latest one of an operation under way.
+    /// Whether this is the latest attempt of an unfinished operation.
     pub(crate) fn is_current(&self, attempt: Attempt) -> bool {
         let running = &self.running[attempt.slot as usize];
         !running.done && running.attempt == attempt.number
@@ -530,7 +530,7 @@ impl World {
         self.end(attempt.slot, Outcome::Indeterminate);
     }
 
-    /// Ends an operation: all of its history entries that are still pending.
+    /// Ends an operation, and gives `outcome` to its pending history entries.
     pub(crate) fn end(&mut self, slot: u32, outcome: Outcome) {
         let running = &mut self.running[slot as usize];
         self.serving -= usize::from(!std::mem::replace(&mut running.done, true));
@@ -563,8 +563,7 @@ impl World {
         }
     }
 
-    /// Whether an operation that begins now belongs to its client's session, which is then busy until the operation
-    /// ends.
+    /// Starts an operation in its client's session if possible, and returns whether it did. The session is busy until the operation ends.
     fn enter_session(&mut self, client: u16, kind: &OperationKind) -> bool {
         let session_state = &mut self.clients[usize::from(client)].session_state;
         // Reads after healing use no session, because a session could make them ask more than r owners.
@@ -670,7 +669,7 @@ impl World {
         }
     }
 
-    /// Checks a read of a session, and returns the writes that the session has seen with it.
+    /// Checks a session's read, and returns the writes that the reply accounts for.
     fn check_session(
         &self,
         client: u16,

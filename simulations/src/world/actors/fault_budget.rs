@@ -2,8 +2,8 @@
 //!
 //! - **Copies.** Every write keeps a durable copy. Copies on new owners do not count while the old owners still serve. A write that strict
 //!   reads must find keeps a copy on an owner.
-//! - **Voters.** A majority of the voters keeps the stores that the epoch names, except in a forced recovery. If no voter is dead, half are
-//!   enough, because all can vote together. The same applies to the next layout once the switch no longer waits for the victim.
+//! - **Voters.** A majority of the voters keeps the store ids that the epoch lists, except in a forced recovery. If no voter is dead, half
+//!   are enough, because all can vote together. The same applies to the next layout once the switch no longer waits for the victim.
 //! - **One at a time.** A wiped node restarts in epoch 0, and a lost node may return in any epoch. Two such nodes could form a quorum in an
 //!   obsolete epoch. So the previous victim must have caught up, or have been declared lost and stopped.
 //!
@@ -28,9 +28,9 @@ pub(crate) struct FaultBudget {
     pub(crate) failed: BTreeSet<u16>,
     /// Whether the latest loss is handled by forced recovery.
     pub(crate) is_forced: bool,
-    /// The last node that was wiped, and the highest epoch then.
+    /// The last wiped node, and the highest epoch at the time of the wipe.
     wiped: Option<(u16, u64)>,
-    /// Nodes that had finished copying when they were wiped, with the epoch. A proposal of the switch may rest on their earlier report.
+    /// Nodes that were wiped after they had finished streaming, with the epoch. The switch may still be proposed on their earlier report.
     wiped_after_copy: BTreeSet<(u16, u64)>,
 }
 
@@ -144,7 +144,7 @@ impl World {
             && (0..self.plan.topology.keys).all(|key| self.keeps_copies(number, key))
     }
 
-    /// Whether the switch may be chosen without another report from this node.
+    /// Whether this node has reported its streaming as done, so that the layout switch no longer waits for it.
     fn has_copied(&self, number: u16, epoch: &Epoch) -> bool {
         let kept = self.nodes[usize::from(number)].kept.as_ref();
         kept.is_some_and(|it| it.done == Some(epoch.since))
@@ -166,7 +166,7 @@ impl World {
             .filter(|it| !self.epochs.off.contains(it))
             .count();
         let has_dead = now.iter().any(|it| self.epochs.off.contains(it));
-        // The switch records the store ids from its last survey. A later wipe invalidates such an id.
+        // The switch records the store ids that the nodes last reported. A later wipe invalidates such an id.
         let is_whole =
             |number: &&u16| self.budget.wiped.is_none_or(|it| it != (**number, epoch.number));
         let next =
@@ -186,7 +186,7 @@ impl World {
     pub(crate) fn keeps_copies(&self, victim: u16, key: u16) -> bool {
         let (oracle, epoch) = (&self.oracle[usize::from(key)], &self.view.epoch);
         let serving = std::iter::once(&epoch.layout).chain(epoch.former().filter(|it| {
-            // The layout that was cancelled has never served alone.
+            // Skip a cancelled layout: it never served alone.
             it.name().version < epoch.layout.name().version
         }));
         let owners: Vec<u16> =

@@ -330,8 +330,8 @@ impl World {
         let record = self.record_of(self.keys[usize::from(key)].clone());
         assert!(record.space == Space::Owned, "only owned records are corrupted");
         let node = &self.nodes[usize::from(number)];
-        // The manifest proves that records before a checkpoint were synced, so damage there cannot be taken for a torn
-        // tail.
+        // Corrupt only records before a checkpoint. The manifest proves that they were synced, so recovery cannot mistake the damage for a
+        // torn tail.
         let Some(place) = node.index.flushed(&record.to_index_bytes()) else { return };
         let is_newest = match &node.process {
             Some(process) => process.shard.place_of(&record).is_none_or(|newest| newest == place),

@@ -85,10 +85,10 @@ pub(crate) struct Transfer {
     request: u32,
     tries: u8,
     answered: u16,
-    /// Whether some attempt to end the upload may have taken effect.
+    /// Whether an attempt to finish the upload may have taken effect.
     uncertain: bool,
     upload: Option<Actor>,
-    /// The upload that this client was interrupted in, and its parts.
+    /// This client's interrupted upload and its parts.
     interrupted: Option<(Actor, Vec<Part>)>,
     /// The value to upload.
     value: Bytes,
@@ -212,7 +212,7 @@ impl World {
         &mut self.transfers.all[slot as usize]
     }
 
-    /// Sends the request of a step, unless the client is gone by now.
+    /// Sends the request of a step, unless the plan makes the client disappear, abort or start over at this point.
     fn take_step(&mut self, slot: u32, mut step: Step, mut wait_ns: u64) {
         let transfer = &self.transfers.all[slot as usize];
         let (end, doubled) = match transfer.operation.kind {
@@ -262,7 +262,7 @@ impl World {
         }
     }
 
-    /// Sends the current step's request to the node `nodes_on` places after the client's. The response is awaited only if that is 0.
+    /// Sends the current step's request to the transfer's node plus `nodes_on`. A nonzero offset is an extra request, which is not awaited.
     fn send_step(&mut self, slot: u32, nodes_on: u16, wait_ns: u64) {
         let nodes = self.plan.topology.nodes;
         let transfer = self.transfer(slot);
@@ -612,7 +612,7 @@ impl World {
     }
 }
 
-/// Reading.
+/// Downloads.
 impl World {
     /// Checks the dot and size of a large value, and returns its write. The bytes are checked when they are fetched.
     pub(crate) fn check_large(
@@ -680,8 +680,8 @@ impl World {
         self.report(p15_large_values::check_range(write, stored, bytes), None, None);
     }
 
-    /// `Replaced` is valid only for a replaced value. `Damaged` is invalid after healing: no plan destroys more than erasure coding
-    /// tolerates.
+    /// Checks the error of a range read. `Replaced` is valid only for a replaced value. `Damaged` is invalid for a live value after
+    /// healing: no plan destroys more than erasure coding tolerates.
     fn check_refused_range(&mut self, key: u16, range: Range, error: &RequestError) {
         let oracle = &self.oracle[usize::from(key)];
         let version = oracle.versions_of(range.write).first().copied();

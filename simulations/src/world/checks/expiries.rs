@@ -17,7 +17,7 @@ use crate::violation::{Property, Violation};
 use crate::world::World;
 use crate::world::machines::node::WALL_START_MS;
 
-/// A clock that is further than this from the right time is wrong.
+/// A clock with a larger offset than this counts as wrong.
 const RIGHT_WITHIN_MS: u64 = 1_000;
 
 /// The expiry that a write asks for.
@@ -27,7 +27,7 @@ pub(crate) struct Expiry {
     pub(crate) ttl_ms: Option<u64>,
 }
 
-/// Whether nodes can know the right time.
+/// Tracks whether the nodes are able to determine the correct time.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
     /// Nodes whose clocks are or were wrong.
@@ -99,7 +99,7 @@ impl World {
         if is_right { Ok(()) } else { Err(Violation::new(Property::P13, what())) }
     }
 
-    /// Checks the expiries of the values that a read returned: each must be as written, and not have passed by the clocks of all nodes.
+    /// Checks the values that a read returned. Each must have its original expiry, and be unexpired by at least one node's clock.
     pub(crate) fn check_expiry(&self, read: WriteId, done: &GetDone) -> Result<(), Violation> {
         let Some(row) = self.history.row(read) else { return Ok(()) };
         let oracle = &self.oracle[usize::from(row.key)];
@@ -121,8 +121,8 @@ impl World {
         Ok(())
     }
 
-    /// Adds to what a read returned the versions that some clock may have hidden as expired. They count as deleted, so
-    /// a write that replaces what was read replaces them too.
+    /// Extends a read's result by the versions that it may have hidden as expired. They count as deleted, so a write with the read's
+    /// context replaces them too.
     pub(crate) fn with_expired(
         &mut self,
         read: WriteId,
@@ -168,13 +168,12 @@ impl World {
         }
     }
 
-    /// Whether every node has known the right time since then.
+    /// Whether every node has known the correct time since `since_ns`.
     fn is_time_known(&self, since_ns: u64) -> bool {
         self.clocks.wrong.len() <= 1 && self.clocks.unknown_ns < since_ns
     }
 
-    /// How far a node's time may lie outside the range of all clocks: it knows other clocks only up to half a round
-    /// trip.
+    /// How far a node's time may be outside the range of all clocks. Its readings of other clocks are off by up to half a round trip.
     const fn clock_slack_ms(&self) -> u64 {
         if self.plan.ask_clock_every_ms > 0 { limits::CLOCK_SKEW_MS } else { 0 }
     }
@@ -186,7 +185,7 @@ impl World {
         (self.latest_ms + run_on_ms).max(self.wall_clocks().1)
     }
 
-    /// Whether a clock has jumped since then, or a node may still use readings from before a jump.
+    /// Whether a clock has jumped since `since_ns`, or a node may still use readings from before a jump.
     const fn may_know_old_clocks(&self, since_ns: u64) -> bool {
         self.jumped_ns >= since_ns || (self.plan.ask_clock_every_ms > 0 && self.jumped_ns > 0)
     }

@@ -35,7 +35,7 @@ const DEADLINE_MS: u32 = 4_000;
 
 const MS: u64 = 1_000_000;
 
-/// Spans of virtual nanoseconds; an open one has no end.
+/// Intervals in virtual nanoseconds. An ongoing interval ends in `None`.
 type Spans = Vec<(u64, Option<u64>)>;
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,6 @@ struct Mint {
     epoch: u64,
 }
 
-/// A `why` request.
 #[derive(Clone, Copy, Debug)]
 struct Question {
     key: u16,
@@ -61,11 +60,11 @@ struct Question {
 #[derive(Debug, Default)]
 pub(crate) struct Explanations {
     mints: BTreeMap<(u16, ShadowDot), Mint>,
-    /// When an owner's acknowledgement first reached a minter: minter, token, owner.
+    /// When a minter first received an owner's acknowledgement, by minter, token and owner.
     acks: BTreeMap<(u16, u64, u16), u64>,
     /// The time of the last refusal, by minter and owner.
     refusals: BTreeMap<(u16, u16), u64>,
-    /// Spans within which a node's detector reported another node down.
+    /// The intervals in which a node considered a peer down, by node and peer.
     down: BTreeMap<(u16, u16), Spans>,
     damaged: BTreeSet<u16>,
     /// Owners that a tombstone GC round told to remove their record of a key.
@@ -82,12 +81,12 @@ impl Explanations {
         self.mints.get(&(key, dot)).map(|mint| mint.at_ns)
     }
 
-    /// The token of the machine for which a version was minted.
+    /// The token of the machine that coordinated a version's write.
     pub(crate) fn minted_by(&self, key: u16, dot: ShadowDot) -> Option<u64> {
         self.mints.get(&(key, dot)).map(|mint| mint.token)
     }
 
-    /// A node is about to remove a tombstone.
+    /// Records that a node is about to remove its record of a key, or prune its clock.
     pub(crate) fn note_reclaiming(&mut self, number: u16, key: u16) {
         self.reclaiming.insert((number, key));
     }
@@ -97,12 +96,12 @@ impl Explanations {
         request_id < self.questions.len() as u64
     }
 
-    /// A node's store found a damaged record.
+    /// Records that a node's store found a damaged record.
     pub(crate) fn note_damage(&mut self, number: u16) {
         self.damaged.insert(number);
     }
 
-    /// A node's store says that it lost records.
+    /// Records that a node's store reported lost records.
     pub(crate) fn note_rebuilding(&mut self, number: u16) {
         self.refilling.insert(number);
     }
@@ -153,7 +152,7 @@ impl World {
         self.explanations.mints.insert((key, shadow(dot)), mint);
     }
 
-    /// Records what an engine learns from its peers.
+    /// Records the peer replies and failure detector reports that an engine receives.
     pub(crate) fn note_input(&mut self, number: u16, input: &Input) {
         let now_ns = self.schedule.now_ns();
         if let Input::Peer { from, frame } = input {
@@ -199,7 +198,7 @@ impl World {
         }
     }
 
-    /// A process died: from here on all peers count as down for it.
+    /// Records a crash: the node considers all peers down until they are reported up again.
     pub(crate) fn note_death(&mut self, number: u16) {
         let now_ns = self.schedule.now_ns();
         for other in 0..self.plan.topology.nodes {

@@ -59,14 +59,13 @@ const NON_OWNER: usize = 0xff;
 /// The base token of requests for Merkle leaves; the partition is added to it.
 const LEAVES_TOKENS: u64 = OWN_TOKENS + (1 << 30);
 
-/// Writes to each store before the last power cut. They fill some segments of a simulated store with obsolete records,
-/// so that it must compact.
+/// The number of writes to each store before the last power cut. They fill several segments with obsolete records, to force compaction.
 const CHURN_WRITES: u32 = 60;
 
-/// Bytes of each of these writes.
+/// The size of each write that forces compaction.
 const CHURN_BYTES: usize = 2_000;
 
-/// The draw of a node's disk stream that selects the index entries to lose. Crashes use lower draws.
+/// The position in a node's `DiskRemains` stream that selects the index entries to lose. Crashes use lower positions.
 const LOSS_DRAW: u64 = 1 << 32;
 
 /// Tokens of the writes that force compaction.
@@ -119,11 +118,11 @@ pub(crate) enum Phase {
 pub(crate) struct Reading {
     /// The round number, starting at 1.
     round: u8,
-    /// Keys to be read, the next one last.
+    /// The keys still to read, in reverse order.
     left: Vec<u16>,
     /// The number of events before the round.
     events: u64,
-    /// Whether the last read must succeed: not if all owners of its key lost their logs.
+    /// Whether the last read must succeed. False if all owners of its key are rebuilding.
     owed: bool,
 }
 
@@ -134,7 +133,7 @@ pub(crate) enum Look {
     BeforeReads,
     /// After this number of rounds of reads.
     AfterReads(u8),
-    /// After the rounds that reclaim tombstones.
+    /// After tombstone GC.
     AfterReclaim,
     /// After the last power cut.
     AfterCut,
@@ -159,11 +158,11 @@ pub(crate) struct AntiEntropy {
 /// When trees are compared with records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// After anti-entropy. Every tree must be known.
+    /// After anti-entropy. Every tree must exist.
     Exchanged,
     /// After the last power cut. A store that lacks a tree starts to recompute it.
     Started,
-    /// After the recomputation. Every tree must be known.
+    /// After the recomputation. Every tree must exist.
     Counted,
 }
 
@@ -178,7 +177,7 @@ pub(crate) struct Reclaiming {
 }
 
 impl World {
-    /// All faults end.
+    /// Ends all faults and begins the final phases.
     pub(crate) fn heal(&mut self) {
         self.end_watch();
         self.healed = true;
@@ -278,7 +277,7 @@ impl World {
         }
     }
 
-    /// Whether this run scrubs. A scrub would hide planted bugs of the store whose damage it repairs.
+    /// Whether this run scrubs. A scrub would repair the damage of planted store bugs, and so hide them.
     fn scrubs(&self) -> bool {
         let is_seen = |bug: &String| bug.starts_with("38-") || Planted::named(bug).is_some();
         self.epochs.may_change || self.plan.planted.as_ref().is_none_or(is_seen)
@@ -309,7 +308,7 @@ impl World {
         }
     }
 
-    /// Checks whether all stores that lost records are rebuilt.
+    /// Checks that all stores that lost records are rebuilt.
     pub(crate) fn check_rebuilds_finished(&mut self) {
         for number in 0..self.plan.topology.nodes {
             let checked = p19_liveness::check_refilled(self.is_rebuilding(number));
@@ -379,7 +378,7 @@ impl World {
         }
     }
 
-    /// Pairs of nodes that own a partition together.
+    /// The number of node pairs that share a partition.
     fn pairs(&self) -> u64 {
         let layout = self.view.layout();
         let owners = layout.partitions().partitions().filter_map(|partition| {
@@ -521,8 +520,8 @@ impl World {
         true
     }
 
-    /// Checks the records. Keys whose owners still differ are read a few times more: a full queue may have refused a repair, and a read
-    /// repairs no more than it returned.
+    /// Checks the records and begins the next phase. Keys whose owners still differ are read again, a few times at most: a full queue may
+    /// have refused a repair, and read repair covers only the versions that the read returned.
     fn end_look(&mut self, found: &Records, look: Look) -> bool {
         if let Look::AfterReads(round) = look
             && round < MAX_READ_ROUNDS
@@ -696,8 +695,8 @@ impl World {
         true
     }
 
-    /// Makes open indexes lose entries, if the plan says so. No key is read or written afterwards: a store notices the
-    /// loss only when it compacts, and until then takes a lost entry for an absent record.
+    /// Makes open indexes lose entries, if the plan says so. The plan's keys are then left alone until the power cut: a store notices the
+    /// loss only when it compacts, and until then treats a lost entry as an absent record.
     fn lose_index_entries(&mut self) -> bool {
         if !self.plan.index_loss {
             return self.cut_all_power();
@@ -763,7 +762,7 @@ impl World {
         RecordKey::new(class, self.view.layout().partitions(), self.bucket.clone(), key)
     }
 
-    /// Submits a request to a node's store without its engine.
+    /// Submits a request directly to a node's store, bypassing the engine.
     fn submit_own(&mut self, number: u16, request: StoreRequest) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         if let Some(process) = &mut self.nodes[usize::from(number)].process {
@@ -772,7 +771,7 @@ impl World {
         self.pump(number);
     }
 
-    /// Handles the reply to a request of the simulator's own.
+    /// Handles a store's reply to a request that the simulator itself submitted.
     pub(crate) fn receive_own(&mut self, number: u16, asked: u64, event: &StoreEvent) {
         if let StoreEvent::Leaves { leaves, .. } = event {
             return self.check_leaves(number, asked, leaves.as_deref());

@@ -30,7 +30,7 @@ pub(crate) struct Maintenance {
     looks: u32,
 }
 
-/// The parts that a record names.
+/// The parts that a record's manifests refer to.
 pub(crate) fn parts_of(set: &VersionSet) -> impl Iterator<Item = ((Actor, PartId), Part)> {
     let manifests = set.versions().iter().filter_map(|(dot, one)| Some((dot, one.manifest()?)));
     let parts = |(dot, manifest): (&kvorum_protocol::Dot, &Manifest)| {

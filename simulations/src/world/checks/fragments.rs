@@ -21,7 +21,7 @@ use crate::world::machines::bulk::fragments_of;
 /// The counter of the dot that finishes an upload.
 pub(crate) const FINISHED: u64 = 2;
 
-/// Nodes that cannot report their records because they are down or rebuilding: node, process run and, if rebuilding, store run.
+/// Nodes that are down or rebuilding, and so cannot report their records. Each entry is `(node, process run, store run if rebuilding)`.
 pub(crate) type Unable = BTreeSet<(u16, u32, Option<Run>)>;
 
 /// A fragment's name in plain numbers.
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// The key of an upload, and its value's version if it has ended with one.
+    /// The key and version of a finished upload; `None` if it was never finished.
     pub(crate) fn value_of_upload(&self, upload: u64) -> Option<(u16, usize)> {
         let key = self.transfers.known.get(&Actor(upload))?.key;
         let dot = ShadowDot { actor: upload, counter: FINISHED };
@@ -188,8 +188,8 @@ impl World {
         known.flat_map(|known| self.known_by(number, known.key)).filter_map(unable).collect()
     }
 
-    /// Checks a node's conclusion that all nodes agree on an upload, or that none knows it. `then` lists the unavailable nodes when it
-    /// asked.
+    /// Checks a node's conclusion that all nodes agree on an upload, or that none knows it. `then` lists the nodes that were unavailable
+    /// when it asked.
     pub(crate) fn check_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
         let checked = p17_fragment_gc::check_resting(upload.0, self.epoch_of(number).is_resting());
         self.report(checked, Some(number), None);
@@ -240,7 +240,7 @@ impl World {
         })
     }
 
-    /// Whether a disk may be lost, as far as large values are concerned.
+    /// Whether the fault budget for large values allows the loss of this node's disk.
     pub(crate) fn may_lose_fragments(&self, number: u16) -> bool {
         self.fragments.of(number).all(|fragment| self.may_destroy(number, fragment))
             && !self.has_last_upload(number, None)
@@ -267,7 +267,7 @@ impl World {
         let Fragment { upload, part, index } = fragment;
         let name = FragmentName { key, upload: Actor(upload), part: PartId(part), index };
         let files = fragments_of(&self.nodes[usize::from(number)].files);
-        // Within the head or the first piece.
+        // The offset falls within the file's header or its first piece.
         if files.flip(&name.to_string(), u64::from(place >> 8) % 13_000, 1 << (place % 8)) {
             self.fragments.rot(number, fragment);
             self.check_survival();

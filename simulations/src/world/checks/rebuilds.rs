@@ -27,7 +27,7 @@ struct Source {
     answered_ns: Option<u64>,
     /// The last request before the first page, by token and number.
     question: Option<(u64, u32)>,
-    /// The source's run and its unsynced writes when that question first arrived.
+    /// The source's run and its unsynced writes when that request first arrived.
     unsynced: Option<(u32, Vec<Token>)>,
 }
 
@@ -36,7 +36,7 @@ impl World {
         Some(self.process(reader)?.rebuild.as_mut()?.sources.entry(source).or_default())
     }
 
-    /// The run of a node, and the writes that it has applied and not synced.
+    /// A node's run number, and the writes that it has minted but not synced.
     fn unsynced(&self, number: u16) -> (u32, Vec<Token>) {
         let node = &self.nodes[usize::from(number)];
         let pending = node.process.iter().flat_map(|process| &process.pending);

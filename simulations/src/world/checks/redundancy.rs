@@ -20,10 +20,10 @@ use crate::world::{Event, World};
 /// The interval at which the operator polls the status.
 const ASK_EVERY_NS: u64 = 15_000_000;
 
-/// An operator who watches the status, and replaces disks, each as soon as it says "healthy".
+/// An operator who polls the status, and replaces the next disk as soon as the status is "healthy".
 #[derive(Clone, Debug)]
 pub(crate) struct Replacement {
-    /// The nodes that are left, the next one last.
+    /// The remaining nodes, in reverse order.
     pub(crate) nodes: Vec<u16>,
     pub(crate) down_ns: u64,
     pub(crate) until_ns: u64,
@@ -36,7 +36,7 @@ impl World {
         members.map(|member| (self.number_of(member.id), member.zone.clone())).collect()
     }
 
-    /// The documented guarantee at acknowledgement that holds in every layout so far. Zones count only in plans without operators.
+    /// The weakest documented guarantee at acknowledgement, over all layouts so far. Zone loss is covered only in plans without operators.
     fn minimum(&self) -> Promise {
         let epochs = self.epochs.chosen.values();
         let members = epochs.flat_map(|epoch| {
@@ -78,7 +78,7 @@ impl World {
             if self.promise_of(part).is_none() {
                 continue;
             }
-            // A disk lost just now counts as the failure that the value must survive, unless it is this node's own, which it knows about.
+            // Wiped fragments still count: that wipe is the failure that the value must survive. This node knows of its own wipe, though.
             let mut held = self.fragments.holdings(part, Count::Ever(Some(number)));
             held.retain(|node, _| !gone.contains(&self.nodes[usize::from(*node)].id));
             let (promise, when) = ((self.minimum(), &zones), "when its upload ends");
@@ -181,7 +181,7 @@ impl World {
         process.and_then(|process| process.bulk.as_ref()).is_none_or(|bulk| bulk.is_safe())
     }
 
-    /// Whether `kv status` would say "healthy", as far as nodes and large values go.
+    /// Whether `kv status` would say "healthy", considering only nodes and large values.
     pub(crate) fn is_healthy(&mut self) -> bool {
         let present = self.present();
         let has_lost =

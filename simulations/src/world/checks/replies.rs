@@ -32,7 +32,7 @@ impl World {
         *best = reply.max(*best);
     }
 
-    /// The `nodes` that have not sent `machine` a reply of at least the `needed` strength. Its own node is read locally and needs no reply.
+    /// The `nodes` that have not sent `machine` a reply of at least the `needed` strength. The machine's own node needs no reply.
     pub(crate) fn silent(&self, machine: (u16, u64), nodes: &[u16], needed: Reply) -> Vec<u16> {
         let has_replied =
             |node: u16| self.replies.get(&(machine.0, machine.1, node)) >= Some(&needed);

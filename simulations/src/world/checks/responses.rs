@@ -48,13 +48,13 @@ use crate::world::{Attempt, Event, World};
 /// In set buckets, a delete removes the elements of this many preceding operations.
 const REMOVED: u32 = 4;
 
-/// What was durable when an attempt reached its coordinator.
+/// The state of the replicas when an attempt reached its coordinator.
 #[derive(Debug)]
 pub(crate) struct Arrival {
     attempt: u8,
     /// The number of the coordinator's epoch.
     epoch: u64,
-    /// For each of its keys, the durable versions of each node that has to be asked.
+    /// For each key of the request, the durable versions of its owners, fallbacks and former owners.
     held: Vec<Vec<(u16, Bits)>>,
     /// The coordinator's machines that began to read, by key and token.
     machines: Vec<(u16, u64)>,
@@ -70,11 +70,11 @@ enum Claim<'a> {
     Checked(Dot),
 }
 
-/// The writes to one key that strict reads returned, by the least number of owners that durably hold them.
+/// The writes to one key that strict reads returned, grouped by the number of owners on which the read guaranteed them to be durable.
 pub(crate) type Told = BTreeMap<usize, Bits>;
 
 impl World {
-    /// A node sends a response.
+    /// Checks a node's response and sends it to the client.
     pub(crate) fn respond(
         &mut self,
         number: u16,
@@ -124,7 +124,7 @@ impl World {
         self.after(delay_ns, Event::Response { attempt, response });
     }
 
-    /// A node acknowledges a write.
+    /// Records an acknowledgement, and checks that the copies it claims exist.
     pub(crate) fn note_acknowledged(
         &mut self,
         number: u16,
@@ -232,7 +232,7 @@ impl World {
     }
 
     fn receive_error(&mut self, attempt: Attempt, error: &RequestError) {
-        // The client itself tracks whether an earlier attempt may be applied. This error speaks of one attempt only.
+        // Use only this attempt's error. The client itself tracks whether an earlier attempt may have been applied.
         let error = error.of_attempt();
         self.note_error(error);
         let running = &mut self.running[attempt.slot as usize];
@@ -301,7 +301,7 @@ impl World {
             ));
         };
         if oracle.versions()[version].write != write {
-            // The write was superseded before its retry arrived, and the response names the version that did it.
+            // The write was superseded before its retry arrived, so the response has the superseding version's dot.
             self.reached.mark(Rare::RetryRecognised);
             return Ok(None);
         }
@@ -406,7 +406,7 @@ impl World {
         row.owed.iter().filter(meets).collect()
     }
 
-    /// Records what replicas durably hold when a request reaches its coordinator.
+    /// Records the replicas' durable versions when a request reaches its coordinator.
     pub(crate) fn note_arrival(&mut self, number: u16, attempt: Attempt) {
         let keys = self.running[attempt.slot as usize].operation.keys().to_vec();
         let held = keys.into_iter().map(|key| {
@@ -432,7 +432,7 @@ impl World {
         self.arrival(attempt).is_some_and(|arrival| arrival.epoch != self.epoch_of(number).number)
     }
 
-    /// Records the coordinator's machine for a key: the first read that its node makes while it handles the request.
+    /// Identifies the coordinator's machine for a key by the token of the first store read that the arriving request causes.
     pub(crate) fn note_machine(&mut self, request: &StoreRequest) {
         let (Some(slot), StoreRequest::Read { token, key }) = (self.arriving, request) else {
             return;
@@ -550,7 +550,7 @@ impl World {
         }
         self.reached.mark(Rare::NothingForCertain);
         if strict {
-            // Any write that a majority of owners acknowledged is held by one of these.
+            // Replies from half of the owners, rounded up, overlap every majority that acknowledged a write.
             let rows = self.replica_sets_in(self.epoch_of(number), key, u8::MAX);
             return rows.iter().try_for_each(|row| {
                 let replies = row.owners.iter().filter(|owner| !silent.contains(owner)).count();
@@ -594,8 +594,7 @@ impl World {
         p23_one_effect::check_repeated(oracle, version, &self.held_since(attempt, index))
     }
 
-    /// The writes that a strict read of `r` owners which begins now must account for, because earlier strict reads
-    /// returned them.
+    /// The writes that a new strict read with quorum `r` must account for, because earlier strict reads returned them.
     pub(crate) fn told_to_strict_reads(&self, key: u16, r: u8) -> Bits {
         let owners = self.copies();
         let mut owed = Bits::new();
@@ -607,7 +606,7 @@ impl World {
         owed
     }
 
-    /// Checks whether enough owners durably hold what a strict read returns.
+    /// Checks that the versions which a strict read returns are durable on enough owners.
     fn check_lasting(
         &self,
         attempt: Attempt,
@@ -636,7 +635,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks whether some node has synced each version that a session's read returns.
+    /// Checks that each version which a session's read returns is synced on at least one node.
     fn check_synced(&self, attempt: Attempt, key: u16, done: &GetDone) -> Result<(), Violation> {
         if !self.running[attempt.slot as usize].in_session {
             return Ok(());
@@ -762,7 +761,7 @@ impl World {
         }
     }
 
-    /// The single-key writes of a key that may have taken effect: the deletes of the plan, or the puts.
+    /// The puts to `key` that may have taken effect, or the deletes if `deletes` is set. Batches are excluded.
     fn writes_of(&self, key: u16, deletes: bool) -> impl Iterator<Item = WriteId> + '_ {
         self.running.iter().filter_map(move |running| {
             let id = running.operation.id;
@@ -799,7 +798,7 @@ impl World {
         versions.iter().zip(0..).map(held).collect()
     }
 
-    /// For each key, the versions that most of its owners hold durably.
+    /// For each key, the versions that a majority of its owners holds durably.
     pub(crate) fn held_by_most(&self) -> Vec<Bits> {
         let held =
             |key| self.holders.held_by_most(&self.preference_list(self.view.layout(), key).0, key);
@@ -814,7 +813,7 @@ impl World {
         !oracle.has_expiries() && held.iter().any(is_live)
     }
 
-    /// Checks a listing: keys in order, within the limit, all of them written, and none missing that is certainly live.
+    /// Checks a listing: it is sorted, within its limit, has only keys that were written, and omits no key that is certainly live.
     fn receive_list(&mut self, attempt: Attempt, done: &ListDone) {
         let running = &self.running[attempt.slot as usize];
         let OperationKind::List { limit, after, rolls_up, quorum, .. } = running.operation.kind
@@ -835,12 +834,12 @@ impl World {
         };
         let mut held = running.held.clone();
         if quorum {
-            // A copy may have been lost meanwhile, and a quorum has none to spare.
+            // A copy may have been lost since the request, leaving less than a majority.
             held.iter_mut()
                 .zip(self.held_by_most())
                 .for_each(|(held, now)| held.intersect_with(&now));
         }
-        // A node that has become an owner since may answer alone, and may have missed writes that were made during its copy.
+        // A node that became an owner after the request may answer alone, and may have missed writes while it was streaming.
         let has_new_owner = |key: usize| {
             let mut rows = self
                 .epochs_since(running.asked_in)

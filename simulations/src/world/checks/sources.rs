@@ -29,11 +29,11 @@ pub(crate) const OWED_TOKENS: u64 = OWN_TOKENS + (1 << 28);
 pub(crate) struct Owed {
     key: u16,
     other: u16,
-    /// What the source durably held when the copy or rebuild began.
+    /// The source's durable versions when the streaming or rebuild began.
     held: Bits,
     /// The versions that this source held when another source lost them.
     inherited: Bits,
-    /// The newest epoch at the beginning.
+    /// The newest epoch when the streaming or rebuild began.
     epoch: u64,
 }
 
@@ -49,7 +49,7 @@ impl Owed {
     }
 }
 
-/// The old owners from which a node has to copy a partition: all of them if it is a new owner, or if the replica set shrinks.
+/// The sources from which a node must stream a partition: all other old owners if it is a new owner or the replica set shrinks, else none.
 fn copy_sources(
     epoch: &Epoch,
     node: NodeId,
@@ -64,7 +64,7 @@ fn copy_sources(
 }
 
 impl World {
-    /// Records what each node has to copy, if a change begins with this epoch.
+    /// Records the versions that each node must stream, if a layout change begins with this epoch.
     pub(crate) fn begin_copies(&mut self, epoch: &Epoch) {
         if epoch.since != epoch.number {
             return;
@@ -128,7 +128,7 @@ impl World {
         of_record.any(|one| one.released.is_some() && one.handed_to.is_none())
     }
 
-    /// Whether a bookmark counts the partition of a key as read from its source.
+    /// Whether a bookmark claims that the key's partition was fully streamed from the source in `owed`.
     fn is_bookmarked(&self, number: u16, epoch: &Epoch, walked: &Walked, owed: &Owed) -> bool {
         if self.number_of(walked.node) != owed.other {
             return false;
@@ -155,7 +155,7 @@ impl World {
                     process.rebuild = Some(Rebuild::default());
                 }
                 let owed = self.owed_to(number);
-                // Where the simulator has removed a tombstone here but not at every owner, the rebuild rightly brings it back.
+                // If the simulator removed a tombstone here but another owner still has it, the rebuild is right to restore it.
                 for owed in owed.iter().filter(|owed| owed.held.iter().next().is_some()) {
                     self.removed.remove(&(number, owed.key));
                 }
@@ -197,7 +197,7 @@ impl World {
         }
     }
 
-    /// Reads what a rebuilt store seems to lack: it may hold versions that were never reported durable, left by a power cut.
+    /// Reads a key that a rebuilt store seems to lack. Versions may have survived a power cut without ever being reported durable.
     fn ask_for_owed(&mut self, number: u16, key: u16) {
         let (token, record) = (
             Token(OWED_TOKENS + u64::from(key)),

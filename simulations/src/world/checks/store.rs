@@ -100,7 +100,7 @@ impl World {
         }
     }
 
-    /// Checks a request about a key, if it ends a hint or a repair.
+    /// Checks a store request that removes a hint or repairs a corrupt record, and records one that stores a hint.
     fn check_request(&mut self, number: u16, key: u16, request: &StoreRequest) {
         match request {
             StoreRequest::EndHint { target, set, .. } => {
@@ -224,7 +224,6 @@ impl World {
         }
     }
 
-    /// A store reports damage.
     fn note_damage(&mut self, number: u16, notice: &DamageNotice) {
         match notice {
             DamageNotice::Unreadable { .. } => {
@@ -324,7 +323,7 @@ impl World {
                 p6_contexts::check_mint(&row.context_clock, &seen.clock)?;
                 shown.clone()
             }
-            // For `latest`, the past is what the coordinator reports as replaced.
+            // For a `latest` write, the past consists of the versions that the coordinator reports as replaced.
             None => {
                 let replaced = minted.replaced.iter().copied().map(shadow).collect();
                 oracle.recorded(&Seen { clock: seen.clock.clone(), live: replaced })
@@ -372,7 +371,7 @@ impl World {
         let owners_ms: Vec<u64> = self.owners_in(epoch, key).iter().map(wall_ms).collect();
         let fallbacks_ms: Vec<u64> = self.others_in(epoch, key).iter().map(wall_ms).collect();
         let most_ms = limits::CLOCK_SKEW_MS + SLACK_MS;
-        // A retry is stamped before it asks for earlier attempts, which may take half its time.
+        // A retry gets its timestamp before it looks up earlier attempts, which may take half of its timeout.
         let ages_ms = (0..=(now_ns - invoked_ns) / 1_000_000).step_by(100);
         let checks = ages_ms.map(|age_ms| {
             p14_honest_results::check_stamp(stamp_ms + age_ms, &owners_ms, &fallbacks_ms, most_ms)
@@ -380,8 +379,8 @@ impl World {
         checks.reduce(Result::or).unwrap_or(Ok(()))
     }
 
-    /// Checks what a store recovered. Repair would hide a loss from later checks, so a copy of the store is read at once. A store that
-    /// reports lost records is rebuilt and not checked here.
+    /// Checks the records that a store recovered. Repair would hide a loss from later checks, so a clone of the store is read at once. A
+    /// store that reports lost records will be rebuilt, and is not checked here.
     pub(crate) fn check_opened(&mut self, number: u16, opened: &Store) {
         let node = &self.nodes[usize::from(number)];
         let mut keys: Vec<u16> = (0..self.plan.topology.keys).collect();
@@ -445,8 +444,8 @@ impl World {
         }
     }
 
-    /// A node died while it ended hints or removed tombstones. Whether that was durable is unknown, so the copies do
-    /// not count.
+    /// Handles the changes that were pending when a node died. Applied writes may have survived. Pending removals may be durable too, so
+    /// those copies no longer count.
     pub(crate) fn forget_released(&mut self, number: u16, pending: &[Pending]) {
         for applied in pending.iter().filter(|one| one.shelf == Shelf::Owned) {
             applied
@@ -480,7 +479,7 @@ impl World {
             .values()
             .map(|epoch| self.preference_list(&epoch.layout, key).0.len());
         let shortest = rows.min().unwrap_or(0);
-        // A version that another one here replaced is not held any more, so it is not lost.
+        // A version that was superseded within the hint is already gone, so the drop does not lose it.
         let is_replaced =
             |version| held.iter().any(|later| oracle.versions()[later].past.contains(version));
         let held = held.iter().filter(|version| {
@@ -517,7 +516,7 @@ impl World {
         self.log(Some(number), Some(key), || "drops its hint".to_owned());
     }
 
-    /// Checks that a node still lists its durable hints. Only needed when their number fell.
+    /// Checks that a node still lists its durable hints. Runs only when the number of hinted keys has decreased.
     pub(crate) fn look_for_hints(&mut self, number: u16) {
         let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
         if process.shard.is_rebuilding() {
@@ -555,7 +554,7 @@ impl World {
         self.report(checked, Some(number), None);
     }
 
-    /// A tombstone GC round has durably removed a tombstone from a node.
+    /// Checks and records a node's durable removal of a tombstone.
     fn note_reclaimed(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
         let covered = self.holders.now_on(number, key, Shelf::Owned);
@@ -577,8 +576,7 @@ impl World {
         self.oracle[usize::from(key)].reclaim(&covered);
     }
 
-    /// A node died while it removed a tombstone. Whether that was durable is unknown. A value written since then
-    /// stays.
+    /// Handles a crash during a tombstone removal, which may be durable. Treats it as done, unless a value was written in the meantime.
     fn note_perhaps_reclaimed(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
         let covered = self.holders.now_on(number, key, Shelf::Owned);
@@ -597,7 +595,7 @@ impl World {
         let oracle = &mut self.oracle[usize::from(key)];
         let covered = oracle.covered(&clock);
         let checked = p8_resurrection::check_spent(oracle, &covered);
-        // Without these entries, nothing accounts for what their versions had replaced.
+        // Without these entries, the record no longer accounts for the versions that the pruned writes had replaced.
         let replaced = oracle.closure(covered.iter());
         oracle.reclaim(&replaced);
         self.report(checked, None, Some(key));
@@ -647,7 +645,7 @@ pub(crate) fn seen(set: &VersionSet) -> Seen {
     }
 }
 
-/// A version set in short, for the trace.
+/// A short description of a version set, for the trace.
 pub(crate) fn describe(seen: &Seen) -> String {
     let clock: Vec<String> = seen
         .clock
@@ -659,7 +657,7 @@ pub(crate) fn describe(seen: &Seen) -> String {
     format!("clock [{}] live [{}]", clock.join(" "), live.join(" "))
 }
 
-/// Reads a key from a copy of a store without any write; `None` if the store cannot tell.
+/// Reads a key from a clone of a store without writing to its files. The outer `None` means that the read failed.
 fn read(store: &mut Store, now: Now, key: RecordKey) -> Option<Option<EncodedSet>> {
     let asked = Token(OWN_TOKENS);
     store.shard.submit(now, StoreRequest::Read { token: asked, key });

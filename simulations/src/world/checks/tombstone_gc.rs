@@ -14,7 +14,7 @@ use crate::world::World;
 /// One process's view of tombstone GC rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
-    /// By leader and token: the partition that it was asked to watch, and whether it has stored a hint or lost records since.
+    /// By leader and token: the watched partition, and whether this process has stored a hint or lost records since the watch began.
     watches: BTreeMap<(u16, u64), (Option<PartitionId>, bool)>,
     /// The answers to the rounds that it leads, by token and participant.
     answers: BTreeMap<(u64, u16), Answers>,

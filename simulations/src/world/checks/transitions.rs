@@ -90,14 +90,14 @@ impl World {
         self.epochs.chosen.range(number..=newest).map(|(_, epoch)| &**epoch)
     }
 
-    /// Whether an acknowledgement says that owners alone are the write's quorum, so that strict reads have to find it.
+    /// Whether owners alone formed the quorum of an acknowledged write, so that strict reads must find it.
     pub(crate) fn is_quorum_of_owners(
         &self,
         write: WriteId,
         quorum: u8,
         (owners, fallbacks): (u8, u8),
     ) -> bool {
-        // A write with a single copy tolerates no wipe, even one just before it.
+        // A write with w = 1 tolerates no wipe, not even one that left its coordinator in an old epoch just before the write.
         let is_astray = quorum == 1 && self.transitions.fallen_back.contains(write as usize);
         // The response has one owner count for both replica sets, although one of them may have needed a fallback.
         let minted_in = self.transitions.minted_in.get(&write).copied().unwrap_or(0);
@@ -118,7 +118,7 @@ impl World {
         let (owners, fallbacks) = (nodes_with(Shelf::Owned), nodes_with(Shelf::Hinted).len());
         let checks = self.epochs_since(*minted_in).map(|epoch| {
             let mut rows = self.replica_sets_in(epoch, key, row.quorum);
-            // A fallback may stand in for an owner that is gone: its hint goes to all the others.
+            // A fallback may stand in for a removed owner. Its hint is then delivered to all other owners.
             rows[0].owners = self.preference_list(&epoch.layout, key).0;
             p11_transitions::check_acknowledged(write, &rows, &owners, fallbacks).map(|()| rows)
         });
@@ -154,7 +154,7 @@ impl World {
             Some(_) if is_unstamped && lacks_clocks(epoch, &blamed) => Ok(()),
             Some(_) => {
                 let mut serving = self.replica_sets_in(epoch, key, row.quorum).swap_remove(0);
-                // An owner that is gone cannot serve, whether it is blamed or not.
+                // A removed owner cannot serve, even if the error does not blame it.
                 serving.owners.retain(|node| blamed.contains(node) || !self.is_gone(epoch, *node));
                 p11_transitions::check_refused(write, &serving, &blamed)
             }

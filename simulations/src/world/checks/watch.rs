@@ -13,7 +13,7 @@ use crate::plan::{Action, Operation, OperationKind};
 use crate::scenario::{Look, Record, Sighting, Work};
 use crate::world::{Event, World};
 
-/// A read is compared with this many of its key's latest writes. Earlier writes are in their past, or were missed with them.
+/// A read is checked for staleness against this many of its key's latest writes. Earlier ones are superseded by these, or missed with them.
 const WRITES_COMPARED: usize = 8;
 
 /// The measurements so far.
@@ -35,7 +35,7 @@ struct Note {
     node: Option<u16>,
     is_stale: bool,
     shown: Vec<WriteId>,
-    /// When the last byte of a large value came.
+    /// When the transfer of a large value ended.
     ended_ns: u64,
 }
 
@@ -84,7 +84,7 @@ impl World {
         }
     }
 
-    /// A node answers an operation.
+    /// Records which node answered an operation.
     pub(crate) fn watch_answer(&mut self, id: WriteId, number: u16) {
         self.note(id).into_iter().for_each(|note| note.node = Some(number));
     }
@@ -178,7 +178,7 @@ impl World {
         self.after(limits::LOOK_EVERY_US * 1_000, Event::Look);
     }
 
-    /// How many running nodes hold a key's latest settled write, and whether an owner lacks it that could still get it.
+    /// How many running nodes hold a key's latest write older than `SETTLED_US`, and whether an owner lacks it while a copy still exists.
     fn copies_of(&self, key: u16) -> Option<(u8, bool)> {
         let settled_ns = self.schedule.now_ns().saturating_sub(limits::SETTLED_US * 1_000);
         let holders = self.holders_of(key, self.watch.before(key, settled_ns).next()?);

@@ -37,12 +37,12 @@ const DIRECTORY: &str = "fragments";
 /// Free space reserved for the log. A `FullDisk` fault leaves less than this.
 pub(crate) const KEPT_FREE_BYTES: u64 = 4 << 20;
 
-/// The state of a running machine.
+/// A running bulk machine with its disk workers.
 pub(crate) struct BulkProcess {
     pub(crate) machine: Bulk,
     /// The first worker writes, seals and removes; the second runs all other jobs.
     workers: [FragmentWorker<SimFiles>; 2],
-    /// Jobs that were given to workers, by the machine's numbers.
+    /// The workers' pending jobs, by job number.
     jobs: BTreeMap<u64, FragmentJob>,
     /// When each worker will have done all its jobs.
     free_ns: [u64; 2],
@@ -54,15 +54,15 @@ pub(crate) struct BulkProcess {
     is_stale: bool,
     /// The previous result of [`BulkProcess::is_safe`].
     pub(crate) was_safe: bool,
-    /// The last view that it was given.
+    /// The machine's current cluster view.
     view: Arc<ClusterView>,
     /// The view at the arrival of each `FinishUpload`, by request id.
     ending: BTreeMap<u64, Arc<ClusterView>>,
-    /// The peers that it was told are up.
+    /// The peers that the machine considers up.
     up: BTreeSet<NodeId>,
     /// For each upload, the peers that were up at some time since the machine first asked about it.
     seen: BTreeMap<Actor, BTreeSet<NodeId>>,
-    /// The partitions of the parts of which it has sealed a fragment.
+    /// The partition of each part for which this machine has sealed a fragment.
     partitions: BTreeMap<PartId, PartitionId>,
 }
 
@@ -141,7 +141,7 @@ fn options(
 }
 
 impl World {
-    /// The machine of a node that starts, if the plan has large values.
+    /// Creates the bulk machine of a starting node, if the plan has large values.
     pub(crate) fn open_bulk(&mut self, number: u16) -> Result<Option<Box<BulkProcess>>, FileError> {
         let Some(large) = self.plan.large else { return Ok(None) };
         let node = &self.nodes[usize::from(number)];
@@ -362,7 +362,7 @@ impl World {
         }
     }
 
-    /// A frame arrives, if its connection and its receiver still exist.
+    /// Delivers a fragment message, unless its connection broke or its receiver is down.
     pub(crate) fn deliver_fragment(
         &mut self,
         from: u16,
@@ -435,7 +435,7 @@ impl World {
         self.feed_bulk(number, BulkInput::Disk { job, done });
     }
 
-    /// A deadline of a machine is due, unless an earlier tick replaced this one.
+    /// Ticks a bulk machine, unless an earlier tick has replaced this one.
     pub(crate) fn tick_bulk(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Event::BulkTick { node: number, run }) {
             return;

@@ -26,19 +26,19 @@ use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
 use crate::world::{Event, World};
 
-/// What one node's detector says of another node.
+/// One node's view of one peer.
 #[derive(Debug)]
 struct PeerView {
     up: bool,
     /// Whether the node is connected to the peer.
     linked: bool,
-    /// The last connection that was reported to it.
+    /// The connection number at the last check.
     connection: u32,
     suspected_until_ns: u64,
     delay: Stream,
 }
 
-/// What every node's detector says of every other node.
+/// Every node's view of every peer.
 #[derive(Debug)]
 pub(crate) struct PeerViews {
     nodes: u16,
@@ -107,7 +107,7 @@ pub(crate) struct Detector {
 pub(crate) enum Absence {
     /// All nodes must see each other; then the node fails.
     Before,
-    /// The others must have noticed; then it returns.
+    /// The other nodes must have detected the failure; then the node returns.
     Gone,
     /// All nodes must see all others again.
     Back,
@@ -203,7 +203,7 @@ impl World {
         up.map(|target| self.nodes[usize::from(target)].id).collect()
     }
 
-    /// The membership machine of a node that starts, if the plan uses them.
+    /// Creates the membership machine of a starting node, if the plan uses gossip.
     pub(crate) fn detector(&self, number: u16) -> Option<Box<Detector>> {
         self.plan.gossip.as_ref().filter(|_| !self.detectors_stopped)?;
         let node = &self.nodes[usize::from(number)];
@@ -234,7 +234,7 @@ impl World {
         self.nodes[usize::from(number)].process.as_mut()?.detector.as_deref_mut()
     }
 
-    /// Whether a node's membership machine says that a peer is alive. Always true without machines.
+    /// Whether gossip at `observer` considers `target` alive. Always true without gossip.
     fn is_thought_alive(&self, observer: u16, target: u16) -> bool {
         let process = self.nodes[usize::from(observer)].process.as_ref();
         let detector = process.and_then(|process| process.detector.as_ref());
@@ -242,7 +242,7 @@ impl World {
         detector.is_none_or(|detector| detector.machine.alive().contains_key(&target))
     }
 
-    /// A connection to a peer is up.
+    /// Reports a new connection to the observer's membership machine.
     fn connected(&mut self, observer: u16, target: u16) {
         let (now_ns, peer) = (self.schedule.now_ns(), self.nodes[usize::from(target)].id);
         if let Some(detector) = self.detector_mut(observer) {
@@ -276,7 +276,7 @@ impl World {
         self.pump_detector(to);
     }
 
-    /// A deadline of a membership machine is due, unless an earlier tick replaced this one.
+    /// Ticks a membership machine, unless an earlier tick has replaced this one.
     pub(crate) fn tick_detector(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Event::DetectorTick { node: number, run }) {
             return;
@@ -356,7 +356,7 @@ impl World {
         watched
     }
 
-    /// The bound has passed: checks which peers all machines consider alive, and takes the next step.
+    /// Checks every node's membership view when the detection time limit has passed, and takes the next step.
     pub(crate) fn continue_absence(&mut self, absence: Absence) {
         let Some(GossipPlan { node, dies }) = self.plan.gossip else { return };
         let bound_ns = limits::NOTICE_WITHIN_MS * 1_000_000;
@@ -409,7 +409,7 @@ impl World {
         }
     }
 
-    /// Stops the machines. From here on every reachable peer counts as up.
+    /// Stops gossip. From now on every reachable peer counts as up.
     fn stop_detectors(&mut self) {
         self.detectors_stopped = true;
         for node in &mut self.nodes {

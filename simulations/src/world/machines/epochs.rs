@@ -23,7 +23,7 @@ use crate::streams::Purpose;
 use crate::violation::Violation;
 use crate::world::{Event, World};
 
-/// By voter, the proposal that it had accepted.
+/// The voters that promised, each with the proposal that it had previously accepted, if any.
 type Promises = BTreeMap<u16, Option<Accepted>>;
 
 /// The global record of epochs and Paxos votes.
@@ -35,11 +35,11 @@ pub(crate) struct Epochs {
     pub(crate) may_change: bool,
     /// Nodes that are switched off permanently.
     pub(crate) off: BTreeSet<u16>,
-    /// Every proposal that has been on a voter's disk, with those voters.
+    /// Every durably accepted proposal, with the voters that accepted it.
     accepted: Vec<(Accepted, BTreeSet<u16>)>,
-    /// The promises that have reached a proposer, by epoch and ballot. None once the ballot has proposed something.
+    /// The promises that a proposer has received, by epoch and ballot. `None` once it has sent its proposal.
     promises: BTreeMap<(u64, Ballot), Option<Promises>>,
-    /// The nodes that have done the work of a change phase, each with the epoch that began it.
+    /// The nodes that have finished a phase of a layout change, as `(first epoch of the phase, node)`.
     done: BTreeSet<(u64, u16)>,
 }
 
@@ -287,7 +287,7 @@ impl World {
         }
     }
 
-    /// Whether a node owns some key by one layout and not by the other.
+    /// Whether a node owns a key in layout `one` that it does not own in `other`.
     fn owns_more(&self, number: u16, one: &Layout, other: &Layout) -> bool {
         let owns = |layout, key| self.preference_list(layout, key).0.contains(&number);
         (0..self.plan.topology.keys).any(|key| owns(one, key) && !owns(other, key))

@@ -46,10 +46,10 @@ use crate::world::{Event, Packet, World};
 /// Wall-clock time at the start of every run, in milliseconds since 1970.
 pub(crate) const WALL_START_MS: i64 = 1_750_000_000_000;
 
-/// A limit on unindexed records above this is divided by four on every other start.
+/// If a store's limit on unindexed records exceeds this, every second start divides the limit by four.
 const MANY_KEYS: usize = 100;
 
-/// Tokens from here on belong to the simulator's own requests to a store.
+/// Tokens at or above this value belong to the simulator's own store requests.
 pub(crate) const OWN_TOKENS: u64 = u64::MAX - (1 << 32);
 
 /// A change that was submitted to the store and is not durable yet.
@@ -57,20 +57,20 @@ pub(crate) const OWN_TOKENS: u64 = u64::MAX - (1 << 32);
 pub(crate) struct Pending {
     pub(crate) token: Token,
     pub(crate) key: u16,
-    /// The write of an update; none for a merge.
+    /// The write that an update mints; `None` for other changes.
     pub(crate) write: Option<WriteId>,
     /// Whether it begins or aborts an upload.
     pub(crate) is_of_upload: bool,
     /// Whether it repairs a corrupt record.
     pub(crate) heals: bool,
-    /// Once it was applied: the versions that the record's clock covered then.
+    /// The versions that the record's clock covered after the change; `None` until a write is applied.
     pub(crate) covered: Option<Bits>,
     pub(crate) minted: Option<Dot>,
     /// Whether applying it changed the record.
     pub(crate) changed: bool,
-    /// Once it was applied: the record's open uploads.
+    /// The record's open uploads after the change was applied.
     pub(crate) uploads: Vec<Actor>,
-    /// The record, if this ends a hint or removes a tombstone.
+    /// The record's key, if this removes a hint, a tombstone or a record that was handed over.
     pub(crate) released: Option<RecordKey>,
     /// The owners, if the record is removed because it was handed over to them.
     pub(crate) handed_to: Option<Vec<u16>>,
@@ -98,7 +98,7 @@ pub(crate) struct Process {
     pub(crate) rounds: Rounds,
     /// Present from the store's report of lost records until the end of the rebuild.
     pub(crate) rebuild: Option<Rebuild>,
-    /// The change phase whose work it has last reported as done, by the epoch that began it.
+    /// The first epoch of the last layout change phase that this process reported as done.
     pub(crate) done: u64,
     pub(crate) served: bool,
     /// The number of hinted keys at the last check.
@@ -136,12 +136,11 @@ impl Process {
         }
     }
 
-    /// Both clocks, corrected by what the node knows of its peers' clocks.
+    /// The monotonic and wall time, corrected by the node's readings of its peers' clocks.
     pub(crate) fn time(&self, now: Now) -> Now {
         self.engine.time(now)
     }
 
-    /// Runs a job's file operations.
     fn work(&mut self, job: Job) -> Done {
         match job {
             Job::Commit(job) => self.committer.run(job),
@@ -161,7 +160,7 @@ pub(crate) struct Node {
     pub(crate) index: MemoryDisk,
     /// Its durable epoch file.
     pub(crate) kept: Option<Arc<Kept>>,
-    /// The number of its store; none before its first start with this disk.
+    /// Its store id; `None` before its first start with this disk.
     pub(crate) store: Option<u128>,
     /// The last epoch that it adopted with this disk.
     pub(crate) acts_by: u64,
@@ -169,7 +168,7 @@ pub(crate) struct Node {
     shard_options: ShardOptions,
     engine_options: EngineOptions,
     pub(crate) process: Option<Process>,
-    /// The number of the current or last run, from 1.
+    /// The number of its current or last process, counting from 1.
     pub(crate) run: u32,
     /// Starts since the last wipe: its initial gossip incarnation.
     pub(crate) starts: u64,
@@ -242,7 +241,7 @@ impl Node {
         self.process.as_ref().map_or(0, |process| process.shard.hint_stats().keys)
     }
 
-    /// The most bytes of hints that it may hold: its limits, and what was under way when the limit was reached.
+    /// An upper bound on the size of its hints: the configured limits, plus the writes in flight when a limit was reached.
     pub(crate) fn most_hint_bytes(&self) -> usize {
         let ShardOptions { bearing_bytes, spare_bytes, pending_bytes, queued_operations, .. } =
             self.shard_options;
@@ -250,7 +249,7 @@ impl Node {
         bearing_bytes + spare_bytes + pending_bytes + queued_operations.min(64) * 1024 + LARGEST
     }
 
-    /// Both clocks of the node at `at_ns` of virtual time.
+    /// The node's monotonic and wall clocks at `at_ns` of virtual time.
     pub(crate) fn now(&self, at_ns: u64) -> Now {
         let at_ms = (at_ns / 1_000_000) as i64;
         let drift_ms = at_ms * i64::from(self.clock.drift_ppm) / 1_000_000;
@@ -280,9 +279,9 @@ impl Node {
 /// A crash that follows a number of mints.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PlannedDeath {
-    /// Mints until then.
+    /// The remaining mints before the crash.
     pub(crate) mints: u32,
-    /// How long after the last of them the node dies.
+    /// The delay between the last mint and the crash.
     pub(crate) delay_ns: u64,
     /// How long the node is down.
     pub(crate) down_ns: u64,
@@ -374,7 +373,7 @@ impl World {
         self.notice(number);
     }
 
-    /// A disk fault of the plan may make a start fail. Then the process ends and is started again.
+    /// Handles a failed start: retries it if an injected disk fault caused it, and reports a violation otherwise.
     fn fail_to_start(&mut self, number: u16, had_fault: bool, error: &str) {
         let node = &mut self.nodes[usize::from(number)];
         if !had_fault || node.files.fault_is_pending() {
@@ -400,7 +399,7 @@ impl World {
         }
     }
 
-    /// A node dies, and starts again after `down_ns`.
+    /// Crashes a node, and restarts it after `down_ns`, or at once after healing.
     pub(crate) fn die(&mut self, number: u16, death: Death, down_ns: u64) {
         if self.nodes[usize::from(number)].is_up() {
             self.end_process(number, death);
@@ -409,7 +408,7 @@ impl World {
         }
     }
 
-    /// A node dies.
+    /// Crashes a node without scheduling a restart.
     pub(crate) fn end_process(&mut self, number: u16, death: Death) {
         let now_ns = self.schedule.now_ns();
         let node = &mut self.nodes[usize::from(number)];
@@ -471,7 +470,7 @@ impl World {
         }
     }
 
-    /// Marks the rare states that only the counters of engines and links show, at the end of a run.
+    /// At the end of a run, marks the rare states that are visible only in engine and network counters.
     pub(crate) fn sum_up(&mut self) {
         for number in 0..self.nodes.len() {
             if let Some(process) = self.nodes[number].process.take() {
@@ -618,7 +617,7 @@ impl World {
         }
     }
 
-    /// Checks a store event and passes it to the engine. False if the node died of it.
+    /// Checks a store event and passes it to the engine. Returns false if the store is poisoned, which crashes the node.
     fn receive_store(&mut self, number: u16, mut event: StoreEvent) -> bool {
         if let StoreEvent::Records { result: Ok(page), .. } = &mut event {
             cut_page(page, Shrink(self.plan.shrink).size(kvorum_store::limits::RECORDS_KEYS));
@@ -657,7 +656,7 @@ impl World {
         let mean_us = [disk.commit_us, disk.load_us, disk.index_us, disk.compact_us][worker];
         let node = &mut self.nodes[usize::from(number)];
         let usual_ns = node.latency[worker].exponential(5_000, mean_us * 1_000);
-        // Without operators a slow job may outlast its fault, but not all faults.
+        // In plans without operators, a job's slowdown may outlast its fault, but ends at healing.
         let until_ns =
             if self.epochs.may_change { node.slow_disk.1 } else { self.plan.heal_at_us * 1_000 };
         let took_ns = node.slowed(usual_ns, now_ns, until_ns);
@@ -691,7 +690,7 @@ impl World {
         self.pump(number);
     }
 
-    /// A deadline of the engine or the store is due, unless an earlier tick replaced this one.
+    /// Ticks the engine and, if due, the store, unless an earlier tick has replaced this one.
     pub(crate) fn tick(&mut self, number: u16, run: u32) {
         if self.is_deferred(number, run, Event::Tick { node: number, run }) {
             return;
@@ -773,7 +772,7 @@ impl World {
         self.after(at_ns.saturating_sub(self.schedule.now_ns()), event);
     }
 
-    /// A message arrives, if its connection and its receiver still exist.
+    /// Delivers a peer message, unless its connection broke or its receiver is down.
     pub(crate) fn deliver(
         &mut self,
         from: u16,
@@ -815,7 +814,7 @@ impl World {
     }
 }
 
-/// Ends a page after `most` records, as a store does that reaches its limit of keys or bytes.
+/// Truncates a page to `most` records, as a store does when it reaches its key or byte limit.
 fn cut_page(page: &mut RecordsPage, most: usize) {
     if page.records.len() <= most {
         return;
@@ -881,7 +880,7 @@ fn small_shard(plan: &Plan) -> ShardOptions {
         options.bearing_bytes = 2048 * keys;
     }
     if plan.buggify % 2 == 1 {
-        // About what a sync of the simulated disk takes, so that some batches wait and some do not.
+        // The pace is about one simulated sync, so that some batches wait and some do not.
         options.paced_entries = 2;
         options.pace_ns = 1_000_000;
         options.fed_early = 2;
@@ -904,7 +903,7 @@ fn engine_options(plan: &Plan) -> EngineOptions {
     }
     if let Some(pace) = plan.reclaim {
         (options.reclaim_every_ms, options.reclaim_rest_ms) = (pace.every_ms, pace.rest_ms);
-        // With few keys, only small pages lead to two tombstone GC rounds of one partition at a time.
+        // With few keys, two tombstone GC rounds of one partition overlap only if pages are small.
         options.reclaim_page = if plan.buggify > 0 { 1 } else { options.reclaim_page };
         if plan.lifelike.is_none() {
             options.stamp_ms = options.stamp_ms.min(pace.rest_ms.clamp(100, 400));
@@ -918,8 +917,8 @@ fn engine_options(plan: &Plan) -> EngineOptions {
     options
 }
 
-/// Runs a job of some worker up to one of its disk operations, which does not complete: a write may be torn, a sync
-/// covers nothing. True if there was a job.
+/// Crashes a random worker's job in the middle of a disk operation: a write may be torn, and a sync has no effect. Returns whether a job
+/// was running.
 fn interrupt_job(process: &mut Process, files: &SimFiles, seed: u64) -> bool {
     // A worker runs its jobs in order, so only the first one of each can be under way.
     let mut first: [Option<u64>; 4] = [None; 4];
@@ -937,7 +936,6 @@ fn interrupt_job(process: &mut Process, files: &SimFiles, seed: u64) -> bool {
     true
 }
 
-/// The number of the worker that runs a job.
 const fn worker_of(job: &Job) -> usize {
     match job {
         Job::Commit(_) => 0,

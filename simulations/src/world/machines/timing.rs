@@ -16,13 +16,13 @@ use crate::plan::{Fault, Operation, Plan};
 use crate::streams::{Purpose, Stream};
 use crate::world::{Attempt, Event, World};
 
-/// Bytes of a message in one packet.
+/// The payload of one packet.
 const PACKET_BYTES: u64 = 1_400;
 
 /// The transmission time of a byte at 1 Gbit/s.
 const BYTE_NS: u64 = 8;
 
-/// How long a connection waits for an acknowledgement, beyond a round trip, before it sends a last packet again.
+/// How long beyond a round trip a connection waits for an acknowledgement before it retransmits its last packet.
 const PROBE_TIMEOUT_NS: u64 = 10_000_000;
 
 /// About how often a write passes through a node's queue. Admission control accepts only requests that can finish in time.
@@ -53,7 +53,7 @@ struct Wire {
     free_ns: [u64; 2],
 }
 
-/// One node's machine.
+/// The timing state of one node's host.
 #[derive(Clone, Debug, Default)]
 struct Host {
     /// When its CPU will be idle.
@@ -92,7 +92,6 @@ impl Hardware {
         &mut self.hosts[usize::from(number)]
     }
 
-    /// A node answers a client.
     pub(crate) fn note_answer(&mut self, number: u16, now_ns: u64) {
         self.host(number).answered_ns = now_ns;
     }
@@ -158,7 +157,7 @@ impl World {
     }
 }
 
-/// Processors.
+/// The CPU model.
 impl World {
     fn cpu_ns(&self) -> u64 {
         self.plan.lifelike.as_ref().map_or(0, |timing| timing.cpu_us * 1_000)
@@ -204,7 +203,7 @@ impl World {
     }
 }
 
-/// Wires.
+/// The link model.
 impl World {
     /// When a message is fully sent, including retransmissions. The link's usual delay is added later.
     pub(crate) fn sent_ns(&mut self, (from, to): (u16, u16), bytes: usize, is_bulk: bool) -> u64 {
@@ -219,7 +218,7 @@ impl World {
         let (loss_ppm, delay_ns) = (wire.loss_ppm.at(now_ns) as u32, wire.delay_ns.at(now_ns));
         let network = &self.plan.network;
         let round_ns = 2 * (delay_ns + (network.minimum_us + network.mean_us) * 1_000);
-        // Under loss a connection keeps 1.22 / sqrt(p) packets under way (Mathis and others, 1997).
+        // At loss rate p, the congestion window is 1.22 / sqrt(p) packets (Mathis and others, 1997).
         let window = (1_500_000 / u64::from(loss_ppm.max(1))).isqrt().max(2);
         let rounds = if loss_ppm > 0 { bytes / PACKET_BYTES / window } else { 0 };
         let free_ns = &mut wire.free_ns[usize::from(is_bulk)];
@@ -240,9 +239,9 @@ impl World {
     }
 }
 
-/// Clients.
+/// The client model.
 impl World {
-    /// The node for an attempt: the key's owners in their order and then the others, without those that have just failed a client.
+    /// Chooses the node for an attempt: the key's owners in order, then the other nodes. Skips nodes that clients currently avoid.
     pub(crate) fn chosen_node(&mut self, operation: &Operation, attempt: u8) -> Option<u16> {
         let timing = self.plan.lifelike.as_ref().filter(|_| !self.healed)?;
         let owners = &self.owners[usize::from(*operation.keys().first()?)];
@@ -266,7 +265,7 @@ impl World {
         self.hardware.host(number).avoided_ns = rested_ns.max(disturbed_ns);
     }
 
-    /// Whether all nodes have just failed a client.
+    /// Whether clients currently avoid every node.
     pub(crate) fn avoids_all(&self) -> bool {
         let now_ns = self.schedule.now_ns();
         self.present()

@@ -26,7 +26,7 @@ pub(super) struct Route {
     has_failed: bool,
     /// The part that is read, and the holder of each of its fragments.
     located: Option<(PartId, Vec<Option<NodeId>>)>,
-    /// Requests without an answer, by their numbers.
+    /// The pending requests, by request number.
     awaited: BTreeMap<u32, Leg>,
 }
 
