@@ -35,7 +35,7 @@ const LINEAGE_SHIFT: u32 = 32;
 pub struct Epoch {
     /// The generation in the high bits, and a counter in the low bits. Epoch 0 is not voted on: it has the initial layout.
     pub number: u64,
-    /// The number of the epoch in which the latest copy or hand-over phase began.
+    /// The number of the epoch that started the latest migration work: a copy phase, a handover phase or a forced recovery.
     pub since: u64,
     /// The layout in force. While copying, this is the old one.
     pub layout: Arc<Layout>,
@@ -45,9 +45,9 @@ pub struct Epoch {
     pub last_version: u64,
     /// Nodes that have left or were declared lost. They are ignored and can never return.
     pub gone: BTreeSet<NodeId>,
-    /// Members that own nothing any more. Each is gone once it holds no fragments of large values.
+    /// Members that no longer own partitions. Each moves to `gone` once it stores no fragments of large values.
     pub leaving: BTreeSet<NodeId>,
-    /// The store with which each member votes. A member whose store has changed may have forgotten a promise.
+    /// Each voter's store id. A member whose store id has changed may have forgotten a Paxos promise.
     pub stores: BTreeMap<NodeId, u128>,
 }
 
@@ -56,9 +56,9 @@ pub struct Epoch {
 pub enum Phase {
     /// No change is in progress, and all records are on their owners.
     Resting,
-    /// Two layouts serve together.
+    /// The new owners stream their partitions, and requests need a quorum in both layouts.
     Copying {
-        /// The new one.
+        /// The new layout.
         target: Arc<Layout>,
     },
     /// Records may still be stored under another layout.
@@ -69,7 +69,7 @@ pub enum Phase {
 }
 
 impl Epoch {
-    /// Epoch 0 of a cluster that was made with this layout. It names no stores.
+    /// Epoch 0 of a cluster with this initial layout. It lists no store ids.
     pub fn first(layout: Arc<Layout>) -> Epoch {
         Epoch {
             number: 0,
@@ -101,7 +101,7 @@ impl Epoch {
         }
     }
 
-    /// The layout that serves no more, while handing over.
+    /// The retired layout, during the handover phase.
     pub fn former(&self) -> Option<&Arc<Layout>> {
         match &self.phase {
             Phase::HandingOver { former } => Some(former),
@@ -109,7 +109,7 @@ impl Epoch {
         }
     }
 
-    /// The second layout of a change.
+    /// The target layout while copying, or the retired layout while handing over.
     pub fn other(&self) -> Option<&Arc<Layout>> {
         self.target().or(self.former())
     }
@@ -129,7 +129,7 @@ impl Epoch {
         self.present(&self.layout).chain(other).collect()
     }
 
-    /// The nodes that choose the next epoch: the members of the layout in force, as long as one of them is left.
+    /// The nodes that choose the next epoch: the remaining members of the layout in force, or of the other layout if none remain.
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let members: BTreeSet<NodeId> = self.present(&self.layout).collect();
         if members.is_empty() { self.people() } else { members }
@@ -144,7 +144,7 @@ impl Epoch {
         !self.gone.contains(&node) && layouts.any(owns)
     }
 
-    /// Whether so many owners of the new layout are gone that it could not serve alone.
+    /// Whether the change cannot finish, because at least half of some partition's owners in the new layout are gone.
     pub fn is_stuck(&self) -> bool {
         let Some(target) = self.target() else { return false };
         if self.present(target).count() == target.members().len() {
@@ -177,7 +177,7 @@ impl Epoch {
         Epoch { since: self.number + 1, layout, phase, ..self.next() }
     }
 
-    /// The data begins to move to another layout.
+    /// Starts the copy phase of a change to `target`.
     pub(crate) fn moving_to(&self, target: Arc<Layout>) -> Epoch {
         let last_version = target.name().version;
         Epoch { last_version, ..self.entering(self.layout.clone(), Phase::Copying { target }) }

@@ -22,7 +22,7 @@ pub enum Effect {
     Reply {
         /// The client's connection.
         client: ClientId,
-        /// The connection's own number for the request.
+        /// The request's id within that connection.
         request_id: u64,
         /// The answer.
         response: Response,

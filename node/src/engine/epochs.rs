@@ -64,7 +64,7 @@ pub(crate) struct Epochs {
     /// Records and bytes that were received or handed over in this phase.
     moved: (u64, u64),
     coordinator: coordinator::ChangeCoordinator,
-    /// When the engine had its first input, or adopted an epoch last, in monotonic nanoseconds.
+    /// When the engine last adopted an epoch, or else the time of its first input, in monotonic nanoseconds.
     adopted_ns: Option<u64>,
 }
 
@@ -95,7 +95,7 @@ impl Epochs {
         &mut self.kept
     }
 
-    /// An epoch was chosen. It is adopted when it is on disk, unless a later one is known.
+    /// Records a chosen epoch, unless it or a later one is already known. The epoch is adopted once it is on disk.
     pub(crate) fn learn(&mut self, me: NodeId, epoch: Arc<Epoch>, planted: Option<Planted>) {
         if epoch.number <= self.kept.epoch.number {
             return;
@@ -258,7 +258,7 @@ impl Engine {
         }
     }
 
-    /// The last [`Effect::Keep`] is on disk.
+    /// Called when the last [`Effect::Keep`] is on disk. Adopts its epoch, and sends the votes that were held back.
     pub(super) fn handle_persisted(&mut self, now: Now) {
         let Some((durable, kept)) = self.epochs.keeping.take() else { return };
         self.epochs.durable = durable;

@@ -29,7 +29,7 @@ pub enum Input {
     Client {
         /// Its connection.
         client: ClientId,
-        /// The connection's own number for this request.
+        /// The request's id within that connection.
         request_id: u64,
         /// The request.
         request: Request,
@@ -83,6 +83,6 @@ pub enum Input {
         /// Fragments that this node stores.
         held: u64,
     },
-    /// Time passed. Due after [`next_deadline`](crate::engine::Engine::next_deadline); harmless at any time.
+    /// Fires the timers that are due. Required at [`next_deadline`](crate::engine::Engine::next_deadline), and harmless at any time.
     Tick,
 }

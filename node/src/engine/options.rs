@@ -19,7 +19,7 @@ pub struct EngineOptions {
     /// The grace period after all owners hold a tombstone; [`limits::RECLAIM_REST_MS`] by default. It must cover a request and its retries,
     /// so only a simulation with short requests may lower it.
     pub reclaim_rest_ms: u64,
-    /// Tombstones that one round takes; [`limits::RECLAIM_PAGE`] by default.
+    /// The maximum number of tombstones per GC round; [`limits::RECLAIM_PAGE`] by default.
     pub reclaim_page: u32,
     /// The maximum age of a forwarded write (`request/replay_guard.rs`); [`limits::STAMP_MS`] by default. Applies only with tombstone GC.
     pub stamp_ms: u64,
@@ -28,7 +28,7 @@ pub struct EngineOptions {
     pub ask_clock_every_ms: u64,
     /// The interval between searches for abandoned uploads. The default, 0, disables them. A node uses [`limits::ABANDONED_EVERY_MS`].
     pub abandoned_every_ms: u64,
-    /// Events of keys that are remembered for `kv key why`; [`limits::EVENTS`] by default.
+    /// The capacity of the event log for `kv key why`; [`limits::EVENTS`] by default.
     pub events: usize,
     /// The rate limit for background work.
     pub pace: PaceOptions,
@@ -65,12 +65,12 @@ impl Default for EngineOptions {
 pub struct Shrink(pub u64);
 
 impl Shrink {
-    /// The size of a page, batch or queue: 1 to 3, or the usual one.
+    /// Reduces the size of a page, batch or queue to 1, 2 or 3, or leaves it unchanged.
     pub fn size(self, usual: usize) -> usize {
         self.pick(usual as u64, [usual, 1, 2, 3]).min(usual)
     }
 
-    /// A pause or an interval: down to a twentieth of the usual one.
+    /// Divides a pause or interval by 1, 4 or 20.
     pub fn interval_ms(self, usual_ms: u64) -> u64 {
         usual_ms.div_ceil(self.pick(usual_ms, [1, 4, 20, 20]))
     }

@@ -78,7 +78,7 @@ planted_bugs! {
     /// Bug 61: a retry whose first attempt was not found gets a new operation id. So an increment counts twice, and a put appears twice
     /// (bug 56).
     CountsTwice = "61-counts-twice",
-    /// Bug 63: a session's write counts as known to all owners when it has its quorum.
+    /// Bug 63: a session treats a write as stored on all owners as soon as it reaches its quorum.
     SessionForgetsEarly = "63-session-forgets-early",
     /// Bug 70: a coordinator does not log which owners missed a write.
     LeftBehindUntold = "70-left-behind-untold",
@@ -108,17 +108,17 @@ planted_bugs! {
     AbsentHolderCounts = "94-absent-holder-counts",
     /// Bug 95: status and readiness ignore fragments.
     ReadyWithoutFragments = "95-ready-without-fragments",
-    /// Bug 96: an upload ends although a part has no fragment to spare.
+    /// Bug 96: an upload is completed although one of its parts has no redundant fragment.
     FinishWithBareK = "96-finish-with-bare-k",
     /// Bug 97: a holder vouches for a fragment that it is about to remove.
     VouchesForOffered = "97-vouches-for-what-it-offers",
-    /// Bug 98: an owner that has seen an upload aborted says that its value was replaced.
+    /// Bug 98: an upload lookup treats an aborted upload as a replaced value.
     AbortedCountsAsReplaced = "98-aborted-counts-as-replaced",
     /// Bug 99: fragments are placed without regard to zones.
     ZonesIgnored = "99-zones-ignored",
-    /// Bug 100: replicas serve requests of an earlier epoch.
+    /// Bug 100: replicas serve requests from an earlier epoch.
     ReadsOldEpoch = "100-read-old-epoch",
-    /// Bug 101: a change can be cancelled after the new layout has served alone.
+    /// Bug 101: a layout change can be cancelled after the switch to the new layout.
     CancelsLate = "101-cancel-late",
     /// Bug 102: a write from an earlier epoch continues, and counts its quorum among that epoch's owners.
     MintsLate = "102-late-mint",
@@ -146,7 +146,7 @@ planted_bugs! {
     ChangesEarly = "113-change-early",
     /// Bug 114: the cluster switches to a layout that has too few owners left.
     AdvancesOntoLost = "114-advance-onto-lost",
-    /// Bug 117: the bookmark of a cancelled copy is used for the next one.
+    /// Bug 117: the checkpoint of a cancelled layout change is reused for the next change.
     BookmarkOutlivesChange = "117-bookmark-outlives-its-change",
     /// Bug 118: a voter answers before its vote is on disk.
     VoteToldBeforeKept = "118-vote-told-before-kept",
@@ -158,11 +158,11 @@ planted_bugs! {
     LostHolderCounts = "130-lost-holder-counts",
     /// Bug 131: the confirmation of a part lists its planned holders, not those that sealed it.
     ConfirmsPlannedHolders = "131-confirms-planned-holders",
-    /// Bug 132: a check marks a value as checked although the value was doubted again after the check began.
+    /// Bug 132: a redundancy check marks a value as checked, although it was flagged again after the check began.
     StaleCheckClearsMark = "132-stale-check-clears-mark",
     /// Bug 133: spare fragments are removed while a node of the preference list is down.
     DropsSparesInOutage = "133-drops-spares-in-outage",
-    /// Bug 134: a fragment stays offered after its keeper has failed to vouch for it.
+    /// Bug 134: a fragment stays offered for removal after the node that should keep it has failed to vouch for it.
     OfferNotWithdrawn = "134-offer-not-withdrawn",
     /// Bug 135: a layout that raises the tolerance does not mark large values as unchecked.
     StricterPolicyUnchecked = "135-stricter-policy-unchecked",
@@ -180,11 +180,11 @@ planted_bugs! {
     PeerReadAssumedSynced = "141-peer-read-assumed-synced",
     /// Bug 142: a put's context covers unseen writes of an actor that the client's context does not list.
     ContextSkipsGap = "142-context-skips-gap",
-    /// Bug 143: a write needs no more copies of a preference list that grows than of the old one.
+    /// Bug 143: the write quorum does not grow when the new replica set is larger than the old one.
     LongerRowSameQuorum = "143-longer-row-same-quorum",
     /// Bug 144: a get that reaches its deadline replies before its result is durable on enough nodes.
     LateGetUnconfirmed = "144-late-get-unconfirmed",
-    /// Bug 145: a session does not list what it has read once all owners have answered, even if they differ.
+    /// Bug 145: a session token omits the versions read once all owners have replied, even if their records differ.
     SessionIgnoresDisagreement = "145-session-ignores-disagreement",
     /// Bug 146: a delivery removes the whole hint, although it has changed or is for other owners, too.
     DeliveryRemovesHint = "146-delivery-removes-hint",
@@ -196,9 +196,9 @@ planted_bugs! {
     RefillSkipsRefused = "149-refill-skips-refused",
     /// Bug 150: a proposer counts a late promise as an acceptance of its proposal.
     PromiseCountsAsAccept = "150-promise-counts-as-accept",
-    /// Bug 151: a former owner reports that it has handed everything over although single records have failed.
+    /// Bug 151: a former owner reports its handover as complete although some records have failed.
     FailedHandoverForgotten = "151-failed-handover-forgotten",
-    /// Bug 152: an upload is taken for unknown although some owners or fallbacks could not be asked.
+    /// Bug 152: an upload is declared unknown although some owners or fallbacks were unreachable.
     UnreachableKnowsNothing = "152-unreachable-knows-nothing",
     /// Bug 153: a holder checks its large values after the first start of a peer, and not after its restarts.
     RestartUnnoticed = "153-restart-unnoticed",
@@ -207,12 +207,12 @@ planted_bugs! {
 }
 
 impl Planted {
-    /// The bug of this name.
+    /// Looks up a bug by name.
     pub fn named(name: &str) -> Option<Planted> {
         Planted::ALL.into_iter().find(|planted| planted.name() == name)
     }
 
-    /// Whether this bug is the armed one. Never without the `planted` feature.
+    /// Whether this bug is the armed one. Always false without the `planted` feature.
     pub(crate) fn is_armed(self, armed: Option<Planted>) -> bool {
         cfg!(feature = "planted") && armed == Some(self)
     }
@@ -234,7 +234,7 @@ impl Edge {
         bug.is_armed(self.bug)
     }
 
-    /// Breaks an input.
+    /// Applies the armed bug to an input.
     pub(super) fn enter(&mut self, input: &mut Input) {
         match input {
             Input::Client { request, .. } => self.enter_request(request),
@@ -277,7 +277,7 @@ impl Edge {
         }
     }
 
-    /// Breaks an effect.
+    /// Applies the armed bug to an effect.
     pub(super) fn leave(&self, effect: &mut Effect) {
         match effect {
             Effect::Store(StoreRequest::Write {

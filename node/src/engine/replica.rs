@@ -85,7 +85,7 @@ impl Reply {
     }
 }
 
-/// One request of a coordinator at one of its replicas.
+/// Serves one request from a coordinator.
 #[derive(Clone)]
 pub(crate) struct Replica {
     from: NodeId,
@@ -98,11 +98,11 @@ pub(crate) struct Replica {
     targets: Vec<NodeId>,
     /// For a single-key request: the key's hash, and the mechanism that sent the record.
     key: Option<(KeyHash, Way)>,
-    /// A former owner that is asked for a hint then also reads this record, which it has yet to hand over.
+    /// On a former owner: the record that it has yet to hand over. A read of the key's hint also reads this record.
     misplaced: Option<RecordKey>,
     /// The hint, held during that second read.
     hinted: Option<EncodedSet>,
-    /// Whether all that was read is synced.
+    /// Whether all records read are durable.
     synced: bool,
 }
 
@@ -221,7 +221,7 @@ fn note_refused(
     Some((key, Happened::Refused { from, way, cause: cause_of(reason) }))
 }
 
-/// Why a request is refused before the store is asked.
+/// Validates a request's deadline and placement, and returns the reason to refuse it, if any.
 fn refusal(
     me: NodeId,
     view: &ClusterView,
@@ -253,7 +253,7 @@ fn refusal(
     if *deadline_ms == 0 { Some(ReplicaRefusal::Late) } else { wrong_place }
 }
 
-/// Why a record does not belong here, if it does not.
+/// Returns a refusal unless the record belongs on this node, in one of `spaces`.
 pub(crate) fn wrong_place(
     me: NodeId,
     view: &ClusterView,
@@ -282,7 +282,7 @@ fn misplaced(
     (!is_at_home).then_some(ReplicaRefusal::Misplaced)
 }
 
-/// Hints are held for owners only.
+/// Refuses a hint unless it has targets, and all of them are owners.
 fn wrong_targets(view: &ClusterView, held: &PeerHold) -> Option<ReplicaRefusal> {
     let is_owner = |target: &NodeId| view.owns(*target, held.key.class, held.key.partition);
     let are_owners = !held.targets.is_empty() && held.targets.iter().all(is_owner);
@@ -376,7 +376,7 @@ impl Machine for Replica {
     }
 
     fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
-        // It sets no timer: the store answers everything, and a merge that was begun is finished.
+        // No timer is set: the store answers every request, and a merge is never abandoned.
         Progress::Waiting
     }
 }

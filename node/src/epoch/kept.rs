@@ -10,7 +10,7 @@ use crate::epoch::Epoch;
 wire_struct! {
     /// The epoch state on disk. It is durable before the node acts on it or reports it.
     pub struct Kept {
-        /// Identifies the disk that holds every promise in `vote`. A node that loses the disk continues under a new number.
+        /// The store id: identifies the disk that holds the promises in `vote`. A node that loses its disk gets a new id.
         pub store: u128,
         /// The newest epoch that the node knows.
         pub epoch: Arc<Epoch>,
@@ -31,9 +31,9 @@ wire_struct! {
     pub struct Walked {
         /// The old owner.
         pub node: NodeId,
-        /// The index of the first one, among the partitions to copy from that owner.
+        /// The index of the range's first partition, among the partitions to copy from that owner.
         pub first: u32,
-        /// How many are done.
+        /// The number of partitions in the range.
         pub count: u32,
     }
 }
@@ -52,18 +52,18 @@ wire_struct! {
 wire_struct! {
     /// An accepted proposal. It is chosen once enough voters have accepted it.
     pub struct Accepted {
-        /// The attempt.
+        /// The ballot in which it was accepted.
         pub ballot: Ballot,
-        /// What it proposed.
+        /// The proposed epoch.
         pub epoch: Arc<Epoch>,
     }
 }
 
 wire_struct! {
-    /// Orders the attempts to choose one epoch. No two have the same.
+    /// A Paxos ballot number. It orders the attempts to choose one epoch, and is unique to each attempt.
     #[derive(Copy, PartialOrd, Ord)]
     pub struct Ballot {
-        /// Higher than those that the proposer has heard of.
+        /// Higher than every round that the proposer has seen.
         pub round: u64,
         /// The proposer.
         pub node: NodeId,
@@ -73,7 +73,7 @@ wire_struct! {
 }
 
 impl Kept {
-    /// The state of a node that has kept nothing.
+    /// The initial state, for a node with no saved epoch state.
     pub fn new(store: u128, epoch: Arc<Epoch>) -> Kept {
         Kept { store, epoch, vote: Vote::default(), done: None, lacks: false, walked: Vec::new() }
     }

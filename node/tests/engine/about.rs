@@ -14,7 +14,7 @@ use kvorum_protocol::{About, Description, Replaces};
 use crate::cluster::{Cluster, Settings, bucket, error, get_done, key, put_done};
 use crate::uploads::{begin, finish};
 
-/// A value that says what it is.
+/// Metadata with this content type and one tag.
 fn described(content_type: &str, written_ms: Option<u64>) -> About {
     let tags = [("year".to_owned(), "2024".to_owned())];
     let content_type = Some(content_type.to_owned());
@@ -27,7 +27,7 @@ fn put(cluster: &mut Cluster, node: usize, value: &str, about: About) -> Respons
     cluster.call(node, Request::Put(Put { about, ..put }))
 }
 
-/// What a get that wants no bytes tells, at this node.
+/// The result of a metadata-only get through this node.
 fn told(cluster: &mut Cluster, node: usize) -> Vec<GetValue> {
     let get = Get { about_only: true, ..cluster.get_request(&key("k")) };
     get_done(cluster.call(node, Request::Get(get))).values
@@ -63,7 +63,7 @@ fn a_copy_keeps_the_time_of_its_original_and_a_large_value_has_that_of_its_begin
     let begun_ms = cluster.now.wall_ms;
     let upload = begin(&mut cluster, 0, &key("k"));
     cluster.pass_ms(60_000);
-    // Ended through two nodes, it has one dot, and must have one time.
+    // An upload that is completed through two nodes has one dot, so it must have one write time too.
     for node in [1, 2] {
         put_done(finish(&mut cluster, node, &key("k"), upload));
         let value = told(&mut cluster, 0).remove(0);

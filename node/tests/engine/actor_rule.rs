@@ -29,16 +29,16 @@ use crate::orders::{Act, Answer, Orders, Scope, Seen, World, visit};
 
 const WRITES: usize = 2;
 
-/// What goes wrong once, at any moment.
+/// A fault that occurs once, at any moment.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fault {
-    /// The victim crashes and starts again with what it had synced.
+    /// The victim crashes, and restarts with only its synced data.
     Crash,
     /// The victim loses its record.
     Loss,
 }
 
-/// One thing that may happen next. Nodes are named by their place: the owners in preference order, then the fallback.
+/// A possible next event. A `place` is an index into the preference list: the owners, then the fallback.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     Put {
@@ -51,34 +51,34 @@ pub(crate) enum Step {
     OwnersMeet,
     /// The fallback reaches the owners again.
     OwnersReturn,
-    /// The fallback loses sight of the owners once more.
+    /// The fallback disconnects from the owners again.
     OwnersLeave,
 }
 
-/// What a write is to an observer outside.
+/// The checker's model of a write.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Shadow {
-    /// By place, by whether it is the second one there, and by what it replaces.
+    /// The request number. It encodes the place, whether this is the second write there, and the replace mode.
     request: usize,
     dot: Dot,
-    /// The writes that it knowingly replaced, and theirs: a bit for each request.
+    /// The writes that this one replaced, transitively, as a bitset of request numbers.
     past: u16,
 }
 
-/// The number of the old version, which nobody asks for any more.
+/// The request number that stands for the initial version. No client sends it.
 const OLD: usize = 3 * WRITES * 2;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Course {
-    /// The writes and the old version by their requests, so that it is the same who came first where neither knew the other.
+    /// The writes and the initial version, sorted by request number so that the order of concurrent writes does not affect the state.
     shadows: Vec<Shadow>,
-    /// What may still go wrong.
+    /// The fault, until it has occurred.
     fault: Option<Fault>,
-    /// How often the fallback has got the owners back, and lost them again.
+    /// How often the fallback has connected to or disconnected from the owners.
     returns: u8,
 }
 
-/// What a verdict depends on: the sets that the nodes hold, the writes, and the requests that were acknowledged.
+/// The cache key of a verdict: the nodes' version sets, the writes, and the acknowledged requests.
 type Situation = (Vec<(usize, usize)>, Vec<Shadow>, Vec<usize>);
 
 struct Minting {
@@ -86,7 +86,7 @@ struct Minting {
     owners: usize,
     operations: Vec<OperationId>,
     victim: usize,
-    /// Whether one lost copy may be the only one.
+    /// The lost record may be a write's only copy, so durability is not checked.
     spares_copies: bool,
     judged: BTreeMap<Situation, Option<String>>,
 }
@@ -96,7 +96,7 @@ impl Minting {
         self.owners < self.nodes.len()
     }
 
-    /// The writes that a set holds, and their pasts.
+    /// The writes that a set contains or has replaced, as a bitset.
     fn known(&self, shadows: &[Shadow], set: &VersionSet) -> u16 {
         let holds = |shadow: &&Shadow| {
             let operation = self.operations[shadow.request];
@@ -120,13 +120,13 @@ impl Minting {
         world.notes.shadows.sort();
     }
 
-    /// Whether a place is like an earlier one where nobody has written, so that nothing new would come of a write there.
+    /// Whether an earlier, symmetric owner has had no write yet. A write at `place` would then only mirror a write there.
     fn has_idle_twin(&self, shadows: &[Shadow], place: usize) -> bool {
         let is_twin = |twin: usize| twin != self.victim && writes_at(shadows, twin) == 0;
         place != self.victim && place < self.owners && (0..place).any(is_twin)
     }
 
-    /// The fallback gets both owners back, or loses them.
+    /// Connects the fallback to both owners, or disconnects it.
     fn turn(&self, orders: &mut Orders, world: &mut World<Course>, act: fn(usize) -> Act) {
         let fallback = self.nodes[self.owners];
         for owner in &self.nodes[..self.owners] {
@@ -160,7 +160,7 @@ fn rise(other: usize) -> Act {
     Act::Rise { other, time: 0 }
 }
 
-/// Writes that clients asked for at a place.
+/// The number of writes sent to a place.
 fn writes_at(shadows: &[Shadow], place: usize) -> usize {
     shadows.iter().filter(|shadow| shadow.request / (2 * WRITES) == place).count()
 }
@@ -173,7 +173,7 @@ impl Scope for Minting {
         let mut steps = Vec::new();
         let Course { shadows, fault, returns } = &world.notes;
         if shadows.len() <= WRITES {
-            // A fallback that reaches an owner passes the write on.
+            // A fallback that can reach an owner would forward the write.
             let coordinates = |place: &usize| {
                 (*place < self.owners || returns % 2 == 0) && !self.has_idle_twin(shadows, *place)
             };
@@ -251,20 +251,19 @@ impl Scope for Minting {
     }
 }
 
-/// Who owns the key.
+/// The roles of the three nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Nodes {
-    /// All three.
+    /// Three owners.
     Owners,
-    /// Two; the third stands in for them.
+    /// Two owners and a fallback.
     WithFallback,
 }
 
-/// Visits every state that can be reached with one fault at any of the nodes. Says how many there are, or how the first violation
-/// came about.
+/// Visits every state that is reachable with one fault on any node. Returns the search statistics, or the trace of the first violation.
 pub(crate) fn explore(nodes: Nodes, fault: Fault, settings: &Settings) -> Result<Seen, String> {
     let mut all = Seen::default();
-    // The last owner is like the one before it, but for a fallback.
+    // Symmetric owners need only one victim. Without a fallback, the first owner is tested too, because it minted the initial version.
     let victims = if nodes == Nodes::Owners { [0, 1] } else { [0, 2] };
     for victim in victims {
         let seen = explore_victim(nodes, fault, victim, settings);
@@ -318,7 +317,7 @@ fn explore_victim(
     visit(&mut minting, &mut orders, world)
 }
 
-/// Prints how much was seen, and insists on as much.
+/// Runs the search, prints its statistics, and asserts that it visited more than `least` states.
 fn check(nodes: Nodes, fault: Fault, least: usize) {
     let seen = explore(nodes, fault, &Settings::default()).unwrap();
     println!("{nodes:?}, {fault:?}: {seen:?}");

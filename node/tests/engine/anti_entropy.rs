@@ -18,14 +18,14 @@ fn keys(count: usize) -> Vec<Key> {
     (0..count).map(|number| key(&format!("key{number}"))).collect()
 }
 
-/// Lets time pass in small steps: pauses and answers take turns.
+/// Advances time in small steps, so that timers and replies interleave.
 fn pass(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 50 {
         cluster.pass_ms(50);
     }
 }
 
-/// The sum of a figure over all nodes.
+/// The sum of a metric over all nodes.
 fn sum(cluster: &Cluster, figure: fn(&EngineStats) -> u64) -> u64 {
     cluster.nodes.iter().map(|node| figure(&node.engine.stats())).sum()
 }
@@ -45,7 +45,7 @@ fn are_equal(cluster: &mut Cluster, keys: &[Key]) -> bool {
     })
 }
 
-/// Whether any owner says that it has yet to compare what it holds with another.
+/// Whether any node reports partitions that it has yet to compare with a peer.
 fn is_uncompared(cluster: &Cluster) -> bool {
     let ids = || cluster.nodes.iter().map(|node| node.id);
     cluster.nodes.iter().any(|node| ids().any(|peer| node.engine.peer_stats(peer).uncompared))
@@ -134,7 +134,7 @@ fn writes_under_way_are_not_repaired_and_hold_no_exchange_up() {
     for round in 0..100 {
         let put = cluster.put_request(&keys[round % 8], &format!("{round}"), Replaces::Latest);
         cluster.ask(round % 3, kvorum_protocol::message::Request::Put(put));
-        // Half of the time the copies are still on their way when time passes.
+        // Time advances only in every second round, so the previous write is still in flight too.
         if round % 2 == 0 {
             cluster.pass_ms(150);
         }
@@ -186,7 +186,7 @@ fn an_equal_pair_says_one_thing_each_in_a_round() {
     let mut cluster = cluster(2);
     let keys = keys(40);
     keys.iter().for_each(|key| drop(cluster.put(0, key, "v", Replaces::Latest)));
-    // Trees are counted and a first round is over.
+    // Let the Merkle trees be built and the first exchange finish.
     pass(&mut cluster, 2 * EVERY_MS);
     let mut said = Vec::new();
     for _ in 0..EVERY_MS / 50 {

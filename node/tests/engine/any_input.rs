@@ -40,7 +40,7 @@ const INPUTS: u64 = 250;
 const RULES: [MergeRule; 4] =
     [MergeRule::Siblings, MergeRule::Counter, MergeRule::Set, MergeRule::LossyLww];
 
-/// SplitMix64, so that a seed means the same for ever.
+/// SplitMix64, implemented here so that a seed always gives the same sequence.
 struct Dice(u64);
 
 impl Dice {
@@ -65,7 +65,7 @@ impl Dice {
     }
 }
 
-/// Says which seed failed.
+/// Prints the seed if the test panics.
 struct Seed(u64);
 
 impl Drop for Seed {
@@ -88,9 +88,9 @@ struct World {
     /// Tokens that the engine has used towards peers.
     tokens: Vec<u64>,
     is_poisoned: bool,
-    /// Everybody has fallen silent: nothing is held for others any more.
+    /// The run is ending: all peers are down, and the store reports no more hints.
     is_ending: bool,
-    /// Everything that the engine wanted done.
+    /// A hash of all effects so far.
     effects: blake3::Hasher,
 }
 
@@ -216,7 +216,7 @@ impl World {
         self.dice.pick(&[Replaces::Latest, Replaces::Nothing, forged])
     }
 
-    /// What begins, ends or lists uploads, of which there may be none.
+    /// A request that begins, ends or lists uploads. The upload need not exist.
     fn upload_request(&mut self) -> Request {
         let (bucket, key, options) = (bucket(), self.key(), self.options());
         let upload = Actor(self.dice.below(3));
@@ -342,7 +342,7 @@ impl World {
         ])
     }
 
-    /// A set of plain values, states, stamped values and uploads, which need not be those of one rule: peers may send anything.
+    /// A random mix of plain values, CRDT states, timestamped values and uploads. It need not fit the merge rule: peers may send anything.
     fn set(&mut self) -> EncodedSet {
         let mut set = VersionSet::empty();
         for _ in 0..=self.dice.below(3) {
@@ -380,7 +380,7 @@ impl World {
         ])
     }
 
-    /// Something to be kept for an owner, which may be none, here or where it does not belong.
+    /// A request to store a hint. Its target need not be an owner, and its key may be misplaced.
     fn hold(&mut self, deadline_ms: u32) -> PeerMessage {
         let key = self.record().in_space(self.dice.pick(&[Space::Hinted, Space::Owned]));
         let (set, spare) = (self.set(), self.dice.one_in(2));
@@ -394,7 +394,7 @@ impl World {
         PeerMessage::Delivered { outcome, credit: self.dice.below(100) as u32 }
     }
 
-    /// A request or an answer of a peer, which may fit nothing that was asked.
+    /// A random reply to a read, which need not match any request.
     fn fetched(&mut self, reason: ReplicaRefusal) -> PeerMessage {
         let held = FetchOutcome::Held { set: self.set() };
         let digest = FetchOutcome::Digest { digest: self.set().digest() };
@@ -409,7 +409,7 @@ impl World {
         let tokens = self.tokens.clone();
         let token = self.dice.pick(&tokens);
         match self.message(token) {
-            // A second copy of a request that was heard has no effect.
+            // Use a fresh token, because duplicates of a forwarded request are ignored.
             message @ PeerMessage::Forward { .. } => {
                 PeerFrame { token: self.dice.next(), epoch: 0, message }
             }
@@ -417,7 +417,7 @@ impl World {
         }
     }
 
-    /// What belongs to no request.
+    /// A clock or prune message.
     fn aside(&mut self) -> PeerMessage {
         let wall_ms = self.now.wall_ms + self.dice.pick(&[0, 500, 5_000]);
         let (clock, ask) = (PeerMessage::Clock { wall_ms }, PeerMessage::AskClock);
@@ -536,7 +536,7 @@ impl World {
         PeerMessage::Reclaimed { answer: Box::new(answer) }
     }
 
-    /// Part of an exchange, which may be none that was begun.
+    /// A message of an anti-entropy exchange, which may never have been started.
     fn exchanged(&mut self) -> PeerMessage {
         let number = self.dice.below(9) as u32;
         if self.dice.one_in(3) {
@@ -804,14 +804,14 @@ impl World {
         }
     }
 
-    /// Everybody falls silent, the store answers what it was asked, and time runs out.
+    /// Takes all peers down, drains the store and lets all timers expire. Then checks that no request or machine is left.
     fn end(&mut self) {
         for node in (1..NODES as usize).map(node_id) {
             self.handle(Input::PeerDown { node });
         }
         self.is_ending = true;
         self.handle(Input::TaskPaused { kind: TaskKind::Reclaims, paused: true });
-        // Deliveries that nobody acknowledges are given up in a few rounds.
+        // Unacknowledged deliveries time out within a few iterations.
         for _ in 0..20 {
             while !self.store.is_empty() || !self.unsynced.is_empty() {
                 self.answer_of_the_store();
@@ -827,7 +827,7 @@ impl World {
     }
 }
 
-/// Whether a store would take the update for one that came before.
+/// Whether a store would recognise the update as a retry.
 fn knows(set: &VersionSet, operation: OperationId, change: &Change) -> bool {
     let is_mergeable = matches!(change, Change::Operation(_));
     set.find_operation(operation).is_some()
@@ -850,7 +850,7 @@ fn is_question(message: &PeerMessage) -> bool {
     )
 }
 
-/// What one history came to.
+/// The result of one run.
 #[derive(PartialEq, Eq, Debug)]
 struct Ran {
     requests: u64,

@@ -24,7 +24,7 @@ impl Scene {
         Scene { cluster, owners, non_owner }
     }
 
-    /// What the first owner's breaker says.
+    /// The non-owner's metrics for the first owner, including its breaker state.
     fn breaker(&self) -> PeerStats {
         let owner = self.cluster.nodes[self.owners[0]].id;
         self.cluster.nodes[self.non_owner].engine.peer_stats(owner)
@@ -34,7 +34,7 @@ impl Scene {
         self.cluster.nodes[self.non_owner].engine.stats().passed_over
     }
 
-    /// Asks for the key with three seconds to go, and tells who was asked first. Nothing is delivered yet.
+    /// Starts a get with a 3 s deadline, and returns its id and the node that it is forwarded to. No message is delivered yet.
     fn ask(&mut self) -> (u64, usize) {
         let mut get = self.cluster.get_request(&key("k"));
         get.options.deadline_ms = 3_000;
@@ -42,7 +42,7 @@ impl Scene {
         (request, self.cluster.in_flight.last().expect("it is passed on").to)
     }
 
-    /// Asks, and lets the one that was asked answer.
+    /// Runs a get to completion, and returns the node that it was forwarded to.
     fn read(&mut self) -> usize {
         let (request, asked) = self.ask();
         self.cluster.settle();
@@ -51,7 +51,7 @@ impl Scene {
         asked
     }
 
-    /// The first owner swallows as many reads as it takes, all of which another owner answers.
+    /// Opens the first owner's breaker by dropping the reads forwarded to it. Another owner answers them.
     fn open(&mut self) {
         self.cluster.cuts.push((self.non_owner, self.owners[0]));
         let reads: Vec<(u64, usize)> = (0..BREAKER_FAILURES).map(|_| self.ask()).collect();
@@ -130,7 +130,7 @@ fn a_read_that_the_others_lose_comes_to_an_owner_that_was_passed_over() {
     scene.open();
     scene.cluster.cuts = vec![(scene.non_owner, scene.owners[1])];
     scene.cluster.kill(scene.owners[2]);
-    // Its third of the time is over before the first owner is due for a probe.
+    // The second owner's third of the deadline ends before the first owner is due for a probe.
     let mut get = scene.cluster.get_request(&key("k"));
     get.options.deadline_ms = u32::try_from(BREAKER_FIRST_MS).expect("it is small");
     let request = scene.cluster.ask(scene.non_owner, Request::Get(get));
@@ -151,7 +151,7 @@ fn an_owner_whose_breaker_is_open_is_no_hedge() {
         scene.cluster.now.mono_ns = scene.cluster.now.after_ms(1);
         scene.cluster.settle();
     }
-    // The second owner is quick as a rule, and slow now: the third is asked, the first is not.
+    // The second owner is slower than usual. The hedged read goes to the third owner, not the first.
     let (request, _) = scene.ask();
     scene.cluster.in_flight.clear();
     scene.cluster.pass_ms(2);

@@ -28,7 +28,7 @@ use crate::cluster::{bucket, key, node_id, view_of};
 const UPLOAD: Actor = Actor(7);
 const PIECE: u32 = 1_000;
 
-/// Something under way between two nodes, or to a disk.
+/// A pending message or disk job.
 enum Flight {
     Frame { from: usize, to: usize, frame: BulkFrame },
     Disk { node: usize, job: u64, what: FragmentJob },
@@ -41,7 +41,7 @@ struct Node {
     is_up: bool,
     /// Receives messages but never replies.
     is_silent: bool,
-    /// What it has told its engine last.
+    /// The fragment counts that the node last reported to its engine.
     count: Option<FragmentCount>,
 }
 
@@ -53,19 +53,19 @@ struct Nodes {
     replies: BTreeMap<u64, Response>,
     /// The requests that were passed on to the engine.
     passed: Vec<Request>,
-    /// What the engine says that the key holds.
+    /// The key's values, as the mock engine reports them.
     held: Vec<GetValue>,
-    /// What it says of uploads that the key does not hold.
+    /// The mock engine's verdict on uploads that are not in `held`.
     verdict: Verdict,
     /// The upload whose parts are stored.
     upload: Actor,
     /// The node and upload of each reconstruction, in starting order.
     reconstructed: Vec<(usize, Actor)>,
-    /// How often one began to hand over fragments.
+    /// The number of fragment moves that were started.
     moved: usize,
     /// Moves are paused.
     is_paused: bool,
-    /// Questions that wait for that reason, with their nodes.
+    /// The upload lookups that wait because moves are paused, each with its node.
     postponed: Vec<(usize, u64)>,
     /// Fragments that were sealed.
     sealed: usize,
@@ -234,7 +234,7 @@ impl Nodes {
         }
     }
 
-    /// Starts a node again, on a disk that has kept what was synced.
+    /// Restarts a node with only its synced data.
     fn start(&mut self, node: usize) {
         let files = Arc::new(self.nodes[node].files.crash(node as u64));
         let held = open_fragments(&*files).unwrap();
@@ -303,7 +303,7 @@ impl Nodes {
         }
     }
 
-    /// Stores a part, each request through another node that is up.
+    /// Stores a part, rotating its requests over the running nodes.
     fn store(&mut self, number: u32, bytes: &Bytes) -> Result<Part, RequestError> {
         let up: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_up).collect();
         let place = self.place(up[0], number)?;
@@ -400,7 +400,7 @@ fn parts_of_every_length_are_read_back_whole_and_in_ranges() {
     }
 }
 
-/// The fragments of a part of one piece.
+/// The fragments of a part that consists of one piece.
 fn fragments(place: &PartPlace, bytes: &Bytes) -> Vec<PutFragment> {
     let (bucket, key, options) = (bucket(), key("k"), request_options());
     let (hash, place, bytes) = (ContentHash::of_piece(bytes), place.clone(), bytes.clone());
@@ -612,7 +612,7 @@ fn what_does_not_fit_is_refused_before_anybody_is_asked() {
 }
 
 impl Nodes {
-    /// The key holds these parts.
+    /// Makes the mock engine report a value with these parts.
     fn hold(&mut self, parts: &[Part]) {
         let large = Some(Manifest { parts: parts.to_vec() });
         let (dot, value, expires_at_ms) = (Dot::new(UPLOAD, 2), Bytes::new(), None);
@@ -628,7 +628,7 @@ impl Nodes {
         self.nodes.iter().map(of).collect()
     }
 
-    /// An empty disk takes the place of a node's.
+    /// Restarts a node with an empty disk.
     fn wipe(&mut self, node: usize) {
         self.kill(node);
         self.nodes[node].files = Arc::new(SimFiles::new());
@@ -737,7 +737,7 @@ fn a_resumed_upload_shares_the_parts_of_the_interrupted_one() {
     }
 }
 
-/// Orders the repair of the key, and says what its one value lacked.
+/// Repairs the key, and returns the report on its only value.
 fn repair(nodes: &mut Nodes, at: usize) -> RepairedValue {
     let target = RepairTarget::Key { bucket: bucket(), key: key("k") };
     let repair = Request::Repair(Repair { target, options: request_options() });
@@ -749,7 +749,7 @@ fn repair(nodes: &mut Nodes, at: usize) -> RepairedValue {
     }
 }
 
-/// Removes the files of some nodes, which do not notice.
+/// Removes the fragment files of these nodes without notifying their machines.
 fn remove_files(nodes: &mut Nodes, of: &[usize]) {
     for node in of {
         let names = open_fragments(&*nodes.nodes[*node].files).unwrap();
@@ -765,7 +765,7 @@ fn an_ordered_repair_tells_what_is_missing_and_brings_it_back_at_once() {
     let dot = Dot::new(UPLOAD, 2);
     let whole = RepairedValue { dot, parts: 2, lacking: 0, unreadable: 0, silent: Vec::new() };
     assert_eq!(repair(&mut nodes, 0), whole);
-    // No round is due for a while.
+    // Let the first maintenance round finish. The next is not due for a while.
     nodes.pass(MINUTES / 10, None);
     remove_files(&mut nodes, &[2, 4]);
     assert_eq!(repair(&mut nodes, 1), RepairedValue { lacking: 2, ..whole.clone() });

@@ -24,7 +24,7 @@ fn filled(owning: usize, doors: usize) -> (Cluster, Vec<Key>) {
     (cluster, keys)
 }
 
-/// The change ends, and every key is on its owners and nowhere else.
+/// Waits for the change to finish, and asserts that every key has `value` and is stored on exactly its owners.
 fn assert_ends_with(cluster: &mut Cluster, at: usize, keys: &[Key], value: &str) {
     cluster.pass_until(Cluster::rests);
     cluster.pass_ms(2_000);
@@ -212,7 +212,7 @@ fn bug_53_of_two_operators_at_once_one_wins_and_the_other_is_told() {
     assert_eq!(cluster.refusal(0, late), ChangeRefusal::Outdated);
 }
 
-/// Node 0 has a move chosen with node 1, and dies before anybody knows. Node 2 has heard nothing.
+/// Nodes 0 and 1 accept a layout change, so it is chosen. Node 0 dies before any node learns that. Node 2 receives no message.
 fn chosen_unknown(cluster: &mut Cluster) {
     let step = cluster.moving(0, &[0, 1, 2, 3]);
     let order = cluster.order_request(step);

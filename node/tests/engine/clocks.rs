@@ -13,7 +13,7 @@ const WRONG_MS: [i64; 4] = [HOUR_MS, -HOUR_MS, 24 * HOUR_MS, -24 * HOUR_MS];
 const ASK_EVERY_MS: u64 = 10_000;
 const TTL_MS: u64 = 600_000;
 
-/// Nodes that ask each other for their clocks.
+/// A cluster with clock polling enabled.
 fn cluster_of(nodes: usize, rule: MergeRule) -> Cluster {
     let settings = Settings::default();
     let engine = EngineOptions { ask_clock_every_ms: ASK_EVERY_MS, ..settings.engine };
@@ -22,7 +22,7 @@ fn cluster_of(nodes: usize, rule: MergeRule) -> Cluster {
     cluster
 }
 
-/// The first node's clock is set to so much more than it is.
+/// A cluster whose first node's clock is ahead by `wrong_ms`.
 fn with_wrong_clock(nodes: usize, wrong_ms: i64) -> Cluster {
     let mut cluster = cluster_of(nodes, MergeRule::Siblings);
     cluster.nodes[0].ahead_ms = wrong_ms;
@@ -54,7 +54,7 @@ fn listed(cluster: &mut Cluster, node: usize) -> usize {
     }
 }
 
-/// Whether each node shows all of the keys (true) or none of them (false), in reads and in lists.
+/// Asserts that gets and listings through every node return all of the keys if `is_shown`, and none otherwise.
 fn check_shown(cluster: &mut Cluster, keys: &[Key], is_shown: bool, when: &str) {
     for node in 0..cluster.nodes.len() {
         for key in keys {
@@ -153,7 +153,7 @@ fn where_the_last_write_wins_a_wrong_clock_neither_refuses_nor_wins() {
 
 #[test]
 fn a_put_that_one_owner_refuses_for_its_clock_goes_to_another() {
-    // It has heard no other clock yet.
+    // Clock polling is off, so the owner cannot correct its timestamp.
     let settings = Settings { rule: MergeRule::LossyLww, ..Settings::default() };
     let mut cluster = Cluster::with(4, settings);
     let key = key("k");
@@ -168,7 +168,7 @@ fn a_put_that_one_owner_refuses_for_its_clock_goes_to_another() {
 fn the_node_whose_clock_is_wrong_is_named_by_all_until_it_is_set_right() {
     for wrong_ms in WRONG_MS {
         let mut cluster = with_wrong_clock(4, wrong_ms);
-        // What each node says of itself and of the others.
+        // The clock error that each node reports for itself and for each peer.
         let told = |cluster: &Cluster| -> Vec<Vec<i64>> {
             let of = |node: usize, other: usize| match node == other {
                 true => cluster.nodes[node].engine.stats().clock_off_ms,

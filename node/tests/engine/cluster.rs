@@ -24,24 +24,24 @@ use kvorum_store::ShardOptions;
 
 use crate::disk::Disk;
 
-/// What every node of a cluster is made with.
+/// The configuration that all nodes of a test cluster share.
 #[derive(Clone)]
 pub(crate) struct Settings {
     pub(crate) engine: EngineOptions,
     pub(crate) store: ShardOptions,
-    /// The merge rule of the one bucket, and how long its values live.
+    /// The merge rule and TTL of the only bucket.
     pub(crate) rule: MergeRule,
     pub(crate) ttl_ms: Option<u64>,
-    /// Owners of each partition.
+    /// The replication factor.
     pub(crate) owners: u8,
     pub(crate) partitions: u32,
-    /// How many of the nodes, the last ones, the first layout does not name.
+    /// The number of gateway nodes. They are the last nodes, and are not in the initial layout.
     pub(crate) doors: usize,
 }
 
 impl Default for Settings {
     fn default() -> Settings {
-        // Time stands still unless a test lets it pass, so nothing may wait for its turn.
+        // Time advances only when a test advances it, so background work must not be throttled.
         let engine = EngineOptions { pace: PaceOptions::unfelt(), ..EngineOptions::default() };
         let store = ShardOptions::small();
         let rule = MergeRule::Siblings;
@@ -69,10 +69,10 @@ pub(crate) struct Node {
     pub(crate) holds_syncs: bool,
     /// How far its wall clock is ahead.
     pub(crate) ahead_ms: i64,
-    /// What is on its disk about epochs, and what is written with the next sync.
+    /// The durable epoch state, and the pending one that the next sync writes.
     pub(crate) kept: Kept,
     pub(crate) keeping: Option<Arc<Kept>>,
-    /// What it says of its fragments when it adopts an epoch.
+    /// The fragment count that the node reports when it adopts an epoch or restarts.
     pub(crate) fragments: u64,
     run: u64,
 }
@@ -87,7 +87,7 @@ pub(crate) struct Cluster {
     pub(crate) view: Arc<ClusterView>,
     settings: Settings,
     replies: BTreeMap<u64, Response>,
-    /// What became of uploads, by the numbers of the questions.
+    /// The results of upload lookups, by query number.
     pub(crate) verdicts: BTreeMap<u64, Verdict>,
     next_request: u64,
     next_operation: u128,
@@ -197,7 +197,7 @@ impl Cluster {
         cluster
     }
 
-    /// A put at the first owner of a key all of whose owners hold their syncs, and the owners: nothing has settled yet.
+    /// Suspends syncing on all owners, and sends a put to the first. Returns the put, its request id and the owners.
     pub(crate) fn put_unsynced(&mut self, key: &Key, value: &str) -> (Put, u64, Vec<usize>) {
         let owners = self.owners(key);
         for owner in &owners {
@@ -209,7 +209,6 @@ impl Cluster {
         (put, request, owners)
     }
 
-    /// The record of a key.
     pub(crate) fn record(&self, key: &Key) -> RecordKey {
         RecordKey::new(ClassId::default(), self.view.layout().partitions(), bucket(), key.clone())
     }
@@ -228,7 +227,7 @@ impl Cluster {
         preference.fallbacks().map(|id| self.index_of(id)).collect()
     }
 
-    /// Keys that each node holds for owners that were away, all together.
+    /// The total number of hints on all nodes.
     pub(crate) fn hints(&self) -> usize {
         self.nodes.iter().map(|node| node.disk.hints()).sum()
     }
@@ -248,7 +247,7 @@ impl Cluster {
         OperationId(self.next_operation << 64 | 1)
     }
 
-    /// Gives one node one input, and carries out what it wants, except that messages wait in the air and syncs in the disk.
+    /// Gives a node one input and executes its effects. Messages stay in flight, and writes stay unsynced.
     pub(crate) fn tell(&mut self, node: usize, input: Input) {
         let now = self.now_at(node);
         self.nodes[node].engine.handle(now, input);
@@ -295,7 +294,7 @@ impl Cluster {
         }
     }
 
-    /// A client asks a node; nothing is delivered yet.
+    /// Sends a client request to a node and returns its id. No peer message is delivered yet.
     pub(crate) fn ask(&mut self, node: usize, request: Request) -> u64 {
         self.next_request += 1;
         let request_id = self.next_request;
@@ -303,12 +302,11 @@ impl Cluster {
         request_id
     }
 
-    /// What a request was answered, if it was.
     pub(crate) fn reply(&self, request_id: u64) -> Option<&Response> {
         self.replies.get(&request_id)
     }
 
-    /// What has been answered since this was last asked, by request.
+    /// Removes and returns all replies so far, by request id.
     pub(crate) fn take_replies(&mut self) -> BTreeMap<u64, Response> {
         std::mem::take(&mut self.replies)
     }
@@ -340,7 +338,7 @@ impl Cluster {
         }
     }
 
-    /// Delivers and syncs until nothing moves. Time stands still.
+    /// Delivers messages and syncs disks until no message is in flight. Time does not advance.
     pub(crate) fn settle(&mut self) {
         loop {
             self.sync_all();
@@ -351,13 +349,13 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass and rings every alarm on the way, until nothing moves.
+    /// Advances time, fires the timers that are due, and settles.
     pub(crate) fn pass_ms(&mut self, ms: u64) {
         self.wait_ms(ms);
         self.settle();
     }
 
-    /// Lets time pass and rings every alarm on the way.
+    /// Advances time in one jump and fires the timers that are due. No message is delivered.
     pub(crate) fn wait_ms(&mut self, ms: u64) {
         self.now = Now { mono_ns: self.now.after_ms(ms), wall_ms: self.now.wall_ms + ms };
         for node in 0..self.nodes.len() {
@@ -369,7 +367,7 @@ impl Cluster {
         }
     }
 
-    /// A node dies; the others notice, and what it had sent may still arrive.
+    /// Stops a node and notifies its peers. Messages that it has sent may still arrive.
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].up = false;
         self.in_flight.retain(|flight| flight.to != node);
@@ -392,7 +390,7 @@ impl Cluster {
         restarted.engine = engine.resume(restarted.kept.clone());
     }
 
-    /// A node loses its whole disk, and starts again with nothing.
+    /// Restarts a node with an empty disk.
     pub(crate) fn wipe(&mut self, node: usize) {
         self.kill(node);
         let wiped = &mut self.nodes[node];
@@ -401,7 +399,7 @@ impl Cluster {
         self.restart(node);
     }
 
-    /// A dead node starts again with what was durable.
+    /// Restarts a node from its durable state, and reconnects it to its peers.
     pub(crate) fn restart(&mut self, node: usize) {
         self.reboot(node);
         let (since, held) = (self.nodes[node].kept.epoch.since, self.nodes[node].fragments);
@@ -424,7 +422,7 @@ impl Cluster {
         self.nodes.iter().for_each(|node| node.disk.thaw());
     }
 
-    /// What each owner holds of a key, in preference order.
+    /// Each owner's record of a key, in preference order.
     pub(crate) fn holdings(&mut self, key: &Key) -> Vec<Option<VersionSet>> {
         let (record, owners) = (self.record(key), self.owners(key));
         owners.iter().map(|owner| self.nodes[*owner].disk.peek(&record)).collect()
@@ -500,7 +498,7 @@ impl Cluster {
     }
 }
 
-/// Tokens of one run of a node are not those of another.
+/// A distinct seed per node and run, so that tokens differ after a restart.
 fn seed(node: usize, run: u64) -> u64 {
     (node as u64) << 32 | run
 }

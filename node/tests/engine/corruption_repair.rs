@@ -12,7 +12,7 @@ fn pass(cluster: &mut Cluster, ms: u64) {
     }
 }
 
-/// Three nodes whose stores have put everything that was written on their disks, and forgotten it.
+/// Three nodes whose writes have been checkpointed and evicted from memory.
 fn rested(write: impl FnOnce(&mut Cluster)) -> Cluster {
     let mut cluster = Cluster::new(3);
     write(&mut cluster);
@@ -20,7 +20,7 @@ fn rested(write: impl FnOnce(&mut Cluster)) -> Cluster {
     cluster
 }
 
-/// A node dies, the record of a key rots on its disk, and it starts again.
+/// Stops a node, corrupts its record of the key on disk, and restarts it.
 fn rot(cluster: &mut Cluster, node: usize, key: &Key) {
     let record = cluster.record(key);
     cluster.kill(node);
@@ -94,7 +94,7 @@ fn corruption_repair_can_be_told_to_wait_and_says_how_far_it_is() {
 #[test]
 fn bug_38_what_takes_the_place_of_a_damaged_record_hides_no_acknowledged_write() {
     let key = key("key");
-    // The newest version reached nodes 0 and 1, which acknowledged it, and rots at node 0.
+    // Only nodes 0 and 1 acknowledge the newest version. Then node 0's copy is corrupted.
     let mut cluster = rested(|cluster| {
         cluster.put(0, &key, "old", Replaces::Latest);
         cluster.cuts = vec![(0, 2), (1, 2), (2, 0), (2, 1)];

@@ -16,7 +16,7 @@ fn healthy() -> (Cluster, Vec<usize>, Key) {
     (cluster, owners, key)
 }
 
-/// The same, but the third owner missed the second write.
+/// Like `healthy`, but the third owner has missed a second write.
 fn one_behind() -> (Cluster, Vec<usize>, Key) {
     let (mut cluster, owners, key) = healthy();
     cluster.cuts.push((owners[0], owners[2]));
@@ -59,7 +59,7 @@ fn an_owner_that_differs_is_asked_for_its_record_and_repaired() {
         let get = cluster.get_request(&key);
         let request = cluster.ask(owners[coordinator], Request::Get(get));
         let (digests, whole) = deliver_all(&mut cluster);
-        // The owner that is behind agrees with nobody.
+        // The stale owner's digest matches neither of the others.
         assert_eq!((digests, whole), (2, if coordinator == 2 { 2 } else { 1 }));
         assert_eq!(values(&get_done(cluster.reply(request).unwrap().clone())), ["w"]);
         cluster.settle();

@@ -12,7 +12,7 @@ use kvorum_store::{
     StoreRefusal, StoreRequest, StoreWrite, Token, Upkeep, open,
 };
 
-/// Name what the test itself asks; the slots of an engine's tokens are far below.
+/// Tokens for the test's own requests. They cannot collide with an engine's tokens, whose slot numbers are far lower.
 const PEEK: Token = Token(u64::MAX);
 const FORGET: Token = Token(u64::MAX - 1);
 const SCRUB: Token = Token(u64::MAX - 2);
@@ -27,10 +27,10 @@ pub(crate) struct Disk {
     files: SimFiles,
     index: MemoryDisk,
     opened: Opened<SimFiles, MemoryIndex>,
-    /// What waits to be written and synced.
+    /// The batch that the next sync writes.
     commit: Option<CommitJob>,
     events: VecDeque<StoreEvent>,
-    /// What every key was when the disk was last synced; the test's own note.
+    /// The test's own copy of each record as of the last sync.
     synced: BTreeMap<RecordKey, Option<VersionSet>>,
     image: Option<(FilesMoment, IndexMoment)>,
     pub(crate) damaged: bool,
@@ -41,10 +41,10 @@ pub(crate) struct Disk {
     pub(crate) refuses_scans: bool,
     /// Records that cannot be read for now.
     pub(crate) unreadable: Vec<RecordKey>,
-    /// What is read is not told before this is false again and something else happens.
+    /// Holds back read results. They are released by the first store activity after this is reset.
     pub(crate) holds_reads: bool,
     held_reads: VecDeque<StoreEvent>,
-    /// How often it was told how much of its own work it may do.
+    /// How often the engine has set the compaction and scrub limits.
     pub(crate) upkeeps: usize,
 }
 
@@ -120,7 +120,7 @@ impl Disk {
         self.work();
     }
 
-    /// Does so much of its own work from now on.
+    /// Sets the compaction and scrub limits.
     pub(crate) fn keep_up(&mut self, now: Now, upkeep: Upkeep) {
         self.now = now;
         self.upkeeps += 1;
@@ -197,7 +197,7 @@ impl Disk {
         self.work();
     }
 
-    /// The power fails and the process starts again: what was not durable is gone, and a new run begins.
+    /// Simulates a power failure and a restart: unsynced data is lost, and a new run begins.
     pub(crate) fn crash(&mut self) {
         self.run += 1;
         let seed = seed(self.node, self.run);
@@ -237,18 +237,17 @@ impl Disk {
         assert!(self.files.flip(&name, u64::from(place.offset + place.length / 2), 1));
     }
 
-    /// Asks for a look at everything that is kept.
+    /// Starts a scrub of the whole store.
     pub(crate) fn scrub(&mut self) {
         self.opened.shard.submit(self.now, StoreRequest::Scrub { token: SCRUB });
         self.work();
     }
 
-    /// The store's statistics.
     pub(crate) fn stats(&self) -> ShardStats {
         self.opened.shard.stats()
     }
 
-    /// The store's answer to a question that the test asks by itself.
+    /// Runs one of the test's own requests, and returns the store's reply.
     fn answer(&mut self, question: StoreRequest) -> StoreEvent {
         self.opened.shard.submit(self.now, question);
         self.work();
@@ -257,7 +256,7 @@ impl Disk {
         self.events.remove(at).expect("just found")
     }
 
-    /// What a reader sees here.
+    /// Reads a record, including unsynced writes.
     pub(crate) fn peek(&mut self, key: &RecordKey) -> Option<VersionSet> {
         match self.answer(StoreRequest::Read { token: PEEK, key: key.clone() }) {
             StoreEvent::Read { result, .. } => {
@@ -267,7 +266,7 @@ impl Disk {
         }
     }
 
-    /// The whole record, with what only this node knows of it.
+    /// The full record, including its node-local metadata.
     pub(crate) fn record(&mut self, key: &RecordKey) -> Option<Arc<Record>> {
         match self.answer(StoreRequest::Inspect { token: PEEK, key: key.clone() }) {
             StoreEvent::Inspected { inspection, .. } => match inspection.found {
@@ -279,7 +278,7 @@ impl Disk {
         }
     }
 
-    /// What a crash would leave.
+    /// The record as it would be after a crash.
     pub(crate) fn peek_durable(&mut self, key: &RecordKey) -> Option<VersionSet> {
         match self.has_unsynced() {
             true => self.synced.get(key).cloned().flatten(),
@@ -294,7 +293,7 @@ impl Disk {
         keys.iter().map(|key| format!("{key:?} {:?}\n", held(key, self))).collect()
     }
 
-    /// Keys that are held here for owners that were away.
+    /// The number of keys with a hint here.
     pub(crate) fn hints(&self) -> usize {
         self.opened.shard.hint_stats().keys
     }
@@ -309,7 +308,7 @@ impl Disk {
         self.image = Some((self.files.moment(), self.index.moment()));
     }
 
-    /// Puts the files back to what they held when this copy was frozen.
+    /// Restores the files to the snapshot taken by `freeze`.
     pub(crate) fn thaw(&self) {
         let (files, index) = self.image.as_ref().expect("frozen before");
         self.files.return_to(files);
@@ -326,7 +325,7 @@ fn open_shard(
     open(Arc::new(files.clone()), index.clone(), options.clone(), seed).expect("the disk is whole")
 }
 
-/// Never the same for two openings.
+/// A distinct seed for each time that a store is opened.
 fn seed(node: u64, run: u64) -> u64 {
     node << 32 | run
 }

@@ -87,7 +87,7 @@ fn a_request_is_not_passed_on_for_ever() {
     let PeerMessage::Forward { hops, .. } = &mut flight.message else { panic!("{flight:?}") };
     assert_eq!(*hops, 1);
     *hops = kvorum_node::limits::MAX_HOPS;
-    // By a layout of its own, the sender took another node for an owner that is none.
+    // Simulate a sender with a different layout, which forwards to a node that is not an owner.
     flight.to = (0..5).find(|node| *node != non_owner && !owners.contains(node)).unwrap();
     let to = flight.to;
     cluster.in_flight.push(flight);
@@ -145,7 +145,7 @@ fn a_late_error_of_an_owner_given_up_does_not_end_a_read_that_another_has_in_han
     assert_eq!(values(&crate::cluster::get_done(cluster.reply(request).unwrap().clone())), ["v"]);
 }
 
-/// A node that owns no part of `k`, which has passed on enough reads to know how long the first owner takes: a millisecond.
+/// A cluster in which a non-owner of `k` has forwarded enough reads to learn the first owner's latency of 1 ms.
 fn used_to_quick_reads() -> (Cluster, Vec<usize>, usize) {
     let mut cluster = Cluster::new(5);
     let key = key("k");
@@ -157,7 +157,7 @@ fn used_to_quick_reads() -> (Cluster, Vec<usize>, usize) {
     (cluster, owners, non_owner)
 }
 
-/// Passes on a read whose messages take `ms` in the air, and settles.
+/// Runs a get through this node, with a network delay of `ms`.
 fn read_within_ms(cluster: &mut Cluster, non_owner: usize, ms: u64) {
     let get = cluster.get_request(&key("k"));
     let request = cluster.ask(non_owner, Request::Get(get));
@@ -250,7 +250,7 @@ fn when_all_owners_have_just_died_a_fallback_coordinates_before_anybody_is_decla
     let (owners, non_owner) = (cluster.owners(&key), cluster.non_owner(&key));
     let others = (0..5).filter(|node| !owners.contains(node));
     cluster.cuts.extend(others.flat_map(|node| owners.iter().map(move |owner| (node, *owner))));
-    // The client loses patience each time, and asks again.
+    // The client times out and retries repeatedly.
     let mut put = cluster.put_request(&key, "v", Replaces::Nothing);
     let mut answered = None;
     for _ in 0..10 {

@@ -58,7 +58,7 @@ fn a_get_answers_at_r_and_the_late_owner_is_repaired_after_the_answer() {
 #[test]
 fn a_coordinator_that_was_behind_has_what_its_read_returned_although_an_owner_stays_silent() {
     let (mut cluster, owners) = one_owner_behind();
-    // The owner between has died, and nobody has noticed yet.
+    // The second owner is unreachable, but has not been declared down.
     cluster.cuts.push((owners[2], owners[1]));
     let get = cluster.get_request(&key("k"));
     let request = cluster.ask(owners[2], Request::Get(get));
@@ -184,7 +184,7 @@ fn what_a_rebuilding_owner_holds_counts_for_no_strict_get() {
     cluster.nodes[owners[1]].disk.refilling = true;
     let mut get = cluster.get_request(&key);
     get.options.strict = true;
-    // It may hold a write that came after the loss, and lack one that was acknowledged before.
+    // The rebuilding owner may have a write from after its data loss, and lack one that was acknowledged before.
     let answer = error(cluster.call(owners[0], Request::Get(get.clone())));
     assert!(matches!(answer, RequestError::Unavailable { needed: 2, got: 1, .. }), "{answer:?}");
     cluster.restart(owners[2]);
@@ -203,7 +203,7 @@ fn a_strict_get_that_hears_more_after_it_confirmed_repairs_once_and_ends() {
     cluster.cuts.clear();
     let mut get = cluster.get_request(&key);
     (get.options.strict, get.options.r) = (true, Some(1));
-    // The coordinator is behind and has its own answer first; one owner's answer is lost, so the get stays open.
+    // The stale coordinator reads its own record first. The read request to one owner is lost, so the get keeps running.
     let request = cluster.ask(owners[2], Request::Get(get));
     cluster.in_flight.retain(|flight| {
         flight.to != owners[1] || !matches!(flight.message, PeerMessage::Fetch { .. })
@@ -294,7 +294,7 @@ fn an_expired_value_reads_as_deleted_and_is_not_gone() {
 fn a_value_lives_as_long_as_its_put_says_and_else_as_long_as_its_bucket_does() {
     let settings = Settings { ttl_ms: Some(5_000), ..Settings::default() };
     let mut cluster = Cluster::with(3, settings);
-    // A coordinator's own clock counts, however wrong it is: here one that is an hour ahead.
+    // Without clock polling, a coordinator uses its own clock even if it is wrong. This one is an hour ahead.
     let key = key("k");
     let owner = cluster.owners(&key)[0];
     cluster.nodes[owner].ahead_ms = 3_600_000;
@@ -323,7 +323,7 @@ fn an_r_above_the_number_of_owners_is_unavailable_and_not_damage() {
 #[test]
 fn what_a_get_finds_out_only_at_its_deadline_is_repaired_all_the_same() {
     let (mut cluster, owners) = one_owner_behind();
-    // Nothing else is heard in time, so the coordinator, which lacks the record, learns of it just before the end.
+    // The first owner never gets the read request, so the get misses R = 3 and starts read repair only at its deadline.
     cluster.cuts.push((owners[2], owners[0]));
     let mut get = cluster.get_request(&key("k"));
     get.options.r = Some(3);
@@ -362,7 +362,7 @@ fn a_strict_not_found_is_complete_by_the_buckets_w_and_not_by_what_the_get_names
     let mut cluster = Cluster::new(3);
     let key = key("k");
     let owners = cluster.owners(&key);
-    // Two owners hold the write; the get hears the third, and takes every write for one that three acknowledged.
+    // Two owners have the write, and the get reads only the third. Its own W = 3 must not make "not found" certain.
     cluster.kill(owners[2]);
     cluster.put(owners[0], &key, "v", Replaces::Latest);
     cluster.restart(owners[2]);

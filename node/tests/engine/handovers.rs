@@ -7,7 +7,7 @@ use kvorum_protocol::{Key, Replaces};
 
 use crate::cluster::{Cluster, Flight, get_done, key, put_done, values};
 
-/// Six nodes of which three hold a write for the owners, which are back and have not been given it.
+/// Six nodes. Three fallbacks store a write as hints. The owners are back, but hinted handoff is paused.
 struct Held {
     cluster: Cluster,
     key: Key,
@@ -33,8 +33,8 @@ fn held() -> Held {
 }
 
 impl Held {
-    /// Asks the first owner. When its questions to fallbacks are on their way, and all owners have answered, everything is handed
-    /// over; only then do the questions arrive.
+    /// Sends a request to the first owner. Its reads of the fallbacks are delayed until all owners have replied and all hints have been
+    /// delivered.
     fn ask_across_a_handover(&mut self, request: Request) -> u64 {
         let Held { cluster, owners, fallbacks, .. } = self;
         let request = cluster.ask(owners[0], request);

@@ -273,13 +273,13 @@ fn a_retry_finds_what_its_first_attempt_left_with_another_fallback() {
     assert_eq!(values(&cluster.get(owners[0], &key)), ["v"]);
 }
 
-/// Keys that this node owns, of those that the named one does not coordinate.
+/// The first `count` keys that `owner` owns.
 fn keys_of(cluster: &Cluster, owner: usize, count: usize) -> Vec<Key> {
     let keys = (0..1_000).map(|number| key(&format!("k{number}")));
     keys.filter(|key| cluster.owners(key).contains(&owner)).take(count).collect()
 }
 
-/// Leaves a hint of each key for an owner that is away.
+/// Writes each key while `owner` is down, which leaves one hint per key.
 fn leave_hints(cluster: &mut Cluster, owner: usize, keys: &[Key]) {
     for key in keys {
         let asked = cluster.owners(key).into_iter().find(|other| *other != owner).unwrap();
@@ -288,7 +288,7 @@ fn leave_hints(cluster: &mut Cluster, owner: usize, keys: &[Key]) {
     assert_eq!(cluster.hints(), keys.len());
 }
 
-/// Hints that neither room nor age ends.
+/// Store options under which no hint is dropped for lack of space or for its age.
 fn roomy() -> ShardOptions {
     ShardOptions { spare_bytes: 1 << 20, spare_ms: 1 << 30, ..ShardOptions::small() }
 }
@@ -315,7 +315,7 @@ fn bug_21_a_record_that_cannot_be_read_stays_and_stops_no_other() {
     }
     assert_eq!(cluster.hints(), 1, "it is kept, however often it could not be read");
 
-    // What comes now does not wait for the long rest.
+    // A new hint does not wait for the unreadable hint's long backoff.
     cluster.kill(away);
     let late = keys_of(&cluster, away, 21).pop().unwrap();
     let asked = cluster.owners(&late).into_iter().find(|other| *other != away).unwrap();
@@ -344,12 +344,12 @@ fn an_owner_that_takes_nothing_is_sent_one_record_at_a_time_and_continues_where_
         for _ in 0..8 {
             cluster.pass_ms(30_000);
         }
-        // Each of the others tries once at first, and then once after each rest.
+        // Each of the other five nodes tries once at first, and then once after each backoff.
         let tries = undelivered(&cluster);
         assert!((9..=5 * 10).contains(&tries), "{refusal:?}: {tries}");
         assert_eq!(cluster.hints(), keys.len());
 
-        // Another hint is no reason to try sooner.
+        // A new hint does not shorten the backoff.
         cluster.cuts = (0..6).map(|from| (from, away)).collect();
         let asked = cluster.owners(&keys[0]).into_iter().find(|other| *other != away).unwrap();
         let put = cluster.put_request(&keys[0], "w", Replaces::Latest);
@@ -374,7 +374,7 @@ fn an_owner_that_takes_nothing_is_sent_one_record_at_a_time_and_continues_where_
 fn what_a_fallback_coordinates_is_seen_off_to_owners_that_were_never_away() {
     let (mut cluster, key, owners, fallbacks) = six();
     let put = cluster.put_request(&key, "v", Replaces::Latest);
-    // A request that was passed on as often as it may be is not passed on again.
+    // A request at the hop limit is not forwarded again, so the fallback coordinates it.
     let message = PeerMessage::Forward {
         hops: kvorum_node::limits::MAX_HOPS,
         request: Box::new(Request::Put(put)),

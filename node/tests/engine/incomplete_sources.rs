@@ -63,7 +63,7 @@ fn is_rebuilt(cluster: &Cluster, node: usize) -> bool {
 #[derive(Clone, Copy, PartialEq)]
 enum Loss {
     Declared,
-    /// The reader resumes from its bookmark afterwards.
+    /// The reader then restarts with a saved checkpoint.
     DeclaredDuringRestart,
     Wiped,
 }
@@ -81,7 +81,7 @@ fn copy(planted: Option<Planted>, loss: Loss) -> bool {
     link(&mut cluster, (0, 1), true);
     cluster.pass_until(|cluster| is_rebuilt(cluster, 0));
     assert_eq!(cluster.holders(&key), [0, 1]);
-    // Node 0 votes again when an epoch names its new store.
+    // Node 0's vote counts again once an epoch records its new store id.
     cluster
         .pass_until(|cluster| cluster.epoch(2).stores[&node_id(0)] == cluster.nodes[0].kept.store);
     if loss == Loss::Wiped {
@@ -94,7 +94,7 @@ fn copy(planted: Option<Planted>, loss: Loss) -> bool {
         cluster.order(2, losing(&[1], false));
     }
     if loss == Loss::DeclaredDuringRestart {
-        // The new epoch reaches the disk, and the process dies before it acts by it.
+        // The new epoch reaches the disk, and the process dies before adopting it.
         let node = &mut cluster.nodes[3];
         node.kept = node.keeping.as_deref().expect("it writes the epoch").clone();
         node.holds_syncs = false;
@@ -122,7 +122,7 @@ fn two_rebuilds(planted: Option<Planted>) -> bool {
     link(&mut cluster, (0, 2), false);
     cluster.pass_until(|cluster| is_rebuilt(cluster, 1));
     assert_eq!(cluster.holders(&key), [1, 2]);
-    // Node 1 votes again when an epoch names its new store.
+    // Node 1's vote counts again once an epoch records its new store id.
     cluster.pass_until(|cluster| {
         cluster.epoch(3).stores.get(&node_id(1)) == Some(&cluster.nodes[1].kept.store)
     });

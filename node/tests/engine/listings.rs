@@ -45,7 +45,7 @@ fn a_page_is_whole_although_an_owner_says_nothing() {
     }
     let list = page(&mut cluster);
     let request = cluster.ask(0, Request::List(list));
-    // One of those that are asked hangs, and nobody has noticed yet.
+    // One of the scanned owners stops replying, but is not declared down.
     cluster.cuts.push((cluster.in_flight[0].to, 0));
     cluster.settle();
     assert_eq!(cluster.reply(request), None);

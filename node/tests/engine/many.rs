@@ -106,7 +106,7 @@ fn a_listing_continues_over_other_owners_when_a_node_dies_in_the_middle() {
 #[test]
 fn a_listing_continues_over_other_owners_when_a_node_dies_between_two_of_its_pages() {
     let (mut cluster, all) = filled();
-    // Only runs of tombstones make one answer need several pages of a node.
+    // A listing needs several pages from one node only if there are long runs of tombstones.
     for name in &all[..59] {
         let owner = cluster.owners(&key(name))[0];
         cluster.delete(owner, &key(name), Replaces::Latest);

@@ -34,7 +34,7 @@ fn update_done(response: Response) -> UpdateDone {
     }
 }
 
-/// What all owners hold together.
+/// Reads the merged value from all three owners.
 fn merged(cluster: &mut Cluster, node: usize) -> MergedDone {
     let mut get = cluster.get_request(&key("k"));
     get.options.r = Some(3);
@@ -93,7 +93,7 @@ fn bug_61_an_increment_retried_on_another_branch_counts_once_and_loses_nothing()
     cluster.pass_ms(20_000);
     let failed = error(cluster.reply(request).unwrap().clone());
     assert!(matches!(failed, RequestError::AppliedBelowW { got: 1, .. }), "{failed:?}");
-    // The first owner cannot be asked, and the other two never heard of it.
+    // The first owner is unreachable, and the other two never received the first attempt.
     let again = cluster.ask(owners[1], retry(first));
     cluster.settle();
     cluster.pass_ms(5_000);
@@ -116,7 +116,7 @@ fn bug_56_a_retry_at_another_owner_of_an_increment_that_was_built_upon_counts_on
     for _ in 0..30 {
         update(&mut cluster, owners[0], increment(1));
     }
-    // Far more writes than a version remembers ids of; the counter remembers them itself.
+    // A version remembers far fewer operation ids than this, but the counter's state has its own list.
     let done = update_done(cluster.call(owners[1], retry(first.clone())));
     assert_eq!((done.value, done.retry_checked), (counter(31), true));
     cluster.kill(owners[0]);
@@ -151,7 +151,7 @@ fn an_add_wins_against_a_remove_that_did_not_see_it() {
     cluster.cuts.extend([(owners[0], owners[1]), (owners[1], owners[0])]);
     let elements = vec![Bytes::from_static(b"tea"), Bytes::from_static(b"milk")];
     update(&mut cluster, owners[0], Operation::Remove { elements });
-    // The third owner heard of the remove, the second one did not.
+    // The remove has reached the third owner, but not the second.
     let request = update_request(&mut cluster, add("tea"));
     cluster.cuts.extend([(owners[1], owners[2]), (owners[2], owners[1])]);
     let request = cluster.ask(owners[1], Request::Update(request));
@@ -317,7 +317,7 @@ fn concurrent_states_are_one_key_in_a_listing_and_one_value_in_a_batch() {
 #[test]
 fn a_coordinator_whose_clock_is_no_majoritys_refuses_to_stamp_and_writes_nothing() {
     let (mut cluster, owners) = cluster_of(MergeRule::LossyLww);
-    // No two agree, so that no other owner takes it either.
+    // No two clocks agree, so the other owners refuse the forwarded write too.
     cluster.nodes[owners[0]].ahead_ms = 3_600_000;
     cluster.nodes[owners[1]].ahead_ms = 7_200_000;
     let before = cluster.state_hash();
@@ -382,7 +382,7 @@ fn without_a_majority_to_compare_clocks_with_nothing_is_stamped() {
     assert_eq!(cluster.holdings(&key("k")), [None, None, None]);
 }
 
-/// Asks the first owner, whose clock is ahead, to put; the questions about the time are on their way.
+/// Sends a put to the first owner, whose clock is ahead by `ahead_ms`. Its clock polls are left in flight.
 fn asked_with_clock_ahead(ahead_ms: i64) -> (Cluster, Vec<usize>, u64) {
     let (mut cluster, owners) = cluster_of(MergeRule::LossyLww);
     cluster.nodes[owners[0]].ahead_ms = ahead_ms;
@@ -427,7 +427,7 @@ fn an_answer_that_took_longer_than_clocks_may_differ_does_not_count() {
     let failed = error(cluster.reply(request).unwrap().clone());
     assert!(matches!(failed, RequestError::Unavailable { needed: 2, got: 1, .. }), "{failed:?}");
     assert_eq!(cluster.nodes[owners[0]].engine.stats().clocks_refused, 0);
-    // The sooner one counts: the others' clocks have come nearer to the stamp, and are 900 ms away.
+    // A reply after 600 ms counts. By then the other clocks are only 900 ms behind the timestamp.
     let (mut cluster, _, request) = asked_with_clock_ahead(1_500);
     let late = std::mem::take(&mut cluster.in_flight);
     cluster.pass_ms(600);
@@ -505,7 +505,7 @@ fn a_majority_of_owners_and_fallbacks_together_stamps_where_two_owners_are_away(
         let (mut cluster, owners, fallbacks) = cluster_with_fallbacks(nodes);
         owners[1..].iter().for_each(|owner| cluster.kill(*owner));
         put_done(stamped_by(&mut cluster, owners[0]));
-        // One of those that are left is wrong: the rest are no majority of all.
+        // With one wrong clock among the running nodes, the correct ones are no longer a majority of all owners and fallbacks.
         cluster.nodes[fallbacks[0]].ahead_ms = 3_600_000;
         assert!(matches!(
             error(stamped_by(&mut cluster, owners[0])),

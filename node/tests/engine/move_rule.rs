@@ -26,10 +26,10 @@ use crate::operator::losing;
 
 const NODES: usize = 4;
 
-/// Milliseconds in which nothing can happen, after which delayed messages arrive.
+/// Delayed messages arrive after the cluster has been otherwise idle for this long.
 const DELAY_MS: u64 = 1_500;
 
-/// What the node is that is replaced.
+/// The state of the node that is replaced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Replaced {
     Alive,
@@ -40,20 +40,20 @@ pub(crate) enum Replaced {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
-    /// What is on its way to a node, and what follows, is delayed.
+    /// All messages to this node are delayed.
     Deafness(usize),
-    /// The same of what the first voter says to a node: it learns of epochs from the others, or late.
+    /// Messages from the first voter to this node are delayed, so it learns of epochs late or from other nodes.
     Lag(usize),
     Crash(usize),
     Wipe(usize),
-    /// Everything that is on its way is lost.
+    /// All messages in flight are lost.
     Loss,
-    /// An operator at this node cancels.
+    /// An operator cancels the change through this node.
     Cancel(usize),
 }
 
 impl Fault {
-    /// All that leave a copy of the value, and a majority of the voters.
+    /// All faults that leave a copy of the value and a majority of the voters.
     fn all(replaced: Replaced) -> Vec<Fault> {
         let is_alive = replaced == Replaced::Alive;
         let mut all = vec![Fault::Loss, Fault::Cancel(1), Fault::Cancel(3)];
@@ -69,22 +69,22 @@ impl Fault {
 /// Explores other continuations of a run.
 type Branch<'a> = &'a mut dyn FnMut(&Course) -> Result<(), String>;
 
-/// One course of events.
+/// One run of the layout change.
 #[derive(Clone)]
 struct Course {
     cluster: Cluster,
     key: Key,
-    /// The fault that delays messages, and for how long nothing has happened.
+    /// The fault that delays messages, and the idle milliseconds since it began.
     delay: Option<(Fault, u64)>,
     chosen: BTreeMap<u64, Arc<Epoch>>,
     /// The write, until it is answered.
     write: Option<u64>,
     reads: Vec<u64>,
-    /// What a strict read has to show.
+    /// The value that a strict read must return.
     acknowledged: &'static str,
     /// The node that started the write under the initial layout, although it knew of the switch before it was wiped.
     forgetful: Option<usize>,
-    /// The nodes that have known of the switch.
+    /// The nodes that have ever adopted an epoch after the copy phase.
     switched: BTreeSet<usize>,
 }
 
@@ -130,7 +130,7 @@ impl Course {
         self.read();
     }
 
-    /// Whether a fault would do more harm than any system could bear. A single copy is wiped only while the old owner still serves.
+    /// Whether no system could survive this fault. With a single replica, a wipe is allowed only while the old owner still serves.
     fn is_too_much(&self, fault: Fault, replaced: Replaced) -> bool {
         let has_switched = (0..NODES).any(|node| self.cluster.epoch(node).since > 1);
         replaced == Replaced::Alone && matches!(fault, Fault::Wipe(_)) && has_switched
@@ -139,7 +139,7 @@ impl Course {
     fn write(&mut self, node: usize) {
         let mut put = self.cluster.put_request(&self.key, "new", Replaces::Latest);
         put.options.strict = true;
-        // Reads that began before may show either.
+        // Reads that are already running may return either value.
         self.reads.clear();
         let has_forgotten = self.switched.contains(&node) && self.cluster.epoch(node).since <= 1;
         self.forgetful = has_forgotten.then_some(node);
@@ -166,7 +166,7 @@ impl Course {
         }
     }
 
-    /// One thing happens: a message arrives, else a disk syncs, else time passes.
+    /// Delivers one message. If there is none, syncs one disk. If there is none either, advances time.
     fn step(&mut self) -> Result<(), String> {
         let flight = self.cluster.in_flight.iter().position(|flight| !self.is_delayed(flight));
         let unsynced = self.running().into_iter().find(|node| {
@@ -224,7 +224,7 @@ impl Course {
         is_quiet && !is_voting && !is_asked && self.cluster.rests()
     }
 
-    /// What tells one moment from the next.
+    /// The per-node state whose changes define the moments.
     fn state(&mut self) -> Vec<(u64, bool, bool, bool, bool)> {
         let holders = self.cluster.holders(&self.key);
         let state = |node: usize| {
@@ -276,7 +276,7 @@ impl Course {
     }
 }
 
-/// Says how many courses there are, or how the first violation came about.
+/// Returns the number of runs explored, or a description of the first violation.
 pub(crate) fn explore(replaced: Replaced, planted: Option<Planted>) -> Result<usize, String> {
     #[expect(clippy::disallowed_methods, reason = "a test is given no arguments")]
     let is_whole = std::env::var_os("KVORUM_WHOLE_SCOPE").is_some();

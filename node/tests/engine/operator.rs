@@ -13,12 +13,12 @@ use kvorum_ring::{Layout, LayoutInput, Member};
 use crate::cluster::{Cluster, error, node_id};
 
 impl Cluster {
-    /// The epoch that a node acts by.
+    /// The epoch that a node has adopted.
     pub(crate) fn epoch(&self, node: usize) -> Arc<Epoch> {
         self.nodes[node].engine.epoch().clone()
     }
 
-    /// The move to a layout of these nodes, as it is planned at a node.
+    /// The command that changes to a layout of `members`, planned from the epoch of node `at`.
     pub(crate) fn moving(&self, at: usize, members: &[usize]) -> ChangeStep {
         let epoch = self.epoch(at);
         let input = LayoutInput {
@@ -37,14 +37,14 @@ impl Cluster {
         Request::Change(ChangeAsk { step, options })
     }
 
-    /// Orders a step, which succeeds.
+    /// Sends a command and asserts that it succeeds.
     pub(crate) fn order(&mut self, at: usize, step: ChangeStep) {
         let request = self.order_request(step);
         let response = self.await_reply(at, request);
         assert!(matches!(response, Response::Done(_)), "{response:?}");
     }
 
-    /// Orders a step, which is refused.
+    /// Sends a command that must be refused, and returns the reason.
     pub(crate) fn refusal(&mut self, at: usize, step: ChangeStep) -> ChangeRefusal {
         let request = self.order_request(step);
         match error(self.await_reply(at, request)) {
@@ -74,7 +74,7 @@ impl Cluster {
         self.reply(request).unwrap().clone()
     }
 
-    /// Lets time pass until something holds, for a minute at most.
+    /// Advances time until the condition holds. Panics after a minute.
     pub(crate) fn pass_until(&mut self, holds: impl Fn(&Cluster) -> bool) {
         self.settle();
         for _ in 0..600 {
@@ -98,7 +98,7 @@ impl Cluster {
         newest.is_resting() && newest.leaving.is_empty() && up().all(agrees)
     }
 
-    /// The owners of a key by the layout that serves at a node, ascending.
+    /// The owners of a key under the active layout of node `at`, ascending.
     pub(crate) fn owners_at(&self, at: usize, key: &Key) -> Vec<usize> {
         let (record, epoch) = (self.record(key), self.epoch(at));
         let row = epoch.layout.preference(record.class, record.partition).unwrap();
@@ -107,7 +107,7 @@ impl Cluster {
         owners
     }
 
-    /// The nodes that run and hold anything of a key, ascending.
+    /// The running nodes that store a record or hint of the key, ascending.
     pub(crate) fn holders(&mut self, key: &Key) -> Vec<usize> {
         let records = [Space::Owned, Space::Hinted].map(|space| self.record(key).in_space(space));
         let holds = |node: &usize| {
@@ -118,7 +118,7 @@ impl Cluster {
     }
 }
 
-/// The step that names these nodes lost.
+/// The command that declares these nodes lost.
 pub(crate) fn losing(nodes: &[usize], anew: bool) -> ChangeStep {
     ChangeStep::Lose { nodes: nodes.iter().copied().map(node_id).collect(), anew }
 }

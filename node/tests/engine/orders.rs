@@ -23,28 +23,28 @@ use kvorum_protocol::{EncodedSet, Key, RecordKey, Space, VersionSet};
 use crate::cluster::{Cluster, Flight, Node, node_id};
 pub(crate) use search::{Scope, Seen, visit};
 
-/// One thing that happens to a node.
+/// An event on one node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Act {
-    /// A client asks the request of this number.
+    /// A client sends the request with this index.
     Ask(usize),
-    /// The message of this number arrives.
+    /// The message with this index arrives.
     Hear(usize),
-    /// It syncs; `for_good` if it does so at once from now on.
+    /// The node syncs. With `for_good`, it also syncs all later writes immediately.
     Sync { for_good: bool },
-    /// It crashes and starts again, and syncs at once from now on.
+    /// The node crashes and restarts. It syncs all later writes immediately.
     Crash,
-    /// It loses its record.
+    /// The node loses its record.
     Forget,
-    /// Another node can be reached. No two times of a scope have the same number.
+    /// A peer comes up. `time` distinguishes repeated reconnections within a scope.
     Rise { other: usize, time: u8 },
-    /// Another node cannot be reached any more.
+    /// A peer goes down.
     Fall(usize),
     /// Time passes.
     Wait { ms: u64 },
 }
 
-/// What a client was told of a write.
+/// The outcome of a write as reported to its client.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Answer {
     Applied,
@@ -52,35 +52,34 @@ pub(crate) enum Answer {
     Unsure,
 }
 
-/// A state of the cluster: the number of each node's state, and of each message that is under way, in order.
+/// A cluster state: the index of each node's state, and the sorted indexes of the messages in flight.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct World<N> {
     nodes: Vec<usize>,
     flying: Vec<usize>,
     answers: Vec<Option<Answer>>,
-    /// What an observer notes besides.
+    /// The scope's own state.
     pub(crate) notes: N,
 }
 
 impl<N> World<N> {
-    /// What became of a request.
     pub(crate) fn answer(&self, request: usize) -> Option<Answer> {
         self.answers[request]
     }
 }
 
-/// What of a node's past its future hangs on.
+/// The part of a node's history that can affect its future behaviour.
 #[derive(Clone, Default, Debug)]
 struct Past {
     /// How often it crashed.
     crashes: u8,
     /// Nodes that it cannot reach.
     away: BTreeSet<usize>,
-    /// Writes of clients since it started last: each may have drawn an actor.
+    /// The number of client writes since the last start. Each may have allocated an actor.
     drawn: u8,
-    /// What its machines that are not at their end have said and heard, by what they are called.
+    /// The messages that each running machine has sent and received, by the machine's canonical name.
     talk: BTreeMap<u64, BTreeSet<usize>>,
-    /// What it was asked and has not answered.
+    /// The peer requests that the node has not answered yet.
     owed: BTreeSet<usize>,
 }
 
@@ -89,14 +88,14 @@ struct Moment {
     node: Node,
     now: Now,
     past: Past,
-    /// Its own tokens, with what they are called in messages.
+    /// Maps the node's tokens to the canonical names that replace them in messages.
     names: BTreeMap<u64, u64>,
-    /// What a reader sees here, and what a crash would leave.
+    /// The current and the durable record, as indexes into `Orders::sets`.
     held: usize,
     durable: usize,
 }
 
-/// What came of an act.
+/// The result of one transition of a node.
 #[derive(Clone)]
 struct Turn {
     next: usize,
@@ -104,24 +103,25 @@ struct Turn {
     answers: Vec<(usize, Answer)>,
 }
 
-/// The states of nodes that were met so far, and what happens in them.
+/// The cache of node states and transitions.
 pub(crate) struct Orders {
-    /// Where acts are carried out.
+    /// The cluster on which uncached transitions are executed.
     bench: Cluster,
-    /// The one record that each node has: its own, or what it holds for the owners.
+    /// The key of each node's only record: a replica on an owner, and a hint on a fallback.
     records: Vec<RecordKey>,
     requests: Vec<Request>,
     moments: Vec<Moment>,
     turns: BTreeMap<(usize, Act), Turn>,
     flights: Vec<Flight>,
     sets: Vec<EncodedSet>,
-    /// The numbers of states, messages and sets.
+    /// The indexes of states, messages and sets, by content hash.
     numbers: BTreeMap<[u8; 32], usize>,
-    /// What machines are called, by the node, the act that began them, and how many it had begun before them.
+    /// The canonical names of machines. The key is the node, the event that started the machine, and its position among that event's
+    /// machines.
     causes: BTreeMap<(usize, Act, usize), u64>,
 }
 
-/// Whether a message asks something, so that its token is its sender's.
+/// Whether a message is a request, and so carries its sender's token.
 fn is_question(message: &PeerMessage) -> bool {
     match message {
         PeerMessage::Replicate { .. }
@@ -157,7 +157,7 @@ impl Orders {
         }
     }
 
-    /// The state in which the cluster is at first.
+    /// The initial cluster state.
     pub(crate) fn first<N>(&mut self, notes: N) -> World<N> {
         let nodes = (0..self.records.len())
             .map(|node| self.keep(node, Past::default(), BTreeMap::new()))
@@ -165,12 +165,12 @@ impl Orders {
         World { nodes, flying: Vec::new(), answers: vec![None; self.requests.len()], notes }
     }
 
-    /// What a reader sees at a node.
+    /// A node's record, including unsynced writes.
     pub(crate) fn held<N>(&self, world: &World<N>, node: usize) -> &VersionSet {
         self.sets[self.moments[world.nodes[node]].held].set()
     }
 
-    /// What a crash would leave at a node.
+    /// A node's record as it would be after a crash.
     pub(crate) fn durable<N>(&self, world: &World<N>, node: usize) -> &VersionSet {
         self.sets[self.moments[world.nodes[node]].durable].set()
     }
@@ -189,7 +189,7 @@ impl Orders {
         self.moments[world.nodes[node]].node.disk.has_unsynced()
     }
 
-    /// Something happens to a node.
+    /// Applies an event to a node, using the cached transition if there is one.
     pub(crate) fn happen<N>(&mut self, world: &mut World<N>, node: usize, act: Act) {
         let place = (world.nodes[node], act);
         if !self.turns.contains_key(&place) {
@@ -205,14 +205,13 @@ impl Orders {
         }
     }
 
-    /// A message arrives.
     fn deliver<N>(&mut self, world: &mut World<N>, flight: usize) {
         let place = world.flying.binary_search(&flight).expect("it is under way");
         world.flying.remove(place);
         self.happen(world, self.flights[flight].to, Act::Hear(flight));
     }
 
-    /// A node crashes. What was on its way there is lost with the connections, and the others notice.
+    /// Crashes and restarts a node. Messages in flight to it are lost, and its peers see it reconnect.
     pub(crate) fn crash<N>(&mut self, world: &mut World<N>, node: usize) {
         world.flying.retain(|flight| self.flights[*flight].to != node);
         self.happen(world, node, Act::Crash);
@@ -257,13 +256,13 @@ impl Orders {
         number
     }
 
-    /// Keeps a node as it stands on the bench.
+    /// Interns the node's current state in `bench`, and returns its index.
     fn keep(&mut self, node: usize, mut past: Past, mut names: BTreeMap<u64, u64>) -> usize {
         let now = self.bench.now;
         let at = &mut self.bench.nodes[node];
         let stats = at.engine.stats();
         if stats.requests + stats.deliveries == 0 {
-            // An answer that comes now finds nobody.
+            // No machine is running, so late replies have no effect.
             past.talk.clear();
             names.clear();
         }
@@ -328,7 +327,7 @@ impl Orders {
             is_answered |= !is_question;
             let name = flight.token;
             if writes.insert(name) && matches!(flight.message, PeerMessage::Replicate { .. }) {
-                // What it asked before it wrote decides nothing any more.
+                // Once a machine replicates, its earlier messages no longer affect it.
                 past.talk.remove(&name);
             }
             let flight = self.keep_flight(flight);
@@ -362,7 +361,7 @@ impl Orders {
         Turn { next, sent, answers }
     }
 
-    /// The request that came to its end with the answer that it has just heard, if one did.
+    /// The canonical name of the request machine that this event's reply has ended, if any.
     fn ended(&mut self, node: usize, from: usize, act: Act) -> Option<u64> {
         let Act::Hear(flight) = act else { return None };
         let Flight { token: name, ref message, .. } = self.flights[flight];
@@ -381,7 +380,7 @@ impl Orders {
             Act::Hear(flight) => {
                 let Flight { from, mut token, message, .. } = self.flights[flight].clone();
                 if !is_question(&message) {
-                    // One that has ended is called by a number that is no token.
+                    // If the machine has ended, the reply keeps its canonical name, which matches no token.
                     let own = names.iter().find(|(_, name)| **name == token);
                     token = own.map_or(token, |(own, _)| *own);
                 }

@@ -34,7 +34,7 @@ fn done(response: Response) -> ListDone {
     done
 }
 
-/// Keys and prefixes of all pages. `meddle` sees every message between nodes.
+/// Collects the keys and prefixes of all pages. `meddle` can inspect or change every message between nodes.
 fn names_with(
     cluster: &mut Cluster,
     node: usize,
@@ -68,7 +68,7 @@ fn names(cluster: &mut Cluster, node: usize, delimiter: &'static str, quorum: bo
     names_with(cluster, node, list, |_| {})
 }
 
-/// Writes or deletes a key. One node may hear nothing of it.
+/// Writes a key, or deletes it if `value` is `None`. The node `deaf` misses the write.
 fn write(cluster: &mut Cluster, name: &str, value: Option<&str>, deaf: Option<usize>) {
     let key = key(name);
     let owner = cluster.owners(&key).into_iter().find(|owner| Some(*owner) != deaf).expect("three");

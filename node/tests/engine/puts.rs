@@ -180,7 +180,7 @@ fn bug_07_clients_that_alternate_read_and_write_leave_no_more_siblings_than_they
         let mut cluster = Cluster::new(3);
         let key = key("k");
         let owners = cluster.owners(&key);
-        // Each reads, and writes only when all others have written meanwhile.
+        // Between each client's read and its next write, all other clients write.
         let mut contexts = vec![Replaces::Nothing; clients];
         let mut most = 0;
         for round in 0..100 {

@@ -31,7 +31,7 @@ fn wiped(settings: Settings) -> (Cluster, Vec<Key>) {
     (cluster, keys)
 }
 
-/// Settings under which a step has to wait for its turn: twenty in a second.
+/// Settings that throttle background work to 20 steps per second.
 fn slow() -> Settings {
     let mut settings = Settings::default();
     let (least_per_s, first_per_s, most_per_s) = (20, 20, 20);
@@ -49,7 +49,7 @@ fn is_refilling(cluster: &Cluster) -> bool {
     cluster.nodes[0].disk.stats().refilling
 }
 
-/// Node 0 holds of every key what node 1 does.
+/// Whether node 0 has the same record as node 1 for every key.
 fn has_everything(cluster: &mut Cluster, keys: &[Key]) -> bool {
     keys.iter().all(|key| {
         let (owners, held) = (cluster.owners(key), cluster.holdings(key));
@@ -93,7 +93,7 @@ fn a_wiped_node_has_everything_again_before_it_is_believed() {
     let stats = cluster.nodes[0].engine.stats();
     assert_eq!((stats.refills, stats.refilled, stats.refill_left), (1, KEYS as u64, 0));
     assert_eq!(cluster.nodes[1].engine.stats().exchange_given, 0, "nothing came twice");
-    // It is durable: a restart does not begin again.
+    // The end of the rebuild is durable: a restart does not repeat it.
     cluster.kill(0);
     cluster.restart(0);
     assert!(!is_refilling(&cluster));
@@ -112,7 +112,7 @@ fn an_owner_that_is_away_is_waited_for() {
     let waiting = refills(&cluster);
     assert_eq!(waiting.len(), 1);
     assert_eq!((waiting[0].peer, waiting[0].state), (Some(node_id(2)), TaskState::Waiting));
-    // A restart in between forgets how far it was, and gets nothing twice.
+    // A restart loses the rebuild's position, but no record is transferred twice.
     cluster.kill(0);
     cluster.restart(0);
     cluster.restart(2);
@@ -190,7 +190,7 @@ fn where_partitions_are_shared_out_otherwise_it_begins_again() {
     let mut view = view_of(3, 8);
     view.context_keys = ContextKeys { current: [8; 32], previous: Some([7; 32]) };
     let view = Arc::new(view);
-    // The others get the new layout later. Until then they send no records.
+    // The new key changes the anti-entropy scope. The other nodes send no records until they have that key too.
     cluster.tell(0, Input::View(Arc::clone(&view)));
     pass(&mut cluster, 10_000);
     assert!(is_refilling(&cluster));

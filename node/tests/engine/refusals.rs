@@ -18,7 +18,7 @@ use kvorum_ring::{ClassId, PartitionId};
 
 use crate::cluster::{Cluster, Flight, Settings, bucket, context, error, key, put_done};
 
-/// Every change to `put` that makes it wrong, with the error that it must meet.
+/// Invalid variants of `put`, each with its expected error.
 fn wrong_puts(put: &Put, foreign: Replaces<Context>) -> Vec<(Put, RequestError)> {
     let invalid = |argument| RequestError::InvalidArgument { argument };
     let wrong = |change: &dyn Fn(&mut Put), expected: RequestError| {
@@ -176,7 +176,7 @@ fn a_replica_refuses_what_is_late_not_its_own_or_too_much() {
 
 #[test]
 fn a_replica_refuses_a_key_under_a_partition_that_is_not_its_own() {
-    // With as many nodes as owners every node owns every partition, so only the hash can tell.
+    // Here every node owns every partition, so only the key's hash shows that the partition is wrong.
     let mut cluster = Cluster::new(3);
     let mut record = cluster.record(&key("k"));
     record.partition = PartitionId((record.partition.0 + 1) % 8);
@@ -238,7 +238,7 @@ fn a_replica_scans_no_partition_twice_for_one_question() {
     assert!(matches!(scan(&[0, 1, 2]), ScanOutcome::Page(_)));
 }
 
-/// A set of one owner whose clock has as many entries as bytes may have.
+/// A version set with one clock entry per actor. Callers fill the clock up to its size limit.
 fn largest_clock(actors: impl Iterator<Item = u64>) -> EncodedSet {
     let clock = Clock::of(actors.map(|actor| (Actor(actor), 1)));
     let set = VersionSet::from_parts(clock, Vec::new(), Vec::new(), Surplus::NONE).unwrap();
@@ -262,7 +262,7 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
     assert_eq!(outcome, ReplicateOutcome::Refused { reason: ReplicaRefusal::Oversized });
     assert_eq!(cluster.holdings(&key), before);
 
-    // What two owners say in answer to one read need not fit together either.
+    // The replies of two owners to one read may also be too large to merge.
     let get = cluster.get_request(&key);
     let request = cluster.ask(owners[0], Request::Get(get));
     for flight in std::mem::take(&mut cluster.in_flight) {
@@ -343,7 +343,7 @@ fn answers_that_nobody_waits_for_do_nothing() {
     let owners = cluster.owners(&key);
     let put = cluster.put_request(&key, "v", Replaces::Latest);
     let request = cluster.ask(owners[0], Request::Put(put));
-    // The node starts again: what its peers answer to its earlier life must not count for anything in this one.
+    // The node restarts. Replies to its previous process must not count for any new request.
     let late = cluster.in_flight.clone();
     cluster.in_flight.clear();
     cluster.kill(owners[0]);

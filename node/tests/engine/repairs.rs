@@ -67,7 +67,7 @@ fn are_equal(cluster: &mut Cluster, keys: &[Key]) -> bool {
     })
 }
 
-/// What a node missed while it was down.
+/// Applies `change` while a node is down.
 fn miss(cluster: &mut Cluster, node: usize, change: impl FnOnce(&mut Cluster)) {
     cluster.kill(node);
     change(cluster);
@@ -266,7 +266,7 @@ fn a_leader_that_lost_everything_learns_of_it_in_steps() {
             let Response::BatchPut(done) = cluster.call(1, Request::BatchPut(put)) else {
                 panic!("a batch is answered by a batch");
             };
-            // A small store refuses while its index is fed.
+            // A small store refuses writes while its index catches up, so failed items are retried.
             let failed = some.into_iter().zip(done.outcomes);
             let failed = failed.filter(|(_, outcome)| matches!(outcome, PutOutcome::Failed { .. }));
             left.extend(failed.map(|(key, _)| key));
@@ -320,7 +320,7 @@ fn an_owner_that_is_busy_with_the_partition_is_asked_again() {
     miss(&mut cluster, 1, |cluster| {
         keys.iter().for_each(|key| drop(cluster.put(0, key, "v", Replaces::Latest)));
     });
-    // The third owner looks closely at the partition, of which the second one tells nobody else meanwhile.
+    // Node 2 claims the partition on node 1, which then answers "busy" to other nodes.
     let scope = scope_of(&mut cluster, partition);
     let leaves = bytes::Bytes::from(vec![0; 256]);
     let question = Box::new(Question::Leaves { class: CLASS, partition, scope, leaves });
@@ -342,7 +342,7 @@ fn an_owner_that_is_busy_with_the_partition_is_asked_again() {
     assert!(are_equal(&mut cluster, &keys));
 }
 
-/// What two owners compare by, as the first step of a repair says it.
+/// The anti-entropy scope, captured from the first message of a partition repair.
 fn scope_of(cluster: &mut Cluster, partition: PartitionId) -> u64 {
     let request = step(cluster, partition, KeyHash(0));
     cluster.ask(0, request);
@@ -353,7 +353,7 @@ fn scope_of(cluster: &mut Cluster, partition: PartitionId) -> u64 {
         },
         _ => None,
     });
-    // Lost on the way: nobody is claimed for it.
+    // Drop the messages, so that the partition is not claimed on any node.
     cluster.in_flight.clear();
     asked.expect("it asks what the others hold")
 }

@@ -139,7 +139,7 @@ fn a_retry_of_a_write_that_was_replaced_unseen_says_that_it_could_not_be_checked
     cluster.settle();
     cluster.pass_ms(20_000);
 
-    // Somebody reads it, and replaces it at an owner that has never heard of it.
+    // Another client reads the value, and replaces it through an owner that never received it.
     let mut get = cluster.get_request(&key);
     get.options.r = Some(1);
     let read = get_done(cluster.call(owners[0], Request::Get(get)));
@@ -174,7 +174,7 @@ fn a_retry_after_the_expiry_of_what_it_wrote_is_not_called_invalid() {
     assert_eq!(put_done(cluster.call(owners[1], Request::Put(put))).dot, dot);
 }
 
-/// The wrapped error that a retry must meet wherever the bare one would say that nothing was applied.
+/// The error that a retry gets in place of a refusal that would mean "not applied".
 fn earlier_unknown(operation: OperationId, refusal: RequestError) -> RequestError {
     RequestError::EarlierAttemptUnknown { operation, refusal: Box::new(refusal) }
 }
@@ -236,7 +236,7 @@ fn a_retry_does_not_wait_for_an_owner_that_has_just_died() {
     let mut cluster = Cluster::new(3);
     let owners = cluster.owners(&key("k"));
     cluster.put(owners[1], &key("other"), "v", Replaces::Nothing);
-    // Nobody has noticed yet.
+    // The first owner is unreachable, but has not been declared down.
     cluster.cuts.extend([(owners[1], owners[0]), (owners[0], owners[1])]);
     let mut put = cluster.put_request(&key("k"), "v", Replaces::Nothing);
     put.options.retry = true;
@@ -246,7 +246,7 @@ fn a_retry_does_not_wait_for_an_owner_that_has_just_died() {
     cluster.pass_ms(SILENCE_MS);
     assert!(!put_done(cluster.reply(first).unwrap().clone()).retry_checked);
 
-    // The next one knows that it is silent.
+    // The next retry does not wait, because the owner is already known to be silent.
     let mut put = cluster.put_request(&key("k"), "w", Replaces::Nothing);
     put.options.retry = true;
     let next = cluster.ask(owners[1], Request::Put(put));

@@ -22,56 +22,56 @@ use kvorum_protocol::{OperationId, Replaces, VersionSet};
 use crate::cluster::{Cluster, Settings, bucket, key};
 use crate::orders::{Act, Answer, Orders, Scope, Seen, World, visit};
 
-/// What clients ask, by number.
+/// The indexes of the client requests.
 const FIRST: usize = 0;
 const OTHER: usize = 1;
 const RETRY: usize = 2;
 
-/// What the first write adds to a counter, and the other one.
+/// The increments of the first and the other write, in a counter bucket.
 const AMOUNTS: [u64; 2] = [5, 100];
 
-/// What they put elsewhere.
+/// The values of the two writes, in other buckets.
 const VALUES: [&str; 2] = ["first", "other"];
 
-/// One thing that may happen next.
+/// A possible next event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
     /// The other client writes.
     Other { owner: usize },
-    /// The first write is repeated.
+    /// The first write is retried.
     Retry { owner: usize },
-    /// The repetition has waited for half of its time.
+    /// Half of the retry's deadline passes, which ends its lookup.
     LosePatience { owner: usize },
     /// The first owner syncs.
     Sync,
     /// The first owner crashes and starts again.
     Crash,
-    /// The time of the first attempt is over.
+    /// The first attempt reaches its deadline.
     Expire,
 }
 
 /// What has happened so far.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Course {
-    /// Who was asked for the other write.
+    /// The coordinator of the other write.
     other_at: Option<usize>,
-    /// Whether the other write replaced the first, knowing it.
+    /// Whether the other write saw the first, and so replaced it.
     replaced: bool,
-    /// Who was asked to repeat the first.
+    /// The coordinator of the retry.
     retried_at: Option<usize>,
     is_patient: bool,
-    /// Whether the first owner may still crash or be late.
+    /// Whether the first owner may still crash or time out.
     may_fail: bool,
 }
 
-/// What a verdict depends on: the sets that the nodes hold, and whether the first write was replaced.
+/// The cache key of a verdict: the nodes' version sets, and whether the first write was replaced.
 type Situation = (Vec<(usize, usize)>, bool);
 
 struct Retrying {
     rule: MergeRule,
     /// Whether another client writes.
     has_other: bool,
-    /// The three owners in preference order; steps name them by their place here.
+    /// The three owners in preference order. Steps refer to them by index.
     owners: Vec<usize>,
     operations: [OperationId; 2],
     judged: BTreeMap<Situation, Option<String>>,
@@ -84,7 +84,7 @@ impl Retrying {
             || (self.rule == MergeRule::Counter && remembering(set, operation).is_some())
     }
 
-    /// Why what is shown of a set is wrong, if it is.
+    /// The violation that a read of this set would show, if any.
     fn misshown(&self, set: &VersionSet, replaced: bool) -> Option<String> {
         let knows = [FIRST, OTHER].map(|write| self.knows(set, write));
         if self.rule == MergeRule::Counter {
@@ -133,7 +133,7 @@ impl Scope for Retrying {
     fn steps(&self, _orders: &Orders, world: &World<Course>) -> Vec<Step> {
         let mut steps = Vec::new();
         let Course { other_at, retried_at, is_patient, may_fail, .. } = world.notes;
-        // The last owner is like the one before it, until that one is asked.
+        // The second and third owners are symmetric until the second has coordinated a request.
         let owners = if [other_at, retried_at].contains(&Some(1)) { 0..3 } else { 0..2 };
         if self.has_other && other_at.is_none() {
             steps.extend(owners.clone().map(|owner| Step::Other { owner }));
@@ -203,8 +203,8 @@ impl Scope for Retrying {
     }
 }
 
-/// Visits every state of a bucket of this rule: with the write of another client, or else, if it `may_fail`, with a first owner that may
-/// crash or be late.
+/// Visits every state for a bucket with this merge rule. With `may_fail`, the first owner may crash or time out. Without it, another client
+/// writes.
 pub(crate) fn explore(
     rule: MergeRule,
     may_fail: bool,
@@ -245,7 +245,7 @@ pub(crate) fn explore(
     visit(&mut retrying, &mut orders, world)
 }
 
-/// Prints how much was seen, and insists on as much.
+/// Runs the search, prints its statistics, and asserts that it visited more than `least` states.
 fn check(rule: MergeRule, may_fail: bool, least: usize) {
     let seen = explore(rule, may_fail, &Settings::default()).unwrap();
     println!("{rule:?}, may fail: {may_fail}: {seen:?}");

@@ -14,7 +14,7 @@ use kvorum_store::ShardOptions;
 
 use crate::cluster::{Cluster, Settings, bucket, error, get_done, key, values};
 
-/// A client that hands back the token that it was given last.
+/// A client that sends its latest session token with each request.
 #[derive(Default)]
 struct Client {
     token: SessionToken,
@@ -26,7 +26,7 @@ impl Client {
         cluster.ask(node, Request::InSession { session, request })
     }
 
-    /// Takes the answer, for which the time of a session's patience may have to pass.
+    /// Waits for the reply and stores its token. Advances time if the coordinator is still waiting for the last owner.
     fn hear(&mut self, cluster: &mut Cluster, request: u64) -> Response {
         cluster.settle();
         if cluster.reply(request).is_none() {
@@ -52,7 +52,7 @@ impl Client {
         assert!(matches!(response, Response::Put(_)), "{response:?}");
     }
 
-    /// Reads with r = 1: whatever the first owner says would do.
+    /// Reads with R = 1, so that only the session prevents a stale result.
     fn get(&mut self, cluster: &mut Cluster, node: usize, key: &Key) -> Response {
         let mut get = cluster.get_request(key);
         get.options.r = Some(1);
@@ -72,7 +72,7 @@ impl Client {
     }
 }
 
-/// A cluster in which one owner is away while a client writes, and then only that owner can be reached with another one.
+/// A cluster whose third owner was down during the session's latest write, and is back with a stale record.
 fn written_without_the_third() -> (Cluster, Vec<usize>, Client) {
     let mut cluster = Cluster::new(3);
     let owners = cluster.owners(&key("k"));
@@ -89,7 +89,7 @@ fn written_without_the_third() -> (Cluster, Vec<usize>, Client) {
 #[test]
 fn a_session_reads_what_it_wrote_through_an_owner_that_was_away() {
     let (mut cluster, owners, mut client) = written_without_the_third();
-    // The others' answers are slower than r asks for.
+    // Without a session, R = 1 returns the stale local record before the other owners reply.
     let mut plain = cluster.get_request(&key("k"));
     plain.options.r = Some(1);
     let plain = cluster.ask(owners[2], Request::Get(plain));
@@ -166,7 +166,7 @@ fn a_session_finds_what_fallbacks_hold_for_owners_that_were_all_away() {
     let mut client = Client::default();
     client.put(&mut cluster, fallbacks[0], &key("k"), "new");
     assert_eq!(values(&client.read(&mut cluster, fallbacks[1], &key("k"))), ["new"]);
-    // Owners come back, and what is held for them is kept back.
+    // The owners return while hinted handoff is paused.
     for fallback in &fallbacks {
         cluster.tell(*fallback, Input::TaskPaused { kind: TaskKind::Hints, paused: true });
     }
@@ -239,7 +239,7 @@ fn a_session_whose_tombstone_was_removed_reads_on_while_an_owner_is_away() {
     cluster.kill(owners[2]);
     assert!(client.read(&mut cluster, owners[1], &key("k")).values.is_empty());
     assert_eq!(client.listed(), 0);
-    // An owner that started again has forgotten what it removed, and asks everybody.
+    // A restarted owner has forgotten which tombstones it removed, so it needs replies from all owners.
     cluster.kill(owners[0]);
     cluster.restart(owners[0]);
     let response = other.get(&mut cluster, owners[0], &key("k"));

@@ -6,7 +6,7 @@ use kvorum_store::StoreRefusal;
 
 use crate::cluster::{Cluster, Flight, key, put_done};
 
-/// Six nodes, and a put at the first owner whose messages to the other two are lost.
+/// Six nodes. Messages from the first owner to the other two are lost.
 fn silent() -> (Cluster, Key, Vec<usize>, Vec<usize>) {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
     let (owners, fallbacks) = (cluster.owners(&key), cluster.fallbacks(&key));
@@ -53,7 +53,7 @@ fn a_fallback_that_is_silent_itself_is_replaced_after_a_part_of_the_rest() {
     assert_eq!((done.acked_owners, done.acked_fallbacks), (1, 1));
 }
 
-/// Delivers and syncs everything, but keeps back what these nodes answer the first.
+/// Like `settle`, but moves the messages from the `slow` nodes to `first` into `late`.
 fn settle_slowly(
     cluster: &mut Cluster,
     first: usize,
@@ -94,7 +94,7 @@ fn owners_that_write_however_slowly_have_few_stand_ins() {
     for request in requests {
         done(&cluster, request);
     }
-    // Until the first of them has answered they are as good as dead: at most 80 writes, two owners. After that, five in a hundred.
+    // Until their first reply, both owners look dead, which affects at most 80 writes. After that, the budget allows 5% of writes.
     let stats = cluster.nodes[owners[0]].engine.stats();
     assert!(stats.slow_owners_spared > WRITES, "{stats:?}");
     assert!(stats.called_in <= 2 * 80 + WRITES * 5 / 100, "{stats:?}");

@@ -32,7 +32,7 @@ fn stored(cluster: &mut Cluster, node: usize) -> GetDone {
 #[test]
 fn a_counter_that_is_taken_in_through_every_owner_counts_once() {
     let (mut source, _) = cluster_of(MergeRule::Counter);
-    // Not the owner that counts in the other cluster: both clusters draw the same numbers.
+    // Use a different owner than in the target cluster: both clusters have the same seeds, so their actors would collide.
     let owner = source.owners(&key("k"))[1];
     assert_eq!(stored(&mut source, owner).values, []);
     update(&mut source, owner, Operation::Increment { by: 5 });

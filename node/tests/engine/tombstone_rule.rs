@@ -17,25 +17,25 @@ use kvorum_protocol::{Key, Replaces, VersionSet};
 
 use crate::cluster::{Cluster, Flight, Settings, key};
 
-/// Between two looks at the time.
+/// The step by which time advances.
 const TICK_MS: u64 = 500;
-/// As long as a request may take and be repeated.
+/// The grace period. It covers a request and its retries.
 const REST_MS: u64 = 1_000;
-/// Ticks that are enough for a round that was broken off, and for the next one.
+/// Enough ticks for an aborted round and the round after it.
 const TICKS: usize = 24;
 
-/// One thing that may happen next. Owners are named by their place in preference order.
+/// A possible next event. Owners are identified by their index in the preference list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
-    /// The oldest message arrives; if there is none, time passes until there is.
+    /// The oldest message arrives. If there is none, the delete starts, or time advances until a message is sent.
     Proceed,
-    /// The oldest message, which brings a record, is late.
+    /// The oldest message, which carries a record, is delayed.
     Delay,
     /// The late message arrives.
     Arrive,
     /// A client writes a new value.
     Write { owner: usize },
-    /// The client of the first write repeats it.
+    /// The first write is retried.
     Repeat { owner: usize },
     /// An owner crashes and starts again.
     Crash { owner: usize },
@@ -44,18 +44,18 @@ enum Step {
 /// What may disturb a round besides a late message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Disturbance {
-    /// A client.
+    /// A client writes again, or retries the first write.
     Client,
-    /// A crash.
+    /// An owner crashes and restarts.
     Crash,
 }
 
-/// How much was seen.
+/// Statistics of a search.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Seen {
     moments: usize,
     courses: usize,
-    /// Courses at whose end no owner had a trace of the key.
+    /// The runs that ended with no record of the key on any owner.
     reclaimed: usize,
 }
 
@@ -105,7 +105,7 @@ impl Course {
         if is_moving || (self.ticks < TICKS && !is_reclaimed) {
             steps.push(Step::Proceed);
         }
-        // Of two owners that are alike one is left waiting.
+        // The second and third owners are symmetric, so only messages to the second are delayed.
         let brings_record = |flight: &Flight| {
             flight.to == self.owners[1] && matches!(flight.message, PeerMessage::Replicate { .. })
         };
@@ -156,7 +156,7 @@ impl Course {
             }
             Step::Crash { owner } => {
                 let owner = self.owners[owner];
-                // What was on its way there, or came from there, ends with its connection.
+                // Messages to and from the owner are lost with its connections.
                 let is_lost = |flight: &Flight| flight.to == owner || flight.from == owner;
                 self.late.take_if(|late| is_lost(late));
                 self.cluster.in_flight.retain(|flight| !is_lost(flight));
@@ -167,7 +167,7 @@ impl Course {
         self.disturbance = None;
     }
 
-    /// What was written is synced only now, so that a crash could have come before.
+    /// Syncs the previous step's writes only now, so that a crash in between can lose them.
     fn proceed(&mut self) {
         self.cluster.sync_all();
         if !self.cluster.in_flight.is_empty() {
@@ -203,7 +203,7 @@ impl Course {
             .then(|| "P1: an acknowledged write is lost".to_owned())
     }
 
-    /// Follows every course from here.
+    /// Explores every continuation of this run.
     fn follow(mut self, seen: &mut Seen, taken: &mut Vec<Step>) -> Result<(), String> {
         loop {
             seen.moments += 1;
@@ -241,7 +241,7 @@ impl Course {
     }
 }
 
-/// Follows every course with this disturbance. Says how many there are, or how the first violation came about.
+/// Explores every run with this disturbance. Returns the search statistics, or the trace of the first violation.
 pub(crate) fn explore(disturbance: Disturbance, engine: EngineOptions) -> Result<Seen, String> {
     let engine = EngineOptions {
         reclaim_every_ms: TICK_MS,
@@ -255,7 +255,7 @@ pub(crate) fn explore(disturbance: Disturbance, engine: EngineOptions) -> Result
     Ok(seen)
 }
 
-/// Prints how much was seen, and insists on as much.
+/// Runs the search, prints its statistics, and asserts that it explored more than `least` runs.
 fn check(disturbance: Disturbance, least: usize) {
     let seen = explore(disturbance, EngineOptions::default()).unwrap();
     println!("{disturbance:?}: {seen:?}");

@@ -14,11 +14,11 @@ const EVERY_MS: u64 = 1_000;
 const REST_MS: u64 = 10_000;
 const PAGE: u32 = 8;
 
-/// Longer than a round takes from the delete on, and shorter than the turn of another owner.
+/// Long enough for the first owner's round after a delete, but too short for the next owner to take over.
 const ROUND_MS: u64 = 2 * EVERY_MS + REST_MS + 1_000;
 
 fn cluster(nodes: usize) -> Cluster {
-    // Hints that no write needs stay for as long as a test takes.
+    // Keep best-effort hints for the whole test.
     with_store(nodes, ShardOptions { spare_ms: 1_000_000, ..ShardOptions::small() })
 }
 
@@ -54,7 +54,7 @@ fn tombstones(cluster: &mut Cluster, key: &Key) -> usize {
     holdings.iter().flatten().filter(|set| set.is_tombstone()).count()
 }
 
-/// What the first owner says of what waits.
+/// The first entry of a node's report on tombstones that await removal.
 fn told(cluster: &Cluster, node: usize) -> Option<WaitingTombstones> {
     cluster.nodes[node].engine.tombstones(cluster.now).partitions.into_iter().next()
 }
@@ -130,7 +130,7 @@ fn bug_09_an_owner_that_missed_the_delete_is_given_it_first() {
     cluster.settle();
     cluster.cuts.clear();
     assert!(!cluster.holdings(&key)[2].as_ref().unwrap().is_tombstone());
-    // The delete waits for the owner until its deadline, and a round for the delete.
+    // The delete waits for the third owner until its deadline, and the round waits for the delete to end.
     pass(&mut cluster, ROUND_MS + 10_000);
     assert_eq!(cluster.holdings(&key), [const { None::<VersionSet> }; 3]);
 }
@@ -221,14 +221,14 @@ fn a_node_that_started_again_has_forgotten_its_part_and_the_round_ends() {
     assert_eq!(tombstones(&mut cluster, &key), 0);
 }
 
-/// A put that a node passes on for a client, and that does not arrive while the client has it carried out elsewhere. What it wrote is
-/// deleted, and the delete reclaimed. The node is none of those that take part in the round.
+/// Returns a delayed, forwarded put whose sender takes no part in the GC round. Meanwhile the client has retried it through an owner, the
+/// key was deleted, and the tombstone was removed.
 fn passed_on_for_long() -> (Cluster, Key, Vec<usize>, Flight) {
     let mut cluster = cluster(7);
     let key = key("k");
     let (owners, fallbacks) = (cluster.owners(&key), cluster.fallbacks(&key));
     let outsider = (0..7).find(|node| !owners.contains(node) && !fallbacks.contains(node)).unwrap();
-    // The last write that it passed on left it a stamp.
+    // Forwarding this write gives the node a valid stamp.
     cluster.put(outsider, &key, "older", Replaces::Latest);
     let mut put = cluster.put_request(&key, "old", Replaces::Latest);
     cluster.ask(outsider, Request::Put(put.clone()));
@@ -283,7 +283,7 @@ fn a_flood_of_deletes_is_worked_off_page_by_page_while_the_first_rest() {
         cluster.put(owner, key, "v", Replaces::Latest);
         cluster.delete(owner, key, Replaces::Latest);
     }
-    // One page more at each sweep: much less than a rest for each.
+    // Each sweep starts another page, so the pages' grace periods overlap.
     pass(&mut cluster, ROUND_MS + 5 * EVERY_MS);
     let left = keys.iter().filter(|key| tombstones(&mut cluster, key) > 0).count();
     assert_eq!(left, 0);

@@ -127,7 +127,7 @@ fn an_owner_that_has_lost_its_disk_knows_nothing() {
     assert_eq!(judge(&mut cluster, owners[0], &key, Actor(9)), Verdict::Unsure);
 }
 
-/// Every node that is up hears that the next epoch was chosen.
+/// Announces `epoch`, with the next number, to every running node as chosen.
 fn choose(cluster: &mut Cluster, epoch: Epoch) {
     let epoch = Arc::new(Epoch { number: epoch.number + 1, ..epoch });
     let up: Vec<usize> = (0..cluster.nodes.len()).filter(|node| cluster.nodes[*node].up).collect();
@@ -139,7 +139,7 @@ fn choose(cluster: &mut Cluster, epoch: Epoch) {
     cluster.sync_all();
 }
 
-/// Seven nodes with a large value, which is being copied to three other owners. That does not end, because the seventh is down.
+/// Seven nodes with a large value that is being copied to three new owners. The copy phase cannot end, because one node is down.
 fn copying(planted: Option<Planted>, key: &Key) -> (Cluster, Actor, Vec<usize>) {
     let settings = Settings::default();
     let engine = EngineOptions { planted, ..settings.engine };
@@ -164,7 +164,7 @@ fn copying(planted: Option<Planted>, key: &Key) -> (Cluster, Actor, Vec<usize>) 
     (cluster, upload, new)
 }
 
-/// What is said of a replaced value before the new owners hold that durably, and after.
+/// The verdicts on a replaced value, before and after the replacement is durable on a majority of the new owners.
 pub(crate) fn replaced_while_copying(planted: Option<Planted>) -> [Verdict; 2] {
     let key = key("k");
     let (mut cluster, upload, new) = copying(planted, &key);
@@ -184,7 +184,7 @@ fn while_two_layouts_serve_it_takes_a_majority_of_the_owners_by_each() {
     assert_eq!(replaced_while_copying(None), [Verdict::Ending, Verdict::Replaced]);
 }
 
-/// What is said of an upload that nobody knows after a change was cancelled, and of a value that is asked about thoroughly.
+/// The verdicts of thorough lookups during the handover after a cancelled change: for an unknown upload, and for a live value.
 pub(crate) fn unknown_while_handing_over(planted: Option<Planted>) -> [Verdict; 2] {
     let key = key("k");
     let (mut cluster, upload, new) = copying(planted, &key);

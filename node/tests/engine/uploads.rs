@@ -69,7 +69,7 @@ fn refused(error: RequestError) -> Response {
     Response::Error { error }
 }
 
-/// What a get shows, as texts; a large value by its length.
+/// The values and context of a get. A large value is represented by its length.
 fn shown(cluster: &mut Cluster, at: usize, key: &Key) -> (Vec<String>, Option<Context>) {
     let get = cluster.get_request(key);
     let Response::Get(done) = cluster.call(at, Request::Get(get)) else { panic!("no values") };
@@ -167,7 +167,7 @@ fn an_upload_is_ended_by_an_owner_that_does_not_know_it() {
         assert_eq!(shown(&mut cluster, owners[0], &key).0, [expected]);
         let held = cluster.holdings(&key);
         assert!(held.iter().all(|set| *set == held[0]) && held[0].is_some());
-        // The other end comes too late.
+        // A completed upload cannot be aborted, and an aborted one cannot be completed.
         let end = if aborts { finish } else { abort };
         let answer = end(&mut cluster, owners[0], &key, upload);
         assert_eq!(answer, refused(RequestError::NoSuchUpload));
@@ -178,7 +178,7 @@ fn an_upload_is_ended_by_an_owner_that_does_not_know_it() {
 fn an_unknown_upload_is_denied_only_when_everybody_has_denied_it() {
     let (mut cluster, key) = (Cluster::new(5), key("k"));
     let (owners, unknown) = (cluster.owners(&key), Actor(9));
-    // From then on it is known whether a fallback hands over anything.
+    // This get fetches the fallbacks' handover counters, which a conclusive lookup needs.
     shown(&mut cluster, owners[0], &key);
     cluster.pass_ms(1);
     for end in [finish, abort] {
@@ -202,7 +202,7 @@ fn fallbacks_take_an_upload_from_its_beginning_to_its_end_while_all_owners_are_a
     let upload = begin(&mut cluster, fallbacks[0], &key);
     let done = put_done(finish(&mut cluster, fallbacks[2], &key, upload));
     assert_eq!((done.dot, done.acked_owners), (Dot::new(upload, 2), 0));
-    // Of the other one the owners alone know.
+    // Only the owners know the earlier upload.
     let answer = finish(&mut cluster, fallbacks[1], &key, early);
     assert!(matches!(answer, Response::Error { error: RequestError::Unavailable { .. } }));
 
@@ -222,7 +222,7 @@ fn an_end_that_is_repeated_at_another_coordinator_has_one_dot() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     let owners = cluster.owners(&key);
     let upload = begin(&mut cluster, owners[0], &key);
-    // The first coordinator writes it alone, and dies.
+    // The first coordinator applies the completion only locally, and dies.
     let mut request = finish_request(&mut cluster, &key, upload, Replaces::Latest);
     cluster.cuts.extend(owners[1..].iter().map(|other| (owners[0], *other)));
     cluster.ask(owners[0], Request::FinishUpload(request.clone()));

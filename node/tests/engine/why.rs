@@ -39,7 +39,7 @@ fn six() -> (Cluster, Key, Vec<usize>, Vec<usize>) {
     (cluster, key, owners, fallbacks)
 }
 
-/// What happened to the key on a node.
+/// A node's logged events for the key.
 fn events(done: &WhyDone, node: usize) -> Vec<Happened> {
     let told = done.testimonies.iter().find(|told| told.node == node_id(node));
     told.expect("it answered").events.iter().map(|event| event.what).collect()
@@ -76,7 +76,7 @@ fn a_key_of_no_bucket_is_refused_and_one_that_nobody_has_is_nothing() {
 
 #[test]
 fn an_owner_that_was_away_is_behind_until_its_hint_comes_and_every_step_is_told() {
-    // A delivery that is lost is tried again after five seconds: what is held must not be dropped for its age by then.
+    // A lost delivery is retried after five seconds, and the hint must not expire before then.
     let store = ShardOptions { spare_ms: 60_000, ..ShardOptions::small() };
     let mut cluster = Cluster::with(6, Settings { store, ..Settings::default() });
     let key = key("k");
@@ -93,7 +93,7 @@ fn an_owner_that_was_away_is_behind_until_its_hint_comes_and_every_step_is_told(
         Finding::Silent { node: silent, cause: OwnerCause::Unreachable, seen: Some(_) } if *silent == node
     )));
 
-    // It is back, and what is held for it is kept back.
+    // The owner returns, but the fallback cannot deliver its hint.
     cluster.cuts.push((fallbacks[0], owners[2]));
     cluster.restart(owners[2]);
     cluster.settle();
@@ -223,7 +223,7 @@ fn a_repair_a_rebuild_streaming_and_a_hand_over_are_named_as_such() {
     cluster.pass_ms(1_000);
     assert_eq!(ways(&mut cluster, 1, &key), [Way::Rebuild]);
 
-    // The former owner has a write that reached nobody else, after the new owner has read it.
+    // After the new owner has streamed from node 0, that node applies a write that reaches no other node.
     cluster.tell(2, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
     cluster.move_to(0, &[1, 2, 3]);
     cluster.pass_ms(2_000);

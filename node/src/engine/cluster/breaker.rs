@@ -19,11 +19,11 @@ use crate::limits;
 /// The breaker of one peer. A new one is closed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Breaker {
-    /// Failures in a row while it is closed.
+    /// Consecutive failures while the breaker is closed.
     failures: u32,
-    /// How often it has opened since it was closed. Zero: it is closed.
+    /// How often the breaker has opened since it was last closed. 0 means that it is closed.
     openings: u32,
-    /// The peer is asked last until then, in monotonic nanoseconds; afterwards it is half-open.
+    /// The end of the open state, in monotonic nanoseconds. After that the breaker is half-open.
     until_ns: u64,
     /// While half-open: no other probe is sent until then.
     probe_until_ns: u64,
@@ -45,7 +45,7 @@ impl Breaker {
         self.is_closed() || now_ns >= self.until_ns.max(self.probe_until_ns)
     }
 
-    /// A request is sent. If the breaker is half-open this is the probe, until its outcome is known or its deadline has passed.
+    /// Records that a request is sent. If the breaker is half-open, the request is the probe until it ends or its deadline passes.
     pub(crate) fn ask(&mut self, now_ns: u64, deadline_ns: u64) {
         if !self.is_closed() && self.lets_pass(now_ns) {
             self.probe_until_ns = deadline_ns;
@@ -57,7 +57,7 @@ impl Breaker {
         *self = Breaker { opened: self.opened, ..Breaker::default() };
     }
 
-    /// A request that was sent at `asked_ns` failed. `random` is any number, for the jitter.
+    /// Records the failure of a request that was sent at `asked_ns`. `random` determines the jitter.
     pub(crate) fn fail(&mut self, asked_ns: u64, now_ns: u64, random: u64) {
         if self.is_closed() {
             self.failures += 1;
@@ -107,7 +107,7 @@ mod tests {
 
     const FIRST_NS: u64 = BREAKER_FIRST_MS * NS_PER_MS;
 
-    /// The random number that makes the pause as long as it may be.
+    /// The random number that gives the longest pause.
     fn longest(openings: u32) -> u64 {
         pause_ns(openings, 0)
     }

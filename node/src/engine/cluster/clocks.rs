@@ -129,7 +129,6 @@ impl Clocks {
         self.others_ms.sort_unstable();
     }
 
-    /// How many clocks of peers are known.
     pub(crate) fn known(&self) -> usize {
         self.others_ms.len()
     }
@@ -192,7 +191,7 @@ const fn unless_near(own_ms: i64, other_ms: i64) -> i64 {
     if own_ms.abs_diff(other_ms) <= BOUND_MS { own_ms } else { other_ms }
 }
 
-/// By how much a wall clock is ahead of the monotonic one.
+/// The offset of the wall clock from the monotonic clock.
 fn ahead_ms(now: Now) -> i64 {
     let ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     ms(now.wall_ms) - ms(now.mono_ns / NS_PER_MS)
@@ -216,7 +215,7 @@ mod tests {
         Now { mono_ns: ms * 1_000_000, wall_ms: (WALL_MS + ms).saturating_add_signed(wrong_ms) }
     }
 
-    /// A node that has heard these clocks of its peers.
+    /// A node's clock state after it has polled its peers. The arguments are the errors of the clocks.
     fn clocks(own_ms: i64, others_ms: &[i64]) -> Clocks {
         let mut clocks = Clocks::new(EVERY_MS, None);
         clocks.tick(at(0, own_ms));

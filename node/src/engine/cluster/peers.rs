@@ -64,7 +64,7 @@ pub(crate) struct Peers {
     stamps: BTreeMap<NodeId, u64>,
     /// When each peer last acknowledged a write.
     acknowledged: BTreeMap<NodeId, u64>,
-    /// The counters of the peers whose hints were read.
+    /// The handover counters of the peers whose hints were read.
     handovers: BTreeMap<NodeId, Handovers>,
     /// This node's handover counter. It starts at a random value, so that a restart changes it.
     own_handovers: u64,
@@ -123,7 +123,7 @@ impl Peers {
         self.stamps.insert(node, stamp);
     }
 
-    /// The last stamp that a peer gave; 0 for none.
+    /// The latest stamp received from a peer; 0 if there is none.
     pub(crate) fn stamp(&self, node: NodeId) -> u64 {
         self.stamps.get(&node).copied().unwrap_or(0)
     }
@@ -170,7 +170,7 @@ impl Peers {
         self.latencies.entry((node, asking)).or_default().note(took_ns);
     }
 
-    /// A peer's 95th percentile in microseconds, once it has answered often enough.
+    /// A peer's p95 latency in microseconds. `None` until there are enough samples.
     pub(crate) fn p95_us(&self, node: NodeId, asking: Asking) -> Option<u64> {
         self.latencies.get(&(node, asking))?.p95_us()
     }
@@ -227,12 +227,12 @@ impl Peers {
         self.stand_ins.spend()
     }
 
-    /// A peer acknowledged a write.
+    /// Records that a peer has acknowledged a write.
     pub(crate) fn acknowledge(&mut self, node: NodeId, now_ns: u64) {
         self.acknowledged.insert(node, now_ns);
     }
 
-    /// Whether a peer has acknowledged any write after this moment.
+    /// Whether a peer has acknowledged any write after `at_ns`.
     pub(crate) fn has_acknowledged_after(&self, node: NodeId, at_ns: u64) -> bool {
         self.acknowledged.get(&node).is_some_and(|last_ns| *last_ns > at_ns)
     }
@@ -255,13 +255,13 @@ impl Peers {
         }
     }
 
-    /// Whether a peer may have handed over anything after this moment, as far as its answers tell.
+    /// Whether a peer may have handed over a hint or record after `at_ns`, judging by its handover counter.
     pub(crate) fn may_have_handed_over_after(&self, node: NodeId, at_ns: u64) -> bool {
         self.handovers.get(&node).is_none_or(|known| known.since_ns >= at_ns)
     }
 }
 
-/// Buckets of the histogram: four to each doubling, up to 2^32 microseconds.
+/// The number of histogram buckets: four per power of two, up to 2^32 microseconds.
 const BUCKETS: usize = 4 * 32;
 
 /// A decaying histogram of latencies.
@@ -322,7 +322,7 @@ fn bucket(us: u64) -> usize {
     }
 }
 
-/// The longest time in a bucket.
+/// The upper bound of a bucket.
 fn upper_us(bucket: usize) -> u64 {
     if bucket < 4 {
         return bucket as u64;

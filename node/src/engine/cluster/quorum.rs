@@ -13,7 +13,7 @@ use kvorum_protocol::message::{OwnerCause, OwnerFailure};
 use kvorum_ring::NodeId;
 use smallvec::SmallVec;
 
-/// Owners of a key. Three of them need no allocation.
+/// A list of nodes, usually a key's owners. Up to three need no allocation.
 pub(crate) type Owners = SmallVec<[NodeId; 3]>;
 
 /// The replica sets of a partition, one for each active layout, in preference order.
@@ -42,7 +42,7 @@ enum OwnerState {
     Awaited,
     Counted,
     Failed(OwnerCause),
-    /// Will never answer again, and holds nothing that counts.
+    /// Has left the cluster or was declared lost, so it is not awaited.
     Gone,
 }
 
@@ -99,7 +99,7 @@ impl Quorum {
         Quorum { needed, sets, ignores_growth: false }
     }
 
-    /// Answers needed of each set.
+    /// The quorum size: the request's R or W.
     pub(crate) fn needed(&self) -> usize {
         self.needed
     }
@@ -122,27 +122,26 @@ impl Quorum {
         }
     }
 
-    /// Nodes that are awaited, each once, in preference order.
+    /// The owners whose replies are pending, in preference order and without duplicates.
     pub(crate) fn awaited(&self) -> Owners {
         self.nodes(|state| state == OwnerState::Awaited)
     }
 
-    /// Nodes that count, each once, in preference order.
+    /// The owners whose replies were counted, in preference order and without duplicates.
     pub(crate) fn counted(&self) -> Owners {
         self.nodes(|state| state == OwnerState::Counted)
     }
 
-    /// Nodes that do not count, whatever the reason: those that a hint or a repair would be for.
+    /// The owners that were not counted, for any reason. They are the candidates for a hint or a repair.
     pub(crate) fn missing(&self) -> Owners {
         self.nodes(|state| state != OwnerState::Counted)
     }
 
-    /// Whether a node is still awaited.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
         self.slots().any(|(owner, state)| *owner == node && *state == OwnerState::Awaited)
     }
 
-    /// Answers that count in the set that has the fewest.
+    /// The number of counted replies in the replica set that is furthest from its quorum.
     pub(crate) fn got(&self) -> usize {
         self.got_with(&[])
     }
@@ -172,7 +171,7 @@ impl Quorum {
         self.possible() >= self.needed
     }
 
-    /// Answers that count or may come, in the set that has the fewest.
+    /// Like `got`, but assumes that all pending replies will arrive.
     pub(crate) fn possible(&self) -> usize {
         self.least(self.needed, |_, it| matches!(it, OwnerState::Awaited | OwnerState::Counted))
     }
@@ -182,7 +181,7 @@ impl Quorum {
         self.slots().any(|(owner, _)| *owner == node)
     }
 
-    /// All owners, each once, in preference order.
+    /// All owners, in preference order and without duplicates.
     pub(crate) fn all(&self) -> Owners {
         self.nodes(|_| true)
     }
@@ -192,7 +191,7 @@ impl Quorum {
         self.slots().all(|(_, state)| *state != OwnerState::Awaited)
     }
 
-    /// Whether every owner of every set counts, or is gone.
+    /// Whether every owner in every replica set was counted or is gone.
     pub(crate) fn is_complete(&self) -> bool {
         self.slots().all(|(_, state)| matches!(state, OwnerState::Counted | OwnerState::Gone))
     }

@@ -50,17 +50,17 @@ pub struct ClusterView {
     pub context_keys: ContextKeys,
 }
 
-/// A partition of a class.
+/// A partition within one replication class.
 pub(crate) type ClassPartition = (ClassId, PartitionId);
 
 /// The partition and owners of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Place {
-    /// The key's record.
+    /// The key under which the record is stored.
     pub(crate) key: RecordKey,
     /// The hash of bucket and key, computed once per request. Contexts contain it too.
     pub(crate) hash: KeyHash,
-    /// As [`ClusterView::owners`] gives them.
+    /// The result of [`ClusterView::owners`] for the key's partition.
     pub(crate) owners: Owners,
     /// Set only if `owners` is not simply one replica set: during a copy, or if an owner is gone.
     replicas: Option<Box<ReplicaSets>>,
@@ -90,7 +90,7 @@ impl Place {
         }
     }
 
-    /// A planted bug: these nodes are needed like the owners of a new layout.
+    /// For a planted bug: also requires a quorum among `next`, as if they were the owners in a new layout.
     pub(crate) fn piled_up(self, next: Owners) -> Place {
         let replicas = ReplicaSets { serving: self.owners, next, gone: Owners::new() };
         Place { owners: replicas.owners(), replicas: Some(Box::new(replicas)), ..self }
@@ -111,13 +111,13 @@ impl ClusterView {
         ClusterView { members, gone, epoch, ..self.clone() }
     }
 
-    /// A member that is not gone.
+    /// Looks up a current member.
     pub fn member(&self, node: NodeId) -> Option<&MemberView> {
         let place = self.members.binary_search_by_key(&node, |member| member.id);
         place.ok().map(|place| &self.members[place])
     }
 
-    /// The name of a node that is or was a member, and the id of any other.
+    /// The name of a current or former member. Falls back to the id for an unknown node.
     pub fn name_of(&self, node: NodeId) -> String {
         let member = self.members.iter().chain(&self.gone).find(|member| member.id == node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
@@ -136,7 +136,7 @@ impl ClusterView {
         old.map_or(Ok(()), |old| Err(RequestError::OldNode { node: old.name.clone() }))
     }
 
-    /// Where a key of an existing bucket lives.
+    /// The partition and owners of a key. Fails if the bucket does not exist.
     pub(crate) fn place(&self, bucket: &BucketName, key: &Key) -> Result<Place, RequestError> {
         let class = self.bucket(bucket)?.class;
         let hash = KeyHash::of(bucket.as_bytes(), key.as_bytes());
@@ -145,7 +145,7 @@ impl ClusterView {
         self.place_of(key, hash).ok_or(RequestError::WrongLayout)
     }
 
-    /// The record of a key of an existing bucket.
+    /// The storage key for a client's key. Fails if the bucket does not exist.
     pub(crate) fn record_key(
         &self,
         bucket: &BucketName,
@@ -236,7 +236,7 @@ impl ClusterView {
             .any(|layout| layout.preference(class, partition).is_some_and(|it| it.is_owner(node)))
     }
 
-    /// Whether a node may still hold records of a partition that it has owned.
+    /// Whether a node is a former owner of a partition, and so may still have records to hand over.
     pub(crate) fn has_owned(&self, node: NodeId, class: ClassId, partition: PartitionId) -> bool {
         let list = self.epoch.former().and_then(|former| former.preference(class, partition));
         list.is_some_and(|list| list.is_owner(node)) && !self.owns(node, class, partition)

@@ -135,7 +135,7 @@ impl Proposal {
         Ballot { round: self.round, node: turn.me, token: turn.token.0 }
     }
 
-    /// What this ballot proposes.
+    /// The epoch that this ballot proposes.
     fn proposed(&self) -> &Arc<Epoch> {
         self.found.as_ref().map_or(&self.wanted, |found| &found.epoch)
     }

@@ -19,12 +19,12 @@ use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::limits;
 
-/// When this node looks for old uploads.
+/// Schedules the searches for abandoned uploads.
 #[derive(Clone, Debug)]
 pub(crate) struct Abandoned {
-    /// Milliseconds between two searches; 0 for none.
+    /// The interval between searches. 0 disables them.
     every_ms: u64,
-    /// When the next one is due, in monotonic nanoseconds; `None` before the engine knows the time.
+    /// When the next search is due, in monotonic nanoseconds. `None` before the engine's first input.
     next_ns: Option<u64>,
     /// The last search, which may have ended.
     search: Option<Token>,
@@ -60,12 +60,12 @@ impl Engine {
     }
 }
 
-/// One search, a request at a time.
+/// One search for abandoned uploads. It runs one request at a time.
 #[derive(Clone)]
 struct Search {
     /// A stack of pending requests: one listing per bucket, and the aborts for the last page.
     requests: Vec<Request>,
-    /// The page that is awaited.
+    /// The listing request in flight.
     asked: Option<List>,
 }
 
@@ -131,7 +131,7 @@ impl Machine for Search {
         Progress::Waiting
     }
 
-    /// What could not be listed or aborted is left for the next day.
+    /// A listing or abort that fails is left to the next search.
     fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         if let (Some(list), Response::Uploads(page)) = (self.asked.take(), response) {
             self.take(turn, list, page);

@@ -98,7 +98,7 @@ struct FoundTombstones {
 #[derive(Clone, Copy, Debug, Default)]
 struct RoundLoad {
     bytes: usize,
-    /// Tombstones that not all owners are known to hold.
+    /// The number of tombstones that are not yet confirmed on all owners.
     unconfirmed: usize,
 }
 
@@ -124,7 +124,7 @@ pub(crate) struct FoundPage {
 pub(crate) struct TombstoneGc {
     pub(crate) promises: Promises,
     pub(crate) reclaimed: RemovedClocks,
-    /// Milliseconds between two sweeps; 0 for no sweeps.
+    /// The interval between sweeps. 0 disables them.
     every_ms: u64,
     rest_ms: u64,
     page: u32,
@@ -134,11 +134,11 @@ pub(crate) struct TombstoneGc {
     is_paused: bool,
     /// A cache of the partitions that this node owns.
     owned: Option<Vec<ClassPartition>>,
-    /// The rest of the current sweep.
+    /// The partitions that the current sweep has yet to visit.
     queue: VecDeque<ClassPartition>,
     next_ns: Option<u64>,
     rounds: BTreeMap<(ClassPartition, u64), RoundLoad>,
-    /// Where the next round of a partition begins, if its rounds have not taken all tombstones.
+    /// The start of the next page, for each partition with more tombstones than its rounds have listed.
     further: BTreeMap<ClassPartition, KeyHash>,
     found: BTreeMap<ClassPartition, FoundTombstones>,
     /// Records whose vector clocks are to be pruned on request, even if they have few spent entries.
@@ -213,7 +213,7 @@ impl TombstoneGc {
         self.is_paused
     }
 
-    /// Members or layout may have changed.
+    /// Discards the cached partitions and the current sweep, because the members or the layout may have changed.
     pub(crate) fn forget_owned(&mut self) {
         self.owned = None;
         self.queue.clear();
@@ -236,7 +236,7 @@ impl TombstoneGc {
             return Vec::new();
         }
         let owned = self.owned.get_or_insert_with(|| {
-            // Tombstones of partitions that were handed over wait for their new owners.
+            // Forget partitions that were handed over: their new owners remove those tombstones.
             self.found.retain(|(class, partition), _| view.owns(me, *class, *partition));
             owned_by(me, view)
         });
@@ -259,7 +259,7 @@ impl TombstoneGc {
         own.filter_map(|partition| Some((partition, self.next_of(partition)?))).collect()
     }
 
-    /// Whether no further round may take tombstones.
+    /// Whether the running rounds have reached a memory or concurrency limit.
     fn is_full(&self) -> bool {
         let bytes: usize = self.rounds.values().map(|taken| taken.bytes).sum();
         let confirming = self.rounds.values().filter(|taken| taken.unconfirmed > 0).count();
@@ -268,7 +268,7 @@ impl TombstoneGc {
             || self.rounds.len() >= limits::RECLAIM_ROUNDS
     }
 
-    /// Where the next round of a partition begins. `None` while running rounds have taken all of it.
+    /// The hash at which a partition's next round begins. `None` while running rounds cover the rest of the partition.
     fn next_of(&self, partition: ClassPartition) -> Option<KeyHash> {
         let is_free = self.rounds_of(partition).is_empty();
         self.further.get(&partition).copied().or(is_free.then_some(KeyHash(0)))
@@ -282,7 +282,7 @@ impl TombstoneGc {
             .collect()
     }
 
-    /// A round starts to list tombstones.
+    /// Registers a round that is about to list its tombstones.
     pub(crate) fn enter(&mut self, partition: ClassPartition, round: Token) {
         self.rounds.insert((partition, round.0), RoundLoad::default());
     }
@@ -345,7 +345,7 @@ impl TombstoneGc {
         }
     }
 
-    /// Another owner's round removed tombstones here. The next sweep finds out whether there are more.
+    /// Called when another owner's round has removed tombstones here. The next sweep checks whether any remain.
     pub(crate) fn look_again(&mut self, partition: ClassPartition) {
         self.found.remove(&partition);
     }
@@ -372,7 +372,7 @@ impl TombstoneGc {
         }
     }
 
-    /// The tombstones that wait, by partition.
+    /// The tombstones that await removal, by partition.
     pub(crate) fn waiting(&self, now: Now) -> Vec<WaitingTombstones> {
         let tell =
             |((class, partition), found): (&ClassPartition, &FoundTombstones)| WaitingTombstones {
@@ -391,7 +391,7 @@ impl TombstoneGc {
         self.found.iter().map(tell).collect()
     }
 
-    /// How many tombstones are known to wait.
+    /// The number of known tombstones that await removal.
     pub(crate) fn count(&self) -> usize {
         self.found.values().map(|found| found.count).sum()
     }
@@ -431,13 +431,13 @@ struct GcRound {
     /// Participants that have not answered the step.
     awaited: Owners,
     to_confirm: VecDeque<RecordKey>,
-    /// Tombstones that are being confirmed, by number.
+    /// The confirmations in flight, each with the index of its child machine.
     in_flight: Vec<(usize, RecordKey)>,
     started: usize,
     /// Confirmed keys with live versions. They are read one at a time to find spent clock entries.
     to_read: VecDeque<(RecordKey, SetDigest)>,
     reading: Option<(RecordKey, SetDigest)>,
-    /// An owner that is not known to hold a tombstone.
+    /// An owner on which a tombstone could not be confirmed, for the status report.
     without: Option<NodeId>,
     confirmed: Vec<Tombstone>,
     /// The earliest wall clock of all participants, in milliseconds since 1970.
@@ -535,7 +535,7 @@ impl GcRound {
             turn.send_to_any(*node, turn.token.0, PeerMessage::Reclaim { step });
         }
         let patience_ms = match phase {
-            // The machines that run may take as long as the longest request.
+            // Settling waits for running machines, which may take as long as the longest request deadline.
             RoundPhase::Settling => u64::from(bounds::DEADLINE_MAX_MS) + limits::RECLAIM_SILENCE_MS,
             _ => limits::RECLAIM_SILENCE_MS,
         };
@@ -657,7 +657,7 @@ impl GcRound {
         if self.confirmed.is_empty() {
             return self.break_off(turn, ReclaimState::Unconfirmed { node: self.without });
         }
-        // A little longer than the participants check, because their clocks may be slower.
+        // Wait slightly longer than the participants require, because their clocks may run slower.
         let rest_ms = turn.tombstone_gc.rest_ms();
         let until_ns = turn.now.after_ms(rest_ms + rest_ms / 64);
         self.phase = RoundPhase::Resting;
@@ -691,7 +691,7 @@ impl GcRound {
                     self.confirmed.push(Tombstone { key, digest, spent: Vec::new() });
                 }
                 (_, Some(owner)) => self.without = Some(owner),
-                // It has live versions.
+                // The record has live versions, so it is a candidate for clock pruning.
                 (RepairHolding::Record { digest, .. }, None) => {
                     self.to_read.push_back((key, digest));
                 }

@@ -64,9 +64,9 @@ pub struct Judged {
 /// The state of an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is in progress.
+    /// The upload is in progress.
     Open,
-    /// It is a value of the key.
+    /// The upload is complete, and is a live value of the key.
     Value {
         /// The parts of the value.
         manifest: Manifest,
@@ -341,7 +341,7 @@ impl UploadLookup {
             .values()
             .any(|state| matches!(state, ReplicaState::Replaced | ReplicaState::Ended))
         {
-            // An owner that holds the upload live may have acknowledged a value, which outlives an abort.
+            // An owner on which the upload is still live may have acknowledged its completion, which wins over an abort.
             let is_over =
                 self.all_say(|state| !matches!(state, ReplicaState::Open | ReplicaState::Value(_)));
             return Some(if is_over { Verdict::Ending } else { Verdict::Unsure });

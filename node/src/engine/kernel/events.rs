@@ -64,7 +64,7 @@ impl Events {
         self.began_ns.get_or_insert(now.mono_ns);
     }
 
-    /// Notes what happened to a key.
+    /// Logs an event for a key.
     pub(crate) fn note(&mut self, now: Now, key: KeyHash, what: Happened) {
         let noted = Noted { key, at_ns: now.mono_ns, what };
         if self.ring.len() < self.most {

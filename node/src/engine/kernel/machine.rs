@@ -99,7 +99,7 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
-    /// There are new hints for the owner that it delivers to.
+    /// New hints were stored for the owner that this machine delivers to.
     fn on_hinted(&mut self, turn: &mut Turn<'_>) -> Progress {
         let _ = turn;
         Progress::Waiting
@@ -181,7 +181,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) now: Now,
     /// This node.
     pub(crate) me: NodeId,
-    /// Names the machine to the store and to peers.
+    /// Identifies the machine in requests to the store and to peers.
     pub(crate) token: Token,
     pub(crate) view: &'a ClusterView,
     /// The number of the epoch that the machine belongs to.
@@ -249,12 +249,12 @@ impl Turn<'_> {
             && !self.peers.is_silent(node, now_ns)
     }
 
-    /// Whether this bug is planted here.
+    /// Whether this planted bug is armed.
     pub(crate) fn has_planted(&self, bug: Planted) -> bool {
         bug.is_armed(self.planted)
     }
 
-    /// Remembers what happened to a key, for `kv key why`.
+    /// Logs an event for `kv key why`.
     pub(crate) fn note(&mut self, key: KeyHash, what: Happened) {
         if self.has_planted(Planted::LeftBehindUntold)
             && matches!(what, Happened::LeftBehind { .. })
@@ -307,7 +307,7 @@ impl Turn<'_> {
         self.effects.0.push_back(Effect::Store(request));
     }
 
-    /// Merges a set into this node's record of a key.
+    /// Merges a version set into the local record of a key.
     pub(crate) fn merge(&mut self, key: RecordKey, set: EncodedSet) {
         let (token, write) = (self.token, StoreWrite::Merge { set });
         self.store(StoreRequest::Write { token, key, hint: None, write });
@@ -361,7 +361,7 @@ impl Turn<'_> {
         self.effects.0.push_back(Effect::Judged { number, verdict });
     }
 
-    /// This node has new hints for these owners.
+    /// Reports new hints for these owners, which starts hinted handoff to them.
     pub(crate) fn hinted(&mut self, targets: &[NodeId]) {
         self.hinted.extend_from_slice(targets);
     }

@@ -34,12 +34,12 @@ use crate::peer_message::PeerMessage;
 /// Identifies a task: a kind of work, and its peer if it has one.
 pub(crate) type TaskName = (TaskKind, Option<NodeId>);
 
-/// The share of one kind of work.
+/// The rate-limiting state of one kind of work.
 #[derive(Clone, Copy, Debug, Default)]
 struct Lane {
     /// When its next step may begin.
     next_ns: u64,
-    /// When it last asked for one.
+    /// When it last requested a step.
     asked_ns: u64,
     /// While the lane waits after a large step: the step interval from which the wait was computed.
     charged_ns: Option<u64>,
@@ -60,7 +60,7 @@ impl Lane {
 #[derive(Clone, Debug)]
 pub(crate) struct Scheduler {
     pub(crate) pace: Pace,
-    /// A planted bug: work that has to wait loses the step that it waits for.
+    /// A planted bug: throttled work loses the time slot that it waits for.
     loses_turns: bool,
     lanes: BTreeMap<TaskKind, Lane>,
     paused: BTreeSet<TaskKind>,
@@ -68,7 +68,7 @@ pub(crate) struct Scheduler {
     spared: BTreeMap<NodeId, u64>,
     meters: BTreeMap<TaskName, Meter>,
     steps: BTreeMap<TaskKind, u64>,
-    /// Steps that had to wait.
+    /// How often a request for a step was told to wait.
     waits: u64,
 }
 
@@ -129,7 +129,7 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Nanoseconds from one step of a kind to its next.
+    /// The interval between two steps of one kind. The recently active kinds share the rate evenly.
     fn interval_ns(&self, now: Now) -> u64 {
         let since_ns = now.mono_ns.saturating_sub(limits::ASKED_LATELY_MS * NS_PER_MS);
         let sharing = self.lanes.values().filter(|lane| lane.asked_ns >= since_ns).count() as u64;
@@ -178,12 +178,11 @@ impl Scheduler {
         self.paused.contains(&kind)
     }
 
-    /// Steps that had to wait.
     pub(crate) fn waits(&self) -> u64 {
         self.waits
     }
 
-    /// Steps of a kind since the start.
+    /// The number of steps of this kind since the engine started.
     pub(crate) fn steps(&self, kind: TaskKind) -> u64 {
         self.steps.get(&kind).copied().unwrap_or(0)
     }
@@ -233,9 +232,9 @@ impl Scheduler {
         meter.reach(done, total);
     }
 
-    /// How much of its own work the store may do now.
+    /// The store's current limits for compaction and scrubbing.
     ///
-    /// Scrubs are slowed while other background work yields to clients. Compaction is not: clients' writes cause it, and putting it off
+    /// Scrubbing slows down while background work is throttled for clients. Compaction does not: client writes cause it, and deferring it
     /// would fill the disk.
     pub(crate) fn upkeep(&self, now: Now) -> Upkeep {
         let scrub_percent = match self.is_paused(TaskKind::Scrubs) {
@@ -292,9 +291,9 @@ pub struct PaceOptions {
     pub most_per_s: u64,
     /// Milliseconds between *rests*: pauses of all background work in which baseline latency is measured. 0 disables them.
     pub rest_every_ms: u64,
-    /// Milliseconds of one rest.
+    /// The duration of a rest, in milliseconds.
     pub rest_ms: u64,
-    /// Milliseconds between two adjustments.
+    /// The interval between rate adjustments, in milliseconds.
     pub look_ms: u64,
     /// The number of baseline samples that a kind of request needs before its latency affects the rate.
     pub samples: u32,
@@ -315,7 +314,7 @@ impl Default for PaceOptions {
 }
 
 impl PaceOptions {
-    /// So slow that a few keys have to wait, and so sensitive that a few requests lower the pace.
+    /// Settings for simulations: a few keys are enough to hit the rate limit, and a few slow requests lower it.
     pub fn small() -> PaceOptions {
         PaceOptions {
             least_per_s: 20,
@@ -328,7 +327,7 @@ impl PaceOptions {
         }
     }
 
-    /// No limit that a test would notice, and no rests.
+    /// Settings for tests: practically no rate limit, and no rests.
     pub fn unfelt() -> PaceOptions {
         let most_per_s = 1_000_000_000;
         let (least_per_s, first_per_s) = (most_per_s, most_per_s);
@@ -355,12 +354,12 @@ impl PaceOptions {
 pub(crate) struct Pace {
     options: PaceOptions,
     per_s: u64,
-    /// How often it was lowered, and when last.
+    /// How often the rate was lowered, and when high latency last called for that.
     yields: u64,
     yielded_ns: Option<u64>,
     /// Baseline latencies, indexed by [`Foreground`].
     baseline: [Latency; 3],
-    /// Requests that take longer than this are late, in microseconds. `None` until enough were measured in rests.
+    /// The latency above which a request counts as late, per kind. `None` until there are enough baseline samples.
     longest_us: [Option<u64>; 3],
     /// Requests since the last adjustment: those with a baseline, the late ones among them, and those without a baseline.
     judged: u32,
@@ -395,17 +394,17 @@ impl Pace {
         }
     }
 
-    /// Steps that may begin in a second.
+    /// The current rate limit, in steps per second.
     pub(crate) fn per_s(&self) -> u64 {
         self.per_s
     }
 
-    /// How often the pace was lowered.
+    /// How often the rate was lowered.
     pub(crate) fn yields(&self) -> u64 {
         self.yields
     }
 
-    /// Whether it was lowered lately.
+    /// Whether client latency was recently high enough to lower the rate.
     pub(crate) fn is_yielding(&self, now: Now) -> bool {
         self.yields_until_ns().is_some_and(|until_ns| now.mono_ns < until_ns)
     }
@@ -415,12 +414,12 @@ impl Pace {
         self.yielded_ns.map(|yielded_ns| yielded_ns.saturating_add(limits::YIELDING_MS * NS_PER_MS))
     }
 
-    /// More steps are wanted than allowed.
+    /// Records that demand exceeds the rate.
     pub(crate) fn fall_short(&mut self) {
         self.is_short = true;
     }
 
-    /// The end of the current rest, in monotonic nanoseconds.
+    /// Starts a rest if one is due. During a rest, returns its end in monotonic nanoseconds.
     pub(crate) fn rests_until(&mut self, now: Now) -> Option<u64> {
         let PaceOptions { rest_every_ms, rest_ms, .. } = self.options;
         let into_ms = now.wall_ms.checked_rem(rest_every_ms)?;
@@ -453,7 +452,7 @@ impl Pace {
         self.adjust(now);
     }
 
-    /// Adjusts the pace, if it is time to.
+    /// Adjusts the rate if an adjustment is due.
     fn adjust(&mut self, now: Now) {
         let passed_ms = now.mono_ns.saturating_sub(self.adjusted_ns) / NS_PER_MS;
         let is_few = (1..self.options.samples / 2).contains(&self.judged);
@@ -471,7 +470,7 @@ impl Pace {
         }
         for (longest_us, baseline) in self.longest_us.iter_mut().zip(&self.baseline) {
             let baseline_us = baseline.p95_us_of(self.options.samples);
-            // The percentile itself is rounded up by up to a quarter, so the limit is at most half above it.
+            // The histogram already rounds up by up to 25%, so this allows roughly 25% to 55% over the true p95, plus a fixed margin.
             *longest_us =
                 baseline_us.map(|baseline_us| baseline_us + baseline_us / 4 + limits::UNFELT_US);
         }
@@ -480,17 +479,17 @@ impl Pace {
     }
 }
 
-/// The progress and rate of one task. One that has not asked for a step for some time has ended.
+/// The progress and rate of one task. A task counts as ended after `TASK_MEMORY_MS` without activity.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Meter {
     began_ns: u64,
     asked_ns: u64,
     steps: u64,
-    /// Steps of the current measurement, when it began, and the rate of the one before.
+    /// The current measurement window's step count and start, and the previous window's rate.
     recent: u64,
     span_ns: u64,
     per_s: Option<u64>,
-    /// What was already done when it first reported its progress.
+    /// The value of `done` in the task's first progress report.
     before: Option<u64>,
     done: u64,
     total: u64,
@@ -505,7 +504,7 @@ pub struct Reading {
     pub before: u64,
     /// Total work; 0 if unknown.
     pub total: u64,
-    /// Steps since it began.
+    /// The number of steps since the task started.
     pub steps: u64,
     /// The recent rate, in steps per second.
     pub per_s: u64,
@@ -569,7 +568,7 @@ impl Meter {
         self.recent += steps;
     }
 
-    /// The task reports its progress.
+    /// Records the task's progress.
     pub(crate) fn reach(&mut self, done: u64, total: u64) {
         self.before.get_or_insert(done);
         (self.done, self.total) = (done, total);
@@ -588,7 +587,7 @@ impl Meter {
     }
 }
 
-/// Steps in a second.
+/// Steps per second.
 fn rate(steps: u64, in_ns: u64) -> u64 {
     let per_s = u128::from(steps) * 1_000_000_000 / u128::from(in_ns.max(1_000_000));
     u64::try_from(per_s).unwrap_or(u64::MAX)
@@ -656,14 +655,14 @@ mod tests {
         assert_eq!(meter.read(later_ns).steps, 1);
     }
 
-    /// Requests in a millisecond.
+    /// Requests per millisecond.
     const REQUESTS: u64 = 5;
 
     /// A model of a node: its requests take longer the more background work it does.
     struct Node {
         now: Now,
         pace: Pace,
-        /// What a request takes while nothing else is done, in microseconds.
+        /// The request latency without background work.
         baseline_us: u64,
         /// The background rate at which that latency doubles.
         feels_per_s: u64,
@@ -689,7 +688,7 @@ mod tests {
                 self.pace.fall_short();
                 steps += per_s;
                 for number in 0..REQUESTS {
-                    // Some take longer for reasons of their own.
+                    // Latencies vary even without background work.
                     let own_us = self.baseline_us + self.baseline_us * number / REQUESTS / 2;
                     let us = own_us + own_us * per_s / self.feels_per_s;
                     took_us.push(us);

@@ -21,7 +21,7 @@ pub(crate) struct Running {
     pub(crate) origin: Option<Origin>,
     /// When the machine wants to be woken, in monotonic nanoseconds.
     pub(crate) alarm_ns: Option<u64>,
-    /// Which bound it counts against.
+    /// Selects the admission limit that the machine counts against.
     pub(crate) kind: Kind,
     /// For foreground work: its kind and start time, in monotonic nanoseconds. Cleared by the reply.
     pub(crate) foreground: Option<(Foreground, u64)>,
@@ -36,7 +36,7 @@ pub(crate) enum Kind {
     Request,
     /// A peer's request.
     Replica,
-    /// A hint on its way to its owner.
+    /// Hinted handoff.
     Delivery,
     /// Any other work. It does not count against the limits on requests.
     Background,
@@ -56,7 +56,7 @@ pub(crate) struct Machines {
     /// The sequence number of this process's first machine.
     first: u64,
     sequence: u64,
-    /// How many there are of each kind.
+    /// The number of running machines, indexed by `Kind`.
     live: [usize; 4],
 }
 
@@ -72,27 +72,24 @@ impl Machines {
         }
     }
 
-    /// Machines that work for clients.
     pub(crate) fn requests(&self) -> usize {
         self.live[Kind::Request as usize]
     }
 
-    /// Machines that work for peers.
     pub(crate) fn replica_tasks(&self) -> usize {
         self.live[Kind::Replica as usize]
     }
 
-    /// Machines that deliver hints.
     pub(crate) fn deliveries(&self) -> usize {
         self.live[Kind::Delivery as usize]
     }
 
-    /// Whether a machine has not ended.
+    /// Whether the machine with this token is still running.
     pub(crate) fn has(&self, token: Token) -> bool {
         self.slots.get(slot_of(token)).is_some_and(|slot| slot.token == token)
     }
 
-    /// A token for a new machine. It must be [put back](Machines::put_back) before the next one is drawn.
+    /// Allocates a token for a new machine. The machine must be [put back](Machines::put_back) before the next call.
     pub(crate) fn reserve(&mut self, kind: Kind) -> Token {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot { token: Token(0), running: None });
@@ -106,13 +103,13 @@ impl Machines {
         token
     }
 
-    /// Takes a machine out to work on it. None when it has ended.
+    /// Takes a machine out of its slot in order to call it. `None` if it has ended or is already taken out.
     pub(crate) fn take(&mut self, token: Token) -> Option<Running> {
         let slot = self.slots.get_mut(slot_of(token))?;
         if slot.token == token { slot.running.take() } else { None }
     }
 
-    /// Puts a machine back after work.
+    /// Returns a machine to its slot.
     pub(crate) fn put_back(&mut self, token: Token, running: Running) {
         let slot = &mut self.slots[slot_of(token)];
         assert!(slot.token == token && slot.running.is_none(), "a machine returns to its own slot");
@@ -128,7 +125,7 @@ impl Machines {
         self.free.push(u32::try_from(slot_of(token)).expect("machines are bounded far below 2^20"));
     }
 
-    /// The numbers of the first machine and of the next one, as [`number_of`] gives them.
+    /// The sequence numbers (see [`number_of`]) of this process's first machine and of the next one.
     pub(crate) fn numbers(&self) -> (u64, u64) {
         (self.first.wrapping_add(1) & LAST, self.sequence.wrapping_add(1) & LAST)
     }
@@ -142,14 +139,14 @@ impl Machines {
         found.map(|further| slot + further)
     }
 
-    /// The number of the oldest machine that carries records.
+    /// The sequence number of the oldest machine that may write records.
     pub(crate) fn oldest_carrier(&self) -> Option<u64> {
         let (first, _) = self.numbers();
         let carriers = self.slots.iter().filter(|slot| carries(slot));
         carriers.map(|slot| number_of(slot.token)).min_by_key(|number| since(first, *number))
     }
 
-    /// Whether a machine of an earlier epoch than this may still write records.
+    /// Whether a machine from before `epoch` may still write records.
     pub(crate) fn has_carrier_behind(&self, epoch: u64) -> bool {
         let is_behind = |slot: &Slot| slot.running.as_ref().is_some_and(|one| one.epoch < epoch);
         self.slots.iter().any(|slot| is_behind(slot) && carries(slot))

@@ -14,7 +14,7 @@ pub struct EngineStats {
     pub requests: usize,
     /// Gauge: replica requests in flight.
     pub replica_tasks: usize,
-    /// Requests refused before anything happened, whatever the reason.
+    /// Requests that admission control or validation refused.
     pub refused: u64,
     /// Requests forwarded to another node.
     pub forwarded: u64,
@@ -22,15 +22,15 @@ pub struct EngineStats {
     pub passed_over: u64,
     /// Reads for which a second node was asked because the first took longer than usual.
     pub hedged: u64,
-    /// Puts and deletes applied at their quorum.
+    /// Writes that reached their quorum.
     pub writes_applied: u64,
-    /// Puts and deletes that ended with an owner not known to hold them.
+    /// Writes that ended without an acknowledgement from every owner.
     pub writes_left_behind: u64,
     /// Digest reads that matched the coordinator's record.
     pub digests_agreed: u64,
-    /// Digests that differed, so that the record itself was asked for.
+    /// Digest reads that did not match, so that the full record was fetched.
     pub digests_differed: u64,
-    /// Writes of `lossy-lww` buckets refused, because the clocks of too few owners agreed with this node's.
+    /// Writes to `lossy-lww` buckets that were refused because too few clocks agreed with their timestamp.
     pub clocks_refused: u64,
     /// Requests to a fallback to store a hint.
     pub called_in: u64,
@@ -42,23 +42,23 @@ pub struct EngineStats {
     pub fallbacks_asked: u64,
     /// Gets that read the owners again, because a hint may have been handed over meanwhile.
     pub second_looks: u64,
-    /// Gets that could not show what their session has seen.
+    /// Gets that failed because a version that their session had seen was unavailable.
     pub sessions_unmet: u64,
     /// Gauge: the delivery of hints is paused.
     pub hints_paused: bool,
-    /// Gauge: steps of background work that may begin in a second.
+    /// Gauge: the background rate limit, in steps per second.
     pub pace_per_s: u64,
-    /// Times that this was lowered because clients' requests became slower.
+    /// Times that the background rate was lowered because client latency rose.
     pub yields: u64,
     /// Steps of background work that had to wait.
     pub waits: u64,
     /// Gauge: hint deliveries in flight, and the machines that start them.
     pub deliveries: usize,
-    /// Hints that their owner has durably.
+    /// Hints that their target has acknowledged as durable.
     pub hints_delivered: u64,
     /// Deliveries of hints that failed and are tried again.
     pub hints_undelivered: u64,
-    /// Record copies sent, or merged here, because a get found an owner stale.
+    /// Read repairs: one for each stale replica that was sent the merged record, the local one included.
     pub repairs: u64,
     /// Gauge: running steps of manual partition repairs.
     pub ordered_steps: usize,
@@ -66,9 +66,9 @@ pub struct EngineStats {
     pub ordered_compared: u64,
     /// Stale or missing replicas that manual repairs have durably updated.
     pub ordered_given: u64,
-    /// Damaged records that were rebuilt from all other owners.
+    /// Damaged records that corruption repair has restored.
     pub healed: u64,
-    /// Gauge: records that are damaged or in doubt, and not rebuilt yet.
+    /// Gauge: records that are damaged or in doubt, and await corruption repair.
     pub healing: usize,
     /// Gauge: partitions that a rebuild has yet to read, counted once per source.
     pub refill_left: usize,
@@ -89,7 +89,7 @@ pub struct EngineStats {
     /// Gauge: milliseconds by which the local wall clock is ahead of cluster time; negative if behind. 0 if it agrees, or if it is unknown
     /// which clocks are wrong.
     pub clock_off_ms: i64,
-    /// Gauge: tombstones that are known to wait for their removal.
+    /// Gauge: known tombstones that await removal.
     pub tombstones: usize,
     /// Gauge: tombstones in running GC rounds that are not yet confirmed on all owners.
     pub unconfirmed: usize,
@@ -117,7 +117,7 @@ pub struct EngineStats {
     pub hints_readdressed: u64,
 }
 
-/// What an engine has learned of a peer.
+/// The engine's metrics for one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PeerStats {
     /// The 95th percentile of its replica reads, in microseconds. `None` until there are enough samples.
@@ -126,14 +126,14 @@ pub struct PeerStats {
     pub breaker_open: bool,
     /// How often its breaker has opened or reopened since the engine started.
     pub breaker_opened: u64,
-    /// Milliseconds by which its wall clock is off, as [`EngineStats::clock_off_ms`] says of this node's.
+    /// The error of the peer's wall clock, defined like [`EngineStats::clock_off_ms`].
     pub clock_off_ms: i64,
     /// This node initiates anti-entropy with the peer, and has not compared all shared partitions since the peer came up.
     pub uncompared: bool,
 }
 
 impl Engine {
-    /// What the engine has done and is doing.
+    /// The current counters and gauges.
     pub fn stats(&self) -> EngineStats {
         EngineStats {
             requests: self.machines.requests(),
@@ -158,7 +158,7 @@ impl Engine {
         self.clocks.time(now)
     }
 
-    /// How many clocks of other nodes this one knows.
+    /// The number of peers whose clocks are known.
     pub fn known_clocks(&self) -> usize {
         self.clocks.known()
     }
@@ -180,7 +180,7 @@ impl Engine {
         self.scheduler.steps(kind)
     }
 
-    /// What the engine has learned of a peer.
+    /// The metrics for one peer.
     pub fn peer_stats(&self, node: NodeId) -> PeerStats {
         PeerStats {
             clock_off_ms: self.clocks.peer_off_ms(node),

@@ -62,7 +62,7 @@ impl Batch {
         Batch::new(Kind::Get, keys.into_iter().map(request).collect(), deadline_ns)
     }
 
-    /// The same batch, as the next request of a session.
+    /// Runs the batch within a session.
     pub(crate) fn in_session(mut self, session: Session) -> Batch {
         self.session = Some(BatchSession::begin(session, &mut self.requests));
         self

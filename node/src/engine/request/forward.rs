@@ -45,7 +45,7 @@ struct Asked {
     is_late: bool,
 }
 
-/// A request on its way to an owner.
+/// Forwards one request and relays the response.
 #[derive(Clone)]
 pub(crate) struct Forward {
     relay: Relay,
@@ -71,7 +71,7 @@ pub(crate) struct Forward {
 }
 
 impl Forward {
-    /// A request for the first of the owners that can be reached, or else of the fallbacks.
+    /// Forwards to the first reachable owner, or else to the first reachable fallback.
     pub(crate) fn new(
         relay: Relay,
         deadline_ns: u64,
@@ -123,7 +123,7 @@ impl Forward {
         let mut next = self.next(turn);
         if next.is_none() && self.asked.is_empty() && !self.is_refused_by_all() {
             if self.refusal.is_some() {
-                // That owner can be reached, and a fallback would pass the request back to it.
+                // The owner that refused is reachable, so a fallback would forward the request back to it. The hop limit prevents that.
                 self.relay.hops = limits::MAX_HOPS;
             }
             self.untried.extend(std::mem::take(&mut self.fallbacks));
@@ -213,7 +213,7 @@ impl Forward {
                 self.note_refusal(from, error.of_attempt().clone());
                 self.proceed(turn)
             }
-            // The other owner that has the request may do better.
+            // Another owner is still working on the request, and may succeed.
             Response::Error { error } if !self.asked.is_empty() => {
                 self.error = Some(error);
                 Progress::Waiting
@@ -262,7 +262,7 @@ impl Forward {
         Progress::Done
     }
 
-    /// Counts how long an owner took for a read, or was waited for.
+    /// Records the latency of a read, or the time until it was abandoned.
     fn note_time(&self, turn: &mut Turn<'_>, asked: Asked) {
         if self.operation.is_none() {
             let took_ns = turn.now.mono_ns.saturating_sub(asked.at_ns);
@@ -270,7 +270,7 @@ impl Forward {
         }
     }
 
-    /// Counts owners that have had their share of the time as failed, each once.
+    /// Reports each owner that has used up its share of the time to its breaker, once. Very short waits do not count.
     fn blame(&mut self, turn: &mut Turn<'_>) {
         let now_ns = turn.now.mono_ns;
         let peers = turn.peers.write(self);
@@ -283,7 +283,7 @@ impl Forward {
         }
     }
 
-    /// The deadline has passed.
+    /// Ends the request at its deadline.
     fn expire(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.blame(turn);
         for asked in std::mem::take(&mut self.asked) {

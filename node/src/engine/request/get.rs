@@ -85,9 +85,9 @@ pub(crate) struct Read {
     /// The bucket's merge rule.
     pub(crate) rule: MergeRule,
     pub(crate) look: ReadMode,
-    /// Answers to wait for.
+    /// The read quorum.
     pub(crate) r: usize,
-    /// Durable copies that the bucket's writes wait for.
+    /// The bucket's default W.
     pub(crate) bucket_w: usize,
     pub(crate) strict: bool,
     /// Fallbacks may answer in the place of owners.
@@ -112,7 +112,7 @@ enum Phase {
 enum Handover {
     None,
     Possible,
-    /// A record may have been missed, and reading the owners again did not rule that out, or could not.
+    /// A record may have been missed, and a second read of the owners cannot rule that out.
     Unknown,
 }
 
@@ -121,7 +121,7 @@ enum Handover {
 enum Own {
     Awaited,
     Holds(EncodedSet),
-    /// There is no record, it cannot be read, or it took too long.
+    /// There is no local record, it is unreadable, or its read timed out.
     Nothing,
 }
 
@@ -133,7 +133,7 @@ struct EarlyDigest {
     refilling: bool,
 }
 
-/// A get at its coordinator.
+/// Coordinates one get.
 #[derive(Clone)]
 pub(crate) struct Get {
     read: Read,
@@ -149,7 +149,7 @@ pub(crate) struct Get {
     holdings: Holdings,
     own: Own,
     early_digests: SmallVec<[EarlyDigest; 2]>,
-    /// Owners that were asked for the record itself, because their digest differed.
+    /// Owners whose full record was requested, because their digest matched no local record.
     asked_whole: SmallVec<[NodeId; 2]>,
     /// The timeout for the local read has been set.
     watches_own: bool,
@@ -282,7 +282,7 @@ impl Get {
         }
     }
 
-    /// Counts how long a peer took, or how long it was waited for.
+    /// Records a peer's latency, or the time until it was abandoned.
     fn note_time(&self, turn: &mut Turn<'_>, node: NodeId) {
         if node != turn.me {
             let took_ns = turn.now.mono_ns.saturating_sub(self.asked_ns);
@@ -291,7 +291,7 @@ impl Get {
     }
 }
 
-/// Digests: in a healthy cluster all owners hold the same, so one record is read and the others are only compared.
+/// Digest reads: replicas are usually equal, so only the local record is read in full, and the other owners send digests.
 impl Get {
     /// A matching digest counts as a copy of the local record. Otherwise the owner's full record is fetched.
     fn compare(&mut self, turn: &mut Turn<'_>, early: EarlyDigest) {
@@ -355,7 +355,7 @@ impl Get {
     }
 }
 
-/// Fallbacks, and hints that are handed over meanwhile.
+/// Reads from fallbacks, and the race with hinted handoff.
 impl Get {
     /// Whether to read the fallbacks now: too few owners are reachable, or no owner's reply is pending.
     fn wants_fallbacks(&self) -> bool {
@@ -415,13 +415,13 @@ impl Get {
         }
     }
 
-    /// Fallbacks whose answers count. Those that were asked for the session alone do not.
+    /// The number of fallback replies that count towards R. They count only in a sloppy quorum, even if a session requested them.
     fn at_fallbacks(&self) -> usize {
         let asked = self.fallbacks.as_ref().filter(|_| self.read.sloppy);
         asked.map_or(0, |asked| asked.counted().len())
     }
 
-    /// Whether as many nodes have answered as the get needs. A fallback stands for one owner that has not.
+    /// Whether the read quorum is reached. Each fallback can replace one missing owner.
     fn has_enough(&self) -> bool {
         let places = self.owners.missing().len();
         self.owners.got() + self.at_fallbacks().min(places) >= self.owners.needed()
@@ -517,10 +517,10 @@ impl Get {
     }
 }
 
-/// What has to be durable before the reply, so that later reads see no less.
+/// Where the merged record must be durable before the reply, so that later reads cannot return older data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Durability {
-    /// Nothing more.
+    /// No further copy is needed.
     Enough,
     /// A copy at this node.
     Here,
@@ -570,7 +570,7 @@ impl Get {
         }
     }
 
-    /// Whether every owner holds exactly the merge, durably.
+    /// Whether every owner durably stores exactly the merged record.
     fn is_everywhere(&self) -> bool {
         self.owners.is_complete() && !self.is_volatile && self.holdings.agree()
     }
@@ -722,7 +722,7 @@ impl Get {
         session.is_ahead_of(clock) || (session.needs_owner() && self.owners.got() == 0)
     }
 
-    /// Whether the session holds back a reply that could be given without it.
+    /// Whether the session prevents a reply although the quorum is reached. Fails the get if the session cannot be satisfied.
     fn is_kept_back(&mut self, turn: &mut Turn<'_>) -> bool {
         let hash = self.read.place.hash;
         let Some(session) = self.read.session.as_mut() else { return false };
@@ -883,7 +883,7 @@ impl Machine for Get {
         if let Some(asked) = &mut self.fallbacks {
             asked.expire();
         }
-        // It may still become durable.
+        // A pending local hint may still become durable.
         self.hand_over_kept(turn);
         if let Some((_, copies)) = &mut self.confirmed {
             copies.expire();

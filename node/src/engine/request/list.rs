@@ -42,14 +42,14 @@ pub(crate) struct Listing {
     pub(crate) prefix: Bytes,
     pub(crate) delimiter: Bytes,
     pub(crate) after: Option<Key>,
-    /// Keys on the page, at least 1.
+    /// The maximum number of keys on the page, at least 1.
     pub(crate) limit: usize,
     /// Whether the client accepts a page that lacks some partitions.
     pub(crate) partial: bool,
     pub(crate) wanted: Wanted,
     /// Whether the listing must reflect every acknowledged write.
     pub(crate) is_quorum: bool,
-    /// Owners of each partition that are asked.
+    /// The number of owners to scan per partition.
     pub(crate) r: usize,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct List {
     /// Partitions with too few available owners.
     uncovered: BTreeSet<PartitionId>,
     asked: usize,
-    /// The page, and how many gets of its disputed keys have yet to answer.
+    /// The page, and the number of pending gets for its disputed keys.
     disputed: Option<(Page, usize)>,
 }
 
@@ -139,7 +139,7 @@ impl List {
         self.scan_all(turn)
     }
 
-    /// Asks for the keys of all partitions.
+    /// Starts the scans of all partitions.
     fn scan_all(&mut self, turn: &mut Turn<'_>) -> Progress {
         // Under other rules there are neither siblings nor uploads.
         if self.listing.wanted == Wanted::Keys || self.listing.rule == MergeRule::Siblings {
@@ -177,7 +177,7 @@ impl List {
         owners.get(partition.0 as usize % turns).copied()
     }
 
-    /// The owners of a partition that can be asked, and have not been.
+    /// The owners of a partition that are reachable, have not failed, and have not been assigned that partition yet.
     fn owners(&self, turn: &Turn<'_>, partition: PartitionId) -> Owners {
         let mut owners = turn.view.replica_sets(self.listing.class, partition).serving;
         let is_asked = |node: NodeId| {
@@ -216,7 +216,7 @@ impl List {
         }
     }
 
-    /// A scan brought a page, or failed.
+    /// Handles a scan's page or failure.
     fn receive(&mut self, turn: &mut Turn<'_>, scan: usize, outcome: ScanOutcome) -> Progress {
         if !self.pages.awaits(scan) {
             return Progress::Waiting;
@@ -400,7 +400,7 @@ impl Machine for List {
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        // This node is asked for all that it owns at once, so only its last scan is open.
+        // One local scan covers all of this node's partitions, so only the latest one can be open.
         let Some(scan) = self.scans.iter().rposition(|scan| scan.node == turn.me) else {
             return Progress::Waiting;
         };

@@ -28,10 +28,10 @@ pub(crate) struct ClockCheck {
     awaited: Owners,
     /// The timestamp to check, in milliseconds since 1970.
     stamp_ms: u64,
-    /// When they were asked, in monotonic nanoseconds.
+    /// When the clocks were polled, in monotonic nanoseconds.
     asked_ns: u64,
     agreeing: usize,
-    /// How many have to agree.
+    /// The number of clocks that must agree.
     needed: usize,
     /// How many may disagree without ruling out a majority.
     spare: usize,
@@ -109,14 +109,14 @@ impl ClockCheck {
         }
     }
 
-    /// Time is up for all that have not answered.
+    /// Marks all awaited nodes as timed out.
     pub(crate) fn expire(&mut self) {
         for node in self.awaited.clone() {
             self.lose(node, OwnerCause::TimedOut);
         }
     }
 
-    /// Removes a node from those that are awaited. False if it was none of them.
+    /// Removes a node from `awaited`. Returns false if it was not awaited.
     fn take(&mut self, node: NodeId) -> bool {
         let place = self.awaited.iter().position(|awaited| *awaited == node);
         place.map(|place| self.awaited.remove(place)).is_some()

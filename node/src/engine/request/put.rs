@@ -80,13 +80,13 @@ pub(crate) struct Write {
     pub(crate) operation: OperationId,
     /// The value's metadata.
     pub(crate) about: About,
-    /// Durable copies to wait for.
+    /// The write quorum.
     pub(crate) w: usize,
     /// The bucket's default W.
     pub(crate) bucket_w: usize,
     /// An earlier attempt may have been applied.
     pub(crate) retry: bool,
-    /// Copies at fallbacks count.
+    /// Copies on fallbacks count towards W.
     pub(crate) sloppy: bool,
     pub(crate) session: Option<KeySession>,
 }
@@ -124,7 +124,7 @@ struct Applied {
     value: Option<Joined>,
 }
 
-/// A put, delete or operation at its coordinator.
+/// Coordinates one write.
 #[derive(Clone)]
 pub(crate) struct Put {
     write: Write,
@@ -135,7 +135,7 @@ pub(crate) struct Put {
     copies: SloppyQuorum,
     /// Owners that fallbacks stand in for because they are silent.
     silent: Owners,
-    /// It is certain whether an earlier attempt was applied.
+    /// False if the lookup for an earlier attempt was inconclusive.
     retry_checked: bool,
     /// The other replicas were already searched for the value to delete or the upload to end.
     has_searched: bool,
@@ -228,7 +228,7 @@ impl Put {
             return self.fail(turn, RequestError::Unavailable { needed, got, causes });
         }
         self.phase = Phase::Applying { earlier: None };
-        // Only deletes and ends of uploads are minted a second time.
+        // Only a delete or the end of an upload can get here twice, after a search. Other changes need not be kept.
         let kept = match self.write.change.is_of_upload() {
             true => self.write.change.clone(),
             false => Change::Delete,
@@ -321,7 +321,7 @@ impl Put {
                 let (rule, operation) = (self.write.rule, self.write.operation);
                 let found = || earlier.or_else(|| resolve::find_operation(&set, rule, operation));
                 let minted = || dot_of(found().expect("an update mints or is known"));
-                // An operation may have been applied by another upload.
+                // An earlier attempt may have used another upload. This upload's dot applies only if the record covers it.
                 let ended = self.write.change.end_dot().filter(|dot| set.clock().covers(*dot));
                 (ended.unwrap_or_else(minted), Vec::new(), None)
             }
@@ -375,7 +375,7 @@ impl Put {
         session.is_some_and(|session| session.lingers(turn, self.deadline_ns))
     }
 
-    /// Enough copies are durable.
+    /// Replies that the write has reached its quorum.
     fn succeed(&mut self, turn: &mut Turn<'_>) {
         let Phase::Replicating(applied) = &mut self.phase else { return };
         let (copies, retry_checked) = (&self.copies, self.retry_checked);
@@ -495,7 +495,7 @@ impl Put {
         self.copies.owners().has(turn.me)
     }
 
-    /// Whether enough nodes can be reached to begin.
+    /// Whether enough owners and fallbacks are reachable for W.
     fn could_reach(&self, turn: &Turn<'_>) -> bool {
         if self.copies.owners_suffice() {
             return true;
@@ -556,7 +556,7 @@ impl Put {
         }
     }
 
-    /// Owners that are down or cannot write. An overloaded owner is neither.
+    /// The owners that are down, timed out or cannot write. Overloaded owners are not included.
     fn away(&self) -> Owners {
         let is_away = |cause: OwnerCause| {
             matches!(
@@ -832,7 +832,7 @@ impl Put {
     }
 }
 
-/// The dot that stands for an earlier attempt.
+/// The dot to report for an earlier attempt: its own, or that of the write that superseded it.
 fn dot_of(found: Found) -> Dot {
     match found {
         Found::Live(dot) | Found::Deleted(dot) => dot,

@@ -11,7 +11,7 @@ use kvorum_protocol::{About, Dot, EncodedSet, Found, OperationId, Version, Versi
 
 /// The result of a get.
 pub(crate) enum Shown {
-    /// Values as clients wrote them: siblings, or the one that won.
+    /// Plain values: all siblings, or the winner under last-write-wins.
     Values(Vec<GetValue>),
     /// The value of a CRDT.
     Merged(Option<Joined>),
@@ -126,7 +126,7 @@ fn is_unexpired(version: &Version, wall_ms: u64) -> bool {
     version.expires_at_ms.is_none_or(|at_ms| at_ms > wall_ms)
 }
 
-/// Concurrent values can join to more elements than a reply may list.
+/// Rejects a value with more elements than a reply may contain, which merging concurrent states can produce.
 fn check_size(joined: &Joined) -> Result<(), RequestError> {
     let items = match joined {
         Joined::Set { elements } => elements.len(),

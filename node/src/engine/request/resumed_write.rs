@@ -22,7 +22,7 @@ pub(crate) struct Restart {
 /// Runs the retry as a sub-request, and corrects its response.
 #[derive(Clone)]
 pub(crate) struct ResumedWrite {
-    /// None once it has begun.
+    /// `None` once the retry has started.
     request: Option<Request>,
     operation: OperationId,
     deadline_ns: u64,

@@ -44,10 +44,10 @@ pub(crate) enum LookupResult {
     },
 }
 
-/// What is looked for in the records of a key.
+/// What the lookup searches for in a key's records.
 #[derive(Clone, Copy)]
 pub(crate) enum LookupTarget {
-    /// An operation, in a bucket of this rule.
+    /// An operation id, with the bucket's merge rule.
     Operation(OperationId, MergeRule),
     /// An upload in any state.
     Upload(Actor),
@@ -83,7 +83,7 @@ pub(crate) struct RetryLookup {
     is_own_read: bool,
     /// When the search began, in monotonic nanoseconds.
     asked_ns: u64,
-    /// Until when answers are waited for.
+    /// When the lookup stops waiting for replies.
     until_ns: u64,
 }
 
@@ -100,7 +100,7 @@ impl RetryLookup {
         all.extend(turn.view.holders(key.class, key.partition));
         let now_ns = turn.now.mono_ns;
         let until_ns = now_ns + deadline_ns.saturating_sub(now_ns) / 2;
-        // What this node has yet to hand over is not read.
+        // A former owner reads only its hints, and not the records that it has yet to hand over.
         let may_hide = turn.view.has_owned(turn.me, key.class, key.partition);
         let lookup = RetryLookup {
             key,

@@ -55,7 +55,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) planted: Option<Planted>,
 }
 
-/// A checked request for one key.
+/// A validated single-key request.
 enum Task {
     Write(Write),
     Read(Read),
@@ -115,9 +115,9 @@ impl RequestContext<'_> {
         self.route(task, request, hops, deadline_ns)
     }
 
-    /// Chooses the coordinator. Any owner coordinates, even if it is not first in the preference list: forwarding would add a hop, and
-    /// would hang if the first owner had just died. A fallback coordinates if all owners are down or silent. Any other node forwards the
-    /// request.
+    /// Chooses the coordinator. An owner coordinates even if it is not first in the preference list: forwarding would add a hop, and would
+    /// hang if the first owner had just died. A fallback coordinates if all owners are down or silent, or at the hop limit. Any other node
+    /// forwards the request, and so does a new owner that is still copying.
     fn route(
         &self,
         task: Task,
@@ -259,7 +259,7 @@ impl RequestContext<'_> {
         (expires_at_ms, ttl_ms): (Option<u64>, Option<u64>),
         options: &RequestOptions,
     ) -> Result<Option<u64>, RequestError> {
-        // A retry may come after the expiry of what its first attempt wrote.
+        // A retry may arrive after the value from its first attempt has expired.
         let is_expired = expires_at_ms.is_some_and(|at_ms| at_ms <= self.now.wall_ms);
         if is_expired && !options.retry {
             return Err(invalid(ArgumentKind::Expired));
@@ -481,7 +481,7 @@ impl RequestContext<'_> {
     }
 }
 
-/// The answers and copies that a request waits for.
+/// The resolved quorum sizes of a request.
 struct Quorums {
     r: usize,
     w: usize,

@@ -12,12 +12,12 @@ use crate::engine::kernel::machine::Turn;
 use crate::engine::planted::Planted;
 use crate::limits;
 
-/// A session, as far as it concerns one key.
+/// A client's session, with the key that the request accesses.
 #[derive(Clone, Debug)]
 pub(crate) struct KeySession {
     session: Session,
     key: KeyHash,
-    /// Until when the reply waits for owners that only the session needs.
+    /// Until when the reply waits for owners beyond the quorum.
     patience_ns: Option<u64>,
 }
 
@@ -36,12 +36,12 @@ impl KeySession {
         self.session.needs_owner()
     }
 
-    /// Whether the session has seen a version of the key that this clock does not count.
+    /// Whether the session has seen a version of the key that `clock` does not cover.
     pub(crate) fn is_ahead_of(&self, clock: &Clock) -> bool {
         self.session.of(self.key).any(|dot| !clock.covers(dot))
     }
 
-    /// Whether the reply waits a little longer. The first call begins the wait; the machine is woken at its end.
+    /// Whether the reply should keep waiting for the remaining owners. The first call starts the wait, and the timer is set to its end.
     pub(crate) fn lingers(&mut self, turn: &mut Turn<'_>, deadline_ns: u64) -> bool {
         let until_ns = turn.now.after_ms(limits::SESSION_PATIENCE_MS);
         let until_ns = *self.patience_ns.get_or_insert(until_ns);

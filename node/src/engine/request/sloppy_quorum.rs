@@ -32,7 +32,7 @@ struct Fallback {
 }
 
 impl Fallback {
-    /// Whether it may still answer for some of its owners.
+    /// Whether an acknowledgement is pending for some of its targets.
     fn is_awaited(&self) -> bool {
         self.failed.is_none() && self.held < self.targets.len()
     }

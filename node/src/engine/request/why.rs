@@ -152,7 +152,7 @@ impl Machine for Why {
 }
 
 impl Engine {
-    /// A peer asks what this node knows about a key.
+    /// Handles a peer's request for this node's report on a key.
     pub(crate) fn explain(&mut self, now: Now, from: NodeId, token: u64, key: RecordKey) {
         match self.replica_room() {
             Ok(()) => {
@@ -164,7 +164,7 @@ impl Engine {
     }
 }
 
-/// Answers a peer that asks.
+/// Builds the report for a peer and sends it.
 #[derive(Clone)]
 pub(crate) struct Explain {
     from: NodeId,
@@ -215,7 +215,7 @@ struct LocalReport {
     hinted: KeptCopy,
     leaf: Option<LeafSum>,
     refilling: bool,
-    /// How many answers of the store are missing.
+    /// The number of pending store requests.
     awaited: u8,
 }
 
@@ -239,7 +239,7 @@ impl LocalReport {
         }
     }
 
-    /// Takes an answer of the store. Returns whether it was the last one.
+    /// Handles a store event. Returns whether the report is complete.
     fn receive(&mut self, event: StoreEvent) -> bool {
         match event {
             StoreEvent::Inspected { inspection, refilling, .. } => {

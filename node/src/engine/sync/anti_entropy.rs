@@ -54,7 +54,7 @@ impl Engine {
     }
 }
 
-/// When the next exchange of a class with a peer is due.
+/// The schedule of exchanges for one peer and class.
 #[derive(Clone, Copy, Debug, Default)]
 struct ExchangeTime {
     next_ns: u64,
@@ -76,11 +76,11 @@ pub(crate) struct AntiEntropy {
     is_paused: bool,
     /// When the exchanges with each peer are due.
     times: BTreeMap<(NodeId, ClassId), ExchangeTime>,
-    /// Partitions that no exchange has compared since the peer came up; `None` for all.
+    /// Partitions that no exchange has compared since the peer came up. `None` stands for all shared partitions.
     uncompared: BTreeMap<(NodeId, ClassId), Option<BTreeSet<PartitionId>>>,
-    /// Partitions that exchanges of this node compare in detail.
+    /// The partition that each locally initiated exchange is comparing in detail.
     own_claims: BTreeMap<(NodeId, ClassId), ClassPartition>,
-    /// Partitions that exchanges of peers compare in detail.
+    /// The partition that each peer is comparing with this node in detail.
     claims: BTreeMap<NodeId, Claim>,
     /// Keys that are being repaired.
     repairing: BTreeSet<RecordKey>,
@@ -106,7 +106,7 @@ impl AntiEntropy {
         self.shared.entry((peer, class)).or_insert_with(make).clone()
     }
 
-    /// The layout may have changed.
+    /// Clears the cache of shared partitions, because the layout may have changed.
     pub(crate) fn forget_shared(&mut self) {
         self.shared.clear();
     }
@@ -132,7 +132,7 @@ impl AntiEntropy {
         self.next_ns
     }
 
-    /// A peer is up. The next exchange with it is soon, because either may have missed writes.
+    /// Schedules an early exchange with a peer that has come up, because either node may have missed writes.
     pub(crate) fn on_peer_up(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
         if self.every_ms == 0 || node < me {
             return;
@@ -145,12 +145,12 @@ impl AntiEntropy {
         self.update_next();
     }
 
-    /// The interval after an exchange that found something.
+    /// The interval after an exchange that found differences or was aborted.
     fn soon_ms(&self) -> u64 {
         self.every_ms / limits::EXCHANGES_SOONER
     }
 
-    /// The interval after an exchange that found nothing.
+    /// The interval after an exchange that found no differences.
     fn rest_ms(&self, class: ClassId) -> u64 {
         let of_class = self.shared.iter().filter(|((_, of), _)| *of == class);
         stretched_ms(self.every_ms, of_class.filter(|(_, shared)| !shared.is_empty()).count())
@@ -182,20 +182,20 @@ impl AntiEntropy {
         found
     }
 
-    /// A peer is down. A running exchange with it ends by itself.
+    /// Cancels the scheduled exchanges with a peer. A running exchange ends by itself.
     pub(crate) fn on_peer_down(&mut self, node: NodeId) {
         self.times.retain(|(peer, _), time| *peer != node || time.is_running);
         self.update_next();
     }
 
-    /// An exchange has ended because the peer is down.
+    /// Ends an exchange whose peer is down, without scheduling another.
     pub(crate) fn break_off(&mut self, peer: NodeId, class: ClassId) {
         self.own_claims.remove(&(peer, class));
         self.times.remove(&(peer, class));
         self.update_next();
     }
 
-    /// An exchange repaired all that it found. The partitions that it skipped are left to the next ones.
+    /// Records that an exchange repaired every difference it found. The partitions in `passed_over` remain to be compared.
     pub(crate) fn compared(&mut self, peer: NodeId, class: ClassId, passed_over: &[PartitionId]) {
         let Some(left) = self.uncompared.get_mut(&(peer, class)) else { return };
         let passed_over: BTreeSet<PartitionId> = passed_over.iter().copied().collect();
@@ -207,12 +207,12 @@ impl AntiEntropy {
         }
     }
 
-    /// Whether some partition was not compared with a peer since it came up. Only the node that starts the exchanges knows.
+    /// Whether some partition has not been compared with a peer since it came up. Only the initiator of the pair tracks this.
     pub(crate) fn is_uncompared(&self, peer: NodeId) -> bool {
         self.uncompared.keys().any(|(node, _)| *node == peer)
     }
 
-    /// An exchange has ended. The next one with that peer comes after the interval, or soon if there is more to do.
+    /// Ends an exchange and schedules the next one, after the short interval if `is_soon`.
     pub(crate) fn end(&mut self, now: Now, peer: NodeId, class: ClassId, is_soon: bool) {
         self.own_claims.remove(&(peer, class));
         let pause_ms = if is_soon { self.soon_ms() } else { self.rest_ms(class) };
@@ -225,7 +225,7 @@ impl AntiEntropy {
         self.update_next();
     }
 
-    /// Lets an exchange of this node compare a partition in detail, unless another exchange does.
+    /// Claims a partition for a local exchange. Returns false if another exchange has claimed it.
     pub(crate) fn claim(&mut self, now: Now, peer: NodeId, partition: ClassPartition) -> bool {
         self.own_claims.remove(&(peer, partition.0));
         let is_free = !self.is_claimed(now, None, partition) && !self.is_claimed_here(partition);
@@ -239,7 +239,7 @@ impl AntiEntropy {
         self.own_claims.values().any(|claimed| *claimed == partition)
     }
 
-    /// Lets a peer compare a partition in detail, unless another exchange does.
+    /// Claims a partition for a peer's exchange. Returns false if another exchange has claimed it.
     pub(crate) fn claim_for(&mut self, now: Now, peer: NodeId, partition: ClassPartition) -> bool {
         let is_free =
             !self.is_claimed(now, Some(peer), partition) && !self.is_claimed_here(partition);
@@ -266,17 +266,17 @@ impl AntiEntropy {
         self.claims.remove(&peer);
     }
 
-    /// Whether this node may repair one more key at the same time.
+    /// Whether the node-wide concurrency limit allows another key repair.
     pub(crate) fn may_repair(&self) -> bool {
         self.repairing.len() < limits::EXCHANGE_REPAIRS
     }
 
-    /// Claims a key for a repair. False if it is being repaired.
+    /// Claims a key for a repair. Returns false if it is already claimed.
     pub(crate) fn begin_repair(&mut self, key: &RecordKey) -> bool {
         self.repairing.insert(key.clone())
     }
 
-    /// The repair of a key has ended.
+    /// Releases the claim on a key.
     pub(crate) fn end_repair(&mut self, key: &RecordKey) {
         self.repairing.remove(key);
     }
@@ -335,9 +335,9 @@ pub(crate) fn list_live(page: ContentsPage) -> (Vec<Listed>, KeyHash) {
 
 #[derive(Clone)]
 enum ExchangePhase {
-    /// The store or the peer was asked.
+    /// Waiting for the store or the peer.
     Comparing,
-    /// Trees differ. Writes in flight have time to arrive before the keys are compared.
+    /// The trees differ. A pause lets writes in flight arrive before the keys are compared.
     Settling,
     Repairing {
         keys: VecDeque<KeyRepair>,
@@ -345,7 +345,7 @@ enum ExchangePhase {
     },
 }
 
-/// An exchange with one peer, of all partitions of a class that both own.
+/// One exchange with a peer. It covers all partitions of a class that both nodes own.
 #[derive(Clone)]
 pub(crate) struct PeerExchange {
     peer: NodeId,
@@ -370,7 +370,7 @@ impl PeerExchange {
         }
     }
 
-    /// Does the next steps, until one has to wait.
+    /// Executes steps until one has to wait.
     fn follow(&mut self, turn: &mut Turn<'_>, mut step: Step) -> Progress {
         self.phase = ExchangePhase::Comparing;
         let (token, class) = (turn.token, self.class);
@@ -411,7 +411,7 @@ impl PeerExchange {
         }
     }
 
-    /// Reports how many partitions come before this one.
+    /// Reports the task's progress as the number of shared partitions before this one.
     fn report_progress(&self, turn: &mut Turn<'_>, partition: PartitionId) {
         let shared = self.exchange.shared();
         let done = shared.partition_point(|other| *other < partition) as u64;
@@ -486,7 +486,7 @@ impl PeerExchange {
                 self.exchange.passed_over(),
             );
         }
-        // A repair that failed would fail again in a second, so it is no reason to come back soon.
+        // A failed repair would most likely fail again, so it does not shorten the interval.
         let has_more =
             !self.exchange.passed_over().is_empty() || self.exchange.differing() > self.failed;
         let is_soon = !is_compared || has_more;
@@ -598,17 +598,16 @@ enum PairPhase {
     Syncing { awaits_store: bool, awaits_peer: bool },
 }
 
-/// Repairs one key at two owners: each merges what it lacks. So no concurrent write is lost.
+/// Synchronises one key between two owners. Each merges the versions that it lacks, so no concurrent write is lost.
 ///
-/// A record that cannot be repaired (refused, unreadable at both, too large when merged) counts as failed. The next exchange tries
-/// again.
+/// The repair fails if it is refused, if neither owner can read the record, or if the merge is too large. The next exchange retries it.
 #[derive(Clone)]
 struct PairRepair {
     peer: NodeId,
     key: RecordKey,
     /// The peer has no record.
     is_lacking: bool,
-    /// The key is claimed for this repair. Another exchange may be repairing it.
+    /// This repair holds the claim on the key. False if another exchange was already repairing it.
     is_claimed: bool,
     phase: PairPhase,
 }
@@ -633,7 +632,7 @@ impl PairRepair {
         self.end(turn, ChildOutcome::Failed)
     }
 
-    /// The peer is overloaded: it gets no background work for some time.
+    /// Fails the repair, and suspends background work towards the overloaded peer.
     fn spare(&self, turn: &mut Turn<'_>, for_ms: u32) -> Progress {
         turn.scheduler.write(self).spare(turn.now, self.peer, for_ms);
         self.fail(turn)

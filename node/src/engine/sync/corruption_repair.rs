@@ -218,7 +218,7 @@ impl Machine for CorruptionRepair {
 /// The result of one attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AttemptOutcome {
-    /// The merge of all other owners is durable here.
+    /// The merge of all other owners' records is durable here.
     Repaired,
     /// Retrying is useless: no node has a record, or this node is no longer an owner.
     Unrecoverable,
@@ -247,7 +247,7 @@ impl DamagedRecord {
     }
 }
 
-/// All damaged records of this node that are known.
+/// The queue of damaged records that await repair.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DamagedRecords {
     records: BTreeMap<RecordKey, DamagedRecord>,
@@ -284,7 +284,7 @@ impl DamagedRecords {
         self.records.len()
     }
 
-    /// How many records were removed since the list was last empty, and how many it has had since.
+    /// The finished and total number of records since the queue was last empty.
     pub(crate) fn progress(&self) -> (u64, u64) {
         (self.done as u64, (self.done + self.records.len()) as u64)
     }
@@ -306,7 +306,7 @@ impl DamagedRecords {
         Some(key)
     }
 
-    /// An attempt has ended.
+    /// Records the outcome of an attempt, and schedules a retry if needed.
     pub(crate) fn end(&mut self, now: Now, key: &RecordKey, outcome: AttemptOutcome) {
         self.in_flight -= 1;
         match (outcome, self.records.get_mut(key)) {
@@ -324,7 +324,7 @@ impl DamagedRecords {
         }
     }
 
-    /// A peer is up. It may be the one that was missing, so all pauses end.
+    /// Ends all backoffs, because the attempts may have been waiting for the peer that came up.
     pub(crate) fn on_peer_up(&mut self, now: Now) {
         for (_, key) in std::mem::take(&mut self.due) {
             if let Some(record) = self.records.get_mut(&key) {

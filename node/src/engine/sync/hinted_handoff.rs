@@ -74,9 +74,9 @@ pub(crate) struct OwnerDelivery {
     list: HintList,
     /// The list may be incomplete: the store has not read all of its hints since it was opened.
     is_incomplete: bool,
-    /// By the number of the delivery.
+    /// The deliveries in flight, by child index.
     in_flight: BTreeMap<usize, RecordKey>,
-    /// Deliveries of this pass: those that were started, and those that failed because of their record.
+    /// How many deliveries this pass has started, and how many of them failed for a reason specific to the record.
     started: usize,
     failed: usize,
     is_pausing: bool,
@@ -162,7 +162,7 @@ impl OwnerDelivery {
     fn fail(&mut self, turn: &mut Turn<'_>, key: RecordKey, outcome: ChildOutcome) {
         turn.stats.hints_undelivered += 1;
         let ChildOutcome::Unavailable { retry_after_ms } = outcome else {
-            // The record is the cause. It stays in the list for a later pass.
+            // The failure is specific to this record, which stays in the list for a later pass.
             self.failed += 1;
             return;
         };
@@ -260,7 +260,7 @@ enum DeliveryPhase {
     Reading,
     /// The owner has not answered.
     Sent(EncodedSet),
-    /// It is durable at the owner.
+    /// The hint is durable at the owner, and the local copy is being deleted.
     Deleting,
 }
 
@@ -349,7 +349,7 @@ impl Machine for HintDelivery {
                 Ok(Some(set)) => self.send(turn, set),
                 // It was delivered or dropped meanwhile.
                 Ok(None) => turn.finish(ChildOutcome::Done),
-                // It may be readable later, so it stays.
+                // Keep the hint: it may become readable again.
                 Err(ReadError::Damaged | ReadError::IndexDamaged | ReadError::Unreadable) => {
                     turn.finish(ChildOutcome::Failed)
                 }
@@ -397,7 +397,7 @@ impl Machine for HintDelivery {
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.phase {
             DeliveryPhase::Sent(_) => {
-                // The owner is slow, or does not receive what is sent. One delivery at a time shows which.
+                // The owner is slow, or messages to it are lost. Send one delivery at a time until it replies.
                 turn.peers.write(self).grant(self.target, 1);
                 self.note_undelivered(turn, OwnerCause::TimedOut);
                 turn.finish(UNAVAILABLE)

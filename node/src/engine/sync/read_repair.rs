@@ -41,26 +41,26 @@ pub(crate) struct Holdings {
 }
 
 impl Holdings {
-    /// Takes what an owner answered when it was asked for its record.
+    /// Records an owner's reply to a read of its full record.
     ///
     /// # Errors
-    /// It refused, or the merge would not fit into one record. The owner is then not counted among those that answered.
+    /// The owner refused, sent only a digest, or the merge would not fit into one record. Its reply is then not recorded.
     pub(crate) fn take(&mut self, node: NodeId, outcome: FetchOutcome) -> Result<(), OwnerCause> {
         match outcome {
             FetchOutcome::Held { set } => return self.holds(node, set),
             FetchOutcome::Absent => self.holds_nothing(node),
             FetchOutcome::Damaged => self.is_damaged(node),
             FetchOutcome::Refused { reason } => return Err(cause_of(reason)),
-            // It was not asked for a digest.
+            // No digest was requested.
             FetchOutcome::Digest { .. } => return Err(OwnerCause::Damaged),
         }
         Ok(())
     }
 
-    /// An owner holds this set.
+    /// Records and merges an owner's version set.
     ///
     /// # Errors
-    /// The merge would not fit into one record. The owner is then not counted among those that answered.
+    /// The merge would not fit into one record. The owner's reply is then not recorded.
     pub(crate) fn holds(&mut self, node: NodeId, set: EncodedSet) -> Result<(), OwnerCause> {
         self.adds(&set)?;
         self.answers.push((node, Holding::Set(set)));
@@ -124,7 +124,7 @@ impl Holdings {
         }
     }
 
-    /// Whether the merge shows anything.
+    /// Whether there is a merged record and it satisfies `finds`.
     pub(crate) fn is_found(&self, finds: impl Fn(&VersionSet) -> bool) -> bool {
         self.merged.as_ref().is_some_and(|merged| finds(merged))
     }

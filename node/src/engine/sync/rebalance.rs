@@ -30,7 +30,7 @@ use crate::limits;
 /// Schedules the handover passes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rebalancing {
-    /// In monotonic nanoseconds.
+    /// When the next pass is due, in monotonic nanoseconds.
     due_ns: Option<u64>,
     is_running: bool,
     /// How many formerly owned partitions the pass has finished, and their total number.

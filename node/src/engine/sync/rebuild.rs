@@ -53,7 +53,7 @@ use crate::epoch::Walked;
 use crate::limits;
 
 impl Engine {
-    /// The store lost records, and cannot tell which.
+    /// Starts a rebuild, because the store has lost an unknown set of records.
     pub(crate) fn begin_rebuild(&mut self, now: Now, run: Run) {
         self.rebuild.run = Some(run);
         self.epochs.lose(self.view.epoch.has_owner(self.me));
@@ -155,12 +155,12 @@ struct Purpose {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum WalkState {
-    /// The owner is down.
+    /// The source is down.
     Away,
-    /// It starts or resumes at this time, in monotonic nanoseconds.
+    /// The walk starts or resumes at this time, in monotonic nanoseconds.
     Due(u64),
     Running,
-    /// Everything that the owner holds is here.
+    /// All of the source's records have been merged here.
     Done,
 }
 
@@ -177,7 +177,7 @@ struct SourceProgress {
 }
 
 impl SourceProgress {
-    /// Partitions that were read.
+    /// The number of partitions read.
     fn done(&self) -> usize {
         if self.state == WalkState::Done { self.walk.total() } else { self.walk.done() }
     }
@@ -196,7 +196,7 @@ pub(crate) struct Rebuild {
     shrink: Shrink,
     /// Incremented whenever the walks restart. Walks of earlier attempts then stop.
     attempt: u64,
-    /// The run of the store that began with a loss. `None` if it has all its records.
+    /// The store run that began with the data loss. `None` if no rebuild is needed.
     run: Option<Run>,
     purpose: Option<Purpose>,
     reason: Option<Reason>,
@@ -243,12 +243,12 @@ impl Rebuild {
         self.must_start_over = false;
     }
 
-    /// Voids the running walks and all that they have read.
+    /// Invalidates the running walks and their progress. Records that they have merged are kept.
     fn start_over(&mut self) {
         (self.attempt, self.must_start_over) = (self.attempt + 1, true);
     }
 
-    /// Whether a source needs no first answer, or has given it.
+    /// Whether a source has answered this rebuild at least once. Always true for streaming.
     fn has_answered(&self, source: NodeId) -> bool {
         !self.is_rebuilding() || self.answers.contains_key(&source)
     }
@@ -264,12 +264,12 @@ impl Rebuild {
         }
     }
 
-    /// Whether a walk of this attempt is to continue.
+    /// False if the walks have restarted since `attempt`, so that its walks must stop.
     fn is_current(&self, attempt: u64) -> bool {
         self.attempt == attempt
     }
 
-    /// Whether the store may lack records that it had.
+    /// Whether the store has lost records and the rebuild is not complete.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.run.is_some()
     }
@@ -298,7 +298,7 @@ impl Rebuild {
         }
     }
 
-    /// An owner is down. A running walk with it ends by itself.
+    /// Suspends the scheduled walk of a source that is down. A running walk ends by itself.
     pub(crate) fn on_peer_down(&mut self, node: NodeId) {
         if let Some(SourceProgress { state: state @ WalkState::Due(_), .. }) =
             self.others.get_mut(&node)
@@ -352,14 +352,13 @@ impl Rebuild {
         Some(self.others.iter().map(walked).collect())
     }
 
-    /// A walk is complete.
     fn end_walk(&mut self, peer: NodeId) {
         if let Some(owner) = self.others.get_mut(&peer) {
             owner.state = WalkState::Done;
         }
     }
 
-    /// A walk was interrupted.
+    /// Schedules an interrupted walk to resume after a pause, or when its source is up again.
     fn break_off(&mut self, now: Now, peer: NodeId, is_up: bool) {
         if let Some(owner) = self.others.get_mut(&peer) {
             owner.state = match is_up {
@@ -371,7 +370,7 @@ impl Rebuild {
         }
     }
 
-    /// True once, when all walks are complete. With `is_early`, a planted bug, one is enough.
+    /// Returns true once, when all walks are complete. With `is_early` (a planted bug), one complete walk is enough.
     fn take_end(&mut self, is_early: bool) -> bool {
         if self.reason.is_none() || self.is_ending {
             return false;
@@ -387,7 +386,7 @@ impl Rebuild {
         self.is_outdated = true;
     }
 
-    /// Owners that are down and still to be read, each with the number of partitions read and of all.
+    /// The unfinished sources that are down, each with its completed and total partitions.
     pub(crate) fn away(&self) -> impl Iterator<Item = (NodeId, usize, usize)> {
         let away = self.others.iter().filter(|(_, owner)| owner.state == WalkState::Away);
         away.map(|(node, owner)| (*node, owner.walk.done(), owner.walk.total()))

@@ -44,7 +44,7 @@ enum KeyPhase {
     Writing(Quorum),
 }
 
-/// The repair of a key, at one of its owners.
+/// Repairs one key. Runs on one of its owners.
 #[derive(Clone)]
 pub(crate) struct RepairKey {
     place: Place,
@@ -81,8 +81,8 @@ impl RepairKey {
         if self.confirms.is_some() { Way::TombstoneGc } else { Way::Repair }
     }
 
-    /// The node that `kv key why` names as the sender of what this node merges: another owner that had all of it, or else any that had a
-    /// record.
+    /// The node that `kv key why` reports as the source of the local merge: another owner that was up to date, or else any other owner with
+    /// a record.
     fn source(&self, me: NodeId) -> NodeId {
         let is_behind = |it: &Holding| self.holdings.merged().is_some_and(|all| it.is_behind(all));
         let others = self.holdings.owners().filter(|(node, _)| *node != me);

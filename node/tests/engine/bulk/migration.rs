@@ -21,7 +21,7 @@ const LENGTH: u32 = 2 * PIECE + 5;
 const SOON: u64 = 5_000;
 
 impl Nodes {
-    /// So many nodes, of which some are in the layout.
+    /// Creates `count` nodes, of which `members` are in the layout.
     fn of(count: usize, members: Range<usize>) -> Nodes {
         let mut nodes = Nodes::new(count);
         let layout = nodes.plan(members);
@@ -59,7 +59,7 @@ impl Nodes {
         Epoch { number, since: number, phase, ..Epoch::clone(&self.view.epoch) }
     }
 
-    /// The epoch in which these nodes begin to serve alone.
+    /// The epoch that switches to a layout of `members` and starts the handover phase.
     fn switched(&self, members: impl IntoIterator<Item = usize>) -> Epoch {
         let (former, layout) = (Arc::clone(&self.view.epoch.layout), self.plan(members));
         let mut epoch = self.entering(Phase::HandingOver { former: Arc::clone(&former) });
@@ -73,7 +73,7 @@ impl Nodes {
         self.adopt(self.switched(members));
     }
 
-    /// A node is switched off for good.
+    /// Stops a node and declares it lost.
     fn bury(&mut self, node: usize) {
         self.kill(node);
         let mut epoch = Epoch::clone(&self.view.epoch);
@@ -83,7 +83,7 @@ impl Nodes {
         self.adopt(epoch);
     }
 
-    /// Stores a value of some parts, and lets the first round pass.
+    /// Stores a value with this number of parts, and lets the first maintenance round finish.
     pub(super) fn store_value(&mut self, parts: u32) -> Vec<Part> {
         let store = |number| self.store(number, &value(LENGTH)).unwrap();
         let parts: Vec<Part> = (0..parts).map(store).collect();
@@ -107,7 +107,7 @@ impl Nodes {
         self.lying(part).iter().map(BTreeSet::len).collect()
     }
 
-    /// How many nodes may be lost, whichever they are, up to two.
+    /// How many arbitrary node losses the part survives, capped at two.
     pub(super) fn bears(&self, part: &Part) -> usize {
         let lying = self.lying(part);
         let is_left = |lost: [usize; 2]| {
@@ -254,7 +254,7 @@ fn changes_in_a_row_and_restarts_overtake_the_moves() {
     }
 }
 
-/// The reader hears the new holders before the moves, and the old ones after them.
+/// The new holders answer the reader before the fragments move, and the old holders afterwards.
 #[test]
 fn a_reader_finds_fragments_while_they_migrate() {
     for is_finish in [false, true] {
@@ -303,7 +303,7 @@ fn direct_readers_are_told_the_new_holders_and_served_by_the_old_ones() {
     assert_eq!(locate(&mut nodes), (3..6).map(|node| Some(node_id(node))).collect());
 }
 
-/// By the later layout node 3 keeps what node 0 has, and by the earlier one it is the other way round.
+/// Under the new layout node 3 keeps the shared fragments and node 0 removes them. Under the old layout it is the reverse.
 #[test]
 fn two_holders_that_go_by_different_layouts_do_not_both_give_a_fragment_up() {
     let mut nodes = Nodes::of(4, 0..3);

@@ -7,7 +7,7 @@ use kvorum_store::{FragmentJob, open_fragments};
 
 use super::{MINUTES, Nodes, PIECE, value};
 
-/// Stores so many values of one part each. Their uploads are numbered from 0.
+/// Stores `count` single-part values. Their uploads are numbered from 0.
 fn store_values(nodes: &mut Nodes, count: u64) -> Vec<Part> {
     let store = |number| {
         nodes.upload = Actor(number);
@@ -19,7 +19,7 @@ fn store_values(nodes: &mut Nodes, count: u64) -> Vec<Part> {
     (0..count).map(store).collect()
 }
 
-/// A node comes back without its fragments of some uploads.
+/// Restarts a node and removes its fragments of the matching uploads.
 fn lose(nodes: &mut Nodes, node: usize, is_lost: impl Fn(Actor) -> bool) {
     nodes.kill(node);
     nodes.start(node);

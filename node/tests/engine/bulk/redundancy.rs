@@ -20,7 +20,7 @@ use crate::cluster::{bucket, key, node_id};
 const SOON: u64 = 5_000;
 
 impl Nodes {
-    /// The nodes stand in the zones that these letters name, and the bucket has so many copies.
+    /// Adopts a layout with one zone letter per node, and `copies` as the replication factor.
     fn arrange(&mut self, zones: &str, copies: u8) {
         let member = |(node, zone): (usize, char)| Member {
             zone: zone.to_string().parse().unwrap(),
@@ -52,13 +52,13 @@ impl Nodes {
         self.statuses().iter().all(LargeValueStatus::is_safe)
     }
 
-    /// The values that are at risk, and those that are lost.
+    /// The numbers of at-risk and lost values.
     fn counted(&self) -> (u64, u64) {
         let sum = |count: fn(&LargeValueStatus) -> u64| self.statuses().iter().map(count).sum();
         (sum(|status| status.at_risk.counted), sum(|status| status.lost.counted))
     }
 
-    /// Of each value that some node lists, whether it is lost.
+    /// For each value in any node's at-risk listing: whether it is lost.
     fn listed(&mut self) -> Vec<bool> {
         let up: Vec<usize> = (0..self.nodes.len()).filter(|node| self.nodes[*node].is_up).collect();
         let list = Request::AtRisk(ListAtRisk { after: None, options: request_options() });
@@ -320,7 +320,7 @@ fn a_lost_value_is_counted_once_and_listed_until_it_is_deleted_or_expires() {
         nodes.store_value(2);
         remove_files(&mut nodes, lost);
         if lost.len() == 3 {
-            // No fragment is left that could tell of the value.
+            // With no fragment left, no holder knows of the value. Only a manual repair detects the loss.
             repair(&mut nodes, 1);
         }
         nodes.pass(2 * MINUTES, None);

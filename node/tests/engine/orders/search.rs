@@ -11,17 +11,17 @@ use crate::cluster::Flight;
 /// The state limit of a scope. It keeps the check fast enough to run routinely.
 const ENOUGH: usize = 100_000;
 
-/// What may happen to a small cluster, and what must hold.
+/// A model to check: the possible events in a small cluster, and the invariants.
 pub(crate) trait Scope {
-    /// What an observer notes.
+    /// The scope's own part of the state.
     type Notes: Clone + Ord;
-    /// One thing that may happen next, besides the arrival of a message.
+    /// An event other than the arrival of a message.
     type Step: Copy + Debug;
 
-    /// What may happen from here.
+    /// The events that are possible in this state.
     fn steps(&self, orders: &Orders, world: &World<Self::Notes>) -> Vec<Self::Step>;
 
-    /// Lets it happen.
+    /// Applies an event.
     fn take(&self, orders: &mut Orders, world: &mut World<Self::Notes>, step: Self::Step);
 
     /// Whether a message arrives as soon as it is sent.
@@ -31,14 +31,14 @@ pub(crate) trait Scope {
     fn violation(&mut self, orders: &Orders, world: &World<Self::Notes>) -> Option<String>;
 }
 
-/// How much was seen.
+/// Statistics of a search.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct Seen {
-    /// States of the cluster.
+    /// The number of cluster states.
     pub(crate) states: usize,
-    /// Orders that lead from the first state to one in which nothing can happen any more.
+    /// The number of paths from the initial state to a terminal state.
     pub(crate) orders: u128,
-    /// States of single nodes, and what happened in them.
+    /// The numbers of single-node states and transitions.
     pub(crate) moments: usize,
     pub(crate) turns: usize,
 }
@@ -55,19 +55,19 @@ impl std::ops::AddAssign for Seen {
 struct Search<'a, S: Scope> {
     scope: &'a mut S,
     orders: &'a mut Orders,
-    /// With the number of orders that begin there.
+    /// The visited states, each with the number of paths that start there.
     seen: BTreeMap<World<S::Notes>, u128>,
     trace: Vec<Happened<S::Step>>,
 }
 
-/// One thing that happened on the way to a state.
+/// One event of a trace.
 #[derive(Debug)]
 enum Happened<S> {
     Step(S),
     Arrived(usize),
 }
 
-/// Visits every state that can be reached. Says how many there are, or how the first violation came about.
+/// Visits every reachable state. Returns the search statistics, or the trace of the first violation.
 pub(crate) fn visit<S: Scope>(
     scope: &mut S,
     orders: &mut Orders,
@@ -81,7 +81,7 @@ pub(crate) fn visit<S: Scope>(
 }
 
 impl<S: Scope> Search<'_, S> {
-    /// Visits a state and all behind it. Returns the orders that begin there.
+    /// Visits a state and all its successors. Returns the number of paths that start there.
     fn explore_from(&mut self, world: World<S::Notes>) -> Result<u128, String> {
         if let Some(orders) = self.seen.get(&world) {
             return Ok(*orders);
@@ -128,7 +128,7 @@ impl<S: Scope> Search<'_, S> {
         Ok(orders)
     }
 
-    /// How the present state came about.
+    /// Formats the trace that led to the current state.
     fn told(&self) -> String {
         let tell = |happened: &Happened<S::Step>| match happened {
             Happened::Step(step) => format!("{step:?}"),

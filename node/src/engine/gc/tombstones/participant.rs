@@ -23,7 +23,7 @@ use crate::peer_message::{
 pub(crate) type RoundId = (NodeId, u64);
 
 impl Engine {
-    /// Does this node's part of a step.
+    /// Executes one step of a round as a participant.
     pub(crate) fn handle_gc_step(&mut self, now: Now, round: RoundId, step: ReclaimStep) {
         if let Err(reason) = self.replica_room() {
             return self.answer_leader(now, round, ReclaimAnswer::Refused { reason });
@@ -39,7 +39,7 @@ impl Engine {
                 (partition, Box::new(step))
             }
             ReclaimStep::Settle if Planted::NoSettling.is_armed(self.options.planted) => {
-                // Only what has ended is fenced off.
+                // The planted bug does not wait, and fences off only machines that have already ended.
                 let (first, next) = self.machines.numbers();
                 let before = self.machines.oldest_carrier().unwrap_or(next);
                 let settled = Settled { node: self.me, first, before };
@@ -173,7 +173,7 @@ impl Machine for WatchStep {
 struct DropStep {
     round: RoundId,
     partition: ClassPartition,
-    /// Those that are still to be removed.
+    /// The tombstones whose removal has not started.
     tombstones: VecDeque<Tombstone>,
     in_flight: usize,
     dropped: u32,
@@ -254,7 +254,7 @@ impl Machine for DropTombstone {
             StoreEvent::Reclaiming { clock, .. } => {
                 let hash = self.0.key.key_hash();
                 turn.tombstone_gc.write(self).reclaimed.note(hash, &clock);
-                // The store does not show the tombstone any more.
+                // Logged before the removal is durable, because reads already miss the tombstone.
                 turn.note(hash, Happened::Reclaimed);
                 return Progress::Waiting;
             }
@@ -327,7 +327,7 @@ impl Promises {
         self.watches.values_mut().for_each(|watch| watch.is_disturbed = true);
     }
 
-    /// The epoch has changed, and all rounds have ended.
+    /// Ends all watches, because an epoch change has aborted all rounds.
     pub(crate) fn forget_watches(&mut self) {
         self.watches.clear();
     }
@@ -349,7 +349,7 @@ impl Promises {
         watch.is_some_and(|watch| now.mono_ns.saturating_sub(watch.since_ns) / 1_000_000 >= rest_ms)
     }
 
-    /// From now on refuses records from the ended machines of these nodes.
+    /// Starts to reject writes from the machines that had ended when their nodes settled.
     pub(crate) fn fence(&mut self, settled: Vec<Settled>, planted: Option<Planted>) {
         for settled in settled {
             let lives = self.fences.entry(settled.node).or_default();
@@ -378,7 +378,7 @@ impl Promises {
 #[derive(Clone, Copy, Debug)]
 struct SettleWait {
     round: RoundId,
-    /// The numbers of this process's first machine, and of the first that the round does not wait for.
+    /// The sequence numbers of this process's first machine, and of the first machine that the round does not wait for.
     first: u64,
     before: u64,
     /// The scan resumes at this slot. Earlier slots hold no machine to wait for.
@@ -427,12 +427,12 @@ impl SettleQueue {
 pub(crate) struct RemovedClocks {
     clocks: BTreeMap<KeyHash, Clock>,
     oldest_first: VecDeque<KeyHash>,
-    /// Clock entries of all keys.
+    /// The total number of entries in `clocks`.
     entries: usize,
 }
 
 impl RemovedClocks {
-    /// A tombstone with this clock is being removed.
+    /// Remembers the vector clock of a tombstone that is being removed.
     pub(crate) fn note(&mut self, key: KeyHash, clock: &Clock) {
         let known = self.clocks.entry(key).or_default();
         let (merged, before) = (known.merge(clock), known.len());

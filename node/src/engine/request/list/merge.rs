@@ -13,7 +13,7 @@ use crate::peer_message::{PeerEntry, PeerPage};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum State {
-    /// Its next page is on its way.
+    /// A page has been requested.
     Asked,
     /// It has returned a page and has more.
     Paused,
@@ -35,12 +35,12 @@ pub(super) struct Pages {
     wanted: Wanted,
     rollup: Rollup,
     positions: Vec<Position>,
-    /// Wanted keys only: a tombstone moves its scan's position and is forgotten.
+    /// Only the keys that match `wanted`. Others, such as tombstones, just advance their scan's position.
     entries: BTreeMap<Key, Found>,
 }
 
 impl Pages {
-    /// No scans yet; the page is to hold `limit` keys.
+    /// Creates a merge without scans, for a page of up to `limit` keys.
     pub(super) fn new(limit: usize, wanted: Wanted, rollup: Rollup) -> Pages {
         Pages { limit, wanted, rollup, positions: Vec::new(), entries: BTreeMap::new() }
     }
@@ -61,7 +61,7 @@ impl Pages {
         self.positions[scan].last.as_ref()
     }
 
-    /// Whether a page of this scan is on its way.
+    /// Whether this scan has a request in flight.
     pub(super) fn awaits(&self, scan: usize) -> bool {
         self.positions.get(scan).is_some_and(|position| position.state == State::Asked)
     }
@@ -100,7 +100,7 @@ impl Pages {
         self.positions[scan].last.clone()
     }
 
-    /// The page, if enough is settled or nothing more can come.
+    /// The result page, once enough keys are settled or all scans are closed.
     pub(super) fn finished(&self) -> Option<Page> {
         let is_enough = self.settled().count() >= self.limit;
         (is_enough || self.open().next().is_none()).then(|| self.page())
@@ -121,7 +121,7 @@ impl Pages {
         scans.filter(|(_, position)| holds_up(position)).map(|(scan, _)| scan).collect()
     }
 
-    /// A scan is asked for its next page.
+    /// Records that a scan's next page is requested.
     pub(super) fn proceed(&mut self, scan: usize) {
         self.positions[scan].state = State::Asked;
     }
@@ -152,7 +152,7 @@ impl Pages {
             .take_while(move |found| bound.is_none_or(|bound| Some(&found.entry.key) <= bound))
     }
 
-    /// The smallest position of an open scan; none when none is open.
+    /// The smallest position among the open scans. `None` if all are closed.
     fn bound(&self) -> Option<Option<&Key>> {
         self.open().map(|position| position.last.as_ref()).min()
     }

@@ -87,7 +87,7 @@ impl Page {
         Ok(ListDone { items, next, uncovered, prefixes })
     }
 
-    /// The open uploads of its keys.
+    /// The open uploads of the page's keys.
     pub(super) fn uploads(self, uncovered: Vec<PartitionId>) -> Uploads {
         let open = |found: Found| {
             let PeerEntry { key, uploads, .. } = found.entry;

@@ -48,11 +48,11 @@ impl Engine {
     }
 }
 
-/// The peer that asked a question.
+/// The sender of an anti-entropy or rebuild request.
 #[derive(Clone, Copy)]
 pub(crate) struct Asker {
     pub(crate) node: NodeId,
-    /// Its machine, and the number of the question there.
+    /// The sender's machine token and request number, which the reply echoes.
     token: u64,
     number: u32,
     /// How many steps of background work it may have in flight here.
@@ -80,7 +80,7 @@ struct ExchangeAnswer {
 }
 
 impl ExchangeAnswer {
-    /// What the store is to read for the answer.
+    /// Validates the question, and returns the store request that answers it.
     fn request(&self, turn: &mut Turn<'_>) -> Result<StoreRequest, Refusal> {
         let token = turn.token;
         match &self.question {
@@ -127,7 +127,7 @@ impl ExchangeAnswer {
         }
     }
 
-    /// Lets the peer compare a partition in detail.
+    /// Claims a shared partition for the peer's detailed comparison.
     fn claim(
         &self,
         turn: &mut Turn<'_>,

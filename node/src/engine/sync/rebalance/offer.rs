@@ -50,7 +50,7 @@ impl Engine {
 #[derive(Clone)]
 struct OfferAnswer {
     from: Offerer,
-    /// What is still to be read.
+    /// The part of the range that has not been read yet.
     range: Option<RecordsRange>,
     /// The offered records that have not been found yet, each with its index in the page.
     lacking: BTreeMap<u128, (u32, SetDigest)>,

@@ -24,14 +24,14 @@ use crate::peer_message::{OfferedPage, PeerMessage};
 #[derive(Clone)]
 enum Cursor {
     Hints(Option<RecordKey>),
-    /// In the first of the partitions that are left.
+    /// The position within the first remaining partition.
     Records(Option<Named>),
 }
 
 /// A page of records that the owners are asked about.
 #[derive(Clone)]
 struct Offer {
-    /// Each with the owners that lack it.
+    /// Each record, with the owners that lack it.
     records: Vec<(RecordKey, EncodedSet, Owners)>,
     through: Option<Named>,
     awaited: Owners,
@@ -46,7 +46,7 @@ pub(super) struct HandoverPass {
     /// The initial number of partitions, and how many of them this node owned.
     counts: (usize, usize),
     cursor: Cursor,
-    /// The last offer has this number.
+    /// The number of offers so far, which also identifies the latest one.
     offers: u32,
     offer: Option<Offer>,
     to_hand_over: VecDeque<RecordHandover>,
@@ -209,7 +209,7 @@ impl HandoverPass {
         self.cursor = Cursor::Records(through);
     }
 
-    /// The rest of the partition is left to the next pass.
+    /// Skips the rest of the partition. The next pass retries it.
     fn leave_partition(&mut self, turn: &mut Turn<'_>) -> Progress {
         (self.offer, self.has_left_some) = (None, true);
         self.turn_page(None);

@@ -16,9 +16,9 @@ use crate::peer_message::{PeerMessage, ReplicateOutcome};
 #[derive(Clone)]
 pub(super) struct RecordHandover {
     key: RecordKey,
-    /// None until it was read.
+    /// `None` until the record has been read.
     set: Option<EncodedSet>,
-    /// Owners that do not have it durably yet.
+    /// The owners that have not acknowledged the record yet.
     awaited: Owners,
     /// An owner has failed, so the local copy must stay.
     has_failed: bool,
@@ -106,7 +106,7 @@ impl Machine for RecordHandover {
             StoreEvent::Read { result: Ok(Some(set)), .. } => self.send(turn, set),
             // It was delivered meanwhile.
             StoreEvent::Read { result: Ok(None), .. } => turn.finish(ChildOutcome::Done),
-            // Nothing is left of it that could be handed over.
+            // The record is corrupt, so there is nothing to hand over.
             StoreEvent::Read { result: Err(ReadError::Damaged), .. }
                 if self.key.space == Space::Owned =>
             {

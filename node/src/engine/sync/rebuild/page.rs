@@ -20,13 +20,13 @@ use crate::limits;
 pub(crate) struct RebuildPage {
     asker: Asker,
     range: RecordsRange,
-    /// The scope of the asking node.
+    /// The requester's anti-entropy scope, which must equal this node's.
     scope: u64,
-    /// Its list of the records that it holds.
+    /// The encoded list of the records that the requester already has.
     held: Bytes,
     /// Whether the store syncs before it reads the page.
     sync_first: bool,
-    /// This node's rebuild when the question arrived. It may end before the page is sent.
+    /// This node's own rebuild, if one was running when the request arrived. It may end before the page is sent.
     rebuild: Option<Run>,
     /// The page, and the cost of reading it in bytes.
     page: Option<(Answer, usize)>,
@@ -58,7 +58,7 @@ impl RebuildPage {
         Progress::Waiting
     }
 
-    /// Sends the page. A large one needs a step of background work.
+    /// Sends the page. A large page first waits for the background scheduler.
     fn send_page(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Some((answer, bytes)) = self.page.take() else { return Progress::Waiting };
         if turn.is_step(bytes) {
@@ -120,7 +120,7 @@ impl Machine for RebuildPage {
     }
 
     fn carries_records(&self) -> bool {
-        // The requester's walk counts as holding them.
+        // Tombstone GC waits for the requester's walk instead.
         false
     }
 

@@ -19,11 +19,11 @@ use crate::peer_message::PeerMessage;
 
 #[derive(Clone)]
 enum WalkPhase {
-    /// The store or the owner was asked for a page.
+    /// Waiting for a page from the local store or the source.
     Reading,
     /// Waiting for the timer, after which the page is read again.
     Pausing,
-    /// Records that the owner sent are being merged.
+    /// Merging the records that the source sent.
     Merging { records: Vec<(RecordKey, EncodedSet)>, in_flight: usize },
 }
 
@@ -47,7 +47,6 @@ impl RebuildWalk {
         RebuildWalk { kind, attempt, peer, walk, phase: WalkPhase::Reading, question: 0, read: 0 }
     }
 
-    /// Does the next step of the walk.
     fn follow(&mut self, turn: &mut Turn<'_>, step: WalkStep) -> Progress {
         if !turn.rebuild.is_current(self.attempt) {
             return Progress::Done;
@@ -129,7 +128,7 @@ impl RebuildWalk {
         Progress::Waiting
     }
 
-    /// This node or the owner is overloaded. The page is read again after a pause.
+    /// Retries the page after a pause, because the local store or the source has refused it.
     fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
         let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_REST_MS));
         self.pause_until(turn, at_ns)
@@ -209,7 +208,7 @@ impl Machine for RebuildWalk {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        // Records that have arrived are merged anyway.
+        // Merges that have already started still finish.
         if node == self.peer { self.break_off(turn) } else { Progress::Waiting }
     }
 
@@ -229,7 +228,7 @@ impl Machine for RebuildWalk {
     }
 }
 
-/// Merges one record that another owner holds.
+/// Merges one record from a source into the local store.
 #[derive(Clone)]
 struct RebuildRecord {
     from: NodeId,
@@ -252,7 +251,7 @@ impl Writes<Epochs> for RebuildRecord {}
 
 impl Machine for RebuildRecord {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // The owner may have listed a key under a partition that it does not belong to.
+        // The source may have listed a key under a partition that it does not belong to.
         match wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]) {
             Some(_) => self.end(turn),
             None => self.merge(turn),

@@ -33,7 +33,7 @@ use crate::engine::sync::anti_entropy::{list_live, scope};
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
-/// The checked request for one step.
+/// The validated request for one step.
 #[derive(Clone)]
 pub(crate) struct RepairRange {
     pub(crate) class: ClassId,
@@ -59,17 +59,17 @@ enum RepairPhase {
 pub(crate) struct RepairPartition {
     range: RepairRange,
     deadline_ns: u64,
-    /// When the comparison ends, and until when repairs are started.
+    /// The deadlines for the comparison and for starting key repairs.
     compare_until_ns: u64,
     start_until_ns: u64,
     phase: RepairPhase,
-    /// The other owners. Those that were compared count.
+    /// Tracks which of the other owners have been compared.
     compared: Quorum,
-    /// The number of the question that each owner has to answer.
+    /// The number of each owner's pending question.
     asked: BTreeMap<NodeId, u32>,
     questions: u32,
     differing: BTreeMap<KeyHash, BucketKey>,
-    /// Keys that are being repaired, by the number of their repair.
+    /// The key repairs in flight, by sub-request index.
     in_flight: BTreeMap<usize, (KeyHash, BucketKey)>,
     started: usize,
     /// A repair was refused because this node is overloaded.
@@ -328,11 +328,11 @@ const ALL_LEAVES: u16 = u16::MAX;
 /// A key with its bucket.
 type BucketKey = (BucketName, Key);
 
-/// What follows from the answer of an owner.
+/// The result of comparing a page with one owner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Comparison {
     Compared,
-    /// It is busy, and asked again after a pause.
+    /// The owner is busy, and is asked again after a pause.
     Later,
     Failed(OwnerCause),
 }
@@ -346,9 +346,9 @@ struct ComparedPage {
     listed: Vec<Listed>,
     /// The last hash up to which all owners were compared.
     through: KeyHash,
-    /// Keys that some owner holds differently.
+    /// The keys on which some owner differs from this node.
     differing: BTreeMap<KeyHash, BucketKey>,
-    /// The number of keys that only others hold.
+    /// The number of keys that other owners reported and the local list lacks.
     extra: usize,
 }
 
@@ -365,7 +365,7 @@ impl ComparedPage {
         Question::Contents { class, partition, scope, leaves, from, through, keys }
     }
 
-    /// Takes an owner's answer. Keys that do not belong to the partition by their hash are ignored.
+    /// Records an owner's reply. Keys that hash to another partition are ignored.
     fn take(
         &mut self,
         answer: Answer,
