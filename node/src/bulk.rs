@@ -76,7 +76,7 @@ pub struct BulkOptions {
     pub scrub_bytes_per_s: u64,
     /// Milliseconds from the start of one scrub pass to the start of the next.
     pub scrub_every_ms: u64,
-    /// The bug that is planted, in a build that has any.
+    /// The planted bug to enable, in builds that include them.
     pub planted: Option<Planted>,
 }
 
@@ -121,7 +121,7 @@ pub enum BulkInput {
     PeerUp(NodeId),
     /// The connection to a peer was lost.
     PeerDown(NodeId),
-    /// The disk has done a job.
+    /// A disk job has finished.
     Disk {
         /// The job's number.
         job: u64,
@@ -199,7 +199,7 @@ pub enum BulkEffect {
 /// A node's fragment counts, as in [`Input::Fragments`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FragmentCount {
-    /// The `since` of the epoch under which they were counted.
+    /// The `since` field of the epoch in which the counts were taken.
     pub since: u64,
     /// Fragments that still await migration, reconstruction or a check.
     pub to_move: u64,
@@ -275,7 +275,7 @@ pub struct Bulk {
     draws: Draws,
     running: BTreeMap<u64, Running>,
     next_task: u64,
-    /// By time, then task.
+    /// Task deadlines as `(time, task)`.
     alarms: BTreeSet<(u64, u64)>,
     /// Sum of the running tasks' `bytes`.
     bytes: usize,
@@ -348,7 +348,7 @@ impl Bulk {
         )
     }
 
-    /// The state of the values of which this node holds fragments. Their bytes are not known here.
+    /// Status of the values that have fragments on this node. `bytes` is left at 0, because this machine does not track sizes.
     pub fn status(&self) -> LargeValueStatus {
         let (unsettled, is_heeded) = (self.holder.unsettled(), self.heeds_fragments());
         let status = LargeValueStatus {
@@ -371,17 +371,17 @@ impl Bulk {
         !Planted::ReadyWithoutFragments.is_armed(self.options.planted)
     }
 
-    /// Fragments that were found damaged or gone since the start.
+    /// The number of fragments found corrupt or missing since startup.
     pub fn damaged_fragments(&self) -> u64 {
         self.holder.damaged()
     }
 
-    /// Whether a fragment is offered although no task is left to end the offer. It never is; the simulator checks that.
+    /// Whether a fragment is still marked for dropping although no task is running. The simulator checks that this never happens.
     pub fn has_abandoned_offer(&self) -> bool {
         self.running.is_empty() && self.holder.has_offers()
     }
 
-    /// The next thing to do, in order.
+    /// Returns the oldest pending effect.
     pub fn poll_effect(&mut self) -> Option<BulkEffect> {
         self.effects.pop_front()
     }
@@ -506,7 +506,7 @@ impl Bulk {
             }
             _ => {}
         }
-        // These may have been placed by an earlier layout.
+        // These new fragments may have been placed under an earlier layout, and may have to migrate.
         let doubted = match &done {
             _ if self.view.epoch.number == 0 => Vec::new(),
             FragmentDone::Sealed(fragment) if self.is_misplaced(&fragment.head) => {
@@ -594,7 +594,7 @@ impl Bulk {
             BulkMessage::CannotWrite => return self.peers.note_refusal(from, now),
             BulkMessage::Tend(upload) => {
                 self.round.order(upload);
-                // Two holders that wait for each other must not reset each other's pauses.
+                // Two holders that wait for each other must not reset each other's backoff.
                 if number != UNAWAITED {
                     self.retry_migrations(now);
                 }
@@ -867,7 +867,7 @@ fn turn_of<'a>(
 
 const INVALID: RequestError = RequestError::InvalidArgument { argument: ArgumentKind::Part };
 
-/// Whether a value can have so many parts.
+/// Checks that a value's part count is within the limits.
 fn check_parts(parts: usize) -> Result<(), RequestError> {
     let (size, limit) = (parts as u64, bounds::PARTS as u64);
     match parts {

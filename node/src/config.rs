@@ -39,7 +39,7 @@ pub struct Config {
 /// The node's identity.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeConfig {
-    /// Its id; its certificate carries the same.
+    /// The node's id, which must match its certificate.
     pub id: NodeId,
     /// Its human-readable name.
     pub name: String,
@@ -55,11 +55,11 @@ pub struct ClusterConfig {
     pub partitions: PartitionCount,
     /// The node joined a running cluster. `members` are then only its first contacts, and define no layout.
     pub joined: bool,
-    /// The members that it began with, this node among them, in ascending order of their ids.
+    /// The members at the time this node was created, including this node, sorted by id.
     pub members: Vec<MemberConfig>,
 }
 
-/// One member, as the settings name it.
+/// One entry of the member list.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemberConfig {
     /// The node.
@@ -94,7 +94,7 @@ pub struct PathsConfig {
     pub certificates: PathBuf,
     /// The cluster's context keys: the same file on every node.
     pub context_keys: PathBuf,
-    /// The log: what must not be lost.
+    /// The log, which holds the data and must not be lost.
     pub log: PathBuf,
     /// The index: can be rebuilt from the log.
     pub index: PathBuf,
@@ -146,9 +146,9 @@ impl LogConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -175,7 +175,7 @@ impl Config {
         parse::parse(text)
     }
 
-    /// The file with these settings, every key commented.
+    /// Renders these settings as `kvorum.toml`, with a comment on every key.
     pub fn render(&self) -> String {
         render::render(self)
     }

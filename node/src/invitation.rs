@@ -17,13 +17,13 @@ use crate::config::{
 };
 use crate::identity::{CERTIFICATE_VALID, ClusterAuthority, IssueError, PublicKey, make_key};
 
-/// The version of the file.
+/// The version of the file format.
 const FORMAT: u32 = 1;
 
 /// An invitation could not be parsed. The message quotes none of the text, because that may hold a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
-    /// It is something else, or cut off.
+    /// The text is truncated, or is not an invitation.
     #[error("not a complete invitation from kv cluster invite")]
     Malformed,
     /// It was written by a later version.
@@ -34,7 +34,7 @@ pub enum InvitationError {
 /// The invited node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Guest {
-    /// Its id, which no node has had.
+    /// A new id, never used by another node.
     #[serde(with = "as_text")]
     pub id: NodeId,
     /// Its human-readable name.
@@ -55,14 +55,14 @@ struct Host {
     admin: String,
 }
 
-/// The files of the node's `certificates`, PEM.
+/// The PEM files for the node's `certificates` directory.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PemFiles {
     pub(crate) node: String,
     pub(crate) metrics: String,
     pub(crate) authority: String,
     pub(crate) revoked: Option<String>,
-    /// Absent when the machine has made its key itself.
+    /// The private key. Absent if the new machine generated its own.
     pub(crate) key: Option<String>,
 }
 
@@ -78,8 +78,8 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// Invites a node into a cluster with these members. Without a `key` of the node's own one is made, and the invitation holds it.
-    /// `revoked` is the authority's list, if it has one.
+    /// Invites a node into a cluster. If `key` is `None`, a private key is generated and included in the invitation. `revoked` is the
+    /// authority's revocation list, if it has one.
     ///
     /// # Errors
     /// [`IssueError`] when no certificate could be made.
@@ -130,7 +130,7 @@ impl Invitation {
         toml::from_str(&text).or(Err(InvitationError::Malformed))
     }
 
-    /// The file.
+    /// Renders the invitation file.
     pub fn render(&self) -> String {
         let secret = match self.certificates.key {
             Some(_) => "Secret: whoever has this file can read all data of the cluster.",
@@ -145,7 +145,7 @@ impl Invitation {
         &self.node
     }
 
-    /// Where the members listen for nodes.
+    /// The addresses of the members' peer ports.
     pub fn peer_addresses(&self) -> impl Iterator<Item = &str> {
         self.members.iter().map(|host| host.peers.as_str())
     }

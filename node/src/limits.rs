@@ -3,8 +3,8 @@
 
 use kvorum_protocol::limits as protocol;
 
-/// Client requests that one engine works on at once, the items of batches and requests forwarded by peers included. Each holds a few
-/// hundred bytes and a reference to its value; beyond this many, waiting only adds to the latency of all.
+/// Concurrent client requests per engine, including batch items and forwarded requests. Each holds a few hundred bytes and a reference to
+/// its value. Admitting more would only add latency.
 pub const MAX_REQUESTS: usize = 16_384;
 
 /// Requests of peers (replicate, fetch, scan) that one engine works on at once. Counted apart from [`MAX_REQUESTS`], so that a flood of
@@ -32,8 +32,8 @@ pub const MAX_RARE_KEY_SCANS: usize = 64;
 /// expired.
 pub const REPAIR_DEADLINE_MS: u32 = 5_000;
 
-/// A write turns to fallbacks after 1/N of its deadline (sloppy quorum). That is longer than a busy owner takes, because extra copies would
-/// add load to an overloaded cluster.
+/// A write turns to fallbacks (sloppy quorum) after its deadline divided by this. That is longer than a busy owner takes, because extra
+/// copies would add load to an overloaded cluster.
 pub const STAND_IN_SHARE: u64 = 4;
 
 /// Minimum time between a write's checks for unresponsive nodes, in milliseconds: enough for a new fallback to reply.
@@ -46,7 +46,7 @@ pub const SLOW_OWNER_PERCENT: u32 = 5;
 /// Burst size of that budget, in hundredths of a fallback: enough for a pause of one owner.
 pub const SLOW_OWNERS_SAVED: u32 = 1_000;
 
-/// Hint deliveries that an idle node takes from one peer at a time: enough to fill its batches over a network with a latency of some
+/// Concurrent hint deliveries that an idle node accepts from one peer: enough to fill its disk batches at a network latency of a few
 /// milliseconds.
 pub const DELIVERY_CREDIT: u32 = 64;
 
@@ -56,10 +56,10 @@ pub const DELIVERY_DEADLINE_MS: u32 = 5_000;
 /// Keys in a page of hints: a few rounds of deliveries.
 pub const HINT_PAGE: usize = 256;
 
-/// The first pause after a hint could not be delivered, in milliseconds. It doubles until one is delivered.
+/// Initial backoff after a failed hint delivery, in milliseconds. It doubles until a delivery succeeds.
 pub const DELIVERY_REST_MS: u64 = 250;
 
-/// The longest such pause, in milliseconds. A record that its owner always refuses costs one message in this time.
+/// Maximum backoff of hint delivery, in milliseconds. A record that its owner always refuses costs one message per interval.
 pub const DELIVERY_REST_LONGEST_MS: u64 = 30_000;
 
 /// How long a reply waits for owners that only its session needs, in milliseconds: longer than the third healthy owner lags behind the
@@ -142,8 +142,7 @@ pub const EXCHANGE_SILENCE_MS: u64 = 5_000;
 /// How long an exchange waits for its repairs before it checks again whether any is left, in milliseconds.
 pub const EXCHANGE_PATIENCE_MS: u64 = 5_000;
 
-/// Keys that a node repairs in exchanges at a time: enough to keep the disks of both owners busy with small records, and so few that
-/// clients hardly notice.
+/// Concurrent anti-entropy repairs per node: enough to keep both owners' disks busy with small records, while clients hardly notice.
 pub const EXCHANGE_REPAIRS: usize = 32;
 
 /// Damaged records queued for corruption repair. At about this many, the store starts a rebuild.
@@ -158,17 +157,17 @@ pub const HEAL_DEADLINE_MS: u32 = 2_000;
 /// Initial backoff of a corruption repair that some replica did not answer, in milliseconds. It doubles each time.
 pub const HEAL_REST_MS: u64 = 500;
 
-/// The longest such pause, in milliseconds. It ends early when a peer comes up.
+/// Maximum backoff of a corruption repair, in milliseconds. It ends early when a peer comes up.
 pub const HEAL_REST_LONGEST_MS: u64 = 60_000;
 
-/// Steps of background work (a hint delivered, a key repaired) that a node may always start in a second: less than a hundredth of what
-/// one processor does, and a hundred thousand keys within minutes.
+/// Minimum rate of background work, in steps per second. A step is, for example, one hint delivered or one key repaired. This rate takes
+/// less than 1 % of a core, and covers 100,000 keys within minutes.
 pub const STEPS_LEAST_PER_S: u64 = 200;
 
 /// Steps per second at a node's start, before the effect on its clients was measured.
 pub const STEPS_FIRST_PER_S: u64 = 1_000;
 
-/// The largest number of steps per second: more than today's hardware does if it does nothing else.
+/// Maximum steps per second: more than today's hardware manages when otherwise idle.
 pub const STEPS_MOST_PER_S: u64 = 50_000;
 
 /// The size up to which a record is one step. A larger one counts as several.
@@ -177,7 +176,7 @@ pub const STEP_BYTES: u64 = 8 * 1024;
 /// How long unused steps accumulate, in nanoseconds. A machine that wakes slightly late loses none, and no burst outlasts a disk sync.
 pub const STEPS_SAVED_NS: u64 = 5_000_000;
 
-/// A peer may have 1/N of a second's steps in flight here: ten milliseconds' worth, which is enough to finish one.
+/// A peer's steps in flight here are limited to the rate per second divided by this: 10 ms' worth, which is time enough to finish one.
 pub const CREDIT_SHARE: u64 = 100;
 
 /// Milliseconds between pauses of all background work. The pauses measure baseline request latency, which changes within seconds.
@@ -202,7 +201,7 @@ pub const YIELDING_SCRUB_PERCENT: u8 = 25;
 /// How long a kind of background work keeps its share of the pace after it last asked for a step, in milliseconds.
 pub const ASKED_LATELY_MS: u64 = 1_000;
 
-/// How long a machine waits at most before it asks again for a step, in milliseconds. Paused work always waits so long.
+/// The longest that a machine waits before it asks again for a step, in milliseconds. Paused work always waits this long.
 pub const LONGEST_TURN_MS: u64 = 500;
 
 /// How long a task counts as running after its last step, in milliseconds: longer than any task waits for an answer.
@@ -211,7 +210,7 @@ pub const TASK_MEMORY_MS: u64 = 6_000;
 /// The time over which the rate of a task is measured, in milliseconds.
 pub const RATE_MS: u64 = 2_000;
 
-/// The work of finding and reading a record, as bytes of a step: reading five small ones is as much work as delivering one.
+/// The cost of finding and reading a record, counted against `STEP_BYTES`: five small reads cost as much as one delivery.
 pub const LOOKUP_BYTES: usize = 1_600;
 
 /// Records from one replica that a rebuild merges concurrently: enough for group commit.
@@ -246,7 +245,7 @@ pub const RECLAIM_STEPS: usize = 60;
 /// Tombstone GC rounds that a node may coordinate, or have waiting for it to settle. Most are in their grace period.
 pub const RECLAIM_ROUNDS: usize = 4_096;
 
-/// Tombstones of one round. With a thousand partitions, ten thousand deletes per second are reclaimed as they come.
+/// Tombstones per GC round. With 1,000 partitions, GC keeps up with 10,000 deletes per second.
 pub const RECLAIM_PAGE: u32 = 1_024;
 
 /// Memory for the tombstones of all rounds during their grace period: about 200,000 with typical keys. Further tombstones wait.
@@ -255,22 +254,22 @@ pub const RECLAIM_BYTES: usize = 32 * 1024 * 1024;
 /// The size of a tombstone without its key, roughly.
 pub const TOMBSTONE_BYTES: usize = 128;
 
-/// Rounds of a node that confirm tombstones at a time. A few are enough to use all steps of background work.
+/// GC rounds per node that confirm tombstones concurrently. A few are enough to use the whole background work budget.
 pub const RECLAIM_CONFIRMING: usize = 8;
 
-/// Tombstones of one round that an owner removes at a time: a batch for its disk, and few beside clients' requests.
+/// Concurrent tombstone removals per round and owner: one disk batch, and few compared with client requests.
 pub const RECLAIM_DROPS: usize = 32;
 
-/// Clock entries of reclaimed tombstones that an owner remembers for sessions: two megabytes, for some ten thousand deletes.
+/// Clock entries of removed tombstones that an owner remembers for sessions: two megabytes, for about 10,000 deletes.
 pub const RECLAIMED_ENTRIES: usize = 32_768;
 
 /// Tombstones of one round that are confirmed at a time. Each takes a few small messages.
 pub const RECLAIM_CONFIRMS: usize = 4;
 
-/// Turns that an owner leaves to preceding owners before it coordinates a round itself, because they may lack its tombstones.
+/// The most turns that an owner defers to preceding owners. It then coordinates a GC round itself, because they may lack its tombstones.
 pub const RECLAIM_LEFT: u64 = 4;
 
-/// Processes of one peer whose late messages are refused. Messages of earlier ones cannot be in flight any more.
+/// Runs of one peer for which late messages are fenced off. Messages from older runs can no longer be in flight.
 pub const RECLAIM_LIVES: usize = 16;
 
 /// Bytes of client pieces and ranges in flight on a node, including their fragments: a few pieces each for a few clients.
@@ -301,7 +300,7 @@ pub const TEND_DEADLINE_MS: u64 = 60 * 60 * 1_000;
 /// Milliseconds between fragment maintenance rounds. Replaced values free their space within about this time.
 pub const ROUND_MS: u64 = 60_000;
 
-/// Rounds take at most 1/N of the time, so they become less frequent with many values.
+/// The pause after a round is at least this multiple of its duration, so rounds become less frequent with many values.
 pub const ROUND_SHARE: u64 = 20;
 
 /// How long a node may be down before its fragments are reconstructed elsewhere, in milliseconds: longer than a restart or an upgrade.
@@ -322,19 +321,19 @@ pub const UNSEALED_SHORT_MS: u64 = 15_000;
 /// Abandoned parts whose late pieces are refused. Beyond this many, a late piece creates a file that then expires.
 pub const GIVEN_UP_PARTS: usize = 1_024;
 
-/// How soon a node that has started asks its peers again whether it lacks fragments, in milliseconds. The pause grows with time.
+/// Initial polling interval of the startup check for missing fragments, in milliseconds. It grows over time.
 pub const STARTUP_ASK_MS: u64 = 50;
 
 /// How long the startup check waits for members to connect before it treats them as down, in milliseconds.
 pub const STARTUP_CONNECT_MS: u64 = 5_000;
 
-/// How long readiness waits for checks that find nothing, on a node that started with fragments, in milliseconds: thousands of values.
+/// A node that started with fragments is ready after this many milliseconds if none was found missing. That checks thousands of values.
 pub const STARTUP_SAMPLE_MS: u64 = 30_000;
 
 /// Lost values that a node remembers although it holds no fragment of them. Each takes the memory of its key.
 pub const LOST_KEYS: u64 = 10_000;
 
-/// Values in a page of those that are below full redundancy or lost. Each takes a read from the disk.
+/// Page size when listing values that are lost or below full redundancy. Each value costs a disk read.
 pub const AT_RISK_PAGE: usize = 128;
 
 /// Timeout for writing, sealing or verifying a migrated fragment, in milliseconds. The target may be throttled.
@@ -349,7 +348,7 @@ pub const TEND_LOOKS: u32 = 3;
 /// Queued requests for maintenance visits. Further ones are left to the regular rounds.
 pub const ORDERED_UPLOADS: usize = 64;
 
-/// Uploads that status reports count as undecided while a node is down.
+/// The most uploads that status reports count as undecided while a node is down.
 pub const UNDECIDED_UPLOADS: usize = 10_000;
 
 /// How long an upload may stay open, in milliseconds: 30 days. One that was not resumed by then is considered abandoned.
@@ -367,7 +366,7 @@ pub const TELL_EPOCH_MS: u64 = 100;
 /// Requests from a later epoch that are queued until it is adopted: a few milliseconds' worth. Further ones are dropped.
 pub const PARKED_FRAMES: usize = 4_096;
 
-/// Answers to proposers that wait for the disk. Each proposer has one question under way, and asks again.
+/// Paxos replies queued until the vote is durable. Each proposer has one request in flight, and retries.
 pub const OWED_VOTES: usize = 256;
 
 /// How long a proposer or a survey waits before it asks again, in milliseconds.

@@ -26,13 +26,13 @@ use kvorum_ring::{ClassId, NodeId, PartitionId};
 use crate::epoch::{Ballot, Epoch, Vote};
 use crate::limits::DELIVERY_CREDIT;
 
-/// The tag of a stamped frame. No message has it.
+/// The tag of a frame that carries an epoch. No message uses this tag.
 const STAMPED: u32 = 100;
 
 /// A message on the wire: `[tag, token, field, ...]` in epoch 0, and later `[100, token, epoch, [tag, field, ...]]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFrame {
-    /// Names the machine that asked.
+    /// Identifies the state machine that sent the request.
     pub token: u64,
     /// The number of its sender's epoch.
     pub epoch: u64,
@@ -108,7 +108,7 @@ wire_enum! {
         },
         /// Coordinate this client's request for me.
         5 = Forward {
-            /// How often the request has been passed on, this time included.
+            /// How often the request has been forwarded, including this hop.
             hops: u8,
             /// The request. Rare, large fields are boxed to keep the enum small.
             request: Box<Request>,
@@ -119,23 +119,23 @@ wire_enum! {
         },
         /// The answer to [`PeerMessage::Forward`].
         6 = Forwarded {
-            /// What the client is to be told.
+            /// The response for the client.
             response: Box<Response>,
             /// The stamp for the next forwarded request.
             stamp: u64 = 0,
         },
         /// Which keys do you hold in these partitions?
         7 = Scan {
-            /// Which of the machine's scans this is; it has several under way.
+            /// Distinguishes the concurrent scans of one machine.
             scan: u32,
-            /// Which keys.
+            /// The keys to scan.
             range: Box<PeerScan>,
             /// Milliseconds left.
             deadline_ms: u32,
         },
         /// The answer to [`PeerMessage::Scan`].
         8 = Scanned {
-            /// Which of the machine's scans this is.
+            /// Echoes the request's `scan`.
             scan: u32,
             /// The keys.
             outcome: ScanOutcome,
@@ -162,19 +162,19 @@ wire_enum! {
         14 = Delivered {
             /// The outcome.
             outcome: ReplicateOutcome,
-            /// How many deliveries the sender may have under way here.
+            /// Flow control: how many deliveries the requester may have in flight to the replying node.
             credit: u32,
         },
         /// An anti-entropy request about partitions that both nodes own.
         20 = Ask {
-            /// Which of the machine's questions this is.
+            /// Distinguishes the requests of one machine.
             number: u32,
             /// The question.
             question: Box<Question>,
         },
         /// The answer to [`PeerMessage::Ask`].
         21 = Answered {
-            /// Which of the machine's questions this is.
+            /// Echoes the request's `number`.
             number: u32,
             /// The answer.
             answer: Box<Answer>,
@@ -223,7 +223,7 @@ wire_enum! {
         /// Prune the clock entries of finished uploads from this record in your next GC round, because the sender waits for that. Not
         /// answered.
         52 = Prune {
-            /// The record, as owners hold it.
+            /// The record, in the owner's space.
             key: RecordKey,
         },
         /// Carries only the frame's epoch. Answered only if the receiver's epoch differs.
@@ -235,12 +235,12 @@ wire_enum! {
         },
         /// Paxos: vote on the successor of the frame's epoch. Answered by [`PeerMessage::Voted`].
         62 = Propose {
-            /// The attempt.
+            /// The proposer's ballot.
             ballot: Box<Ballot>,
             /// The value to accept. `None` is the prepare phase: promise to accept no lower ballot.
             epoch: Option<Arc<Epoch>>,
         },
-        /// A vote, as it is on the voter's disk.
+        /// A vote, sent once it is durable.
         63 = Voted {
             /// The id of the voter's store.
             store: u128,
@@ -260,14 +260,14 @@ wire_enum! {
         },
         /// I hold these records, and you own them. Which do you lack?
         66 = Offer {
-            /// Which of the machine's offers this is.
+            /// Distinguishes the offers of one machine.
             number: u32,
             /// The records.
             page: Box<OfferedPage>,
         },
-        /// The answer to [`PeerMessage::Offer`]. All others are durable here.
+        /// The answer to [`PeerMessage::Offer`]. Offered records that it does not list are durable on the replying node.
         67 = Lacking {
-            /// Which of the machine's offers this is.
+            /// Echoes the offer's `number`.
             number: u32,
             /// The indexes of the missing records in the page; `None` if they cannot be determined now.
             places: Option<Vec<u32>>,
@@ -286,7 +286,7 @@ wire_struct! {
         pub after: Option<Named>,
         /// The inclusive end of the range.
         pub through: Option<Named>,
-        /// The hash of each key, and its record's state.
+        /// The key hash and digest of each record.
         pub records: Vec<(u128, SetDigest)>,
     }
 }
@@ -377,7 +377,7 @@ wire_struct! {
     pub struct Tombstone {
         /// Its record.
         pub key: RecordKey,
-        /// The record's state.
+        /// The record's digest.
         pub digest: SetDigest,
         /// For a live record: its spent clock entries.
         pub spent: Vec<Dot>,
@@ -443,7 +443,7 @@ impl PeerMessage {
         self.is_of_epoch() || matches!(self, PeerMessage::Forward { .. })
     }
 
-    /// Whether it is about a whole page of records, which requests should not have to wait behind.
+    /// Whether the message concerns a whole page of records. Small requests should not queue behind it.
     pub fn is_heavy(&self) -> bool {
         match self {
             PeerMessage::Ask { question, .. } => matches!(**question, Question::Records { .. }),
@@ -500,7 +500,7 @@ wire_enum! {
         },
         /// The record's digest, sent only on request.
         5 = Digest {
-            /// Of the set's encoding.
+            /// The digest of the encoded set.
             digest: SetDigest,
         },
     }
@@ -515,11 +515,11 @@ wire_struct! {
         pub partitions: Vec<PartitionId>,
         /// The bucket.
         pub bucket: BucketName,
-        /// What the keys begin with; may be empty.
+        /// The key prefix; may be empty.
         pub prefix: Bytes,
         /// Only keys after this one.
         pub after: Option<Key>,
-        /// Keys on the page at most, tombstones included.
+        /// Maximum keys per page, including tombstones.
         pub limit: u32,
         /// Only keys with siblings. Older releases ignore this and return all keys.
         pub siblings_only: bool = false,
@@ -537,7 +537,7 @@ wire_struct! {
 wire_enum! {
     /// What a scan found.
     pub enum ScanOutcome {
-        /// These keys.
+        /// A page of keys.
         1 = Page(page: PeerPage),
         /// A part of the index or log cannot be read.
         2 = Damaged,
@@ -554,7 +554,7 @@ wire_struct! {
     pub struct PeerPage {
         /// The keys in ascending order.
         pub entries: Vec<PeerEntry>,
-        /// Whether more may follow behind the last key.
+        /// Whether more keys may follow.
         pub more: bool,
         /// The last key examined, if that comes after the last key returned.
         pub through: Option<Key> = None,
@@ -566,7 +566,7 @@ wire_struct! {
     pub struct PeerEntry {
         /// The key.
         pub key: Key,
-        /// Its live versions; none for a tombstone.
+        /// The number of live versions; 0 for a tombstone.
         pub siblings: u32,
         /// Bytes of their values.
         pub value_bytes: u64,
@@ -596,11 +596,11 @@ wire_enum! {
         5 = Stopping,
         /// It is rebuilding lost records, so its listings would have gaps.
         6 = Refilling,
-        /// The key does not belong to the partition that it came under: the sender counts partitions differently.
+        /// The key does not hash to the partition in the request: the sender has a different partition count.
         7 = Misplaced,
         /// The merged record would exceed the size limit.
         8 = Oversized,
-        /// A scan whose partitions are not strictly ascending: named twice, one would be read twice.
+        /// A scan's partitions are not strictly ascending. A duplicate would be read twice.
         9 = Unordered,
         /// Its space for hints is used up.
         10 = HintsFull,

@@ -28,13 +28,13 @@ pub const CLIENT_CERTIFICATE_FILE: &str = "client.pem";
 /// A client's key.
 pub const CLIENT_KEY_FILE: &str = "client.key";
 
-/// A directory that was not, or not wholly, written.
+/// A directory could not be written, or only in part.
 #[derive(Debug, thiserror::Error)]
 pub enum ProvisionError {
     /// A certificate could not be made.
     #[error(transparent)]
     Issue(#[from] IssueError),
-    /// A file could not be written. Existing files are never overwritten.
+    /// A file could not be read or written.
     #[error("{path}: {error}", path = path.display())]
     Write {
         /// The file.
@@ -49,7 +49,7 @@ pub enum ProvisionError {
     /// The directory holds this node, which has joined at other addresses. Nothing was written.
     #[error("the node in {} has already joined at another address", .0.display())]
     Moved(PathBuf),
-    /// The key that is or is not in the directory is not the one that the invitation certifies. Nothing was written.
+    /// The node's private key is missing, or is not the one that the invitation certifies. Nothing was written.
     #[error("the invitation is for a different key than {}", .0.display())]
     OtherKey(PathBuf),
     /// The authority's revocation list is damaged. Nothing was written.
@@ -57,11 +57,11 @@ pub enum ProvisionError {
     NoList(PathBuf),
 }
 
-/// Writes what a node needs to start: its settings, its certificate and key, the authority's certificate, the context
-/// keys. Paths are those of the settings.
+/// Writes the files that a node needs to start: its settings, certificates and key, the authority's certificate and the context keys. The
+/// paths come from `config`.
 ///
 /// # Errors
-/// [`ProvisionError`] names the file; what was written before it stays.
+/// [`ProvisionError`] names the file. Files written before the failure remain.
 pub fn write_node(
     directory: &Path,
     config: &Config,
@@ -95,7 +95,7 @@ pub fn request(directory: &Path) -> Result<String, ProvisionError> {
     Ok(public_half(&key)?)
 }
 
-/// Writes the files for an invited node's first start. It can be repeated, with different settings too until the node has joined.
+/// Writes the files for an invited node's first start. It is safe to repeat, and the addresses may change until the node has joined.
 ///
 /// # Errors
 /// [`ProvisionError`] names the directory that is in use, or the file.

@@ -54,7 +54,7 @@ use crate::runtime::signals::NonFatalSignals;
 /// up to date. Relative paths in the settings start from `directory`.
 ///
 /// # Errors
-/// [`RunError`] says why the node did not start or had to stop. What it had acknowledged is on its disk either way.
+/// [`RunError`] says why the node did not start or had to stop. Acknowledged writes are durable in either case.
 pub fn run(directory: &Path, config: Config) -> Result<(), RunError> {
     run_until(directory, config, told_to_stop())
 }
@@ -75,7 +75,7 @@ pub fn run_until(
     let ended = runtime.block_on(async {
         let non_fatal = NonFatalSignals::watch().map_err(RunError::Runtime)?;
         let mut stop = Box::pin(stop);
-        // The kernel drops a signal for which process 1, as in a container, has no handler. The first poll installs the handlers.
+        // As PID 1, in a container, the process loses signals for which it has no handler. Polling `stop` once installs the handlers.
         if std::process::id() == 1
             && poll_fn(|context| Poll::Ready(stop.as_mut().poll(context))).await.is_ready()
         {

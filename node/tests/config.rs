@@ -230,7 +230,7 @@ fn a_missing_file_is_an_error_that_names_it() {
 
 #[test]
 fn fuzz_node_configs() {
-    // Without the comments, which are most of the file and take any change.
+    // Strip the comments: they are most of the file, and mutating them tests nothing.
     let text = config().render();
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();
     Target::new([lines.join("\n")]).rounds(200).run_on_text(|text| {

@@ -1,7 +1,7 @@
 //! The holder: tracks the fragments on this node's disk and serves requests for them.
 //!
-//! A leaving node accepts no new fragments and vouches for none. It completes those that are being written, so a part in flight need not be
-//! resent. Once a leaving node is empty, it therefore stays empty.
+//! A leaving node accepts no new fragments and vouches for none (see `maintenance/migrate.rs`). It completes writes in progress, so a part
+//! in flight need not be resent. Once a leaving node is empty, it stays empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeInclusive};
@@ -31,7 +31,7 @@ pub(crate) struct Requester {
 /// How the holder responds to a message.
 pub(crate) enum Reaction {
     Answer(BulkMessage),
-    /// The disk's result answers it.
+    /// Run this job and reply with its result.
     Disk(FragmentJob),
     Nothing,
 }
@@ -39,22 +39,21 @@ pub(crate) enum Reaction {
 /// A fragment that is being written.
 #[derive(Clone, Copy, Debug, Default)]
 struct Unsealed {
-    /// When it was written to last, in monotonic nanoseconds.
+    /// Time of the last write, in monotonic nanoseconds.
     written_ns: u64,
-    /// A request for its part has failed since, or the part was sealed without it.
+    /// Since the last write, a request for the part has failed or the part was sealed without this fragment.
     is_abandoned: bool,
     /// A node has started since the first write, and may have lost another fragment of this part.
     needs_check: bool,
 }
 
-/// A part of an upload.
 type PartName = (UploadName, PartId);
 
 fn part_of(name: &FragmentName) -> PartName {
     (UploadName::of(name), name.part)
 }
 
-/// The names that fragments of a part can have.
+/// The range of all fragment names of a part.
 fn names_of((UploadName { key, upload }, part): PartName) -> RangeInclusive<FragmentName> {
     FragmentName { key, upload, part, index: 0 }..=FragmentName {
         key,
@@ -72,7 +71,7 @@ struct PendingJob {
     name: Option<FragmentName>,
     /// The job links fragments into another upload.
     is_sharing: bool,
-    /// It writes or seals a fragment.
+    /// The job writes or seals a fragment.
     is_writing: bool,
 }
 
@@ -96,7 +95,7 @@ pub(crate) struct Holder {
     jobs: BTreeMap<u64, PendingJob>,
     last_job: u64,
     scrub: Scrub,
-    /// Fragments that were found damaged or gone since the start.
+    /// The number of fragments found corrupt or missing since startup.
     damaged: u64,
     planted: Option<Planted>,
 }
@@ -153,7 +152,7 @@ impl Holder {
         }
     }
 
-    /// A node has started, perhaps without its fragments.
+    /// Forgets a restarted node's confirmations and marks all uploads as unchecked, because the node may have lost its fragments.
     pub(crate) fn on_node_restart(&mut self, node: NodeId) {
         self.confirmed.values_mut().for_each(|(held, _)| held.retain(|(_, other)| *other != node));
         self.mark_all_unchecked();
@@ -220,12 +219,12 @@ impl Holder {
         old.iter().for_each(|part| drop(self.confirmed.remove(part)));
     }
 
-    /// The unsealed fragments of a part are removed soon, unless they are written to again.
+    /// Makes a part's unsealed fragments expire soon, unless they are written to again.
     fn abandon(&mut self, part: PartName) {
         self.unsealed.range_mut(names_of(part)).for_each(|(_, one)| one.is_abandoned = true);
     }
 
-    /// Removes the unsealed fragments of a part, and refuses the pieces that are still on their way.
+    /// Removes a part's unsealed fragments, and refuses further pieces of it for a while.
     fn give_up(&mut self, now: Now, part: PartName, reason: Refusal, options: &BulkOptions) {
         let names: Vec<FragmentName> =
             self.unsealed.range(names_of(part)).map(|(name, _)| *name).collect();
@@ -236,7 +235,7 @@ impl Holder {
         }
     }
 
-    /// Why a fragment that is not sealed is refused, if its part was given up.
+    /// The refusal for an unsealed fragment whose part is in `given_up`.
     fn why_given_up(&self, now: Now, name: &FragmentName) -> Option<Refusal> {
         let (reason, until_ns) = self.given_up.get(&part_of(name))?;
         (*until_ns > now.mono_ns && !self.held.contains(name)).then_some(*reason)
@@ -275,7 +274,6 @@ impl Holder {
         self.held.contains(name) || self.unsealed.contains_key(name)
     }
 
-    /// How many were found damaged or gone since the start.
     pub(crate) fn damaged(&self) -> u64 {
         self.damaged
     }
@@ -411,7 +409,7 @@ impl Holder {
         }
     }
 
-    /// The other holders of an upload have to check it.
+    /// Marks an upload so that the next visit asks the other holders to check it.
     fn report_loss(&mut self, upload: UploadName) {
         self.unsettled.mark(upload);
         self.unsettled.update(upload, |entry| entry.has_unreported_loss = true);
@@ -526,7 +524,7 @@ impl Holder {
             }
             FragmentDone::Described(described) => self.described(&described),
             FragmentDone::Shared(names) => {
-                // Not every holder may have made its links.
+                // Other holders may have failed to link their fragments.
                 names.iter().for_each(|name| self.unsettled.mark(UploadName::of(name)));
                 self.held.extend(names);
                 self.unsealed.retain(|name, _| !self.held.contains(name));

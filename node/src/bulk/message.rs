@@ -18,7 +18,7 @@ use kvorum_store::{FragmentError, FragmentHead, FragmentName, SealedFragment};
 /// A message on the wire: `[task, number, message]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BulkFrame {
-    /// The task that asks.
+    /// The requesting task.
     pub task: u64,
     /// The request's number within the task.
     pub number: u32,
@@ -73,7 +73,7 @@ impl BulkFrame {
 /// An empty byte string in msgpack.
 const NO_BYTES: [u8; 2] = [0xc4, 0];
 
-/// The mark of a byte string whose length has 32 bits.
+/// The msgpack marker `bin 32`.
 const BYTES_32: u8 = 0xc6;
 
 wire_enum! {
@@ -125,7 +125,7 @@ wire_enum! {
             name: FragmentName,
             /// Refuse if you hold more than this many fragments of the part.
             most: u8,
-            /// The file need not be read: the sender's plan counts on the fragment, but it is not the copy of the one that is dropped.
+            /// Skip reading the file. Set for every fragment that the sender's plan relies on, except the copy of the one being dropped.
             unread: bool = false,
         },
         /// A part was sealed by these holders. Not answered.
@@ -143,52 +143,52 @@ wire_enum! {
             upload: UploadName,
             /// The part.
             part: PartId,
-            /// The refusal of a holder that has lost its fragment, if one has. Then no retry can succeed.
+            /// Set if a holder has lost its fragment, in which case no retry can succeed.
             reason: Option<Refusal>,
         },
         /// The upload may have lost redundancy: check it. Not answered.
         12 = Doubt {
             /// The upload.
             upload: UploadName,
-            /// Its key, if the value seems lost: no fragment that records the key may be left.
+            /// The upload's key. Sent if the value seems lost, because there may be no fragment left to read the key from.
             key: Option<RecordKey>,
         },
-        /// I have started: check all values of which you hold fragments. The task's number names the run.
+        /// I have started: check all values of which you hold fragments. The task number identifies my run.
         13 = Check,
         /// I could not write a fragment: place new ones elsewhere for a while. Not answered.
         14 = CannotWrite,
-        /// The upload will never end with a value: remove its fragments. Not answered.
+        /// The upload will never be finished: remove its fragments. Not answered.
         15 = Discard(upload: UploadName),
         /// The fragment of the piece is written, and not durable yet.
         20 = Written,
         /// The fragment is durable.
         21 = Sealed(fragment: SealedFragment),
-        /// The range.
+        /// Reply to `Read`.
         22 = Range {
             /// Its bytes.
             bytes: Bytes,
         },
-        /// The fragments.
+        /// Reply to `Find` and `Tend`.
         23 = Found {
-            /// Each with its part.
+            /// The sender's fragments of the upload.
             fragments: Vec<HeldFragment>,
         },
-        /// The parts.
+        /// Reply to `Describe`.
         24 = Described {
-            /// The record of the upload's key, if there are any.
+            /// The upload's key, or `None` if the sender has no readable fragment.
             key: Option<RecordKey>,
-            /// Each with the fragments that are held.
+            /// The parts of which the sender holds fragments.
             parts: Vec<HeldPart>,
         },
         /// The fragments were linked.
         25 = Shared,
-        /// The fragment of the piece.
+        /// Reply to `Export`.
         26 = Exported(write: FragmentWrite),
         /// The fragment is intact and durable. It will be dropped only after another node has vouched for it.
         27 = Vouched,
         /// The progress of the startup check.
         28 = Checked(backlog: Backlog),
-        /// It was not done, and nothing was changed.
+        /// The request was refused or failed.
         30 = Refused {
             /// The cause.
             reason: Refusal,
@@ -197,12 +197,12 @@ wire_enum! {
 }
 
 wire_struct! {
-    /// The values that a node has to check or to see repaired.
+    /// A node's outstanding checks and repairs.
     #[derive(Copy, Default)]
     pub struct Backlog {
-        /// Those that it has not checked yet.
+        /// Values not checked yet.
         pub unchecked: u64,
-        /// Those that are below full redundancy, and being repaired.
+        /// Values that are below full redundancy and being repaired.
         pub repairing: u64,
     }
 }
@@ -212,13 +212,13 @@ wire_struct! {
     pub struct FragmentWrite {
         /// The fragment's header.
         pub head: FragmentHead,
-        /// The piece's place in the part.
+        /// The piece's index in the part.
         pub piece: u32,
         /// Its length.
         pub piece_length: u32,
         /// Its hash.
         pub piece_hash: ContentHash,
-        /// The piece's bytes of this fragment.
+        /// This fragment's share of the encoded piece.
         pub bytes: Bytes,
     }
 }
@@ -262,11 +262,11 @@ wire_struct! {
 }
 
 wire_struct! {
-    /// A part of which a node holds something.
+    /// A part of which a node holds at least one fragment.
     pub struct HeldPart {
         /// The part.
         pub id: PartId,
-        /// Its place in the value.
+        /// Its index in the value.
         pub number: u32,
         /// As in [`Part`](kvorum_protocol::Part).
         pub partition: PartitionId,
@@ -278,7 +278,7 @@ wire_struct! {
         pub hash: ContentHash,
         /// The fragments that the node holds.
         pub fragments: Vec<u8>,
-        /// The fragments that it knows to be durable for this upload on any node, each with its holder. Kept while the upload is open.
+        /// The part's fragments known to be durable for this upload, as `(index, holder)`. Kept while the upload is open.
         pub confirmed: Vec<(u8, NodeId)> = Vec::new(),
     }
 }
@@ -299,11 +299,11 @@ wire_enum! {
         1 = Unreachable,
         /// Its disk has no room for large values.
         2 = Full,
-        /// It does not hold the fragment, or not all pieces of one that is to be made durable.
+        /// It lacks the fragment, or some pieces of a fragment to be sealed.
         3 = Missing,
         /// The stored fragment is corrupt.
         4 = Damaged,
-        /// The question does not fit the fragment.
+        /// The request does not match the stored fragment.
         5 = Mismatch,
         /// It is overloaded.
         6 = Overloaded,

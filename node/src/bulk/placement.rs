@@ -16,13 +16,13 @@ use crate::bulk::task::Turn;
 use crate::bulk::tolerance::Policy;
 use crate::engine::ClusterView;
 
-/// The class in whose table parts are placed. It always exists.
+/// The class whose preference lists are used for all parts. It always exists.
 const CLASS: ClassId = ClassId(0);
 
 /// How many random partitions are tried, to find one whose nodes are all reachable.
 const DRAWS: u32 = 16;
 
-/// The nodes that hold the fragments of a partition's parts. Other members of the layout take the places of those that are gone.
+/// The nodes that store a partition's parts: its preference list, with removed nodes replaced by other members of the layout.
 pub fn row(view: &ClusterView, partition: PartitionId) -> Vec<NodeId> {
     let Some(preference) = view.layout().preference(CLASS, partition) else { return Vec::new() };
     let members = view.layout().members();
@@ -69,13 +69,13 @@ pub(crate) fn place(
     Ok(PartPlace { id: PartId(turn.draws.next()), number, partition, coding, holders })
 }
 
-/// Whether a choice has nodes that could not write, and how many nodes it leaves out. The lower, the better.
+/// Ranks a placement: whether it uses nodes whose last write failed, then how many nodes it omits. Lower is better.
 type Rank = (bool, usize);
 
-/// The nodes of a preference list that get a part, and its coding.
+/// Chooses a part's holders from a preference list, and its coding.
 ///
-/// A node that was slow is left out only if that costs no space. One that could not write is taken only if nothing else is possible: it may
-/// have room again, and if not, the client is told the true reason.
+/// A slow node is omitted only if the coding stays the same. A node whose last write failed is used only as a last resort: it may have
+/// space again, and if not, the client gets the real error.
 fn choose(turn: &Turn<'_>, policy: &Policy, row: &[NodeId]) -> Option<(Rank, Coding, Vec<NodeId>)> {
     let (now, avoid_ms) = (turn.now, turn.options.avoid_ms);
     let without = |nodes: &[NodeId], is_out: &dyn Fn(NodeId) -> bool| -> Vec<NodeId> {

@@ -28,7 +28,7 @@ pub(crate) enum Progress {
 }
 
 pub(crate) trait Task: Send {
-    /// Begins. Called once, first.
+    /// Called once, before any other method.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress;
 
     /// Handles the reply to request `number`, which is a refusal if the holder went down.
@@ -52,7 +52,7 @@ pub(crate) trait Task: Send {
         Progress::Waiting
     }
 
-    /// A task that this one started has ended.
+    /// A child task has ended without a reply.
     fn on_child(&mut self, turn: &mut Turn<'_>) -> Progress {
         let _ = turn;
         Progress::Waiting
@@ -63,7 +63,7 @@ pub(crate) trait Task: Send {
 }
 
 pub(crate) enum Outcome {
-    /// The client is answered.
+    /// Reply to the client or the parent task.
     Answer(Response),
     /// Pass a client's request to the engine, which completes and answers it.
     Pass(Request),
@@ -97,7 +97,7 @@ pub(crate) struct Turn<'a> {
     /// A request for this machine itself.
     pub(crate) request: Option<Request>,
     pub(crate) judge: Option<Question>,
-    /// Another task, whose end this one waits for.
+    /// A child task to start and wait for.
     pub(crate) start: Option<Box<dyn Task>>,
     pub(crate) outcome: Option<Outcome>,
 }
@@ -110,7 +110,7 @@ impl Turn<'_> {
         self.questions.push_back((node, number, question));
     }
 
-    /// Asks the engine for the state of an upload. A client waits, so the question is not paced.
+    /// Asks the engine for the state of an upload. A client is waiting, so the query is not rate-limited.
     pub(crate) fn judge_now(&mut self, key: RecordKey, upload: Actor) -> Progress {
         self.judge = Some(Question { key, upload, thoroughly: false, work: None });
         Progress::Waiting
@@ -123,21 +123,21 @@ impl Turn<'_> {
         }
     }
 
-    /// Sends a message that is not waited for, if the node can be reached and understands it.
+    /// Sends a one-way message, if the node is reachable and supports it.
     pub(crate) fn notify(&mut self, node: NodeId, message: BulkMessage) {
         if self.reaches(node) && is_current(self.view, node) {
             self.questions.push_back((node, UNAWAITED, message));
         }
     }
 
-    /// Tells all members that an upload may have lost redundancy. With a key, those that hold nothing of it check it, too.
+    /// Tells all members that an upload may have lost redundancy. If `key` is given, members without fragments check it too.
     pub(crate) fn doubt(&mut self, upload: UploadName, key: Option<&RecordKey>) {
         for node in self.reachable() {
             self.notify(node, BulkMessage::Doubt { upload, key: key.cloned() });
         }
     }
 
-    /// The rules for the large values of a key.
+    /// The redundancy policy for a key's large values.
     pub(crate) fn policy(&self, key: &RecordKey) -> Policy {
         Policy::of(self.view, key.class, self.options.planted)
     }
@@ -179,7 +179,7 @@ impl Turn<'_> {
         open
     }
 
-    /// Waits for something that has a deadline of its own.
+    /// Sets the last-resort timeout, for a step that has its own deadline.
     pub(crate) fn wait_long(&mut self) {
         *self.alarm_ns = self.now.after_ms(limits::TEND_DEADLINE_MS);
     }
@@ -192,7 +192,7 @@ impl Turn<'_> {
         self.holder.drop_fragments(upload, goes);
     }
 
-    /// Answers the client and ends.
+    /// Replies and ends the task.
     pub(crate) fn answer(&mut self, response: Response) -> Progress {
         self.outcome = Some(Outcome::Answer(response));
         Progress::Done
@@ -206,7 +206,7 @@ impl Turn<'_> {
 /// The number of a message whose reply is ignored.
 pub(crate) const UNAWAITED: u32 = u32::MAX;
 
-/// Whether a member understands the messages about redundancy.
+/// Whether a member supports the feature `REDUNDANCY`.
 pub(crate) fn is_current(view: &ClusterView, node: NodeId) -> bool {
     view.member(node).is_some_and(|member| member.features.contains(Features::REDUNDANCY))
 }
@@ -248,12 +248,12 @@ impl Holders {
         self.refused.insert(node, now.mono_ns);
     }
 
-    /// A node's disk has taken a fragment.
+    /// Records a successful write, which clears the node's last refusal.
     pub(crate) fn note_write(&mut self, node: NodeId) {
         self.refused.remove(&node);
     }
 
-    /// Whether a node's disk has refused a fragment within so many milliseconds.
+    /// Whether a node's disk has refused a fragment in the last `within_ms`.
     pub(crate) fn has_refused(&self, node: NodeId, now: Now, within_ms: u64) -> bool {
         let passed_ms = |at_ns: &u64| now.mono_ns.saturating_sub(*at_ns) / NS_PER_MS;
         self.refused.get(&node).is_some_and(|at_ns| passed_ms(at_ns) < within_ms)

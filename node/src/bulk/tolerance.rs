@@ -15,10 +15,10 @@ use crate::bulk::maintenance::targets::Holdings;
 use crate::engine::ClusterView;
 use crate::engine::planted::Planted;
 
-/// With at least this many nodes, any two may be lost.
+/// From this many nodes up, a value must survive the loss of any two.
 const NODES_FOR_TWO: usize = 6;
 
-/// With at least this many zones, any one may be lost.
+/// From this many zones up, a value must survive the loss of any one.
 const ZONES_FOR_ONE: usize = 3;
 
 /// Data and parity fragments of new parts, the cheapest first. Fewer than three nodes get mirrors.
@@ -27,25 +27,25 @@ const CODINGS: [(u8, u8); 3] = [(4, 2), (3, 2), (2, 2)];
 /// The failures that a value survives: the loss of any `nodes` nodes, or of any one zone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tolerance {
-    /// Nodes that may be lost at the same time, whichever they are.
+    /// The number of simultaneous node failures tolerated.
     pub nodes: usize,
     /// Whether all nodes of one zone may be lost.
     pub zone: bool,
 }
 
-/// The rules for the large values of one bucket in one layout.
+/// The redundancy policy for the large values of one bucket in one layout.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// What a part survives when it is acknowledged.
+    /// The tolerance that a part needs before it is acknowledged.
     pub minimum: Tolerance,
-    /// What it survives at full redundancy.
+    /// The tolerance at full redundancy.
     pub full: Tolerance,
-    /// The zone of each node; empty unless a zone may be lost.
+    /// The zone of each node; empty unless a zone failure must be tolerated.
     zones: BTreeMap<NodeId, Zone>,
 }
 
 impl Policy {
-    /// The rules for a bucket with so many copies. Nodes that are gone do not count.
+    /// The policy for a bucket with replication factor `copies`. Removed nodes do not count.
     pub fn new(layout: &Layout, is_gone: impl Fn(NodeId) -> bool, copies: u8) -> Policy {
         let members = layout.members().iter().filter(|member| !is_gone(member.id));
         let mut zones: BTreeMap<NodeId, Zone> =
@@ -57,7 +57,7 @@ impl Policy {
         Policy { minimum: Tolerance { nodes, zone }, full: Tolerance { nodes: full, zone }, zones }
     }
 
-    /// The policy for a bucket of this class. While a member runs an older release, that release's rules apply, or it would undo moves.
+    /// The policy for a bucket class. While a member runs an older release, its rules apply, because it would otherwise undo migrations.
     pub(crate) fn of(view: &ClusterView, class: ClassId, planted: Option<Planted>) -> Policy {
         let is_current = view.knows(Features::REDUNDANCY).is_ok();
         let class = view.layout().classes().find(|other| other.id() == class && is_current);
@@ -76,21 +76,21 @@ impl Policy {
         policy
     }
 
-    /// Whether a part that has its full redundancy by an earlier policy has it by this one, too.
+    /// Whether full redundancy under `earlier` implies full redundancy under this policy.
     pub(crate) fn follows_from(&self, earlier: &Policy) -> bool {
         let is_same = |(node, zone)| earlier.zones.get(node).is_none_or(|before| before == zone);
         self.full.nodes <= earlier.full.nodes
             && (!self.full.zone || earlier.full.zone && self.zones.iter().all(is_same))
     }
 
-    /// As much of the full redundancy as these nodes can give by themselves.
+    /// The tolerance to aim for when only `nodes` are available.
     pub(crate) fn within(&self, nodes: &[NodeId]) -> Tolerance {
         let wanted = if nodes.len() >= NODES_FOR_TWO { self.full } else { self.minimum };
         let zones = count_zones(nodes.iter().filter_map(|node| self.zones.get(node)));
         Tolerance { nodes: wanted.nodes.min(nodes.len().saturating_sub(1)), zone: zones > 1 }
     }
 
-    /// The sets of these nodes that may be lost together. There is at least one, which may be empty.
+    /// The subsets of `nodes` whose joint failure must be tolerated. Returns at least one, which may be empty.
     pub(crate) fn failures(&self, tolerance: Tolerance, nodes: &[NodeId]) -> Vec<Vec<NodeId>> {
         let mut failures = vec![Vec::new()];
         for _ in 0..tolerance.nodes.min(nodes.len()) {
@@ -139,7 +139,7 @@ impl Policy {
         nodes.iter().map(|node| holders.iter().filter(|holder| *holder == node).count()).collect()
     }
 
-    /// The cheapest coding of a new part on these nodes. `None` if they cannot give it the minimum.
+    /// The cheapest coding of a new part on these nodes. `None` if no coding gives the minimum tolerance.
     pub fn coding(&self, nodes: &[NodeId], piece_bytes: u32) -> Option<Coding> {
         let tolerance = self.within(nodes);
         let spread = CODINGS.into_iter().filter(|_| nodes.len() > 2);
@@ -156,7 +156,7 @@ fn count_zones<'a>(zones: impl Iterator<Item = &'a Zone>) -> usize {
     zones.collect::<BTreeSet<_>>().len()
 }
 
-/// Fragments, each with its holder, by node.
+/// Groups `(fragment, holder)` pairs by holder.
 pub(crate) fn holdings(fragments: impl IntoIterator<Item = (u8, NodeId)>) -> Holdings {
     let mut held = Holdings::new();
     for (index, node) in fragments {
@@ -178,7 +178,7 @@ pub(super) mod tests {
 
     use super::{Policy, Tolerance, holdings};
 
-    /// The policy of nodes 0, 1, ... in the zones that these letters name.
+    /// The policy for nodes 0, 1, ..., with one letter of `zones` as each node's zone.
     pub(in crate::bulk) fn policy(zones: &str, copies: u8) -> Policy {
         let member = |(zone, id): (char, u128)| Member {
             zone: zone.to_string().parse().unwrap(),

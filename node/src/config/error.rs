@@ -80,7 +80,7 @@ pub enum Invalid {
     /// This node is not in its own list of members.
     #[error("node.id = {0} is not among the members")]
     NotAMember(NodeId),
-    /// This node goes by another name in the list of members.
+    /// This node has a different name in the list of members.
     #[error("node.name = \"{name}\", but the list of members calls it \"{listed}\"")]
     OtherName {
         /// The name of the node.
@@ -88,7 +88,7 @@ pub enum Invalid {
         /// The name in the list.
         listed: String,
     },
-    /// Plaintext was asked for on an address that others can reach.
+    /// Plaintext is enabled on an address other than 127.0.0.1.
     #[error("listen.dev_plaintext = true needs listen.clients on 127.0.0.1, not {0}")]
     PlaintextBeyondLoopback(SocketAddr),
     /// Two listeners on one port.

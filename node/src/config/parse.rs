@@ -224,7 +224,7 @@ fn checked_members(members: Vec<Member>) -> Result<Vec<MemberConfig>, Invalid> {
     }
 }
 
-/// Whether a text has the shape `host:port` with a port that can be dialled. Whether the host exists shows when dialling.
+/// Whether `address` has the form `host:port` with a non-zero port. The host is not resolved.
 fn is_host_and_port(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     let bracketed = host.starts_with('[') && host.ends_with(']');

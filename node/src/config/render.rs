@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::config::{Config, LogFormat, MemberConfig};
 
-/// Only in the file of a node that has joined: earlier releases refuse the key.
+/// Written only for a node that joined, because earlier releases reject the key.
 const JOINED: &str = "\
 # This node joined a running cluster. It gets the layout from the other members, not from this file.
 joined = true
@@ -155,7 +155,7 @@ weight = {weight}
     out.write_fmt(text).expect("writing to memory does not fail");
 }
 
-/// Names and addresses were checked to need no escaping; paths and filters were not.
+/// Quotes and escapes a TOML string.
 fn quoted(text: &str) -> String {
     toml::Value::from(text).to_string()
 }

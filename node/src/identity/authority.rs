@@ -19,7 +19,7 @@ use crate::identity::verify::verify;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
-/// Certificates are valid from a day before they are made: machines whose clocks differ can use them at once.
+/// Certificates are backdated so that machines with skewed clocks accept them at once.
 const BACKDATED: Duration = DAY;
 
 /// The authority outlives every machine of a cluster. Renewing it means touching all nodes.
@@ -28,17 +28,16 @@ const AUTHORITY_VALID: Duration = Duration::from_secs(20 * 365 * 24 * 3_600);
 /// Lifetime of node and client certificates: long enough that an unattended cluster keeps running, but a stolen key still expires.
 pub const CERTIFICATE_VALID: Duration = Duration::from_secs(5 * 365 * 24 * 3_600);
 
-/// A certificate that could not be made. Nothing was written.
+/// A certificate could not be issued. Nothing was written.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    /// The certificate library refused.
+    /// The certificate library returned an error.
     #[error("a certificate could not be made")]
     Library(#[from] rcgen::Error),
-    /// The authority's certificate is not one.
+    /// A certificate or revocation list does not parse.
     #[error("the authority's certificate does not parse")]
     Certificate,
-    /// The key or the cluster's name is not the one that the authority's certificate was made with: no node would accept
-    /// what this authority issues.
+    /// The key or the cluster name does not match the authority's certificate, so no node would accept the issued certificates.
     #[error("the authority's key or name does not belong to its certificate")]
     Mismatch,
     /// The system's clock is before 1970.
@@ -56,7 +55,7 @@ pub struct Issued {
 
 /// The two certificates of a node's key, PEM.
 pub struct Certified {
-    /// For its own name.
+    /// The certificate for the node's own DNS name.
     pub node_pem: String,
     /// For [`METRICS_NAME`].
     pub metrics_pem: String,
@@ -89,7 +88,7 @@ impl ClusterAuthority {
     /// The authority of an existing cluster, to add a node or a client to it.
     ///
     /// # Errors
-    /// [`IssueError`] when the parts do not parse. That they do not belong together shows when something is issued.
+    /// [`IssueError`] when the certificate or key does not parse. A mismatch between them is detected only when a certificate is issued.
     pub fn open(
         cluster: &str,
         certificate_pem: &str,
@@ -105,7 +104,7 @@ impl ClusterAuthority {
         Ok(ClusterAuthority { issuer, certificate, certificate_pem: certificate_pem.to_owned() })
     }
 
-    /// The same, for the cluster that the certificate names.
+    /// Like `open`, but reads the cluster's name from the certificate.
     ///
     /// # Errors
     /// As for [`ClusterAuthority::open`].
@@ -181,7 +180,7 @@ impl ClusterAuthority {
         Ok(certificate.pem())
     }
 
-    /// A second certificate, PEM, for a node's key: with it the admin port answers to [`METRICS_NAME`].
+    /// Issues a second PEM certificate for a node's key, which the admin port presents for [`METRICS_NAME`].
     ///
     /// # Errors
     /// [`IssueError`] when the key does not parse or no certificate could be made.
@@ -192,7 +191,7 @@ impl ClusterAuthority {
         now: SystemTime,
     ) -> Result<String, IssueError> {
         let key = KeyPair::from_pem(key_pem)?;
-        // `check` verifies every certificate for the client's side of a connection.
+        // `ClientAuth` is needed because `check` verifies every certificate for that usage.
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         Ok(self.certify(METRICS_NAME, usages, &key, (valid, now))?.pem())
     }
@@ -214,7 +213,7 @@ impl ClusterAuthority {
         Ok(Certified { node_pem: node.pem(), metrics_pem: metrics.pem() })
     }
 
-    /// Whether this authority has signed a certificate, also one that has expired.
+    /// Whether this authority has signed a certificate, ignoring expiry.
     pub fn has_issued(&self, certificate: &CertificateDer<'_>) -> bool {
         let end = expires_at_ms(certificate).map(Duration::from_millis);
         let end = end.and_then(|end| SystemTime::UNIX_EPOCH.checked_add(end));
@@ -236,7 +235,7 @@ impl ClusterAuthority {
         self.sign_list(Some(revoked.serial()), so_far, now)
     }
 
-    /// A revocation list, PEM, with a serial number and all that the lists `so_far` name.
+    /// Signs a PEM revocation list with `serial` and all entries of the lists in `so_far`.
     pub(crate) fn sign_list(
         &self,
         serial: Option<&[u8]>,
@@ -333,7 +332,7 @@ const SUBJECT: &str = "Kvorum cluster ";
 /// The name of the cluster whose authority this is.
 fn cluster_of(certificate: &CertificateDer<'_>) -> Option<String> {
     let subject = anchor_from_trusted_cert(certificate).ok()?.subject.to_vec();
-    // The common name ends the subject.
+    // The common name is the last field of the subject.
     let at = find(&subject, SUBJECT)?;
     String::from_utf8(subject[at + SUBJECT.len()..].to_vec()).ok()
 }
@@ -348,7 +347,7 @@ fn key_name(key: &KeyPair) -> String {
     blake3::hash(key.der_bytes()).to_hex()[..16].to_owned()
 }
 
-/// What the authority's own certificate says. `unit` is the name of its key, which the authorities of earlier releases lack.
+/// Parameters of the authority's own certificate. `unit` is the `key_name`, which authorities from earlier releases lack.
 fn params(
     cluster: &str,
     unit: Option<String>,
@@ -384,7 +383,7 @@ fn since_1970(now: SystemTime) -> Result<Duration, IssueError> {
 
 #[cfg(test)]
 impl ClusterAuthority {
-    /// An authority as earlier releases made it, opened as `kv` opens it: its subject has only the cluster's name.
+    /// An authority in the format of earlier releases, whose subject has only the cluster's name. It is reopened as `kv` would.
     pub(crate) fn of_earlier_release(cluster: &str, now: SystemTime) -> ClusterAuthority {
         let key = KeyPair::generate().unwrap();
         let certificate = params(cluster, None, now).unwrap().self_signed(&key).unwrap();

@@ -1,7 +1,7 @@
-//! The file with the cluster's context keys: the current one and, for a while after a change, the one before it.
+//! The file with the cluster's context keys: the current key and, for a while after a rotation, the previous one.
 //!
-//! One key a line, 64 hex digits each, the current one first; lines that begin with `#` are comments. The same file on
-//! every node: a context sealed by one node is opened by all.
+//! Each line holds one key as 64 hex digits, the current key first. Lines that begin with `#` are comments. All nodes have the same file,
+//! so any node can verify a context that another has issued.
 
 use std::fmt::Write;
 
@@ -16,12 +16,12 @@ pub enum ContextKeysError {
         /// Its number, from 1.
         line: usize,
     },
-    /// A file has one key or two.
+    /// The file has no key, or more than two.
     #[error("found {0} keys, expected one or two")]
     Count(usize),
 }
 
-/// The file with these keys. Secret.
+/// Renders the key file. The result is secret.
 pub fn render_context_keys(keys: &ContextKeys) -> String {
     let mut out = String::from(
         "# The keys that authenticate contexts: the same on every node, secret. The current key comes first.\n\

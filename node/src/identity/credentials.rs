@@ -46,7 +46,7 @@ pub enum CredentialsError {
         #[source]
         error: io::Error,
     },
-    /// A file is not what its name says.
+    /// A file lacks the expected PEM content.
     #[error("{path}: no {expected} in PEM", path = path.display())]
     Pem {
         /// The file.
@@ -57,7 +57,7 @@ pub enum CredentialsError {
     /// The certificate would be rejected in every handshake.
     #[error("the node's certificate {0}: {remedy}", remedy = .0.remedy())]
     Fault(CertificateFault),
-    /// The revocation list is of another cluster.
+    /// No trusted authority has signed the revocation list.
     #[error("{path}: no authority in {AUTHORITY_FILE} has signed this list", path = .0.display())]
     ForeignList(PathBuf),
 }
@@ -171,7 +171,7 @@ impl Credentials {
         Ok(Credentials { roots, chain, key, metrics, revoked })
     }
 
-    /// Enforces these revocation lists in DER as well, as far as a trusted authority has signed them.
+    /// Also enforces these DER revocation lists. Lists that no trusted authority has signed are ignored.
     pub(crate) fn revoke(&mut self, lists: &[impl AsRef<[u8]>]) {
         for list in lists {
             self.revoked.add(list.as_ref());
@@ -192,7 +192,7 @@ impl Credentials {
         self.fault_of(self.chain.first()?, now)
     }
 
-    /// The same for scrapers, and the certificate of the admin port.
+    /// Like `fault`, for the admin port's certificate.
     pub(crate) fn metrics_fault(&self, now: SystemTime) -> Option<CertificateFault> {
         self.fault_of(self.metrics.as_ref()?, now)
     }
@@ -228,8 +228,8 @@ impl Credentials {
     }
 }
 
-/// Every revocation list of a file; `None` when there is none, or one that cannot be read. An empty file is one that is being copied:
-/// it must not undo a revocation.
+/// Parses all revocation lists in a file. `None` if one is invalid or there are none: an empty file may be a copy in progress, and must not
+/// undo a revocation.
 fn lists(pem: &[u8]) -> Option<Vec<CertificateRevocationListDer<'static>>> {
     let lists = CertificateRevocationListDer::pem_slice_iter(pem);
     let lists: Vec<_> = lists.collect::<Result<_, _>>().ok()?;
@@ -237,7 +237,7 @@ fn lists(pem: &[u8]) -> Option<Vec<CertificateRevocationListDer<'static>>> {
     (parse && !lists.is_empty()).then_some(lists)
 }
 
-/// Every certificate of a file; `None` when there is none, or one that cannot be read.
+/// Parses all certificates in a file. `None` if one is invalid or there are none.
 fn roots(pem: &[u8]) -> Option<RootCertStore> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
@@ -249,7 +249,7 @@ fn roots(pem: &[u8]) -> Option<RootCertStore> {
 /// Writes a new file that only its owner may read, and syncs it.
 ///
 /// # Errors
-/// Whatever the file system says; [`io::ErrorKind::AlreadyExists`] rather than overwriting a key.
+/// Any I/O error. An existing file gives [`io::ErrorKind::AlreadyExists`], so a key is never overwritten.
 pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(content)?;

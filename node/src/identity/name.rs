@@ -18,23 +18,23 @@ pub enum PeerName {
     Node(NodeId),
     /// An operator's client.
     Client,
-    /// A scraper, who is answered at admin ports and nowhere else.
+    /// A metrics scraper, which may use only admin ports.
     Scraper,
 }
 
 /// A certificate has no recognised identity. Close the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The other side showed no certificate.
+    /// The peer presented no certificate.
     #[error("no certificate was presented")]
     Missing,
     /// The certificate does not parse. The verifier has parsed it before, so this does not happen.
     #[error("the certificate does not parse")]
     Malformed,
-    /// A certificate has exactly one DNS name.
+    /// The certificate has no DNS name, or more than one.
     #[error("the certificate does not have exactly one DNS name")]
     NotOneName,
-    /// The name is neither a node's nor the clients'.
+    /// The name is not that of a node, a client or a scraper.
     #[error("the certificate's name is neither a node's nor a client's")]
     Unknown,
 }

@@ -6,10 +6,10 @@ use webpki::EndEntityCert;
 
 use crate::identity::authority::IssueError;
 
-/// Bytes of a point on P-256, uncompressed. They end a `SubjectPublicKeyInfo`.
+/// Length of an uncompressed P-256 point, which is the last field of a `SubjectPublicKeyInfo`.
 const POINT_BYTES: usize = 65;
 
-/// A public key on P-256, the curve of all keys that are made here.
+/// A P-256 public key. Kvorum generates no other kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PublicKey([u8; POINT_BYTES]);
 
@@ -19,7 +19,7 @@ impl PublicKey {
         PublicKey::from_der(&SubjectPublicKeyInfoDer::from_pem_slice(pem.as_bytes()).ok()?)
     }
 
-    /// The key that the first certificate of a PEM text is for.
+    /// The public key of the first certificate in a PEM text.
     pub fn of_certificate(pem: &str) -> Option<PublicKey> {
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         PublicKey::from_der(&EndEntityCert::try_from(&certificate).ok()?.subject_public_key_info())

@@ -50,7 +50,7 @@ impl RevocationList {
         certificate.is_none_or(|certificate| self.serials.contains(certificate.serial()))
     }
 
-    /// Whether it is of the same authority as `other`, and revokes all that `other` does.
+    /// Whether this list has the same authority as `other`, and includes all of its entries.
     pub fn covers(&self, other: &RevocationList) -> bool {
         self.authority == other.authority && self.serials.is_superset(&other.serials)
     }
@@ -64,7 +64,7 @@ pub struct Revoked {
 }
 
 impl Revoked {
-    /// No list yet of these trusted authorities.
+    /// An empty set that accepts lists signed by these authorities.
     pub(crate) fn new(mut authorities: Vec<CertificateDer<'static>>) -> Revoked {
         authorities.sort_by(|one, other| one[..].cmp(&other[..]));
         authorities.dedup();
@@ -76,7 +76,7 @@ impl Revoked {
         self.authorities.iter().find_map(|authority| RevocationList::verified(der, authority))
     }
 
-    /// Enforces a list in DER as well. `false` when no trusted authority has signed it: then it is ignored.
+    /// Adds a DER list. Ignores it and returns `false` if no trusted authority has signed it.
     pub(crate) fn add(&mut self, der: &[u8]) -> bool {
         let Some(list) = self.verify(der) else { return false };
         if !self.lists.iter().any(|held| held.covers(&list)) {
@@ -95,9 +95,9 @@ impl Revoked {
         &self.lists
     }
 
-    /// The lists for a TLS verifier, the longest first. It reads only the first list under an authority's name, and fails if another key
-    /// has signed that. So lists are left out whose authority shares its name with another, as those of earlier releases can. Every port
-    /// asks [`Revoked::names`] after the handshake, too.
+    /// The lists for a TLS verifier, longest first. The verifier reads only the first list under an authority's subject, and fails if
+    /// another key has signed it. A list is therefore omitted if its authority shares a subject with another, as authorities from earlier
+    /// releases can. Every port also checks [`Revoked::names`] after the handshake.
     pub(crate) fn for_verifier(&self) -> Vec<CertificateRevocationListDer<'static>> {
         let name = |authority| anchor_from_trusted_cert(authority).ok().map(|it| it.subject);
         let mut lists: Vec<&RevocationList> = Vec::new();

@@ -16,9 +16,9 @@ use rustls::{
 use crate::identity::credentials::Credentials;
 use crate::identity::name::METRICS_NAME;
 
-/// Spoken between nodes.
+/// The ALPN id of the protocol between nodes.
 pub const ALPN_PEER: &[u8] = b"kvorum-peer/1";
-/// Spoken by clients.
+/// The ALPN id of the client protocol.
 pub const ALPN_CLIENT: &[u8] = b"kvorum-client/1";
 
 /// Credentials that TLS does not accept: the key does not belong to the certificate, for instance.
@@ -34,7 +34,7 @@ pub enum TlsError {
     Authority(#[from] rustls::server::VerifierBuilderError),
 }
 
-/// For the port where nodes connect.
+/// The configuration of the peer port.
 ///
 /// # Errors
 /// [`TlsError`] when the credentials cannot be used.
@@ -89,8 +89,7 @@ pub(crate) fn verifier(credentials: &Credentials) -> ClientCertVerifierBuilder {
         .allow_unknown_revocation_status()
 }
 
-/// For dialling a node as one of these protocols. The server name to ask for is the node's DNS name, and nothing else is
-/// accepted.
+/// The configuration for dialling a node with protocol `alpn`. The caller must use that node's DNS name as the server name.
 ///
 /// # Errors
 /// [`TlsError`] when the credentials cannot be used.

@@ -9,8 +9,8 @@ use kvorum_protocol::CertificateFault;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
 
-/// Whether a certificate is one of these authorities', and valid at `now`. Every certificate of a cluster is good for the client's side
-/// of a connection, so that is what is asked for.
+/// Checks that one of these authorities has signed a certificate, and that it is valid at `now`. The usage checked is client
+/// authentication, which every certificate of a cluster allows.
 ///
 /// # Errors
 /// What is wrong with it. A clock before 1970 makes every certificate not yet valid.
@@ -31,7 +31,7 @@ pub(crate) fn verify(
         .map_err(|error| match error {
             Error::CertExpired { .. } => CertificateFault::Expired,
             Error::CertNotValidYet { .. } => CertificateFault::NotYetValid,
-            // Of an authority with the same name: the signature does not fit.
+            // A different authority with the same subject shows up as an invalid signature.
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
                 CertificateFault::ForeignAuthority
             }

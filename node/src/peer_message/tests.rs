@@ -1,4 +1,4 @@
-//! Every message reads back, and no bytes make a reader panic.
+//! Every message round-trips, and no input makes the decoder panic.
 
 use std::sync::Arc;
 
@@ -77,7 +77,7 @@ fn held() -> PeerHold {
     }
 }
 
-/// What is said about why a key holds what it holds.
+/// The messages of `kv key why`.
 fn explaining() -> Vec<PeerFrame> {
     let reason = ReplicaRefusal::Late;
     vec![
@@ -87,7 +87,7 @@ fn explaining() -> Vec<PeerFrame> {
     ]
 }
 
-/// What is said in a reclaim round.
+/// The messages of a tombstone GC round.
 fn reclaiming() -> Vec<PeerFrame> {
     let (class, partition) = (ClassId(0), PartitionId(5));
     let settled = Settled { node: NodeId(7), first: 1 << 43, before: 99 };
@@ -116,7 +116,7 @@ fn reclaiming() -> Vec<PeerFrame> {
     steps.into_iter().chain(answers).collect()
 }
 
-/// A node is being replaced, and another one is gone.
+/// An epoch in which one node is being replaced and another was removed.
 fn epoch() -> Arc<Epoch> {
     let layout = |version: u64| {
         let (partitions, classes) = (PartitionCount::new(1).unwrap(), vec![Default::default()]);
@@ -134,7 +134,7 @@ fn vote() -> Vote {
     Vote { promised: Some(ballot), accepted: Some(Accepted { ballot, epoch: epoch() }) }
 }
 
-/// The messages about epochs, and of handing over.
+/// The messages about epochs and handover.
 fn changing() -> Vec<PeerFrame> {
     let ballot = Box::new(vote().promised.unwrap());
     let fragments = Some(FragmentsLeft { held: 3, to_move: 2 });
@@ -270,7 +270,7 @@ fn every_message_reads_back_as_it_was_written() {
     }
 }
 
-/// `vectors.txt` holds what the first release that knows a kind wrote, in the order of [`every_kind`]: the kind, then the bytes.
+/// Each line of `vectors.txt` has a message kind and its bytes from the release that introduced it, in the order of [`every_kind`].
 #[test]
 fn messages_have_the_bytes_of_the_first_release() {
     let vectors: Vec<(&str, Vec<u8>)> = include_str!("vectors.txt")
@@ -343,7 +343,7 @@ fn fields_of_a_later_version_are_skipped() {
     let outcome = ReplicateOutcome::Durable;
     let message = frame(9, PeerMessage::Replicated { outcome: outcome.clone(), held_for: 3 });
     assert_eq!(decode::<PeerFrame>(later), Ok(message));
-    // What earlier versions wrote lacks what was appended.
+    // Messages from earlier versions lack the appended fields.
     let earlier = Bytes::from_static(&[0x93, 2, 9, 0x91, 1]);
     let message = frame(9, PeerMessage::Replicated { outcome, held_for: 0 });
     assert_eq!(decode::<PeerFrame>(earlier), Ok(message));

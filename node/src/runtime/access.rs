@@ -23,11 +23,11 @@ use crate::runtime::admission::TenantLimits;
 /// The credential that a client presented to the transport.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Shown {
-    /// A certificate of our authority, a client's or a member's.
+    /// A client's or member's certificate, signed by the cluster's authority.
     Certificate,
     /// No certificate.
     Nothing,
-    /// Nothing, on a port that a development cluster opens without TLS on 127.0.0.1.
+    /// No credential, on a development cluster's plaintext port on 127.0.0.1.
     Development,
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct AccessTokens {
     tokens: BTreeMap<TokenId, KnownToken>,
 }
 
-/// What a request needs of a token.
+/// The rights that a request requires.
 enum Need<'a> {
     /// Any valid token will do.
     Validity,
@@ -139,7 +139,7 @@ impl AccessTokens {
         Err(RequestError::Forbidden { needed })
     }
 
-    /// Whether a caller may know of a bucket: one in which it has any right.
+    /// Whether a bucket is visible to a caller, which requires any right in it.
     pub(crate) fn sees(&self, caller: Caller, bucket: &BucketName) -> bool {
         match caller {
             Caller::Operator => true,
@@ -160,7 +160,7 @@ impl AccessTokens {
         }
     }
 
-    /// How many there are, revoked and expired ones included.
+    /// The number of tokens, including revoked and expired ones.
     pub(crate) fn len(&self) -> usize {
         self.tokens.len()
     }
@@ -170,12 +170,12 @@ impl AccessTokens {
         self.tokens.get(&id).map(|known| &known.terms)
     }
 
-    /// A token as it is listed.
+    /// A token's entry for listings.
     pub(crate) fn listed(&self, id: TokenId) -> Option<ListedToken> {
         self.tokens.get(&id).map(|known| known.listed(id))
     }
 
-    /// All tokens as they are listed, ascending by id.
+    /// The listing of all tokens, sorted by id.
     pub(crate) fn list(&self) -> Vec<ListedToken> {
         self.tokens.iter().map(|(id, known)| known.listed(*id)).collect()
     }
@@ -209,7 +209,7 @@ impl KnownToken {
     }
 }
 
-/// What a request needs. A batch names one bucket for all of its items.
+/// The rights that a request requires. All items of a batch are in one bucket.
 fn need(request: &Request) -> Need<'_> {
     match request {
         Request::InSession { request, .. } => need(request),
@@ -240,7 +240,7 @@ fn need(request: &Request) -> Need<'_> {
             Need::Rights(&set.bucket.name, Rights::ADMIN)
         }
         Request::BucketShow(show) => Need::Any(&show.name),
-        // A listing holds only the buckets that the caller may know of.
+        // Bucket listings are filtered by `sees`.
         Request::BucketList(_) | Request::Topology(_) | Request::Status(_) => Need::Validity,
         Request::Repair(Repair { target: RepairTarget::Key { bucket, .. }, .. }) => {
             Need::Rights(bucket, Rights::WRITE)

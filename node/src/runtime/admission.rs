@@ -224,7 +224,7 @@ impl Limiter {
         self.begin_window();
     }
 
-    /// A few slow requests indicate a slow disk or peer, not overload, and group commit needs concurrency. They lower nothing.
+    /// Lowers the limit, unless few requests were in flight. Those indicate a slow disk or peer, and group commit needs concurrency.
     fn lower(&mut self, now_ns: u64, lasted_ns: u64) {
         let limit = self.window.per(self.within_ns, lasted_ns);
         if self.window.most > limits::ADMITTED_MIN && limit < self.stats.limit {
@@ -399,9 +399,9 @@ const PARTS: i128 = 1_000_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum TenantId {
-    /// The operator at a source. One with many machines is many tenants.
+    /// The operator at one source address. Each address is a separate tenant.
     Operator(Source),
-    /// The bearers of a token, wherever they are.
+    /// All users of a token, at any address.
     Token(TokenId),
 }
 
@@ -423,12 +423,12 @@ pub(crate) struct TenantLimits {
     pub(crate) rate: Option<u32>,
 }
 
-/// The limit that a request is over.
+/// The limit that a request exceeds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum OverLimit {
     InFlight,
     Rate {
-        /// When the next one may begin, in milliseconds from now.
+        /// Milliseconds until the next request can be admitted.
         retry_after_ms: u32,
     },
 }
@@ -443,7 +443,7 @@ struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// Full: one second's requests.
+    /// A full bucket, holding one second's requests.
     fn new(rate: u32, now_ns: u64) -> TokenBucket {
         TokenBucket { rate, parts: i128::from(rate) * PARTS, at_ns: now_ns }
     }
@@ -453,7 +453,7 @@ impl TokenBucket {
         (self.parts + earned).min(i128::from(self.rate) * PARTS)
     }
 
-    /// How many nanoseconds it is until a request may begin.
+    /// Nanoseconds until a request can be admitted.
     fn wait_ns(&self, now_ns: u64) -> u64 {
         let lacking = (PARTS - self.parts_at(now_ns)).max(0).unsigned_abs();
         u64::try_from(lacking.div_ceil(u128::from(self.rate.max(1)))).unwrap_or(u64::MAX)
@@ -492,10 +492,10 @@ impl Tenant {
         self.inside.get()
     }
 
-    /// Whether it may begin a request.
+    /// Checks whether the tenant may start a request.
     ///
     /// # Errors
-    /// The limit that holds it back.
+    /// The limit that the request would exceed.
     pub(crate) fn check(&self, now_ns: u64) -> Result<(), OverLimit> {
         if self.in_flight.is_some_and(|limit| self.active.get() >= limit as usize) {
             return Err(OverLimit::InFlight);
@@ -528,7 +528,7 @@ impl Tenant {
         self.active.get() == 0 && self.allowance.borrow().as_ref().is_none_or(is_full)
     }
 
-    /// One without limits, for tests about other things.
+    /// A tenant without limits.
     #[cfg(test)]
     pub(crate) fn anybody() -> Rc<Tenant> {
         let id = TenantId::Operator(Source::of(std::net::Ipv4Addr::LOCALHOST.into()));
@@ -601,7 +601,7 @@ mod tenant_tests {
         TenantLimits { rate: Some(rate), in_flight: None }
     }
 
-    /// How many single requests begin within a time when one is tried every millisecond, many times.
+    /// Counts the requests admitted in an interval when the tenant sends as many as it can every millisecond.
     fn begun(tenant: &Tenant, from_ns: u64, to_ns: u64) -> u64 {
         let mut begun = 0;
         for now_ns in (from_ns..to_ns).step_by(MS as usize) {
@@ -622,7 +622,7 @@ mod tenant_tests {
             assert_eq!(begun(&tenant, 5 * SECOND, 5 * SECOND + 1), all, "the burst");
             let later = begun(&tenant, 5 * SECOND + 1, 15 * SECOND);
             assert!((10 * all - 1 - all / 500..=10 * all).contains(&later), "{later}");
-            // A long rest earns no more than a second's.
+            // A long idle period allows a burst of only one second's requests.
             assert_eq!(begun(&tenant, 999 * SECOND, 999 * SECOND + 1), all);
         }
     }
@@ -634,7 +634,7 @@ mod tenant_tests {
         assert_eq!(tenant.check(0), Err(OverLimit::Rate { retry_after_ms: 334 }));
         assert_eq!(tenant.check(333 * MS), Err(OverLimit::Rate { retry_after_ms: 1 }));
         assert_eq!(tenant.check(334 * MS), Ok(()));
-        // A clock that stands still, or a time before, brings nothing and breaks nothing.
+        // A clock that stops or goes backwards adds no tokens and does not panic.
         assert!(tenant.check(0).is_err());
     }
 

@@ -61,7 +61,7 @@ pub(crate) struct BulkParts<F> {
     pub(crate) files: Arc<F>,
     pub(crate) options: BulkOptions,
     pub(crate) fragment_options: FragmentOptions,
-    /// The fragments that the files hold.
+    /// The fragments found on disk.
     pub(crate) held: Vec<FragmentName>,
     pub(crate) reports: mpsc::Sender<BulkReport>,
     pub(crate) counts: Arc<FragmentCounts>,
@@ -120,7 +120,7 @@ impl BulkThread {
         }
     }
 
-    /// Ends the thread, and waits for that.
+    /// Stops the thread and joins it.
     pub(crate) fn stop(&mut self) {
         self.inputs = None;
         // A panic was reported when it happened.
@@ -129,7 +129,7 @@ impl BulkThread {
 }
 
 /// Sends without blocking the caller. If the queue is full, a task on `runtime` waits for the next free slot, ahead of new requests.
-/// The machine's open questions limit the number of such tasks.
+/// The number of such tasks is bounded by the machine's open requests to the engine.
 fn send_or_wait(inputs: &mpsc::Sender<BulkInput>, input: BulkInput, runtime: &Handle) {
     if let Err(TrySendError::Full(input)) = inputs.try_send(input) {
         let inputs = inputs.clone();
@@ -146,7 +146,7 @@ struct Inbox {
 
 /// Lowers the priority of this thread, and of those that it starts, relative to the node's other threads.
 fn yield_to_small_requests() {
-    // On Linux this is about the calling thread, elsewhere about the whole process.
+    // Linux only: elsewhere `nice` affects the whole process, not just the calling thread.
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::nice(limits::BULK_NICENESS) {
         tracing::warn!(%error, "cannot lower the thread priority: large transfers may delay small requests");
@@ -203,7 +203,7 @@ impl Chunks {
         self.wake.notify_one();
     }
 
-    /// Writes what comes until this is closed, or the connection is lost.
+    /// Writes queued frames until the queue is closed or the connection is lost.
     async fn write(&self, mut stream: SendStream) {
         while !self.is_closed.get() {
             let mut chunks = std::mem::take(&mut *self.waiting.borrow_mut());
@@ -266,7 +266,7 @@ impl EventLoop {
         })
     }
 
-    /// Works until the driver ends it.
+    /// Runs until the driver closes the input queue.
     async fn serve(mut self, mut inbox: Inbox) {
         self.settle().await;
         loop {
@@ -323,7 +323,7 @@ impl EventLoop {
         }
     }
 
-    /// A new connection takes the place of an earlier one.
+    /// Registers a connection, replacing any earlier one to the same peer.
     fn connect(&mut self, link: BulkLink) {
         let BulkLink { peer, id, connection, main } = link;
         let outgoing = Rc::<Chunks>::default();

@@ -21,7 +21,7 @@ impl Clock {
         Clock { started: Instant::now() }
     }
 
-    /// Both clocks. A wall clock before 1970 reads as 1970: nothing that matters reads it.
+    /// Reads the monotonic clock and the wall clock. A wall clock before 1970 is clamped to 1970.
     pub(crate) fn now(&self) -> Now {
         let mono_ns = u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -44,11 +44,11 @@ pub(crate) use view::own_member;
 pub(crate) enum ClusterOutput {
     /// Send to a peer on its facts stream.
     Send { to: NodeId, message: FactsMessage },
-    /// Give this to the engine, and its answer to [`Cluster::answered`].
+    /// Pass this request to the engine, and the response to [`Cluster::answered`].
     Ask { number: u64, request: Box<Request> },
     /// Announce a changed entry by gossip.
     Announce(FactSummary),
-    /// The cluster looks different now.
+    /// The cluster view has changed.
     View(Arc<ClusterView>),
     /// Replace the facts file with this, durably, then call [`Cluster::saved`].
     Save(Vec<u8>),
@@ -58,7 +58,7 @@ pub(crate) enum ClusterOutput {
     Judged(NodeId),
     /// Start accepting clients.
     Serves,
-    /// Stop: this start has derived another layout than most members have.
+    /// Stop the node: the initial layout that it has just derived differs from the majority's.
     Outvoted,
     /// Answer a client.
     Reply { client: ClientNumber, request_id: u64, response: Response },
@@ -80,10 +80,10 @@ pub(crate) struct Cluster {
     /// Layout 1.
     first_layout: LayoutName,
     marks: Marks,
-    /// The generation with which the marks have changed, until it is on disk.
+    /// The generation in which `marks` changed. Cleared once it is on disk.
     marked_at: Option<u64>,
     config_check: ConfigCheck,
-    /// The features that each peer lacked in its last greeting, of those that change what other nodes do.
+    /// The features missing from each peer's last greeting. Covers only features that affect the behaviour of other nodes.
     lacking_features: BTreeMap<NodeId, u64>,
     /// This node has written its own member fact since the last periodic exchange.
     has_corrected: bool,
@@ -146,7 +146,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// In epoch 0, and serving at once.
+    /// A cluster in epoch 0 that skips the configuration check.
     #[cfg(test)]
     pub(crate) fn new(
         config: &Config,
@@ -160,7 +160,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The facts file.
+    /// Encodes the facts file.
     pub(crate) fn file(&self) -> Vec<u8> {
         self.marks.file(self.facts.set(), self.first_layout)
     }
@@ -229,7 +229,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// The next thing to do, oldest first.
+    /// Returns the oldest pending output.
     pub(crate) fn poll_output(&mut self) -> Option<ClusterOutput> {
         self.outputs.pop_front()
     }
@@ -276,7 +276,7 @@ impl Cluster {
         // A lagging node must save before it serves, because it adopts an epoch only once the facts file records it.
         let may_save = self.config_check.may_save()
             || self.marked_at.is_some() && self.config_check.has_matching_peer();
-        // One write at a time; what changes meanwhile is in the next one.
+        // Only one write runs at a time. Changes made meanwhile go into the next.
         if self.generation > self.saved && self.saving.is_none() && may_save {
             self.saving = Some(self.generation);
             self.outputs.push_back(ClusterOutput::Save(self.file()));

@@ -135,7 +135,7 @@ impl Driver {
         driver
     }
 
-    /// Runs until told to stop, or until it must. Everything acknowledged is on disk either way.
+    /// Runs until shutdown or a fatal error. Acknowledged writes are durable in either case.
     ///
     /// # Errors
     /// Why the process must end.
@@ -308,7 +308,7 @@ impl Driver {
         }
     }
 
-    /// Answers a request about which nothing was done.
+    /// Refuses a request that was not started.
     fn refuse(
         &mut self,
         now: Now,
@@ -404,8 +404,8 @@ impl Driver {
                 self.parts.cluster.peer_down(peer);
                 self.report_peer_state(now, peer);
             }
-            // The engine sees one connection to each peer. A reconnection makes rebuilds and layout changes repeat what was lost. It also
-            // fails the requests in flight to that peer, so the engine is told only if it may be waiting.
+            // The engine sees one connection per peer. Reporting a reconnection makes rebuilds and layout changes resend lost pages. It
+            // also fails the requests in flight to that peer, so report one only if the engine may be waiting for a page.
             Purpose::Bulk if self.peers.take_heavy_wait(now, peer) => {
                 tracing::info!(%peer, "the bulk connection was lost; transfers of records resume");
                 self.parts.engine.handle(now, Input::PeerDown { node: peer });
@@ -466,7 +466,7 @@ impl Driver {
             .min()
     }
 
-    /// The first failure is the one to report.
+    /// Records a fatal error. Only the first one is returned from `run`.
     fn fail(&mut self, error: RunError) {
         tracing::error!(%error, "the node must stop");
         self.failed.get_or_insert(error);
@@ -560,7 +560,7 @@ impl Driver {
             Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
                 self.parts.cluster.answered(request_id, response);
             }
-            // The client asks another node when its connection ends.
+            // A removed node sends no errors: the client retries on another node when the connection closes.
             Effect::Reply { response: Response::Error { .. }, .. } if self.is_gone() => {}
             Effect::Reply { client, request_id, response } => {
                 self.clients.answer(now, ClientNumber(client.0), request_id, &response);
@@ -623,7 +623,7 @@ impl Driver {
                 if let Some(Link { connection, .. }) = self.peers.link(to, Purpose::Membership)
                     && let Err(error) = connection.send_datagram(datagram)
                 {
-                    // Too large for the path, or lost with the connection. Membership repeats what matters.
+                    // The datagram exceeds the path MTU, or the connection is lost. Gossip tolerates the loss.
                     tracing::debug!(peer = %to, %error, "a membership datagram was not sent");
                 }
             }
@@ -721,7 +721,7 @@ pub(crate) struct Stopping {
 }
 
 impl Stopping {
-    /// When waiting ends, whatever is still open.
+    /// When the shutdown stops waiting for requests in flight.
     pub(crate) fn deadline_ns(&self) -> u64 {
         self.deadline_ns
     }
@@ -732,7 +732,7 @@ impl Stopping {
 }
 
 impl Driver {
-    /// New requests are refused from now on, and the peers are told.
+    /// Starts a graceful shutdown: refuses new requests and notifies the peers.
     pub(super) fn begin_stop(&mut self, now: Now) {
         if self.stopping.is_some() {
             return;
@@ -744,8 +744,8 @@ impl Driver {
         self.parts.membership.leave(now.mono_ns);
     }
 
-    /// Closes the store once the requests under way are answered, and ends at the deadline in any case: what is
-    /// acknowledged is in the log, and the next start replays it.
+    /// Closes the store once the requests in flight are answered. At the deadline the node stops regardless: acknowledged writes are in the
+    /// log, which the next start replays.
     pub(super) fn continue_stop(&mut self, now: Now) {
         let Some(stopping) = &mut self.stopping else { return };
         if now.mono_ns >= stopping.deadline_ns {

@@ -98,7 +98,7 @@ pub enum RunError {
     Locked {
         /// The lock file.
         path: PathBuf,
-        /// What the holder wrote into it: its process id.
+        /// The process id in the lock file.
         holder: String,
     },
     /// Another process has this node's id and was there first.
@@ -113,7 +113,7 @@ pub enum RunError {
         #[source]
         error: ContextKeysError,
     },
-    /// The members in the settings make no layout.
+    /// No layout can be planned for the members in the settings.
     #[error("cannot build a layout from the members in kvorum.toml: {0}")]
     Layout(#[source] LayoutError),
     /// The settings describe a different layout than the data is stored under. Restore the members' ids, zones and weights and the number
@@ -126,10 +126,10 @@ pub enum RunError {
     LayoutChanged {
         /// The layout of the stored data.
         held: LayoutName,
-        /// The layout that the settings make.
+        /// The layout derived from the settings.
         derived: LayoutName,
     },
-    /// This start has derived another layout 1 than most members have. Nothing of it was spread.
+    /// The initial layout derived at this start differs from the majority's. It was not gossiped.
     #[error(
         "kvorum.toml describes a different initial layout than most other nodes have: the members' ids, zones and weights and the number \
          of partitions must be as `kv cluster init` wrote them. Correct them, and remove the file `facts` if there is one. A new \
@@ -170,9 +170,9 @@ pub enum RunError {
     OtherOwner {
         /// The log's directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The node that owns the log.
         node: NodeId,
-        /// And of which cluster.
+        /// That node's cluster.
         cluster: String,
     },
     /// The log is unreadable, and too many logs have already been set aside. Nothing was changed.
@@ -183,7 +183,7 @@ pub enum RunError {
     TooManySetAside {
         /// The log's directory.
         path: PathBuf,
-        /// How many there are.
+        /// The number of logs already set aside.
         count: usize,
     },
     /// The store's disk failed while running. Nothing is acknowledged any more; start the node again once the disk works.
@@ -206,13 +206,13 @@ pub enum RunError {
 /// Why an invited node could not join. The cluster is unchanged, and the start can be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// None of the members in its settings has decided.
+    /// No member listed in the settings accepted or refused the request.
     #[error(
         "cannot join: no member accepted the request ({}). Check that UDP is open both ways, and the members' addresses in kvorum.toml",
         troubles.join("; ")
     )]
     Unanswered {
-        /// What went wrong with each.
+        /// The last error for each member.
         troubles: Vec<String>,
     },
     /// Another node has its name.
@@ -229,10 +229,10 @@ pub enum JoinError {
          `kv cluster lost {name}`; then start this node again"
     )]
     OldMember {
-        /// The node's name.
+        /// The member's name.
         name: String,
     },
-    /// The member's answer makes no sense.
+    /// The cluster metadata in the member's reply cannot be decoded.
     #[error("cannot join: a member sent cluster metadata that this release cannot read")]
     Unreadable,
 }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::engine::planted::Planted;
 
-/// The room of a disk that is not full.
+/// The value of `ROOM_BYTES` while no full disk is simulated.
 const UNLIMITED: u64 = u64::MAX;
 
 static SYNC_US: AtomicU64 = AtomicU64::new(0);
@@ -25,9 +25,9 @@ static PLANTED: OnceLock<Planted> = OnceLock::new();
 /// The faults injected into a process. The default is none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Handicap {
-    /// Microseconds that each sync takes longer.
+    /// Extra latency of each sync, in microseconds.
     pub sync_us: u64,
-    /// Files can grow only by what is removed from now on.
+    /// Simulates a full disk: only space freed by removing files can be written.
     pub is_full: bool,
     /// Milliseconds by which the wall clock is ahead.
     pub clock_ms: i64,
@@ -44,7 +44,7 @@ impl Handicap {
     }
 }
 
-/// Plants a bug in the engines that this process starts. Without the feature `planted` it does nothing there.
+/// Enables a planted bug in the engines that this process starts. Has no effect without the feature `planted`.
 pub fn plant(bug: Planted) {
     PLANTED.get_or_init(|| bug);
 }
@@ -61,7 +61,7 @@ fn room() -> Option<u64> {
     Some(ROOM_BYTES.load(Relaxed)).filter(|room| *room != UNLIMITED)
 }
 
-/// Changes the room of a full disk; false if `change` has no result.
+/// Updates the free space of a simulated full disk. Returns false if `change` returns `None`.
 fn change_room(change: impl Fn(u64) -> Option<u64>) -> bool {
     let changed = |room| if room == UNLIMITED { Some(room) } else { change(room) };
     ROOM_BYTES.fetch_update(Relaxed, Relaxed, changed).is_ok()

@@ -1,7 +1,8 @@
 //! The admin port: metrics and health checks over HTTP.
 //!
-//! `/metrics` serves all metrics (`docs/reference/metrics.md`), `/healthz` shows that the driver responds, and `/readyz` whether clients should be
-//! sent here (`docs/operate/status.md`). On loopback it is plain HTTP, because it exposes nothing else. On other addresses it requires mutual TLS.
+//! `/metrics` serves all metrics (`docs/reference/metrics.md`), `/healthz` shows that the driver responds, and `/readyz` whether clients
+//! should be sent here (`docs/operate/status.md`). On loopback it is plain HTTP, because it exposes nothing else. On other addresses it
+//! requires mutual TLS.
 //!
 //! The port serves a few connections at a time, each with one request and a deadline, so it cannot starve clients. Unauthenticated
 //! connections count as pending [`Handshakes`], and do not block authenticated ones.
@@ -39,7 +40,7 @@ pub(crate) enum AdminSecurity {
 }
 
 impl AdminSecurity {
-    /// What an address needs.
+    /// Plaintext on a loopback address, and TLS on any other.
     pub(crate) fn of(address: SocketAddr, current: &Current) -> AdminSecurity {
         if address.ip().is_loopback() {
             return AdminSecurity::Plaintext;
@@ -48,7 +49,7 @@ impl AdminSecurity {
     }
 }
 
-/// Answers for as long as the task runs.
+/// The accept loop of the admin port.
 pub(crate) async fn accept_admin(
     listener: TcpListener,
     security: AdminSecurity,
@@ -129,12 +130,12 @@ impl Port {
         };
         let Ok(Ok((stream, Ok(_place)))) = slot.until(let_in).await else { return };
         drop(slot);
-        // The client timed out or disconnected, so it gets no response.
+        // After a timeout or a disconnect there is nobody to report the error to.
         let _ = timeout(limits::ADMIN_WITHIN, answer(stream, self.driver.clone())).await;
     }
 }
 
-/// How a TLS record with a handshake begins (RFC 8446, 5.1).
+/// The first byte of a TLS handshake record (RFC 8446, 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
 /// Reads one request's head and answers it.
@@ -160,7 +161,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 const PATHS: &str = "/metrics, /healthz, /readyz";
 
-/// A parsed request line, such as `GET /healthz HTTP/1.1`.
+/// The page that a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Page {
     Metrics,
@@ -168,7 +169,7 @@ enum Page {
     Readiness,
 }
 
-/// A request that is not served: its status, and what is wrong.
+/// An error response: HTTP status and body.
 type Refusal = (&'static str, String);
 
 impl Page {
@@ -181,7 +182,7 @@ impl Page {
         if !version.starts_with("HTTP/1.") {
             return Err(("400 Bad Request", "only HTTP/1 is supported\n".to_owned()));
         }
-        // A proxy may name the host as well.
+        // A proxy may send an absolute URL.
         let absolute = target.strip_prefix("http://").or(target.strip_prefix("https://"));
         let target = absolute.map_or(target, |rest| rest.find('/').map_or("/", |at| &rest[at..]));
         let page = match target.split('?').next().unwrap_or_default() {
@@ -198,7 +199,6 @@ impl Page {
     }
 }
 
-/// The answer to a request line.
 async fn respond(line: &str, driver: mpsc::Sender<Question>) -> String {
     let (page, with_body) = match Page::asked(line) {
         Ok(asked) => asked,
@@ -290,7 +290,7 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    /// What comes back for these bytes, from a driver that answers or does not.
+    /// Sends a raw request and returns the response. `answers` says whether the mock driver replies.
     async fn ask(request: &[u8], answers: bool) -> String {
         let (mut client, server) = duplex(1 << 20);
         let (driver, mut questions) = mpsc::channel::<Question>(1);
@@ -461,7 +461,7 @@ mod tests {
         }
     }
 
-    /// Whatever is answered is HTTP. A request counts as accepted when it gets its page.
+    /// Every response must be valid HTTP. An input counts as accepted if it gets status 200.
     #[test]
     fn fuzz_admin_requests() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");

@@ -78,7 +78,7 @@ pub const READ_WITHIN: Duration = Duration::from_secs(30);
 /// Idle time before TCP keepalive probes, which free the slots of dead clients at negligible cost. QUIC has its own keepalive.
 pub const CLIENT_PROBED_AFTER: Duration = Duration::from_secs(60);
 
-/// Time between two probes; after the system's usual few without an answer the connection is lost.
+/// Interval of TCP keepalive probes. The system default decides how many may go unanswered.
 pub const CLIENT_PROBED_EVERY: Duration = Duration::from_secs(10);
 
 /// Client connections, if the open file limit allows; one source may use half. An idle one costs a few tens of KiB.
@@ -90,14 +90,14 @@ pub const PLACE_RETRY_AFTER_MS: u32 = 1_000;
 /// File descriptors reserved for segments, the index, peers and pending handshakes.
 pub const OTHER_FILES: u64 = 2_048;
 
-/// Handshakes under way at once, for each port: each costs a few tens of KiB until it has ended.
+/// Concurrent handshakes per port. Each costs a few tens of KiB.
 pub const HANDSHAKES: usize = 512;
 
 /// Pending handshakes per source, so that one machine cannot lock out the others.
 pub const HANDSHAKES_PER_SOURCE: usize = 256;
 
-/// Connections that are accepted before all others get their turn. A handshake costs a few hundred microseconds of CPU, and
-/// a flood of them must not hold up established connections; it waits in the kernel's queue.
+/// Connections accepted before the accept loop yields. A handshake costs a few hundred microseconds of CPU, so a flood has to wait in the
+/// kernel's queue and not delay established connections.
 pub const ACCEPTED_PER_TURN: u64 = 4;
 
 /// QUIC window per client and direction: enough for a fast network, and small enough to allow for every client.
@@ -106,22 +106,22 @@ pub const CLIENT_WINDOW_BYTES: u32 = 1 << 20;
 /// Bytes that a QUIC endpoint buffers for connections that are not accepted yet.
 pub const INCOMING_BYTES: u64 = 4 << 20;
 
-/// From the first packet of a connection to the end of its greeting.
+/// Timeout from the first packet of a connection to the end of its greeting.
 pub const GREETING_WITHIN: Duration = Duration::from_secs(5);
 
-/// Length of a greeting between nodes: two numbers and two names.
+/// Size limit of a peer's greeting or join request, which holds only a few numbers and names.
 pub const GREETING_BYTES: usize = 4_096;
 
-/// Bytes asked of the kernel for each UDP socket and direction: about what a local network delivers in the tens of
-/// milliseconds for which a busy process may not read.
+/// Requested kernel buffer per UDP socket and direction: about what a local network delivers while a busy process does not read for tens of
+/// milliseconds.
 pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// One attempt to connect. Packets to a process that is not there yet are lost in silence; a fresh attempt finds it
-/// sooner than the old one's growing retransmission times.
+/// Timeout of one connection attempt. Packets to a process that has not started are silently lost, and a new attempt reaches it sooner than
+/// the old attempt's retransmission backoff.
 pub const CONNECT_WITHIN: Duration = Duration::from_secs(1);
 
-/// After how long a peer's next address is tried beside those that have not answered yet. A local network answers within
-/// milliseconds, and the first address that a name resolves to may have no listener.
+/// Delay before a peer's next address is tried in parallel. A local network answers within milliseconds, and the first address that a name
+/// resolves to may have no listener.
 pub const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(200);
 
 /// The longest interval at which a node announces itself to a peer that should dial it. A wiped peer must learn of it before serving.
@@ -133,17 +133,17 @@ pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two attempts to connect.
 pub const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// New buckets that wait for their class to come into the layout. That takes some syncs, and happens four times in a cluster's life.
+/// Bucket creations waiting for their class to be added to the layout. That takes a few syncs, and happens at most four times per cluster.
 pub const BUCKETS_AWAITING_CLASS: usize = 64;
 
-/// How long they wait, in milliseconds: less than a client's first attempt, so that the client receives the reason for a failure.
+/// Timeout for adding a class, in milliseconds: shorter than a client's first attempt, so that the client learns the reason for a failure.
 pub const ADD_CLASS_WITHIN_MS: u32 = 4_000;
 
-/// A connection that hears nothing for so long is lost. Shorter would mistake a pause of a busy machine for death.
+/// Idle timeout of a peer connection. A shorter one would mistake a pause of a busy machine for a failure.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for a bulk connection. Its thread codes and copies megabytes at a low priority, so on a busy machine it may be silent for
-/// seconds. A dead peer is noticed by the connection for requests, whose loss closes this one.
+/// Idle timeout of a bulk connection. Its thread encodes and copies megabytes at low priority, so on a busy machine it may be silent for
+/// seconds. The requests connection detects a dead peer, and its loss closes this one.
 pub(crate) const BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Keepalive interval, short enough that three lost packets do not end an idle connection.
@@ -177,7 +177,7 @@ pub(crate) const CLOSE_WITHIN: Duration = Duration::from_millis(500);
 /// Connections to the admin port that are served at a time: scrapers are few, and each asks once.
 pub const ADMIN_CONNECTIONS: usize = 8;
 
-/// Questions from the admin port that wait for the driver.
+/// Snapshot requests from the admin port that are queued for the driver.
 pub const ADMIN_QUESTIONS: usize = 8;
 
 /// How long a request at the admin port may take, from the end of its handshake to the end of the answer.
@@ -192,10 +192,10 @@ pub const FAULTS_TOLD: usize = 64;
 /// Polling interval of the certificate files. A renewal takes effect within two polls, each of which reads a few small files.
 pub const CREDENTIALS_LOOKED_AT_EVERY: Duration = Duration::from_secs(1);
 
-/// Bytes of a certificate revocation list: about 25,000 certificates, and well within a fact.
+/// Size limit of a certificate revocation list: about 25,000 certificates, and well below the limit of a metadata entry.
 pub const REVOCATION_LIST_BYTES: usize = 1 << 20;
 
-/// After a failed accept on the admin port, so that the loop does not spin.
+/// Pause after a failed accept on the admin port, so that the loop does not spin.
 pub const ADMIN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Bytes of a request's head at the admin port. A scraper sends a few hundred.
@@ -210,16 +210,16 @@ pub const RECENT_EVENT_BYTES: usize = 1_024;
 /// Retry interval for saving metadata on a full disk.
 pub(crate) const FACTS_RETRY: Duration = Duration::from_secs(1);
 
-/// What a start may write before the store is open and can make room: the index, the manifest, and some files of a few bytes.
+/// Disk space that startup may need before the store can free any: for the index, the manifest and a few tiny files.
 pub(crate) const START_BYTES: u64 = 4 * 1024 * 1024;
 
-/// How often the disks are measured: one that fills at a gigabyte a second is noticed with room left.
+/// Interval of free space measurements. Even a disk that fills at 1 GB/s is reported as low before it is full.
 pub(crate) const DISK_MEASURED_EVERY: Duration = Duration::from_secs(5);
 
-/// Fragments whose sizes are looked at each time: a millisecond of work, however many there are.
+/// Fragment files sampled per measurement to estimate their mean size: about a millisecond of work.
 pub(crate) const FRAGMENTS_SAMPLED: usize = 512;
 
-/// A disk is low when less than one part in this many is free, and less than [`DISK_LOW_BYTES`].
+/// A disk is low when its free space is below both its size divided by this and [`DISK_LOW_BYTES`].
 pub(crate) const DISK_LOW_SHARE: u64 = 10;
 
 /// A disk with this much free space is never low. A low disk makes `kv status` report degraded, yet a large shared disk that is 90 % full
@@ -251,7 +251,7 @@ pub(crate) const INDEX_HANGS_EXIT_CODE: i32 = 3;
 /// Unreadable logs that are kept. A disk that has corrupted this many needs an operator, and each takes the space of a whole log.
 pub(crate) const SET_ASIDE: usize = 3;
 
-/// Requests, connections and frames of large values that wait for their thread. Each may hold some megabytes.
+/// Capacity of each queue to or from the bulk thread. An entry may hold a few megabytes.
 pub const BULK_ORDERS: usize = 32;
 
 /// Threads that write the files of large values. One syncs while another one writes.
@@ -262,7 +262,7 @@ pub const FRAGMENT_WRITERS: usize = 2;
 #[cfg(target_os = "linux")]
 pub(crate) const BULK_NICENESS: i32 = 5;
 
-/// A shorter message about fragments is queued for a peer even when fragments fill [`PEER_PENDING_BYTES`], up to twice that limit.
+/// Bulk frames below this size are queued even when fragments have filled [`PEER_PENDING_BYTES`], up to twice that limit.
 pub(crate) const SHORT_BULK_FRAME_BYTES: usize = 16 << 10;
 
 /// How long transfers are throttled for each small request. The throttle saturates at 1,000 requests per second, so transfers progress
@@ -281,7 +281,7 @@ pub(crate) const NARROW_WINDOW_BYTES: u64 = 128 << 10;
 /// How often the send window is chosen: long enough to sample requests, and only a few pieces.
 pub(crate) const WINDOW_SET_EVERY: Duration = Duration::from_millis(100);
 
-/// Bytes of a client's large frame that are read or written before all others get their turn: a tenth of a millisecond of TLS.
+/// Bytes of a client's large frame that are read or written before the task yields: about 0.1 ms of TLS work.
 pub(crate) const BYTES_PER_TURN: usize = 128 << 10;
 
 /// A starting node accepts clients after this time even without a majority. Live peers dial it within [`RECONNECT_MAX`], and would have

@@ -28,7 +28,7 @@ use kvorum_protocol::message::CertificateErrors;
 
 use crate::runtime::tls::rejections::Rejections;
 
-/// What the runtime itself counts.
+/// The runtime's own counters.
 #[derive(Default)]
 pub(crate) struct Meters {
     /// The clients' requests.
@@ -37,7 +37,7 @@ pub(crate) struct Meters {
     pub(crate) syncs: Arc<SyncTimes>,
     /// Fragments of large values, counted by their thread.
     pub(crate) fragments: Arc<FragmentCounts>,
-    /// Changed certificate files.
+    /// Reloads of the certificate files.
     pub(crate) credentials: CredentialCounts,
     /// Certificate rejections on all ports.
     pub(crate) rejections: Rc<Rejections>,
@@ -59,17 +59,17 @@ pub(crate) struct CredentialCounts {
 }
 
 impl CredentialCounts {
-    /// Renewed certificates are in use.
+    /// Counts a successful reload.
     pub(crate) fn taken(&self) {
         self.taken.set(self.taken.get() + 1);
     }
 
-    /// Changed files could not be used.
+    /// Counts a failed reload.
     pub(crate) fn refused(&self) {
         self.refused.set(self.refused.get() + 1);
     }
 
-    /// Writes them, and when the certificate expires, in milliseconds since 1970.
+    /// Writes the certificate metrics. `expires_at_ms` is in milliseconds since 1970.
     pub(crate) fn expose(&self, out: &mut Exposition, expires_at_ms: u64) {
         let help = "When the node's certificate expires, in seconds since 1970.";
         let name = "kvorum_certificate_expires_timestamp_seconds";
@@ -88,17 +88,16 @@ impl CredentialCounts {
     }
 }
 
-/// Use of the machine by this process, all threads together.
+/// CPU and memory usage of this process, over all threads.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub(crate) struct ProcessUse {
     /// Seconds of processor time, in user mode and in the kernel.
     pub(crate) cpu_seconds: f64,
-    /// Bytes in memory; `None` where the system does not tell them in a file.
+    /// Resident memory; `None` without `/proc`.
     pub(crate) resident_bytes: Option<u64>,
 }
 
 impl ProcessUse {
-    /// Asks the system.
     pub(crate) fn now() -> ProcessUse {
         let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
         ProcessUse {

@@ -13,7 +13,7 @@ fn recent() -> MutexGuard<'static, VecDeque<String>> {
     RECENT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Remembers one line; a long one is cut.
+/// Appends a line, truncating a long one.
 pub fn note(line: &str) {
     let cut =
         (0..=RECENT_EVENT_BYTES.min(line.len())).rev().find(|end| line.is_char_boundary(*end));
@@ -34,7 +34,7 @@ mod tests {
     use super::{lines, note};
     use crate::runtime::limits::{RECENT_EVENT_BYTES, RECENT_EVENTS};
 
-    /// One test, because the memory is the process's.
+    /// A single test, because the buffer is global.
     #[test]
     fn only_the_last_lines_are_kept_and_long_ones_are_cut() {
         for number in 0..=RECENT_EVENTS {

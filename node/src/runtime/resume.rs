@@ -20,7 +20,7 @@ use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::epoch_file::{self, Found};
 use crate::runtime::tls::Current;
 
-/// All that is known before the store is open.
+/// The state that is loaded before the store opens.
 pub(crate) struct Known {
     pub(crate) context_keys: ContextKeys,
     facts: FactSet,
@@ -31,10 +31,10 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    /// Reads the directory. An invited node that lacks something asks a member for it.
+    /// Reads the directory. An invited node that lacks the layout or the context keys sends a join request to get them.
     ///
     /// # Errors
-    /// [`RunError::Gone`] and [`RunError::Join`], and whatever keeps a file from being read.
+    /// [`RunError::Gone`], [`RunError::Join`], or an error reading a file.
     pub(crate) async fn gather(
         directory: &Directory,
         config: &Config,
@@ -68,7 +68,7 @@ impl Known {
     /// Builds the cluster metadata and the engine's epoch state for this store.
     ///
     /// # Errors
-    /// When the settings do not fit, or a file cannot be written.
+    /// If the settings do not match the saved layout, or a file cannot be written.
     pub(crate) fn resume(
         self,
         directory: &Directory,

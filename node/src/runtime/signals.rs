@@ -29,11 +29,11 @@ pub async fn told_to_stop() {
     }
 }
 
-/// The signals that a node outlives.
+/// Handlers for SIGHUP, SIGUSR1 and SIGUSR2.
 pub(super) struct NonFatalSignals {
     hang_up: Signal,
     users: [Signal; 2],
-    /// It was started from a terminal.
+    /// The node was started from a terminal.
     has_terminal: bool,
 }
 
@@ -45,7 +45,7 @@ impl NonFatalSignals {
         Ok(NonFatalSignals { hang_up, users, has_terminal: is_on_terminal() })
     }
 
-    /// Completes when the terminal is closed from which the node was started.
+    /// Completes when the node's terminal is closed.
     pub(super) async fn terminal_closed(mut self) {
         let [user1, user2] = &mut self.users;
         loop {

@@ -74,7 +74,7 @@ impl Ports {
     }
 }
 
-/// Runs a node until `stop` completes or it must end.
+/// Runs a node until `stop` completes or a fatal error occurs.
 pub(crate) async fn serve(
     root: &Path,
     config: Config,
@@ -107,7 +107,7 @@ pub(crate) async fn serve(
     ended
 }
 
-/// What a member has before its store is open.
+/// The parts of a node that are set up before its store opens.
 struct Ready {
     clock: Clock,
     renewal: Renewal,
@@ -195,10 +195,10 @@ fn start_saver(
     Ok((Saver::start(name, path, sender).map_err(RunError::Runtime)?, saved))
 }
 
-/// Tells the driver to stop when the node is told to.
+/// Forwards the stop signal to the driver.
 async fn pass_on(stop: impl Future<Output = ()>, driver: watch::Sender<bool>) {
     stop.await;
-    // It may have ended by itself.
+    // The driver may already have exited.
     let _ = driver.send(true);
 }
 
@@ -392,7 +392,7 @@ fn start_bulk(
     Ok((thread, bulk_handle, disks))
 }
 
-/// Removes the index for good, so that the next start rebuilds it.
+/// Returns a closure that deletes the index, so that the next start rebuilds it.
 fn remove_index(directory: &Directory, config: &Config) -> impl FnOnce() + Send + use<> {
     let mut opener = index_opener(directory, config);
     move || {
@@ -437,7 +437,7 @@ fn membership(config: &Config, starts: u64) -> Membership {
     )
 }
 
-/// What this process's connections to peers share.
+/// State shared by all peer connections of this process.
 struct Process {
     /// Random for each process.
     number: u64,
@@ -494,7 +494,7 @@ fn acceptors(
     (acceptor, ClientPort::new(places, me, cluster, process.members, guard))
 }
 
-/// Begins to accept nodes, and clients once the node is `admitted`. Until then their connections wait.
+/// Starts the accept loops. Client connections wait until `admitted` is true.
 fn start_accepting(
     ports: Ports,
     (acceptor, port): (Acceptor, ClientPort),

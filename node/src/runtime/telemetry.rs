@@ -32,7 +32,7 @@ pub(crate) fn request_span(
     span
 }
 
-/// The span of what a peer asks; none for its answers.
+/// The span of a peer's request. Replies get none.
 pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: PartitionCount) -> Span {
     match message {
         PeerMessage::Forward { request, hops, .. } => {

@@ -16,7 +16,7 @@ pub(crate) fn create(token: &AccessToken, grants: &[&str]) -> Request {
     create_limited(token, grants, [None, None])
 }
 
-/// With limits on requests in flight and on their rate.
+/// Like `create`, with limits on requests in flight and on their rate.
 pub(crate) fn create_limited(
     token: &AccessToken,
     grants: &[&str],
@@ -65,11 +65,11 @@ fn a_token_made_on_one_node_holds_on_all_and_revoked_on_one_it_holds_nowhere_not
         let put = client.put("default", "greeting", b"hello", number);
         assert!(matches!(put, Response::Put(_)), "{put:?}");
         assert_eq!(values(&client.get("greeting")), [b"hello"]);
-        // What it may not do changes nothing.
+        // Requests beyond the token's rights are refused.
         let needed = Needed::Rights { bucket: "other".parse().unwrap(), rights: Rights::WRITE };
         let refused = error(client.put("other", "greeting", b"hello", 100 + number));
         assert_eq!(refused, RequestError::Forbidden { needed: needed.clone() });
-        // Of a retry that says nothing about the attempt before.
+        // A refused retry leaves the outcome of the earlier attempt unknown.
         let refused = error(client.retry_put("other", "greeting", b"hello", 200 + number));
         let forbidden = RequestError::Forbidden { needed };
         assert_eq!(refused, forbidden.of_retry(OperationId(200 + number)));
@@ -78,7 +78,7 @@ fn a_token_made_on_one_node_holds_on_all_and_revoked_on_one_it_holds_nowhere_not
         assert_eq!(refused, RequestError::Forbidden { needed: Needed::Operator });
     }
 
-    // One node is away while the token is revoked on another one.
+    // One node is down while the token is revoked on another.
     cluster.nodes[1].stop().unwrap();
     drop(open.remove(1));
     let revoked = cluster.nodes[2].client().ask(&revoke(&token()));
@@ -104,7 +104,7 @@ fn a_token_made_on_one_node_holds_on_all_and_revoked_on_one_it_holds_nowhere_not
         assert_eq!(values(&node.client().get("greeting")), [b"hello"], "nothing was applied");
     }
 
-    // It is on disk: a node that knows nobody else yet refuses, too.
+    // The revocation is durable: a node that restarts alone also refuses the token.
     cluster.nodes.iter_mut().for_each(|node| node.stop().unwrap());
     cluster.nodes[1].start();
     cluster.nodes[1].client();
@@ -124,7 +124,7 @@ fn tokens_are_made_once_revoked_once_and_only_with_rights_that_there_are() {
         let made = client.ask(&create(&token(), &["*:read"]));
         assert!(matches!(made, Response::Tokens(_)), "{made:?}");
     }
-    // The same id with other rights is another token.
+    // The id cannot be reused with other rights.
     let refused = error(client.ask(&create(&token(), &["*:write"])));
     assert!(matches!(refused, RequestError::InvalidArgument { .. }), "{refused}");
     for _ in 0..2 {

@@ -79,7 +79,7 @@ pub(crate) async fn tls_stream(
     TlsConnector::from(Arc::new(tls)).connect(name, stream).await
 }
 
-/// The same over QUIC.
+/// Like `tls_stream`, over QUIC.
 pub(crate) async fn quic_stream(
     node: &Config,
     tls: rustls::ClientConfig,
@@ -215,7 +215,7 @@ fn silent_connections_do_not_lock_out_clients() {
             assert!(matches!(answer, Ok(Greeting::Welcome(_))), "{answer:?}");
         }
         for mut silent in burst {
-            // An orderly end and a reset are both an end.
+            // Either EOF or a reset shows that the node closed the connection.
             assert_eq!(silent.read(&mut [0]).await.unwrap_or(0), 0);
         }
     });

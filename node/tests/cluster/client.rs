@@ -14,7 +14,7 @@ use kvorum_protocol::{AccessToken, Key, OperationId, Replaces, Request, RequestE
 
 use crate::nodes::PATIENCE;
 
-/// A client as small as can be.
+/// A minimal blocking client.
 pub(crate) struct Client {
     stream: TcpStream,
     decoder: FrameDecoder,
@@ -83,7 +83,7 @@ impl Client {
         Ok(response)
     }
 
-    /// Asks for so many puts of one value at once, and then for the answers, in whatever order they come.
+    /// Pipelines `count` puts of one value, and returns the responses in arrival order.
     pub(crate) fn flood(&mut self, value: &'static [u8], count: u64) -> Vec<Response> {
         let mut out = Vec::new();
         for number in self.asked + 1..=self.asked + count {
@@ -121,7 +121,7 @@ impl Client {
         self.try_ask(&put(bucket, name, value, options))
     }
 
-    /// Says that an earlier attempt may have been applied.
+    /// A put with the `retry` flag, which says that an earlier attempt may have been applied.
     pub(crate) fn retry_put(
         &mut self,
         bucket: &str,

@@ -1,4 +1,4 @@
-//! Buckets with other numbers of copies than three.
+//! Buckets with a replication factor other than three.
 
 use kvorum_protocol::message::{
     ArgumentKind, BeginUpload, Bucket, BucketRequest, BucketSet, Get, Nothing, RequestOptions,
@@ -29,7 +29,7 @@ fn created(node: &TestNode, name: &str, n: u8) {
     });
 }
 
-/// The numbers of copies for which a node's layout has tables.
+/// The replication factors in a node's layout.
 fn classes(node: &TestNode) -> Vec<u8> {
     let Response::Topology(told) = node.client().ask(&Request::Topology(Nothing {})) else {
         panic!("a topology")
@@ -42,7 +42,7 @@ fn invalid(argument: ArgumentKind) -> Response {
     Response::Error { error: RequestError::InvalidArgument { argument } }
 }
 
-/// Puts through one node, and says for how many copies the put waited.
+/// Puts a key through one node, and returns the write quorum that was used.
 fn put(node: &TestNode, bucket: &str, number: u64) -> u8 {
     let mut client = node.client();
     eventually("a put", || match client.put(bucket, &format!("k{number}"), b"v", number.into()) {
@@ -65,7 +65,7 @@ fn has(node: &TestNode, bucket: &str, number: u64) -> bool {
 #[test]
 fn each_bucket_keeps_its_own_number_of_copies_also_after_a_restart_of_all() {
     let mut cluster = started(4);
-    // Five are more than there are machines: each has one.
+    // Name, N, copies, write quorum. With N = 5 on four nodes, each node has one copy.
     let buckets = [("one", 1, 1, 1), ("two", 2, 2, 2), ("default", 3, 3, 2), ("five", 5, 4, 3)];
     let mut held = 0;
     for (node, (name, n, copies, majority)) in cluster.nodes.iter().zip(buckets) {

@@ -1,5 +1,4 @@
-//! Whole nodes in this process: on loopback, each on a thread of its own, with real disks, real QUIC between them and small
-//! clients.
+//! Integration tests with complete nodes in this process. Each runs on its own thread, with real files and real QUIC over loopback.
 
 // Whole nodes need real threads, real time and real certificates.
 #![allow(clippy::disallowed_methods)]
@@ -31,7 +30,7 @@ fn what_one_node_stores_every_node_reads_also_after_a_restart() {
         assert_eq!(values(&node.client().get("greeting")), [b"hello"]);
     }
 
-    // Its own disk has it: the node that was away is stopped in good order and reads what it held.
+    // One node shuts down gracefully, misses a write, and restarts.
     cluster.nodes[2].stop().unwrap();
     let away =
         cluster.nodes[0].client().put("default", "meanwhile", b"written with two of three", 2);
@@ -90,7 +89,7 @@ fn a_node_whose_log_was_lost_says_that_its_absences_do_not_count() {
     node.start();
     let mut client = node.client();
     assert!(client.status().node.refilling);
-    // The others make up for it.
+    // The other replicas supply the value.
     eventually("its peers", || client.status().peers.iter().all(|peer| peer.up).then_some(()));
     assert_eq!(values(&client.get("greeting")), [b"hello"]);
 }

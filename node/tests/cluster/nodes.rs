@@ -24,8 +24,8 @@ use crate::client::Client;
 /// Far longer than anything here takes on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A port that is free for TCP and UDP just now. Below the range from which the system takes ports for outgoing
-/// connections, so that none of those takes it before the node does; each process begins somewhere else in it.
+/// A port that is currently free for TCP and UDP. It is below the ephemeral range, so no outgoing connection takes it before the node binds
+/// it. Each test process starts searching at a different offset.
 fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_mul(97);
@@ -63,14 +63,14 @@ impl TestNode {
 
     pub(crate) fn stop(&mut self) -> Result<(), RunError> {
         let Running { stop, thread } = self.running.take().expect("it runs");
-        // A node that has ended by itself does not listen any more.
+        // This fails if the node has already exited.
         let _ = stop.send(());
         thread.join().expect("a node does not panic")
     }
 
     /// Waits until the node ends by itself.
     pub(crate) fn wait(&mut self) -> Result<(), RunError> {
-        // The sender lives until the node has ended: it is not told to stop.
+        // Keep the sender alive, because dropping it would stop the node.
         let Running { stop: _stop, thread } = self.running.take().expect("it runs");
         thread.join().expect("a node does not panic")
     }
@@ -102,7 +102,7 @@ pub(crate) fn provisioned(count: u128) -> TestCluster {
     provisioned_with(count, true)
 }
 
-/// The same; without `dev_plaintext` clients need certificates.
+/// Like `provisioned`. Without `dev_plaintext`, clients must use TLS and authenticate.
 pub(crate) fn provisioned_with(count: u128, dev_plaintext: bool) -> TestCluster {
     let root = tempfile::tempdir().unwrap();
     let authority = ClusterAuthority::create("test", SystemTime::now()).unwrap();
@@ -161,7 +161,7 @@ pub(crate) fn started(count: u128) -> TestCluster {
     cluster
 }
 
-/// Tries until there is an answer. Every try asks the system for something, so this is no sleep.
+/// Polls until `attempt` returns a value, for up to `PATIENCE`. It does not sleep, because every attempt does I/O.
 #[track_caller]
 pub(crate) fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let begun = Instant::now();

@@ -20,7 +20,7 @@ use tokio::runtime::Builder;
 use crate::authentication::{credentials, greet, quic_stream, tls_stream};
 use crate::nodes::{provisioned_with, started};
 
-/// Twenty of them are far more than a connection has under way at once, and are written within a moment.
+/// Twenty such replies are queued almost at once, and far exceed what a connection can have in flight.
 const VALUE: &[u8] = &[7; 20 << 10];
 const GETS: std::ops::Range<u64> = 2..22;
 
@@ -41,7 +41,7 @@ fn put() -> Vec<u8> {
     out
 }
 
-/// They fit a packet, so a node that has answered one has taken them all.
+/// The gets fit in one packet, so a node that has answered one has received them all.
 fn gets() -> Vec<u8> {
     let mut out = Vec::new();
     for request_id in GETS {
@@ -53,8 +53,8 @@ fn gets() -> Vec<u8> {
     out
 }
 
-/// Puts, then gets, and reads to the end of the stream; says which requests were answered. `asked` is told when the first get
-/// has been.
+/// Sends the put and then the gets, and reads to the end of the stream. Returns the ids of the answered requests. Signals `asked` when the
+/// first get is answered.
 async fn answered(
     stream: io::Result<impl AsyncRead + AsyncWrite + Unpin>,
     asked: SyncSender<()>,
@@ -76,7 +76,7 @@ async fn answered(
             if request_id == 1 {
                 stream.write_all(&gets()).await.unwrap();
             } else {
-                // Nobody listens after the first time.
+                // Only the first signal is received.
                 let _ = asked.try_send(());
             }
         }
@@ -85,7 +85,7 @@ async fn answered(
     answered
 }
 
-/// To close a QUIC connection discards what the other side has not acknowledged, however long ago it was written.
+/// Closing a QUIC connection discards unacknowledged data, however long ago it was written.
 #[test]
 fn every_request_that_a_stopping_node_took_gets_its_answer() {
     let mut cluster = provisioned_with(1, false);
@@ -99,7 +99,7 @@ fn every_request_that_a_stopping_node_took_gets_its_answer() {
         let asking = thread::spawn(move || {
             let runtime = Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                // Once this port answers the other one does.
+                // Once the TCP port accepts, the QUIC port is open too.
                 let tcp = tls_stream(&config, tls.clone()).await;
                 match is_quic {
                     true => answered(quic_stream(&config, tls).await, asked).await,
@@ -113,7 +113,7 @@ fn every_request_that_a_stopping_node_took_gets_its_answer() {
     }
 }
 
-/// Bulk connections are driven by a thread of their own, which has to outlive their close.
+/// The bulk thread drives these connections, so it must keep running until they are closed.
 #[test]
 fn a_stopping_node_closes_its_bulk_connections() {
     let mut cluster = started(1);

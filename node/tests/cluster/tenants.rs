@@ -23,7 +23,7 @@ fn connected(node: &TestNode, token: &AccessToken) -> Client {
     bearer(node, token).expect("it is let in")
 }
 
-/// How many were done. The others were refused as too much, and told when to come again.
+/// Counts the successful puts, and checks that all others were refused as overloaded with a retry delay.
 fn done(answers: &[Response]) -> usize {
     let is_done = |answer: &&Response| match answer {
         Response::Put(_) => true,
@@ -63,7 +63,7 @@ fn one_tokens_flood_over_its_limit_leaves_every_request_of_another_one_answered(
             assert!(done < asked, "all {asked} were let in");
         }
     });
-    // A place is free again.
+    // After the flood, the token is admitted again.
     let mut client = connected(node, &flooding);
     eventually("an answer", || (done(&client.flood(b"one more", 1)) == 1).then_some(()));
 }
@@ -77,13 +77,13 @@ fn a_token_begins_no_more_than_its_rate_over_all_of_its_connections() {
     let began = Instant::now();
     let mut all = 0;
     for _ in 0..3 {
-        // Coming back does not bring another second's burst.
+        // Reconnecting does not refill the token bucket.
         all += done(&connected(node, &token).flood(b"one of many", 3 * RATE)) as u64;
         all += done(&connected(node, &token).flood(b"one of many", 3 * RATE)) as u64;
     }
     let may = RATE + (began.elapsed().as_secs_f64() * RATE as f64).ceil() as u64;
     assert!((RATE..=may).contains(&all), "{all} of at most {may}");
-    // Requests about the cluster are not counted, and with time there is more.
+    // Administrative requests are exempt, and the token bucket refills over time.
     let mut client = connected(node, &token);
     client.status();
     eventually("more", || (done(&client.flood(b"later", 1)) == 1).then_some(()));

@@ -26,10 +26,10 @@ pub(crate) enum Risk {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Entry {
-    /// Fragments that are to be handed over or reconstructed.
+    /// The number of fragments to migrate or reconstruct.
     pub(crate) fragments: u64,
     pub(crate) risk: Risk,
-    /// This node is the one that counts the value.
+    /// This node counts the value in cluster-wide totals, so that it is counted only once.
     pub(crate) is_counted: bool,
     /// The key, if no local fragment records it.
     pub(crate) key: Option<Box<RecordKey>>,
@@ -44,17 +44,17 @@ pub(crate) struct Unsettled {
     /// The upload that is being checked, unless it was marked again since.
     checking: Option<UploadName>,
     fragments: u64,
-    /// By [`Risk`].
+    /// Indexed by [`Risk`].
     counts: [ValueCount; 4],
 }
 
 impl Unsettled {
-    /// The fragments of all uploads that are to be handed over or reconstructed.
+    /// The number of fragments to migrate or reconstruct, over all uploads.
     pub(crate) fn fragments(&self) -> u64 {
         self.fragments
     }
 
-    /// The values that have one of these risks.
+    /// Counts the values that have one of these risks.
     pub(crate) fn count(&self, risks: &[Risk]) -> ValueCount {
         let counts = || risks.iter().map(|risk| self.counts[*risk as usize]);
         let known = counts().map(|count| count.known).sum();
@@ -112,7 +112,7 @@ impl Unsettled {
         self.update(upload, |entry| entry.fragments = entry.fragments.max(1));
     }
 
-    /// Marks the uploads that wait for a node.
+    /// Marks all uploads in `Risk::Waiting` as unchecked.
     pub(crate) fn mark_waiting(&mut self) {
         let waiting = self.after(None).filter(|(_, entry)| entry.risk == Risk::Waiting);
         let waiting: Vec<UploadName> = waiting.map(|(upload, _)| *upload).collect();

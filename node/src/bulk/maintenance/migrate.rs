@@ -37,7 +37,7 @@ use crate::limits;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keeper {
     pub(crate) node: NodeId,
-    /// The most fragments of the part that it may hold. With more, losing it would cost more than the plan allows.
+    /// The most fragments of the part that the node may hold. With more, its failure would lose more than the plan allows.
     pub(crate) most: u8,
 }
 
@@ -124,7 +124,7 @@ impl Migrate {
         self.ask(turn, self.step, keeper.node, question)
     }
 
-    /// Begins with the next fragment, or ends.
+    /// Starts the next copy or, after all copies, the next removal. Ends the task if neither is left.
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         if let Some(copy) = self.copies.pop() {
             return self.copy(turn, copy, 0);

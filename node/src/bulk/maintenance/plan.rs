@@ -6,7 +6,7 @@
 //! - Spare fragments are removed only when all others are in place, so migration never lowers a part's tolerance.
 //! - A node that is down keeps its share for a grace period, after which the share is reconstructed elsewhere. Until the node returns or is
 //!   removed, no spare is removed and nothing is copied from outside the preference list.
-//! - A node that cannot write is skipped at once. The others take the missing fragments, and any that the minimum tolerance needs.
+//! - A node that cannot write is skipped at once. The others take the missing fragments, plus any copies needed for the minimum tolerance.
 
 use kvorum_protocol::Part;
 use kvorum_ring::NodeId;
@@ -24,7 +24,7 @@ use crate::engine::planted::Planted;
 pub(crate) enum Need {
     Yes,
     No,
-    /// The key's owners could not decide. The fragments are not reconstructed, but stay in the backlog.
+    /// The upload's state is undecided. The fragments are not reconstructed, but stay in the backlog.
     Perhaps,
 }
 
@@ -32,11 +32,11 @@ pub(crate) enum Need {
 pub(crate) struct Plan {
     /// Fragments to reconstruct.
     pub(crate) reconstructs: Vec<Move>,
-    /// How many more the part can lose, if it lacks some that can be reconstructed.
+    /// How many more fragments the part can lose. `None` unless there are missing fragments to reconstruct.
     pub(crate) margin: Option<usize>,
-    /// Own fragments to copy.
+    /// Local fragments to copy.
     pub(crate) copies: Vec<Move>,
-    /// Own fragments to remove after that.
+    /// Local fragments to remove after the copies.
     pub(crate) spares: Spares,
     /// Fragments whose migration or reconstruction is outstanding, whether or not it can run now.
     pub(crate) left: u64,
@@ -44,7 +44,7 @@ pub(crate) struct Plan {
     pub(crate) risk: Risk,
     /// Too few fragments were found to read the part.
     pub(crate) is_unreadable: bool,
-    /// The work goes to a node that could not write the last time.
+    /// The work targets a node whose last write failed.
     pub(crate) is_retry: bool,
     /// Other holders wait for this work.
     pub(crate) is_awaited: bool,

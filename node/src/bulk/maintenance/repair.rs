@@ -25,7 +25,7 @@ enum Phase {
     Asking(RepairDone),
 }
 
-/// What was found of a large value.
+/// The fragments found for one large value.
 struct Found {
     dot: Dot,
     manifest: Manifest,
@@ -56,7 +56,7 @@ impl RepairValues {
         u32::try_from(left_ns / NS_PER_MS / 2).unwrap_or(u32::MAX).max(1)
     }
 
-    /// Asks about every value. The questions are numbered value by value.
+    /// Sends a request about each value to each reachable member. Requests about one value have consecutive numbers.
     fn ask(&self, turn: &mut Turn<'_>, question: impl Fn(UploadName) -> BulkMessage) {
         let upload =
             |value: &Found| UploadName { key: self.key.key_hash(), upload: value.dot.actor };

@@ -34,7 +34,7 @@ pub(crate) struct Visit {
     pub(crate) upload: UploadName,
     /// Parts up to this margin are reconstructed or migrated. The others are deferred.
     pub(crate) reconstructs: Option<Margin>,
-    /// Whether nodes that could not write are tried again. That is done once in a round.
+    /// Whether to retry nodes whose last write failed. This happens once per round.
     pub(crate) retries: bool,
 }
 

@@ -23,7 +23,7 @@ use crate::limits;
 #[derive(Clone, Debug)]
 pub(crate) struct Startup {
     me: NodeId,
-    /// Names this run of the node, and is the task number of its questions.
+    /// Identifies this run of the node. Used as the task number of its `Check` requests.
     pub(crate) run: u64,
     /// The node has started with fragments, so its disk is not new.
     had_fragments: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Startup {
     /// Reachable members that have not reported an empty backlog.
     awaited: Vec<NodeId>,
     is_ready: bool,
-    /// The run of each peer that has asked.
+    /// The `run` of each peer's last `Check` request.
     runs: BTreeMap<NodeId, u64>,
 }
 
@@ -77,7 +77,6 @@ impl Startup {
         known != Some(run) && !(known.is_some() && Planted::RestartUnnoticed.is_armed(planted))
     }
 
-    /// A member reports.
     pub(crate) fn handle_report(&mut self, member: NodeId, backlog: Backlog) {
         self.reports.insert(member, backlog);
         if backlog == Backlog::default() {
@@ -85,11 +84,11 @@ impl Startup {
         }
     }
 
-    /// Judges the reports so far, and returns the peers to ask now.
+    /// Updates readiness from the reports so far, and returns the peers to poll now.
     pub(crate) fn advance(&mut self, now: Now, view: &ClusterView, peers: &Holders) -> Vec<NodeId> {
         let passed_ms =
             now.mono_ns.saturating_sub(*self.began_ns.get_or_insert(now.mono_ns)) / NS_PER_MS;
-        // An older release does not understand the question.
+        // Older releases do not understand `Check`.
         let members = view.members.iter().filter(|it| it.features.contains(Features::REDUNDANCY));
         let open = members.map(|member| member.id).filter(|node| !self.done.contains(node));
         let (awaited, away): (Vec<NodeId>, Vec<NodeId>) =

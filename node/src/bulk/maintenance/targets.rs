@@ -5,8 +5,8 @@
 //! 2. A part keeps its original coding. If that does not give the required tolerance, some fragments are stored twice.
 //! 3. All other copies are spare.
 //!
-//! Every holder computes this independently and does its own share of the work. Spares are chosen in a fixed order, by a test that extra
-//! fragments can never cause to fail. Holders that have seen different spares removed therefore still agree on the rest.
+//! Every holder computes this independently and does its own share of the work. Spares are chosen in a fixed order, by a monotone test:
+//! extra fragments never make it fail. Holders therefore agree on the remaining spares, whichever removals they have seen.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,17 +73,17 @@ impl Targets {
         self.shares.get(&node).cloned().unwrap_or_default()
     }
 
-    /// Each fragment with each node that has it in the end.
+    /// All target locations, as `(fragment, node)`.
     pub(crate) fn places(&self) -> impl Iterator<Item = Move> + '_ {
         pairs(&self.shares)
     }
 
-    /// A node that has a fragment in the end.
+    /// A target node of a fragment.
     pub(crate) fn keeper(&self, index: u8) -> Option<NodeId> {
         self.places().find(|(other, _)| *other == index).map(|(_, node)| node)
     }
 
-    /// Whether some fragment is stored twice in the end.
+    /// Whether some fragment has more than one target node.
     pub(crate) fn has_duplicates(&self) -> bool {
         count(&self.shares) > left(&self.shares, &[]).len()
     }
@@ -98,12 +98,12 @@ fn count(held: &Holdings) -> usize {
     held.values().map(BTreeSet::len).sum()
 }
 
-/// One place for each fragment, or for as many as have one so far.
+/// An assignment of fragments to nodes, possibly incomplete. Each fragment has at most one node.
 struct Matching<'a> {
     fragments: usize,
     nodes: &'a [NodeId],
     quotas: &'a [usize],
-    /// In the order of the nodes.
+    /// The fragments assigned to each of `nodes`.
     shares: Vec<BTreeSet<u8>>,
 }
 
@@ -123,8 +123,8 @@ impl<'a> Matching<'a> {
         self.shares.iter().map(BTreeSet::len).sum::<usize>() == self.fragments
     }
 
-    /// Gives the other fragments to the nodes that have the fewest. Those that were not `found` choose first, because they are computed
-    /// even while nothing else may move.
+    /// Assigns the remaining fragments to the least loaded nodes. Fragments not in `found` go first, because they are reconstructed even
+    /// while migration has to wait.
     fn completed(mut self, found: &BTreeSet<u8>) -> Holdings {
         let all = 0..self.fragments as u8;
         let mut unplaced: Vec<u8> = all.filter(|index| self.place_of(*index).is_none()).collect();
@@ -142,7 +142,7 @@ impl<'a> Matching<'a> {
         self.shares.iter().position(|share| share.contains(&index))
     }
 
-    /// If the quotas exceed the number of fragments, this limits how many nodes fill theirs, so that no node ends two below its quota.
+    /// Whether a node may take another fragment. If the quotas have slack, only some nodes may fill theirs, so that none ends two short.
     fn has_room(&self, place: usize) -> bool {
         let slack = self.quotas.iter().sum::<usize>().saturating_sub(self.fragments);
         let has_gap = |place: &usize| self.shares[*place].len() < self.quotas[*place];
@@ -180,7 +180,7 @@ mod tests {
     use crate::bulk::tolerance::tests::policy;
     use crate::bulk::tolerance::{Policy, holdings, left};
 
-    /// Plans for the first nodes.
+    /// Plans for the nodes `0..width`.
     fn plan(policy: &Policy, (data, parity): (u8, u8), width: usize, held: &Holdings) -> Targets {
         let nodes: Vec<NodeId> = (0..width as u128).map(NodeId).collect();
         Targets::plan(policy, Coding { data, parity, piece_bytes: 1 }, &nodes, held)

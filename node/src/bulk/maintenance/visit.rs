@@ -70,7 +70,7 @@ struct Findings {
     is_unreadable: bool,
 }
 
-/// A part of which this node holds something, or which the value has.
+/// A part that has a local fragment or is listed in the value's manifest.
 struct Held {
     number: u32,
     part: Part,
@@ -79,13 +79,13 @@ struct Held {
 
 pub(crate) struct VisitUpload {
     visit: Visit,
-    /// The number of the epoch in which it began.
+    /// The epoch in which the visit began.
     epoch: u64,
     key: Option<RecordKey>,
     held: BTreeMap<PartId, Held>,
     /// The key's owners have confirmed that the upload is a completed value.
     is_value: bool,
-    /// The owners have reported that the value has expired or is being replaced, so no client can miss it.
+    /// The owners have reported that the value has expired or is being replaced, so its loss would affect no client.
     is_ending: bool,
     phase: Phase,
     /// [`Due::settles`] of the running work.
@@ -96,7 +96,7 @@ pub(crate) struct VisitUpload {
     looks: u32,
     /// The nodes in the last survey.
     asked: Vec<NodeId>,
-    /// What was found when the value could not be read.
+    /// The survey that last found the value unreadable.
     unreadable: Option<Found>,
     /// Nodes that wait for this node's work, and are then told to visit the upload.
     waiting: BTreeSet<NodeId>,
@@ -146,7 +146,7 @@ impl VisitUpload {
         unsettled.update(upload, |entry| entry.has_unreported_loss = false);
         unsettled.begin_check(upload);
         match self.key {
-            // Its files cannot be read now.
+            // The fragment headers are unreadable at the moment.
             None if holds => unsettled.end_check(upload, |entry| entry.risk = Risk::Waiting),
             None => unsettled.forget(upload),
             Some(_) if Planted::MendedUnasked.is_armed(turn.options.planted) => {
@@ -198,14 +198,14 @@ impl VisitUpload {
         }
         let lowest = found.values().filter_map(|holdings| holdings.keys().next()).min().copied();
         if lowest.is_some() && !turn.holder.holds(upload) {
-            // The holders report on it.
+            // Only other nodes hold fragments of this upload, so they track it.
             turn.holder.unsettled_mut().forget(upload);
             return Progress::Done;
         }
         let Findings { mut due, left, awaits, mut risk, is_unreadable } =
             self.examine(turn, &key, &found);
         if self.visit.is_repeated() {
-            // They may see nothing wrong with their own fragments, and would wait for their next round.
+            // Prompt the awaited holders. They may see nothing wrong locally, and would otherwise wait for their next round.
             awaits.into_iter().for_each(|node| turn.notify(node, BulkMessage::Tend(upload)));
         }
         let unsettled = turn.holder.unsettled();
@@ -230,7 +230,7 @@ impl VisitUpload {
             turn.holder.unsettled_mut().begin_check(upload);
         }
         turn.holder.unsettled_mut().end_check(upload, |entry| {
-            // Nobody waits for a fragment that is merely not in its preferred place, unless the layout has changed.
+            // A fragment that is merely misplaced does not enter the backlog, unless the layout has changed.
             let is_awaited = before.is_some() || risk != Risk::None;
             let is_repaired = matches!(risk, Risk::Waiting | Risk::Repairing);
             entry.fragments = if is_awaited { left.max(is_repaired.into()) } else { 0 };
@@ -268,7 +268,7 @@ impl VisitUpload {
             }
             let plan = Plan::of(turn, &policy, (part, *need), holdings);
             findings.is_unreadable |= plan.is_unreadable && self.is_value && *need == Need::Yes;
-            // An open upload cannot end with a part that cannot be read.
+            // An unreadable part of an open upload is no risk, because the upload cannot finish with it.
             if !plan.is_unreadable || self.is_value || *need == Need::Perhaps {
                 findings.risk = findings.risk.max(plan.risk);
             }
@@ -403,7 +403,7 @@ impl Task for VisitUpload {
         self.work(turn)
     }
 
-    /// A part was left for the next time.
+    /// The work on a part ended without a change. A later visit retries it.
     fn on_child(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.work(turn)
     }

@@ -1,6 +1,6 @@
 //! A page of the values that this node counts as below full redundancy or lost.
 //!
-//! Their keys are read from the heads of their fragments. An outage can put millions of values at risk, so keys are not kept in memory.
+//! Their keys are read from the fragment headers. An outage can put millions of values at risk, so keys are not kept in memory.
 
 use kvorum_protocol::message::{AtRiskPage, ListAtRisk, RequestError, Response, ValueAtRisk};
 use kvorum_protocol::{RecordKey, codec};
@@ -12,13 +12,13 @@ use crate::bulk::task::{Progress, Task, Turn};
 use crate::limits;
 
 pub(crate) struct ListValues {
-    /// The upload that was looked at last.
+    /// The cursor: the last upload examined.
     last: Option<UploadName>,
     values: Vec<ValueAtRisk>,
 }
 
 impl ListValues {
-    /// `None` if the request continues from a position that no page has given.
+    /// `None` if the request's cursor cannot be decoded.
     pub(crate) fn new(list: &ListAtRisk) -> Option<ListValues> {
         let last = match &list.after {
             Some(after) => Some(codec::decode(after.clone()).ok()?),

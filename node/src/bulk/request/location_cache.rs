@@ -13,14 +13,14 @@ use kvorum_store::Now;
 use crate::bulk::message::UploadName;
 use crate::limits;
 
-/// The holders of each fragment of each part of one upload, in the order of the fragments.
+/// The fragment locations of one upload: `(index, holder)` pairs by part.
 pub(crate) type Places = BTreeMap<PartId, Vec<(u8, NodeId)>>;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocationCache {
-    /// Each with its expiry, in monotonic nanoseconds.
+    /// Each upload's locations and their expiry time, in monotonic nanoseconds.
     uploads: BTreeMap<UploadName, (Arc<Places>, u64)>,
-    /// The oldest first.
+    /// Eviction order, oldest first.
     order: VecDeque<UploadName>,
 }
 

@@ -44,7 +44,7 @@ struct Reported {
     confirmed: BTreeSet<Move>,
 }
 
-/// Parts by their numbers and names.
+/// Reports by part number and part id.
 type Found = BTreeMap<(u32, PartId), Reported>;
 
 pub(crate) struct FindParts {
@@ -53,13 +53,13 @@ pub(crate) struct FindParts {
     wanted: Wanted,
     deadline_ns: u64,
     parts: Found,
-    /// The nodes that have reported these.
+    /// The nodes that have replied in the current survey.
     heard: BTreeSet<NodeId>,
     /// The result of the previous survey.
     earlier: Option<Found>,
-    /// The parts that were good enough in any survey.
+    /// The parts that passed `is_good` in any survey.
     good: BTreeMap<(u32, PartId), Part>,
-    /// Those that were found with their full redundancy.
+    /// The parts found at full redundancy in any survey.
     full: BTreeSet<PartId>,
 }
 

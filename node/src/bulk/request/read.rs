@@ -26,11 +26,11 @@ use crate::bulk::request::location_cache::Places;
 use crate::bulk::task::{Progress, Task, Turn};
 use crate::engine::Verdict;
 
-/// The same cells of the fragments of one piece.
+/// A cell-aligned byte range, which is the same in every fragment of one piece.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Cells {
     piece: u32,
-    /// In bytes of the fragment.
+    /// Byte offsets within a fragment.
     from: u32,
     to: u32,
 }
@@ -74,7 +74,7 @@ pub(crate) struct ReadRange {
     range: GetRange,
     phase: Phase,
     gathered: BTreeMap<Cells, Gathering>,
-    /// What each open question asks for.
+    /// The cells and fragment index of each open request.
     asked: BTreeMap<u32, (Cells, u8)>,
     next: u32,
     deadline_ns: u64,
@@ -89,7 +89,7 @@ pub(crate) struct ReadRange {
     /// The part's fragment locations in the last two surveys, newest first.
     findings: [Option<BTreeSet<(u8, NodeId)>>; 2],
     refused: Vec<(NodeId, Refusal)>,
-    /// Fragments that their holders failed to read since the last search.
+    /// Fragments that their holders failed to read since the last survey.
     unreadable: BTreeSet<(u8, NodeId)>,
 }
 
@@ -394,7 +394,7 @@ impl Task for ReadRange {
                     .any(|value| value.large.is_some() && value.dot.actor == upload);
                 let is_everybody_here = turn.reaches_all();
                 match holds {
-                    // It was replaced, or this majority has not heard of it yet.
+                    // The value was replaced, or this majority has not received it yet.
                     false => return turn.judge_now(self.key.clone(), self.range.upload),
                     true if self.findings[0] != self.findings[1] => return self.find(turn),
                     true if is_everybody_here && !self.lacks_replies => RequestError::Damaged,
@@ -405,12 +405,12 @@ impl Task for ReadRange {
                     true => self.unavailable(turn),
                 }
             }
-            // The client asked for fragments. How many owners answered this node's own read would mislead it.
+            // Report fragment counts. The quorum counts of this internal read would mislead the client.
             Response::Error { error: RequestError::Unavailable { .. } } => self.unavailable(turn),
             Response::Error { error } => error,
             _ => RequestError::Damaged,
         };
-        // If no fragment is left, no holder would notice the loss.
+        // Report the loss explicitly: if no fragment is left, no holder would notice it.
         if error == RequestError::Damaged {
             turn.doubt(self.upload(), Some(&self.key));
         }

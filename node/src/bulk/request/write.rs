@@ -81,7 +81,7 @@ impl Share {
         }
     }
 
-    /// Leaves out the silent holders: after half the deadline if the others are enough, else just before it.
+    /// Stops waiting for silent holders: after half the deadline if the others are enough, otherwise just before the deadline.
     fn give_up(&mut self, turn: &mut Turn<'_>) {
         if turn.now.mono_ns < self.last_ns && !self.is_safe(&self.took) {
             *turn.alarm_ns = self.last_ns;
@@ -178,7 +178,7 @@ impl SealAll {
             return Progress::Waiting;
         }
         let (share, upload) = (&self.share, self.share.upload);
-        // All pieces have the hash that they came with, so holders can differ only where a piece was sent twice with other bytes.
+        // Holders store the hash sent with each piece, so they disagree only if a piece was sent twice with different bytes.
         let Some((hash, held)) = self.contents.iter().find(|(_, held)| share.is_safe(held)) else {
             return share.fail(turn, self.contents.values().map(BTreeSet::len).max().unwrap_or(0));
         };

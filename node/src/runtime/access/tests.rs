@@ -59,7 +59,7 @@ fn bucket(name: &str) -> BucketName {
     name.parse().unwrap()
 }
 
-/// One request of every kind, about this bucket where it is about one.
+/// Sample requests of many kinds. Those that take a bucket use `name`.
 fn requests(name: &str) -> Vec<Request> {
     let (bucket, key) = (bucket(name), Key::new("k").unwrap());
     let options = RequestOptions::new(OperationId(1));
@@ -124,7 +124,7 @@ fn requests(name: &str) -> Vec<Request> {
     ]
 }
 
-/// The tags of what a token with these grants may ask about bucket `shop`.
+/// The tags of the requests that these grants allow on bucket `shop`.
 fn allowed(grants: &[&str]) -> Vec<u32> {
     let tokens = known(&[made(&terms(1, grants, None), 1, 1)]);
     let caller = admit(&tokens, &token(1), NOW_MS).unwrap();
@@ -135,7 +135,7 @@ fn allowed(grants: &[&str]) -> Vec<u32> {
 
 #[test]
 fn every_right_allows_its_requests_and_no_others() {
-    // Listing buckets, topology and status are for every token.
+    // Any token may list buckets and read the topology and the status.
     let with = |tags: &[u32]| [tags, &[33, 20, 21]].concat();
     assert_eq!(allowed(&["shop:read"]), with(&[11, 13, 28, 29, 15, 32]));
     assert_eq!(allowed(&["shop:write"]), with(&[10, 12, 14, 24, 32]));
@@ -176,7 +176,7 @@ fn only_the_exact_secret_authenticates() {
         let forged = AccessToken::new(TokenId(1), secret);
         assert_eq!(admit(&tokens, &forged, NOW_MS), Err(AccessRefusal::Wrong), "bit {bit}");
     }
-    // What nodes store is no token either, nor is another token's secret under this id.
+    // The stored digest does not work as a secret, nor does the right secret under another id.
     let stored = AccessToken::new(TokenId(1), token(1).digest().0);
     let borrowed = AccessToken::new(TokenId(2), [1; 32]);
     for wrong in [stored, borrowed, token(2)] {
@@ -214,7 +214,7 @@ fn an_expired_token_is_refused_in_the_greeting_and_at_the_next_request() {
 fn nothing_undoes_a_revocation_in_whatever_order_it_comes() {
     let body = codec::encode(&Revocation { revoked_at_ms: NOW_MS });
     let terms = terms(1, &["*:read"], None);
-    // The token is written again, with the highest version there can be; the revocation has the lowest.
+    // The token is rewritten with a very high version, while the revocation has the lowest.
     let facts = [made(&terms, 1, 5), revoked(1, 1, body), made(&terms, 1, 1 << 48)];
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let tokens = known(&order.map(|index| facts[index].clone()));
@@ -224,7 +224,7 @@ fn nothing_undoes_a_revocation_in_whatever_order_it_comes() {
         let reason = AccessRefusal::Revoked;
         assert_eq!(refused, Err(RequestError::Unauthenticated { reason }));
     }
-    // A revocation that cannot be read is one.
+    // An unreadable revocation still applies.
     let tokens = known(&[facts[0].clone(), revoked(1, 1, "damaged")]);
     assert_eq!(admit(&tokens, &token(1), NOW_MS), Err(AccessRefusal::Revoked));
     // A token with unreadable terms is refused.

@@ -121,7 +121,7 @@ fn below_its_peak_nothing_is_refused_and_the_bound_stays() {
     assert_eq!(limit, MAX_REQUESTS);
 }
 
-/// Answers that take 300 ms however many there are, 4,000 a second.
+/// 4,000 requests per second, each of which takes 300 ms regardless of load.
 #[test]
 fn answers_that_are_slow_without_a_queue_are_left_alone() {
     const TAKES_US: u64 = 300_000;

@@ -19,7 +19,7 @@ use crate::runtime::storage::workers::{Lane, WorkerReport};
 pub(crate) type Numbered<T> = (u64, T);
 
 pub(crate) struct Lanes {
-    /// Writing, sealing and removing: all such jobs of a part go to the same one.
+    /// All write, seal and remove jobs of one part go to the same writer.
     writers: Vec<Lane<Numbered<FragmentJob>>>,
     readers: Vec<Lane<Numbered<FragmentJob>>>,
     next_reader: usize,
@@ -84,7 +84,7 @@ impl Lanes {
         part as usize % self.writers.len()
     }
 
-    /// Lets each writer remove what it may have open.
+    /// Sends each removal to the part's writer, which may have the file open.
     fn remove(&mut self, number: u64, names: Vec<FragmentName>) {
         let mut shares = vec![Vec::new(); self.writers.len()];
         for name in names {

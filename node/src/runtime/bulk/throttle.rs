@@ -27,7 +27,7 @@ impl SmallRequests {
     }
 }
 
-/// The small requests since some moment.
+/// Measures elapsed time and counts the small requests in it.
 pub(crate) struct Span {
     small: SmallRequests,
     begun: Instant,

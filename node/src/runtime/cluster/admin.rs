@@ -49,13 +49,13 @@ impl Cluster {
             Request::TokenList(_) => Ok(self.tokens()),
             Request::TokenCreate(create) => return self.create_token(client, request_id, create),
             Request::TokenRevoke(revoke) => return self.revoke_token(client, request_id, revoke),
-            // The driver gives requests for data to the engine.
+            // Not reached for data requests, which the driver passes to the engine.
             _ => Err(RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest }),
         };
         self.reply(client, request_id, answer.unwrap_or_else(|error| Response::Error { error }));
     }
 
-    /// All buckets that the caller may know of.
+    /// All buckets that are visible to the caller.
     fn buckets(&self, caller: Caller) -> Response {
         let bucket = |(name, settings): (&BucketName, &BucketSettings)| Bucket {
             name: name.clone(),
@@ -164,7 +164,7 @@ impl Cluster {
         member.map_or_else(String::new, |member| member.name.clone())
     }
 
-    /// How many partitions have all their owners, and how many a quorum of them.
+    /// Counts the partitions that have an owner down, and those without a majority of owners up.
     pub(crate) fn partitions(&self, is_up: impl Fn(NodeId) -> bool) -> PartitionCounts {
         let layout = self.view.layout();
         let mut told = PartitionCounts::default();
@@ -231,7 +231,6 @@ impl Cluster {
     }
 }
 
-/// The lines that set something.
 fn without_comments(settings: &str) -> String {
     let lines = settings.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.fold(String::new(), |text, line| text + line + "\n")
@@ -391,7 +390,7 @@ impl Cluster {
         self.reply_when_saved(client, request_id, Response::Tokens(Tokens { tokens }));
     }
 
-    /// Whether a token can be made, and is not there already.
+    /// Validates a new token. Creating an identical token again succeeds, and returns `IsNew(false)`.
     fn check_token(&self, id: TokenId, terms: &TokenTerms) -> Result<IsNew, RequestError> {
         let invalid = |argument| RequestError::InvalidArgument { argument };
         let (size, limit) = (terms.grants.len() as u64, limits::TOKEN_GRANTS as u64);

@@ -17,10 +17,10 @@ use crate::runtime::cluster::{Cluster, ClusterOutput};
 use crate::runtime::limits::{ADD_CLASS_WITHIN_MS, BUCKETS_AWAITING_CLASS};
 use crate::runtime::listener::ClientNumber;
 
-/// A client and its number for a request.
+/// A client and its request id.
 type Asker = (ClientNumber, u64);
 
-/// Buckets that are made once the layout has their class, by the number of the question to the engine.
+/// Bucket creations that wait for their class to be added to the layout, by the number of the request to the engine.
 pub(super) type AwaitingClass = BTreeMap<u64, (Asker, Bucket)>;
 
 impl Cluster {
@@ -33,7 +33,7 @@ impl Cluster {
         }
     }
 
-    /// Changes what can be changed of a bucket.
+    /// Changes a bucket's settings. Its class and merge rule are fixed.
     pub(super) fn set_bucket(&mut self, asker: Asker, bucket: Bucket) {
         match self.check_set(bucket) {
             Ok(bucket) => self.write_bucket(asker, bucket),
@@ -62,7 +62,7 @@ impl Cluster {
         if self.awaiting_class.len() >= BUCKETS_AWAITING_CLASS {
             return self.refuse(asker, RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         }
-        // The engine answers each question once, so a number is free again when it has.
+        // The engine answers each request exactly once, so the number of an answered request can be reused.
         let number = self.awaiting_class.last_key_value().map_or(0, |(last, _)| last + 1);
         tracing::info!(bucket = %bucket.name, n, "adding a replication factor to the layout");
         let bucket = Bucket { name: bucket.name.detached(), ..bucket };
@@ -89,7 +89,7 @@ impl Cluster {
         self.reply(client, request_id, Response::Error { error });
     }
 
-    /// Gives the bucket's number of copies.
+    /// Validates a new bucket and returns its replication factor.
     fn check_create(&self, bucket: &Bucket) -> Result<u8, RequestError> {
         if self.view.buckets.contains_key(&bucket.name) {
             return Err(RequestError::BucketExists);
@@ -114,7 +114,7 @@ impl Cluster {
     }
 }
 
-/// Gives the number of copies. Quorums are checked against that, and not against the members: the cluster may grow.
+/// Returns the replication factor. Quorums are validated against it and not against the member count, because the cluster may grow.
 fn check_settings(settings: &BucketSettings) -> Result<u8, RequestError> {
     let invalid = |argument| RequestError::InvalidArgument { argument };
     let n = settings.n().ok_or(invalid(ArgumentKind::Class))?;

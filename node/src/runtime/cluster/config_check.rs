@@ -22,10 +22,10 @@ pub(super) struct ConfigCheck {
     /// Layout 1 was derived at this start, and no majority has confirmed it. It is not saved before the node serves, so that wrong settings
     /// can be corrected.
     is_new: bool,
-    /// Until when peers are waited for, from the first tick on.
+    /// When to stop waiting for peers. Set by the first tick.
     until_ns: Option<u64>,
     has_waited: bool,
-    /// The latest epoch that a peer has stamped a message with.
+    /// The highest epoch seen in a peer's message.
     latest: u64,
     serves: bool,
 }
@@ -57,7 +57,7 @@ impl ConfigCheck {
         self.peers.values().any(|agrees| *agrees)
     }
 
-    /// When the wait is over, while it lasts.
+    /// The end of the wait for peers, or `None` if the node is not waiting.
     pub(super) fn deadline_ns(&self) -> Option<u64> {
         self.until_ns.filter(|_| !self.has_waited && !self.serves)
     }
@@ -87,7 +87,7 @@ impl ConfigCheck {
 }
 
 impl Cluster {
-    /// Whether a peer's settings have made another layout 1.
+    /// Whether a peer's settings give a different layout 1.
     pub(crate) fn has_config_mismatch(&self, peer: NodeId) -> bool {
         self.config_check.peers.get(&peer) == Some(&false)
     }
@@ -97,7 +97,7 @@ impl Cluster {
         self.config_check.latest = self.config_check.latest.max(epoch);
     }
 
-    /// Notes what a message shows of its sender's layout 1.
+    /// Records whether the sender has the same layout 1, if the message reveals that.
     pub(super) fn judge(&mut self, peer: NodeId, message: &FactsMessage) {
         let (set, key) = (self.facts.set(), current_layout_key());
         let agrees = match message {
@@ -135,7 +135,7 @@ impl Cluster {
         // The epoch file is lost, and layout 1 is known to be outdated.
         let is_behind = self.marks.has_changed && self.view.epoch.number == 0 && members.len() > 1;
         let has_majority = 2 * with > members.len();
-        // Nobody can have joined a cluster of `kv dev` before its first start.
+        // A sole initial member waits for nodes that may have joined, except under `kv dev`, where none can join before the first start.
         let has_all = with == members.len() && (with > 1 || self.config.listen.dev_plaintext);
         let is_confirmed = if *is_new { has_all } else { has_majority };
         let may_serve = match has_waited {
@@ -148,7 +148,7 @@ impl Cluster {
         self.config_check.is_new &= !(has_majority && self.config_check.serves);
     }
 
-    /// Start accepting clients.
+    /// Starts accepting clients.
     pub(super) fn serve(&mut self) {
         self.config_check.serves = true;
         self.outputs.push_back(ClusterOutput::Serves);

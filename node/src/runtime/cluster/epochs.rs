@@ -48,7 +48,7 @@ impl Cluster {
         self.outputs.push_back(ClusterOutput::View(self.view.clone()));
     }
 
-    /// The nodes that clients are told of, ascending by id: the members, and those that are lost while the layout names them.
+    /// The nodes listed to clients, sorted by id: the members, plus removed nodes that are still in the layout.
     pub(super) fn listed(&self) -> impl Iterator<Item = &MemberView> {
         let named = self.view.gone.iter().filter(|it| self.view.layout().member(it.id).is_some());
         let mut listed: Vec<&MemberView> = self.view.members.iter().chain(named).collect();

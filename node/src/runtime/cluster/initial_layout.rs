@@ -26,10 +26,10 @@ const DEFAULT_BUCKET: &str = "default";
 const FIRST: u64 = 1;
 const LATER: u64 = 2;
 
-/// The settings do not fit this node.
+/// The initial layout could not be derived from the settings.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DeriveError {
-    /// The members do not make a layout.
+    /// No layout can be planned for these members.
     #[error(transparent)]
     Layout(#[from] LayoutError),
     /// The data is stored under a different layout than the settings describe.
@@ -42,7 +42,7 @@ pub(crate) enum DeriveError {
 pub(crate) struct Marks {
     /// An epoch file has been written.
     pub(crate) has_kept: bool,
-    /// It has held an epoch above 0.
+    /// The epoch file has held an epoch above 0.
     pub(crate) has_changed: bool,
 }
 
@@ -54,12 +54,12 @@ impl Marks {
         }
     }
 
-    /// After an epoch was kept.
+    /// The marks after `kept` was written to the epoch file.
     pub(crate) fn with(self, kept: &Epoch) -> Marks {
         Marks { has_kept: true, has_changed: self.has_changed || kept.number > 0 }
     }
 
-    /// The facts file.
+    /// Encodes the facts file with these marks.
     pub(super) fn file(self, facts: &FactSet, first: LayoutName) -> Vec<u8> {
         if self == Marks::default() {
             return encode_file(facts);

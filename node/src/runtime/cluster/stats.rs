@@ -11,7 +11,7 @@ use crate::runtime::admission::AdmissionStats;
 use crate::runtime::metrics::{LargeValues, Meters, ProcessUse};
 use crate::runtime::storage::disk_space::Measured;
 
-/// What the open connections to a peer have carried.
+/// Traffic counters of the open connections to a peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) pending_bytes: usize,
@@ -28,7 +28,7 @@ pub(crate) struct PeerState {
     pub(crate) node: NodeId,
     /// Believed up by the engine.
     pub(crate) up: bool,
-    /// Membership says it is alive.
+    /// The failure detector considers it alive.
     pub(crate) alive: bool,
     /// This node held records when the peer last came up.
     pub(crate) may_lack: bool,
@@ -55,11 +55,11 @@ pub(crate) struct Detection {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PartitionCounts {
     pub(crate) all: u32,
-    /// With an owner down.
+    /// Partitions with at least one owner down.
     pub(crate) degraded: u32,
-    /// Among them, those with fewer owners up than a majority.
+    /// Partitions without a majority of their owners up.
     pub(crate) below_quorum: u32,
-    /// Those that are below quorum in the default class.
+    /// Partitions below quorum in the default class.
     pub(crate) unserved: u32,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct Snapshot {
     pub(crate) peers: Vec<PeerState>,
     pub(crate) engine: EngineStats,
     pub(crate) store: ShardStats,
-    /// The disks under log and index.
+    /// Space on the disks of the log and the index.
     pub(crate) disks: Measured,
     /// Hints by target owner, ascending by id.
     pub(crate) hinted: Vec<TargetHints>,
@@ -79,10 +79,10 @@ pub(crate) struct Snapshot {
     pub(crate) set_aside: Rc<[String]>,
     /// Background work.
     pub(crate) tasks: Vec<TaskFigures>,
-    /// Its steps since the start, by kind.
+    /// Steps of background work since startup, by kind.
     pub(crate) steps: Vec<(TaskKind, u64)>,
     pub(crate) process: ProcessUse,
-    /// What the runtime counts, shared with it.
+    /// The runtime's live counters.
     pub(crate) meters: Rc<Meters>,
     pub(crate) admission: AdmissionStats,
     /// Client connections.
@@ -99,7 +99,7 @@ impl Snapshot {
         node == self.node.node || self.peers.iter().any(|peer| peer.node == node && peer.up)
     }
 
-    /// The state of its large values.
+    /// The state of this node's large values.
     pub(crate) fn large(&self) -> LargeValues {
         self.meters.fragments.get(self.disks.mean_fragment_bytes)
     }
@@ -110,7 +110,7 @@ impl Snapshot {
         hinted.map_or((0, 0), |hinted| (hinted.keys as u64, hinted.oldest_ms))
     }
 
-    /// Node 1 of four, alone with three peers that are up.
+    /// Node 1 of four, with all three peers up.
     #[cfg(test)]
     pub(crate) fn sample() -> Snapshot {
         let peer = |node| PeerState {

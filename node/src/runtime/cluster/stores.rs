@@ -13,7 +13,7 @@ use kvorum_ring::NodeId;
 
 use crate::runtime::cluster::Cluster;
 
-/// Bytes of a store's number.
+/// Length of a store id.
 const NUMBER_BYTES: usize = 16;
 
 /// A node's stores, as recorded in its own metadata entries.
@@ -22,7 +22,7 @@ struct Stores<'a> {
     facts: Vec<&'a Fact>,
 }
 
-/// The store that a fact of this node is about.
+/// The store id in an entry's key, or `None` if the entry belongs to another node.
 fn number(me: NodeId, fact: &Fact) -> Option<u128> {
     let number = fact.key.name.strip_prefix(&me.to_bytes())?;
     number.try_into().ok().map(u128::from_be_bytes)
@@ -34,7 +34,7 @@ fn has_recovered(fact: &Fact, other: u128) -> bool {
     numbers.iter().any(|number| u128::from_be_bytes(*number) == other)
 }
 
-/// The store of each node that has had only one.
+/// The store id of each node whose store has never been replaced.
 pub(super) fn only(facts: &FactSet) -> BTreeMap<NodeId, u128> {
     let mut stores = BTreeMap::new();
     for fact in facts.of_kind(FactKind::STORE) {
@@ -47,7 +47,7 @@ pub(super) fn only(facts: &FactSet) -> BTreeMap<NodeId, u128> {
 }
 
 impl Stores<'_> {
-    /// Stores that held what `mine` may lack.
+    /// This node's other stores whose records the store `mine` has not recovered.
     fn missed_by(&self, mine: u128) -> BTreeSet<u128> {
         let own = self.facts.iter().find(|fact| number(self.me, fact) == Some(mine));
         let others = self.facts.iter().filter_map(|fact| Some((number(self.me, fact)?, fact)));
@@ -62,7 +62,7 @@ impl Stores<'_> {
 }
 
 impl Cluster {
-    /// Stores of this node that held what the one in use may lack.
+    /// This node's other stores whose records the store `mine` has not recovered.
     pub(crate) fn missed_stores(&self, mine: u128) -> BTreeSet<u128> {
         let facts = self.facts.set().of_kind(FactKind::STORE).collect();
         Stores { me: self.me, facts }.missed_by(mine)
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(missed(&facts, 2), [1]);
         facts[1] = fact(2, 5, &[1]);
         assert_eq!(missed(&facts, 2), []);
-        // The old one is put back: it missed what came since.
+        // The old store is restored, and lacks the writes made since.
         assert_eq!(missed(&facts, 1), [2]);
         facts[0] = fact(1, 9, &[2]);
         assert_eq!((missed(&facts, 1), missed(&facts, 2)), (vec![], vec![1]));

@@ -20,7 +20,7 @@ use crate::runtime::peers::Answer;
 
 const CLIENT: ClientNumber = ClientNumber(1);
 
-/// Where a node has moved to.
+/// The new address of a node that has moved.
 const MOVED: &str = "10.9.9.9:1";
 
 fn config(me: u128) -> Config {
@@ -57,7 +57,7 @@ fn cluster(me: u128, saved: FactSet) -> Cluster {
     cluster
 }
 
-/// Answers the saves that are asked for until none is; gives the last file.
+/// Completes all requested saves, and returns the last file.
 fn save(cluster: &mut Cluster) -> Option<Vec<u8>> {
     let mut last = None;
     while let Some(output) = cluster.poll_output() {
@@ -79,7 +79,7 @@ fn named(name: &str) -> BucketName {
     name.parse().unwrap()
 }
 
-/// Asks, answers all saves, and gives the answer.
+/// Sends a request, completes all saves, and returns the response.
 fn ask(cluster: &mut Cluster, request: Request) -> Response {
     cluster.request((CLIENT, Caller::Operator), 9, request, &snapshot(&[2, 3, 4]));
     loop {
@@ -145,7 +145,7 @@ fn a_new_bucket_is_answered_only_when_it_is_on_disk() {
     }
     cluster.saved();
     assert!(matches!(cluster.poll_output(), Some(ClusterOutput::Reply { .. })));
-    // The file alone is enough to know the bucket again.
+    // The bucket survives a restart from the file alone.
     let restarted = self::cluster(1, decode_file(&file.unwrap()).unwrap());
     assert_eq!(restarted.view().buckets[&named("photos")].w, Some(3));
 }
@@ -166,7 +166,7 @@ fn corrected_settings_take_effect_and_a_node_is_right_about_its_own_addresses() 
     assert!(restarted.view().members[..2].iter().all(|member| member.peer_addr == MOVED));
     assert!(restarted.view().buckets.contains_key(&named("kept")));
 
-    // Another node wrote a different entry for node 1, which overwrites it with a newer one.
+    // Node 3 has written a stale entry for node 1. Node 1 overwrites it with a newer one.
     let mut other = Facts::new(NodeId(3), FactSet::default());
     let stale =
         MemberFact::decode(one.facts.set().body(&FactKey::member(NodeId(1))).unwrap()).unwrap();
@@ -192,7 +192,7 @@ fn connect(one: &mut Cluster, two: &mut Cluster) {
     two.peer_down(first);
 }
 
-/// Whether there was anything to carry.
+/// Delivers the pending outputs of `from`, and returns whether there were any.
 fn carry(from: &mut Cluster, to: &mut Cluster) -> bool {
     let mut any = false;
     while let Some(output) = from.poll_output() {
@@ -210,24 +210,24 @@ fn carry(from: &mut Cluster, to: &mut Cluster) -> bool {
 fn a_node_that_has_moved_is_believed_wherever_its_new_address_sorts_and_whatever_others_settings_say()
  {
     let address = |cluster: &Cluster| cluster.view().members[0].peer_addr.clone();
-    // Where the others' settings still look for it: 127.0.0.1:7010.
+    // These sort before and after the old address in the other nodes' settings, 127.0.0.1:7010.
     for moved_to in ["10.0.0.1:1", "[::1]:1", "zebra.example:1"] {
         let mut moved = config(1);
         moved.cluster.members[0].addresses.peers = moved_to.to_owned();
         let file = save(&mut with_keys(&config(1), FactSet::default())).unwrap();
-        // With its directory, and with a new one.
+        // Once with its saved metadata, and once without.
         for saved in [decode_file(&file).unwrap(), FactSet::default()] {
             let (mut one, mut two) = (with_keys(&moved, saved), cluster(2, FactSet::default()));
             connect(&mut one, &mut two);
             assert_eq!([address(&one), address(&two)], [moved_to, moved_to]);
 
-            // It stays known when the other one starts again, and when a third hears it from that one.
+            // The new address survives a restart of node 2, and spreads from there to node 3.
             let mut two = with_keys(&config(2), two.facts.set().clone());
             let mut three = cluster(3, FactSet::default());
             connect(&mut three, &mut two);
             assert_eq!([address(&two), address(&three)], [moved_to, moved_to]);
 
-            // And back again.
+            // Node 1 moves back.
             let mut one = with_keys(&config(1), one.facts.set().clone());
             connect(&mut two, &mut one);
             assert_eq!([address(&one), address(&two)], ["127.0.0.1:7010", "127.0.0.1:7010"]);
@@ -262,7 +262,7 @@ fn keys() -> ContextKeys {
     ContextKeys { current: [7; 32], previous: None }
 }
 
-/// As a first start begins: not serving.
+/// A node at its first start, before it serves.
 fn starting(config: &Config) -> Cluster {
     Cluster::resume(config, Default::default(), keys(), None).unwrap()
 }
@@ -283,7 +283,7 @@ fn an_initial_member_with_other_settings_gossips_nothing_saves_nothing_and_stops
         let outputs: Vec<_> = std::iter::from_fn(|| wrong.poll_output()).collect();
         assert_eq!(outputs.iter().any(|it| matches!(it, ClusterOutput::Outvoted)), me == 3);
         assert!(!wrong.config_check.serves() && wrong.saved == 0 && wrong.saving.is_none());
-        // With the right settings it is taken up.
+        // With the right settings, node 4 is accepted.
         connect(&mut right, &mut starting(&config(4)));
         assert!(!right.has_config_mismatch(NodeId(4)));
     }
@@ -329,7 +329,7 @@ fn an_epoch_counts_as_kept_when_the_facts_file_tells_of_it_and_no_peer_is_told()
         assert_eq!(Marks::of(&saved), Marks { has_kept: true, has_changed });
         assert_eq!(with_keys(&config(1), saved).facts.set().digest(), digest);
     }
-    // Without that epoch it does not go back to layout 1.
+    // A node that has lost its epoch file must not serve under layout 1.
     let saved = decode_file(&one.file()).unwrap();
     let marks = Marks::of(&saved);
     let mut forgetful = Cluster::resume(&config(1), (saved, marks), keys(), None).unwrap();
@@ -360,7 +360,7 @@ fn an_invited_node_joins_under_a_free_name_when_all_members_know_epochs() {
     let old = |name: &str| Answer::OldMember { name: name.to_owned() };
     assert_eq!(one.welcome(&guest), old("n2"));
     (2..=4).for_each(|peer| connect(&mut one, &mut cluster(peer, FactSet::default())));
-    // It has gone back.
+    // Node 3 was downgraded.
     one.greeted(NodeId(3), Features::NONE);
     assert_eq!(one.welcome(&guest), old("n3"));
     one.greeted(NodeId(3), Features::KNOWN);

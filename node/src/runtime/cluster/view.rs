@@ -11,7 +11,7 @@ use crate::engine::{ClusterView, MemberView};
 use crate::epoch::Epoch;
 use crate::runtime::cluster::stores;
 
-/// This node as it describes itself. Only a node itself says which features it knows.
+/// This node's member entry. Unlike an entry that a peer derives, it lists the supported features.
 pub(crate) fn own_member(config: &Config) -> MemberFact {
     let mut member = member_fact(config.me());
     member.features = Features::KNOWN;

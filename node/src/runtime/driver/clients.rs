@@ -75,7 +75,7 @@ pub(crate) struct Clients {
     /// Unfinished data requests of disconnected clients, bounded by admission control.
     left_behind: BTreeMap<ClientNumber, ByRequest<Arrival>>,
     meters: Rc<Meters>,
-    /// Filled only at log level `debug`, because a span costs more than many requests do.
+    /// Filled only at log level `debug`, because a span often costs more than its request.
     spans: BTreeMap<(ClientNumber, u64), Span>,
     answered: u64,
 }
@@ -185,7 +185,7 @@ impl Clients {
         self.connected.len()
     }
 
-    /// Where the answers of all clients go.
+    /// The send buffers of all connected clients.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Rc<Outgoing>> {
         self.connected.values().map(|connected| &connected.outgoing)
     }

@@ -16,7 +16,7 @@ pub(crate) enum Event {
     Peer(PeerEvent),
     Client(ClientEvent),
     Worker(WorkerReport),
-    /// The thread of large values.
+    /// A report from the bulk thread.
     Bulk(BulkReport),
     /// The admin port requests a snapshot.
     Question(Question),
@@ -38,7 +38,7 @@ pub(crate) struct Inbox {
     pub(crate) questions: mpsc::Receiver<Question>,
     pub(crate) saved: mpsc::Receiver<io::Result<()>>,
     pub(crate) kept: mpsc::Receiver<io::Result<()>>,
-    /// Becomes true once.
+    /// Set to true once, to request a shutdown.
     pub(crate) stop: watch::Receiver<bool>,
 }
 

@@ -46,7 +46,7 @@ impl Driver {
         }
     }
 
-    /// Dials a node from now on, or lets it know where this one is.
+    /// Starts the tasks that dial a node or announce this node to it, unless they are running.
     pub(super) fn start_dialling(&mut self, node: NodeId) {
         let Parts { me, dialler, seed, .. } = &self.parts;
         if node != *me && self.dialled.insert(node) {

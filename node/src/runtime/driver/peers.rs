@@ -23,7 +23,7 @@ struct Peer {
     heavy_until_ns: u64,
 }
 
-/// What a change means for the engine.
+/// A change of a peer's state, to be reported to the engine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Change {
     Up,
@@ -36,8 +36,8 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// A connection is open. If the peer was killed and has restarted, the bulk connection to its old process is closed: until its idle
-    /// timeout, everything sent on it would be lost.
+    /// Registers an open connection. If the peer has restarted, closes the bulk connection to its old process, which would otherwise lose
+    /// all messages until its idle timeout.
     pub(crate) fn connected(&mut self, node: NodeId, purpose: Purpose, link: Link) {
         let links = &mut self.peers.entry(node).or_default().links;
         if let (Purpose::Requests, Some(bulk)) = (purpose, links.get(&Purpose::Bulk))
@@ -61,14 +61,14 @@ impl Peers {
         bulk.or_else(|| peer.links.get(&Purpose::Requests))
     }
 
-    /// Called when the bulk connection is lost: whether the engine may be waiting for a heavy message or its answer that was lost with it.
+    /// Call when the bulk connection is lost. Returns whether the engine may be waiting for the reply to a heavy message, and resets that.
     pub(crate) fn take_heavy_wait(&mut self, now: Now, node: NodeId) -> bool {
         let peer = self.peers.get_mut(&node).filter(|peer| peer.up);
         peer.is_some_and(|peer| now.mono_ns < std::mem::take(&mut peer.heavy_until_ns))
     }
 
-    /// A connection is lost; false when it has been replaced before and nothing changes. The bulk connection has a long idle timeout, so it
-    /// is closed with the connection for requests to the same process.
+    /// Removes a lost connection. Returns false if it had already been replaced. Losing the requests connection also closes the bulk
+    /// connection to the same process, because that has a long idle timeout.
     pub(crate) fn disconnected(&mut self, node: NodeId, purpose: Purpose, id: LinkId) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let is_current = peer.links.get(&purpose).is_some_and(|link| link.id == id);
@@ -82,13 +82,13 @@ impl Peers {
         is_current
     }
 
-    /// Membership says that a peer is alive, or is not.
+    /// Records the failure detector's verdict on a peer.
     pub(crate) fn set_alive(&mut self, node: NodeId, alive: bool) {
         self.peers.entry(node).or_default().alive = alive;
     }
 
-    /// What the engine has to be told about a peer, if anything: it is up while its requests connection is open *and*
-    /// membership says that it is alive, if it `belongs` to the cluster at all.
+    /// Recomputes whether a peer is up, and returns any change. A peer is up if it `belongs` to the cluster, its requests connection is
+    /// open, and the failure detector considers it alive.
     pub(crate) fn change(&mut self, node: NodeId, belongs: bool) -> Option<Change> {
         let peer = self.peers.get_mut(&node)?;
         let up = belongs && peer.alive && peer.links.contains_key(&Purpose::Requests);
@@ -104,7 +104,7 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.up)
     }
 
-    /// A peer that has come up may lack what this node holds.
+    /// Records whether this node held records when the peer came up. If so, the peer may lack some of them.
     pub(crate) fn note_may_lack(&mut self, node: NodeId, may_lack: bool) {
         self.peers.entry(node).or_default().may_lack = may_lack;
     }

@@ -72,7 +72,7 @@ impl Driver {
     }
 }
 
-/// Fills in how far the store's own work is, in bytes.
+/// Adds the progress of the store's scrub, compaction and index rebuild, in bytes.
 pub(super) fn with_upkeep(
     mut tasks: Vec<TaskFigures>,
     upkeep: Upkeep,

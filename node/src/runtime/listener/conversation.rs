@@ -57,16 +57,16 @@ pub(crate) enum ConversationError {
     /// The connection limit of the node, or of this source, is reached.
     #[error("too many client connections")]
     NoPlace,
-    /// What came first was no greeting, or one of another protocol.
+    /// The first frame was not a greeting, or had no supported protocol version.
     #[error("the greeting was refused")]
     Greeting,
     /// Authentication failed.
     #[error("authentication failed: {0}")]
     NotLetIn(AccessRefusal),
-    /// A frame too long, or one without a request id to answer to.
+    /// A frame is too long or truncated, or its request id is missing or in use.
     #[error("a frame cannot be decoded")]
     Frame,
-    /// A frame began and did not arrive.
+    /// A partly received frame timed out.
     #[error("a frame did not arrive within {0:?}", limits::FRAME_WITHIN)]
     SlowFrame,
     /// The node stops, or the client does not read.
@@ -382,7 +382,7 @@ fn not_understood(error: DecodeError) -> RequestError {
 const ROOM_BYTES_MIN: usize = 4 << 10;
 const ROOM_BYTES_MAX: usize = 64 << 10;
 
-/// A buffer is replaced when less than 1/N of it is free.
+/// A buffer is replaced when its free space falls below `room_bytes` divided by this.
 const ENOUGH: usize = 16;
 
 /// Bytes of the length in front of a frame.
@@ -397,10 +397,10 @@ pub(super) enum Arrived {
         frame: Bytes,
         /// The memory reserved for a large frame.
         room: Option<Taken>,
-        /// When its last bytes were read, in monotonic nanoseconds. It may have waited here since.
+        /// When its last bytes were read, in monotonic nanoseconds. It may have been buffered since then.
         arrived_ns: u64,
     },
-    /// A large frame for which there was no room. The request id is missing when no answer can help.
+    /// A large frame was discarded for lack of memory. Holds its request id, if that could be decoded.
     NoRoom(Option<u64>),
     /// The end of the stream, between two frames.
     End,
@@ -411,16 +411,16 @@ pub(super) struct Intake<R> {
     reader: R,
     clock: Clock,
     decoder: FrameDecoder,
-    /// When something was read last, in monotonic nanoseconds.
+    /// Time of the last read, in monotonic nanoseconds.
     read_ns: u64,
     account: Option<Rc<Account>>,
     /// Size of the next read buffer.
     room_bytes: usize,
-    /// For the large frame that is arriving.
+    /// The memory reserved for the large frame being received.
     room: Option<Taken>,
-    /// Bytes still to be thrown away.
+    /// Remaining bytes of a refused frame, to be discarded.
     skipped: usize,
-    /// When the frame that is arriving must be there.
+    /// Deadline for the rest of a partly received frame.
     deadline: Option<Instant>,
 }
 
@@ -441,7 +441,7 @@ impl<R: AsyncRead + Unpin> Intake<R> {
         }
     }
 
-    /// Counts large frames there from now on.
+    /// Lifts the greeting's size limit, and charges large frames to `account` from now on.
     pub(super) fn account_to(&mut self, account: Rc<Account>) {
         self.decoder.set_limit(CLIENT_FRAME_BYTES);
         self.account = Some(account);
@@ -490,7 +490,7 @@ impl<R: AsyncRead + Unpin> Intake<R> {
         Ok(frame.map(|frame| Arrived::Frame { frame, room: self.room.take(), arrived_ns }))
     }
 
-    /// Begins to throw a large frame away, once its request id is there.
+    /// Starts discarding a large frame, once its request id has arrived.
     fn refuse(&mut self, length: usize) -> Option<Arrived> {
         let buffer = self.decoder.buffer();
         let head = buffer.get(LENGTH_BYTES..LENGTH_BYTES + HEAD_BYTES)?;
@@ -499,13 +499,13 @@ impl<R: AsyncRead + Unpin> Intake<R> {
         Some(Arrived::NoRoom(request_id))
     }
 
-    /// Reads some bytes and says how many; none at the end of the stream.
+    /// Reads into the buffer. Returns the byte count, which is 0 at the end of the stream.
     async fn fill(&mut self) -> Result<usize, ConversationError> {
         let is_between_frames = self.decoder.is_between_frames() && self.skipped == 0;
         let counted = self.room.as_ref().map(|_| self.decoder.missing());
         let buffer = self.decoder.buffer();
         if let Some(missing) = counted {
-            // A large frame would be copied each time that the buffer grows.
+            // Reserve the whole frame at once, or it would be copied each time the buffer grows.
             buffer.reserve(missing);
         } else if buffer.capacity() - buffer.len() < self.room_bytes / ENOUGH {
             buffer.reserve(self.room_bytes);
@@ -525,7 +525,7 @@ impl<R: AsyncRead + Unpin> Intake<R> {
     }
 }
 
-/// The length of the frame that begins a buffer.
+/// The length prefix at the start of the buffer.
 fn announced(buffer: &BytesMut) -> Option<usize> {
     buffer.first_chunk::<LENGTH_BYTES>().map(|length| u32::from_be_bytes(*length) as usize)
 }
@@ -545,11 +545,11 @@ pub(crate) struct Account {
     active: Cell<usize>,
     /// Large requests in flight, by request id.
     large: RefCell<BTreeMap<u64, Taken>>,
-    /// For the answers that wait to be written.
+    /// The memory reserved for queued replies.
     owed: RefCell<Option<Taken>>,
 }
 
-/// The client has used the id of a request for another one before the answer.
+/// The client has reused the id of a large request that is still in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct IdInUse;
 
@@ -563,12 +563,12 @@ impl Account {
         Account { source, features, requests, unread, active, large, owed }
     }
 
-    /// Whether the client can be told of large values.
+    /// Whether the client supports large values.
     pub(crate) fn knows_large_values(&self) -> bool {
         self.features.contains(Features::LARGE_VALUES)
     }
 
-    /// Room for a large request; `None` when there is none now.
+    /// Reserves memory for a large request. `None` if the quota is used up.
     pub(super) fn room_for(&self, bytes: usize) -> Option<Taken> {
         self.requests.take(self.source, bytes)
     }
@@ -586,7 +586,7 @@ impl Account {
         earlier.map_or(Ok(()), |_| Err(IdInUse))
     }
 
-    /// A request that had begun has been answered.
+    /// Releases the slot and memory of an answered request.
     pub(crate) fn answered(&self, request_id: u64) {
         self.active.set(self.active.get().saturating_sub(1));
         let mut large = self.large.borrow_mut();

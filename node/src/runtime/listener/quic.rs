@@ -21,10 +21,10 @@ use crate::runtime::peers::verified_chain;
 use crate::runtime::tls::Current;
 use crate::runtime::tls::rejections::{PortKind, Who};
 
-/// The code of a close by which a client is refused. Pinned.
+/// The close code of client connections. It is part of the protocol and must not change.
 const REFUSED: VarInt = VarInt::from_u32(1);
 
-/// Accepts clients for as long as the task runs. An endpoint ends by itself with the first error of its socket.
+/// The accept loop for QUIC clients. The endpoint closes on the first socket error, which is reported to the driver.
 pub(crate) async fn accept_quic(endpoint: Endpoint, current: Current, port: Rc<ClientPort>) {
     while let Some((incoming, slot)) = port.handshakes.accept_quic(&endpoint).await {
         spawn_local(serve(incoming, slot, current.clone(), port.clone()));

@@ -167,7 +167,7 @@ impl ClientPort {
         self.access.borrow().admit(shown, token, now_ms)
     }
 
-    /// The tenant that a client belongs to, who counts for all of its connections.
+    /// A client's tenant, whose limits apply across all its connections.
     pub(super) fn tenant(&self, caller: Caller, source: Source) -> Rc<Tenant> {
         let limits = self.access.borrow().limits(caller);
         self.admission.tenant(TenantId::of(caller, source), limits, self.clock.now().mono_ns)
@@ -201,14 +201,14 @@ impl ClientPort {
     }
 }
 
-/// The receiving half of a client's connection.
+/// The reading half of a client's connection, which fails once the client's certificate is revoked.
 pub(super) struct Revocable<R> {
     reader: R,
     revoked: Pin<Box<dyn Future<Output = ()>>>,
 }
 
 impl<R> Revocable<R> {
-    /// Reads for a client that has shown these certificates, or none, in the handshake.
+    /// `shown` is the certificate chain from the handshake, and may be empty.
     pub(super) fn new(
         reader: R,
         current: &Current,

@@ -24,15 +24,15 @@ use crate::runtime::net::transport;
 use crate::runtime::tls::Current;
 use crate::runtime::tls::rejections::{PortKind, Who};
 
-/// After a failed accept (no file descriptor left, usually), so that the loop does not spin.
+/// Pause after a failed accept, usually for lack of file descriptors, so that the loop does not spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How TCP connections are secured.
 #[derive(Clone)]
 pub(crate) enum TcpSecurity {
-    /// TLS, where clients may show a certificate.
+    /// TLS with an optional client certificate.
     Tls(Current),
-    /// Not at all. The settings allow it on 127.0.0.1 only; the accept loop checks the other end as well.
+    /// No TLS. The settings allow this only on 127.0.0.1, and `serve` also checks the client's address.
     Plaintext,
 }
 

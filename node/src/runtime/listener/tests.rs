@@ -38,17 +38,17 @@ use crate::runtime::net::quota::Source;
 
 const ME: NodeId = NodeId(1);
 
-/// Clients for whom there is room; half of them may come from one source.
+/// The connection limit, of which one source may use half.
 const PLACES: usize = 2;
 
-/// Bytes on their way in each direction between a client and its conversation.
+/// The pipe's capacity in each direction.
 const PIPE_BYTES: usize = 16 << 10;
 
 fn run(test: impl Future<Output = ()>) {
     run_with(Builder::new_current_thread().enable_all(), test);
 }
 
-/// With a clock that jumps to the next deadline whenever everybody waits.
+/// Runs with a paused clock, which jumps to the next deadline whenever all tasks are idle.
 fn run_without_waiting(test: impl Future<Output = ()>) {
     run_with(Builder::new_current_thread().enable_all().start_paused(true), test);
 }
@@ -183,7 +183,7 @@ fn snapshot(meters: &Meters) -> String {
     snapshot.finish()
 }
 
-/// Whether so many requests have ended like this.
+/// Whether `kvorum_requests_total` equals `count` for this operation and result.
 fn result_counted(meters: &Meters, operation: &str, result: &str, count: u64) -> bool {
     let name = "kvorum_requests_total";
     let line = format!("{name}{{operation=\"{operation}\",result=\"{result}\"}} {count}");
@@ -388,7 +388,7 @@ fn every_request_of_a_burst_is_answered_and_refusals_come_first() {
             assert_eq!(read_message::<Response>(frame).unwrap(), refused);
             assert!(answers.outgoing.pending() < limits::UNREAD_FREE_BYTES + 100);
         }
-        // For retries, the outcome of the earlier attempt is unknown.
+        // Only half count as overloaded. The others are retries, whose earlier attempt has an unknown outcome.
         assert!(result_counted(&meters, "put", "overloaded", (ASKED - LET_IN) / 2));
         for expected in 0..LET_IN {
             let Some(ClientEvent::Request { request_id, ticket: Some(_), .. }) =
@@ -427,7 +427,7 @@ fn a_client_that_ignores_its_refusals_is_paused_and_then_disconnected() {
         let mut refusal = Vec::new();
         let error = RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS };
         write_message(&mut refusal, CLIENT_FRAME_BYTES, 1, &Response::Error { error }).unwrap();
-        // What waits, what is being written, and what is in the pipe.
+        // The queued refusals, the batch being written, and the pipe's content.
         let most = (2 * limits::UNREAD_FREE_BYTES + PIPE_BYTES) / refusal.len() + 3;
         let counted = |refused| result_counted(&client.meters, "put", "overloaded", refused as u64);
         let refused = (0..=most).find(|refused| counted(*refused));
@@ -559,7 +559,7 @@ fn a_large_request_without_room_is_overloaded_at_once_and_small_ones_continue() 
     run(async {
         let (mut client, answers) = Client::greeted().await;
         let mut room = Vec::new();
-        // The share of one source.
+        // Use up this source's share of the quota.
         while let Some(taken) = answers.account.room_for(8 << 20) {
             room.push(taken);
         }
@@ -580,7 +580,7 @@ fn a_large_request_without_room_is_overloaded_at_once_and_small_ones_continue() 
         let asked = client.events.recv().await;
         assert!(matches!(asked, Some(ClientEvent::Request { request_id: 2, .. })));
 
-        // With room it is let in, and gives it back with its answer.
+        // With free quota, a large request is admitted, and its reply releases the reservation.
         room.pop();
         for request_id in 3..5 {
             client.say(request_id, &put(6 << 20)).await;

@@ -9,14 +9,11 @@ use crate::runtime::metrics::histogram::{BOUNDS, Histogram};
 /// The media type of the text.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// What a family counts.
+/// The Prometheus type of a metric family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// Only grows while the process lives.
     Counter,
-    /// As it is now.
     Gauge,
-    /// Durations in buckets.
     Histogram,
 }
 
@@ -41,7 +38,7 @@ pub(crate) struct Exposition {
 }
 
 impl Exposition {
-    /// Begins a family: all its samples follow at once.
+    /// Starts a metric family. Its samples must be written before the next family starts.
     pub(crate) fn family(&mut self, name: &'static str, kind: Kind, help: &str) {
         self.family = name;
         self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {}\n", kind.name()));
@@ -59,12 +56,12 @@ impl Exposition {
         self.sample(&[], value);
     }
 
-    /// One sample of the family begun last.
+    /// Writes one sample of the current family.
     pub(crate) fn sample(&mut self, labels: &[Label<'_>], value: impl Into<f64>) {
         self.line("", labels, value.into());
     }
 
-    /// The samples of one histogram of the family begun last.
+    /// Writes one histogram of the current family.
     pub(crate) fn histogram(&mut self, labels: &[Label<'_>], histogram: &Histogram) {
         let mut sum = 0;
         for (bucket, count) in histogram.counts().into_iter().enumerate() {

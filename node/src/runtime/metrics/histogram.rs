@@ -1,8 +1,7 @@
 //! Durations counted in buckets: cheap enough for every request, fine enough for a percentile.
 //!
-//! The bounds grow by the square root of two from 16 µs to 16 s, so a percentile read off them is at most that factor too
-//! high, and usually a fifth of that. Counting is one search in a table of 41 and two additions; there is no lock, because the
-//! store's threads count here, too.
+//! The bounds grow by a factor of √2 from 16 µs to 16 s, so a percentile is overestimated by at most that factor, and usually by much less.
+//! Recording takes one binary search of 41 bounds and two additions. The counters are atomic, because the store's threads record too.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,7 +14,7 @@ const fn bounds() -> [u64; 41] {
     let mut position = 0;
     while position < bounds.len() {
         let octave = 16_000 << (position / 2);
-        // 1.414 is near enough: what matters is that everybody uses the same bounds.
+        // 1.414 is close enough to √2. It only matters that all nodes use the same bounds.
         bounds[position] = if position % 2 == 0 { octave } else { octave / 1_000 * 1_414 };
         position += 1;
     }

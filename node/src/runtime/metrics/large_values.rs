@@ -17,7 +17,7 @@ pub(crate) struct FragmentCounts(Mutex<Logged>);
 #[derive(Default)]
 struct Logged {
     latest: Option<LargeValues>,
-    /// While values are at risk: when that is to be logged, in monotonic nanoseconds.
+    /// When to warn about values at risk, in monotonic nanoseconds. `None` if there are none.
     due_ns: Option<u64>,
     has_warned: bool,
 }
@@ -28,12 +28,12 @@ pub(crate) struct LargeValues {
     pub(crate) status: LargeValueStatus,
     /// As [`Bulk::is_ready`].
     pub(crate) is_ready: bool,
-    /// Fragments that were found damaged or gone since the start.
+    /// The number of fragments found corrupt or missing since startup.
     damaged: u64,
 }
 
 impl FragmentCounts {
-    /// Takes what the thread of large values knows.
+    /// Stores the bulk machine's current status, and logs any change.
     pub(crate) fn set(&self, bulk: &Bulk, now: Now) {
         let (status, is_ready, damaged) =
             (bulk.status(), bulk.is_ready(), bulk.damaged_fragments());
@@ -75,7 +75,7 @@ impl FragmentCounts {
         latest
     }
 
-    /// Those of a node that is ready and holds nothing.
+    /// The counts of a ready node without fragments.
     #[cfg(test)]
     pub(crate) fn ready() -> FragmentCounts {
         let latest =

@@ -1,7 +1,7 @@
 //! Renders all metrics of a node.
 //!
-//! The order matches `docs/reference/metrics.md`: process, certificates, requests, engine, store, hints, background work, disk, peers, circuit
-//! breakers, clocks.
+//! The order matches `docs/reference/metrics.md`: process, certificates, requests, engine, store, hints, background work, disk, peers,
+//! circuit breakers, clocks.
 
 use kvorum_store::ShardStats;
 
@@ -133,7 +133,7 @@ fn exchanges(out: &mut Exposition, engine: &EngineStats) {
     counter("kvorum_repair_given_total", help, number(engine.ordered_given));
 }
 
-/// How much room the disks have. What the system does not tell is left out.
+/// Disk space metrics. A disk that could not be measured is omitted.
 fn room(out: &mut Exposition, snapshot: &Snapshot) {
     let help = "1 while this node refuses client writes for lack of disk space.";
     let refuses = snapshot.store.refuses_clients;
@@ -406,7 +406,7 @@ mod tests {
     use super::expose;
     use crate::runtime::cluster::Snapshot;
 
-    /// The families of a text, by name and kind.
+    /// The names of the metric families in a text.
     fn families(text: &str) -> BTreeSet<&str> {
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         types.filter_map(|line| line.split(' ').next()).collect()

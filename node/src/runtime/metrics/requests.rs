@@ -21,7 +21,7 @@ pub(crate) enum Operation {
     BatchGet,
     /// An operation on a counter, set, map or register.
     Update,
-    /// Topology, status, diagnosis, buckets: everything that is not about keys.
+    /// All other requests: topology, status, diagnosis and buckets, but also transfers of parts.
     Admin,
 }
 
@@ -97,9 +97,9 @@ fn add(cell: &Cell<u64>, more: u64) {
     cell.set(cell.get() + more);
 }
 
-/// The writes' row of the tables about quorums.
+/// Index of writes in `outcomes`, `owners` and `fallbacks`.
 const WRITES: usize = 0;
-/// The reads' row.
+/// Index of reads in the same arrays.
 const READS: usize = 1;
 
 impl RequestCounts {
@@ -149,7 +149,7 @@ impl RequestCounts {
         }
     }
 
-    /// Writes the families. A series that nothing was counted in is left out.
+    /// Writes the request metrics. Request counts and latency histograms are omitted while they are empty.
     pub(crate) fn expose(&self, out: &mut Exposition) {
         let help = "Client requests answered, by operation and result.";
         out.family("kvorum_requests_total", Kind::Counter, help);

@@ -143,7 +143,7 @@ impl HandshakeSlot {
     /// Waits for a step of the handshake.
     ///
     /// # Errors
-    /// [`Late`] once the time for the whole handshake is over, or when others have pushed this one out.
+    /// [`Late`] if the whole handshake has timed out, or was evicted.
     pub(crate) async fn until<T>(&mut self, step: impl Future<Output = T>) -> Result<T, Late> {
         tokio::select! {
             biased;

@@ -32,13 +32,13 @@ impl OpenFiles {
         files
     }
 
-    /// How many clients there is room for.
+    /// The client connection limit that this many files allow.
     pub(crate) fn places(self) -> usize {
         let room = self.limit.saturating_sub(limits::OTHER_FILES).max(CLIENTS_MIN);
         usize::try_from(room).unwrap_or(usize::MAX).min(limits::CLIENTS)
     }
 
-    /// What to do when that is fewer than there should be.
+    /// A warning for the operator, if the file limit lowers the client connection limit.
     pub(crate) fn advice(self) -> Option<String> {
         let wanted = limits::OTHER_FILES + limits::CLIENTS as u64;
         let (limit, places, all) = (self.limit, self.places(), limits::CLIENTS);

@@ -17,7 +17,7 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct Outgoing {
     pending: RefCell<Vec<u8>>,
     limit: usize,
-    /// Bytes of the batch before.
+    /// Size of the previous batch.
     usual: Cell<usize>,
     dropped: Cell<u64>,
     closed: Cell<bool>,
@@ -105,14 +105,14 @@ impl Outgoing {
         self.wake_waiter.notify_one();
     }
 
-    /// Waits, after [`Outgoing::close`], until the writer task has finished. For one waiter.
+    /// Waits, after [`Outgoing::close`], until the writer task has finished. Supports one waiter.
     pub(crate) async fn finished(&self) {
         while !self.written.get() {
             self.wake_waiter.notified().await;
         }
     }
 
-    /// Frames that were not taken since the connection began.
+    /// The number of frames that `push` has refused.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped.get()
     }

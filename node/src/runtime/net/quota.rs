@@ -15,7 +15,7 @@ pub(crate) struct Quota {
     by_source: RefCell<BTreeMap<Source, usize>>,
 }
 
-/// A part of a quota.
+/// A reservation from a quota, released on drop.
 pub(crate) struct Taken {
     quota: Rc<Quota>,
     source: Source,
@@ -23,13 +23,13 @@ pub(crate) struct Taken {
 }
 
 impl Quota {
-    /// `limit` of something, half of it for one source.
+    /// A quota of `limit` units, of which one source may use half.
     pub(crate) fn new(limit: usize) -> Rc<Quota> {
         let (taken, by_source) = Default::default();
         Rc::new(Quota { limit, limit_per_source: limit.div_ceil(2), taken, by_source })
     }
 
-    /// Takes `amount`; `None` when there is not so much left, or not for this source.
+    /// Reserves `amount`. `None` if that would exceed the total limit or the source's share.
     pub(crate) fn take(self: &Rc<Quota>, source: Source, amount: usize) -> Option<Taken> {
         let taken = self.taken.get() + amount;
         let mut by_source = self.by_source.borrow_mut();

@@ -17,14 +17,14 @@ use tokio::net::TcpListener;
 use crate::runtime::error::{Listener, RunError};
 use crate::runtime::limits;
 
-/// The largest packet between nodes. Each connection probes how much of it its path carries: with jumbo frames a large value costs a third
-/// less processor time. Ten packets are handed to the system at once and must stay below 64 KiB together, or the connection stalls.
+/// Upper bound for path MTU discovery between nodes. With jumbo frames, a large value costs a third less CPU time. Ten packets are passed
+/// to the kernel at once and must total less than 64 KiB, or the connection stalls.
 const PEER_PACKET_BYTES: u16 = 6_500;
 
 /// TCP connections that the kernel keeps until they are accepted.
 const BACKLOG: i32 = 1_024;
 
-/// The profile of connections between nodes: a local network, few long-lived streams, small messages.
+/// Transport settings for peer connections: a local network, few long-lived streams, small messages.
 pub(crate) fn peer_transport() -> Arc<TransportConfig> {
     between_nodes(limits::IDLE_TIMEOUT)
 }
@@ -36,7 +36,7 @@ pub(crate) fn bulk_transport() -> Arc<TransportConfig> {
 
 fn between_nodes(idle: Duration) -> Arc<TransportConfig> {
     let mut transport = TransportConfig::default();
-    // The first retransmission after tens of milliseconds, not after a second.
+    // Makes the first retransmission happen after tens of milliseconds instead of a second.
     transport.initial_rtt(Duration::from_millis(10));
     transport.max_idle_timeout(Some(idle_timeout(idle)));
     transport.keep_alive_interval(Some(limits::KEEP_ALIVE));
@@ -56,7 +56,7 @@ fn between_nodes(idle: Duration) -> Arc<TransportConfig> {
     Arc::new(transport)
 }
 
-/// The profile of clients' connections: one stream each, the network may be any.
+/// Transport settings for client connections: one stream each, over any kind of network.
 pub(crate) fn client_transport() -> Arc<TransportConfig> {
     let mut transport = TransportConfig::default();
     transport.max_idle_timeout(Some(quinn::IdleTimeout::from(VarInt::from_u32(30_000))));
@@ -75,7 +75,7 @@ fn idle_timeout(idle: Duration) -> quinn::IdleTimeout {
     quinn::IdleTimeout::from(VarInt::from_u32(millis))
 }
 
-/// QUIC's side of a TLS configuration for accepting.
+/// Builds a QUIC server configuration from a TLS one.
 ///
 /// # Errors
 /// [`NoInitialCipherSuite`] without TLS 1.3, which [`crate::identity`] always enables.
@@ -90,7 +90,7 @@ pub(crate) fn server(
     Ok(config)
 }
 
-/// QUIC's side of a TLS configuration for dialling.
+/// Builds a QUIC client configuration from a TLS one.
 ///
 /// # Errors
 /// As for [`server`].
@@ -136,7 +136,7 @@ pub(crate) fn tcp_listener(
     socket.map_err(|error| RunError::listen(listener, address, error))
 }
 
-/// Whether packets of an endpoint can go to an address.
+/// Whether the endpoint's address family allows it to send to `address`.
 pub(crate) fn reaches(endpoint: &Endpoint, address: SocketAddr) -> bool {
     address.is_ipv4() || endpoint.local_addr().is_ok_and(|local| local.is_ipv6())
 }
@@ -153,7 +153,7 @@ fn bind(
     let bind = |address: SocketAddr| {
         let socket = open(address)?;
         if address.is_ipv6() && address.ip().is_unspecified() {
-            // Where that is not possible, IPv6 alone has to do.
+            // Without dual-stack support, the socket serves only IPv6.
             let _ = socket.set_only_v6(false);
         }
         socket.set_nonblocking(true)?;
@@ -179,7 +179,7 @@ fn without_ipv6(address: SocketAddr, error: &io::Error) -> Option<SocketAddr> {
 
 fn tcp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    // Connections of an earlier process that linger do not keep the port.
+    // Allows binding while connections of the previous process are in TIME_WAIT.
     socket.set_reuse_address(true)?;
     Ok(socket)
 }
@@ -188,7 +188,7 @@ fn udp_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     socket.set_recv_buffer_size(limits::SOCKET_BUFFER_BYTES)?;
     socket.set_send_buffer_size(limits::SOCKET_BUFFER_BYTES)?;
-    // The kernel grants what its own limits allow and says nothing; QUIC then loses packets under load.
+    // The kernel silently caps the buffer sizes, and QUIC then loses packets under load.
     let (receive, send) = (socket.recv_buffer_size()?, socket.send_buffer_size()?);
     if receive.min(send) < limits::SOCKET_BUFFER_BYTES {
         let wanted = limits::SOCKET_BUFFER_BYTES;
@@ -226,7 +226,7 @@ mod tests {
             let (_, seen) = listener.accept().await.unwrap();
             assert_eq!(unmapped(seen), client.local_addr().unwrap());
         }
-        // The other family's part of the port is taken with it.
+        // The dual-stack socket also occupies the IPv4 port.
         let quic = endpoint(Listener::Peers, address("[::]:0"), None).unwrap();
         let port = quic.local_addr().unwrap().port();
         assert!(UdpSocket::bind(("127.0.0.1", port)).is_err());

@@ -27,7 +27,7 @@ use crate::runtime::peers::link::{Members, PeerEvent, Purpose};
 use crate::runtime::tls::Current;
 use crate::runtime::tls::rejections::{PortKind, Rejections, Who};
 
-/// What the accepting tasks of a node share.
+/// State shared by the tasks that accept peers.
 pub(crate) struct Acceptor {
     pub(crate) me: NodeId,
     pub(crate) cluster: String,
@@ -45,7 +45,7 @@ pub(crate) struct Acceptor {
     pub(crate) bulk: BulkHandle,
 }
 
-/// The connections that peers have made, and which process each belongs to.
+/// The inbound peer connections, each with the id of the process that dialled it.
 #[derive(Default)]
 pub(crate) struct Accepted(RefCell<BTreeMap<(NodeId, Purpose), (u64, Connection)>>);
 
@@ -56,7 +56,7 @@ impl Accepted {
     }
 }
 
-/// Accepts peers for as long as the task runs. An endpoint ends by itself with the first error of its socket.
+/// The accept loop of the peer port. The endpoint closes on the first socket error, which is reported to the driver.
 pub(crate) async fn accept(endpoint: Endpoint, acceptor: Rc<Acceptor>) {
     while let Some((incoming, slot)) = acceptor.handshakes.accept_quic(&endpoint).await {
         spawn_local(serve(acceptor.clone(), incoming, slot));
@@ -84,7 +84,7 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut slot: HandshakeSl
         {
             return;
         }
-        // It never finished, or speaks something else: a scanner, usually.
+        // The handshake was abandoned or used another protocol. This is usually a port scanner.
         Ok(Err(error)) => {
             return tracing::info!(%address, %error, "a connection to the peers' port failed");
         }
@@ -113,7 +113,7 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut slot: HandshakeSl
                 CloseCode::WrongDirection => {
                     tracing::debug!(%address, "a peer announced its address; this node will dial it");
                 }
-                // It had tried several addresses, or has waited long enough.
+                // The peer connected at another of this node's addresses first, or timed out.
                 CloseCode::Protocol if connection.close_reason().is_some() => {
                     tracing::debug!(%address, "a peer disconnected before its greeting");
                 }
@@ -127,7 +127,7 @@ async fn serve(acceptor: Rc<Acceptor>, incoming: Incoming, mut slot: HandshakeSl
 }
 
 impl Acceptor {
-    /// Nodes dial from the port at which they listen.
+    /// Looks up the member at a source address. That works because nodes dial from their listening port.
     fn who(&self, address: SocketAddr) -> Who {
         let text = address.to_string();
         let members = self.members.borrow();

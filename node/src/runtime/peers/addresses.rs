@@ -23,10 +23,10 @@ use crate::runtime::limits;
 use crate::runtime::net::transport::unmapped;
 use crate::runtime::peers::link::Members;
 
-/// The addresses that a `host:port` stands for, once they are known.
+/// A pending DNS lookup.
 pub(crate) type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>>>;
 
-/// Looks a `host:port` up.
+/// Resolves a `host:port`.
 pub(crate) type Lookup = Rc<dyn Fn(String) -> Found>;
 
 /// The system's resolver. It can block a pool thread indefinitely, so shutdown must not wait for it.
@@ -38,7 +38,7 @@ pub(crate) fn system_lookup() -> Lookup {
 
 pub(crate) struct AddressBook {
     members: watch::Receiver<Members>,
-    /// As this node's settings have them.
+    /// The members' addresses from this node's settings.
     settings: Members,
     /// The addresses from which peers announced themselves.
     seen: RefCell<BTreeMap<NodeId, SocketAddr>>,
@@ -70,7 +70,7 @@ impl AddressBook {
         self.gone.borrow().contains(&peer)
     }
 
-    /// A peer was dialled and has answered.
+    /// Records a successful outbound connection.
     pub(crate) fn found(&self, peer: NodeId, connection: Connection) {
         self.found.borrow_mut().insert(peer, connection);
     }
@@ -82,7 +82,7 @@ impl AddressBook {
         found.get(&peer).is_some_and(|found| found.close_reason().is_none() && is_elsewhere(found))
     }
 
-    /// A peer has shown itself at an address.
+    /// Records the address from which a peer announced itself.
     pub(crate) fn saw(&self, peer: NodeId, address: SocketAddr) {
         self.seen.borrow_mut().insert(peer, address);
     }

@@ -32,7 +32,7 @@ use crate::runtime::peers::link::{PeerEvent, Purpose};
 use crate::runtime::tls::Current;
 use crate::runtime::tls::rejections::{PortKind, Rejections, Who};
 
-/// What all dialling tasks of a node share.
+/// State shared by the tasks that dial peers.
 pub(crate) struct Dialler {
     pub(crate) me: NodeId,
     pub(crate) endpoint: Endpoint,
@@ -50,9 +50,9 @@ pub(crate) struct Dialler {
 
 /// How one attempt ended.
 enum Attempt {
-    /// The connection was up and is lost.
+    /// The connection was established, and has since closed.
     Carried,
-    /// There was no connection.
+    /// The connection or its greeting failed.
     Failed,
     /// The peer says that another process has this node's id.
     Duplicate,
@@ -63,7 +63,7 @@ enum Attempt {
 struct ToldDuplicate(Option<Instant>);
 
 impl ToldDuplicate {
-    /// Whether that is so for longer than it takes to notice that an earlier process is gone.
+    /// Records an attempt. Returns whether the refusals have lasted too long to be caused by this node's dead previous process.
     fn for_long(&mut self, is_duplicate: bool) -> bool {
         self.0 = is_duplicate.then(|| self.0.unwrap_or_else(Instant::now));
         self.0.is_some_and(|since| since.elapsed() >= limits::DUPLICATE_FOR)
@@ -91,7 +91,7 @@ impl Dialler {
             if !self.accepted.has(peer)
                 && let Some((connection, _)) = self.connect(peer, Purpose::Requests).await
             {
-                // The other side closes it when it has seen who came.
+                // The peer closes the connection once it has identified this node.
                 let closed = timeout(limits::GREETING_WITHIN, connection.closed()).await;
                 is_duplicate =
                     closed.is_ok_and(|reason| CloseCode::Duplicate.is_reason_of(&reason));
@@ -109,7 +109,7 @@ impl Dialler {
         !self.events.is_closed() && !self.address_book.is_gone(peer)
     }
 
-    /// Tells the driver when a peer has refused this node as one that is gone.
+    /// Tells the driver if the peer closed the connection because this node was removed.
     async fn report_if_removed(&self, peer: NodeId, connection: &Connection) {
         if connection.close_reason().is_some_and(|reason| CloseCode::Gone.is_reason_of(&reason)) {
             let _ = self.events.send(PeerEvent::Gone { by: peer }).await;
@@ -131,7 +131,7 @@ impl Dialler {
         }
     }
 
-    /// A connection to a peer, at the first of all its addresses where it answers.
+    /// Tries all of a peer's addresses, and returns the first connection that succeeds.
     async fn connect(
         self: &Rc<Dialler>,
         peer: NodeId,
@@ -209,7 +209,7 @@ impl Dialler {
                 carry(greeted, security, self.clock, events, self.bulk.clone()).await;
                 Attempt::Carried
             }
-            // Refused after this side of the handshake had ended.
+            // The peer rejected the certificate after this side had completed its handshake.
             Ok(Err(_))
                 if connection.close_reason().is_some_and(|reason| {
                     self.rejections.in_quic(PortKind::Dialled, who, &reason)
@@ -254,14 +254,14 @@ impl Dialler {
     }
 }
 
-/// Every stream begins with a hello: it makes the stream known to the other side.
+/// Opens a stream and sends the greeting. QUIC reveals a stream to the peer only with its first data.
 async fn open(connection: &Connection, hello: &PeerHello) -> Result<Duplex, CloseCode> {
     let (mut send, receive) = connection.open_bi().await.map_err(|_| CloseCode::Protocol)?;
     hello.send(&mut send).await?;
     Ok(Duplex { send, receive })
 }
 
-/// A greeting that failed: by the other side's close, if there is one, or by ours.
+/// Classifies a failed greeting by the peer's close code. If the peer has not closed the connection, closes it with `code`.
 fn refused(peer: NodeId, purpose: Purpose, connection: &Connection, code: CloseCode) -> Attempt {
     match connection.close_reason() {
         Some(reason) if CloseCode::Duplicate.is_reason_of(&reason) => Attempt::Duplicate,
@@ -278,8 +278,8 @@ fn refused(peer: NodeId, purpose: Purpose, connection: &Connection, code: CloseC
     }
 }
 
-/// Doubles from [`limits::RECONNECT_MIN`] to [`limits::RECONNECT_MAX`]; each wait is drawn from its upper half, so that
-/// nodes that lost each other at once do not return at once.
+/// Exponential backoff from [`limits::RECONNECT_MIN`] to [`limits::RECONNECT_MAX`]. Each wait is 50 to 100 % of the current ceiling, so
+/// that nodes that were disconnected together do not reconnect together.
 pub(crate) struct Backoff {
     ceiling: Duration,
     jitter: StdRng,
@@ -296,7 +296,7 @@ impl Backoff {
         wait
     }
 
-    /// A connection worked: begin again with short waits.
+    /// Call after a successful connection.
     pub(crate) fn reset(&mut self) {
         self.ceiling = limits::RECONNECT_MIN;
     }

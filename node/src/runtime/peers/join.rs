@@ -26,7 +26,7 @@ use crate::runtime::peers::addresses::{first_of, system_lookup};
 use crate::runtime::peers::link::{CloseCode, PeerEvent, marked_connection_id};
 use crate::runtime::tls::Current;
 
-/// Marks the first packets of such a connection. A release that does not know it refuses the node as no member.
+/// Prefix of a join connection's initial id. Older releases ignore it, and refuse the node as a non-member.
 const JOIN_MARK: [u8; 8] = *b"kv join\0";
 
 kvorum_protocol::wire_struct! {
@@ -42,9 +42,9 @@ kvorum_protocol::wire_struct! {
 kvorum_protocol::wire_struct! {
     /// What a node needs to start as a member. Secret.
     pub(crate) struct Welcome {
-        /// As in their file.
+        /// The content of the context keys file.
         pub(crate) context_keys: String,
-        /// As in their file.
+        /// The content of the facts file.
         pub(crate) facts: Bytes,
         /// The member's current epoch.
         pub(crate) epoch: Arc<Epoch>,
@@ -52,7 +52,7 @@ kvorum_protocol::wire_struct! {
 }
 
 kvorum_protocol::wire_enum! {
-    /// What the member answers.
+    /// A member's reply to a join request.
     pub(crate) enum Answer {
         /// The node is a member.
         1 = Welcome {
@@ -65,13 +65,13 @@ kvorum_protocol::wire_enum! {
         3 = NameTaken,
         /// A member has not announced support for epochs.
         4 = OldMember {
-            /// The node's name.
+            /// The member's name.
             name: String,
         },
     }
 }
 
-/// Whether a connection that begins is an invited node's.
+/// Whether an incoming connection carries a join request.
 pub(super) fn is_join_request(incoming: &Incoming) -> bool {
     incoming.orig_dst_cid().starts_with(&JOIN_MARK)
 }
@@ -119,14 +119,14 @@ struct Joiner {
     endpoint: Endpoint,
     security: Current,
     join_request: JoinRequest,
-    /// What went wrong last with each member, by its name.
+    /// The last error for each member, by name.
     troubles: RefCell<BTreeMap<String, String>>,
 }
 
-/// Asks the members that the settings name until one of them decides, for [`limits::JOIN_WITHIN`].
+/// Asks the members listed in the settings until one accepts or refuses, for up to [`limits::JOIN_WITHIN`].
 ///
 /// # Errors
-/// [`RunError::Join`], or [`RunError::Gone`] for a node that has been a member.
+/// [`RunError::Join`], or [`RunError::Gone`] if this node was removed from the cluster.
 pub(crate) async fn ask_to_join(
     config: &Config,
     member: MemberFact,
@@ -153,7 +153,7 @@ pub(crate) async fn ask_to_join(
     Err(JoinError::Unanswered { troubles }.into())
 }
 
-/// What a member has decided; `None` when it has not.
+/// A member's acceptance or refusal; `None` if it gave neither.
 type Decided = Option<Result<Welcome, RunError>>;
 
 impl Joiner {

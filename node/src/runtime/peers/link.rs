@@ -81,7 +81,6 @@ pub(crate) struct BulkLink {
 /// ordinary random id.
 const BULK_MARK: [u8; 8] = *b"kv bulk\0";
 
-/// The connection id of such packets.
 pub(crate) fn bulk_connection_id() -> ConnectionId {
     marked_connection_id(BULK_MARK)
 }
@@ -94,7 +93,7 @@ pub(crate) fn marked_connection_id(mark: [u8; 8]) -> ConnectionId {
     ConnectionId::new(&bytes)
 }
 
-/// Whether a connection that begins is for large values.
+/// Whether an incoming connection is a bulk connection.
 pub(crate) fn is_bulk(incoming: &Incoming) -> bool {
     incoming.orig_dst_cid().starts_with(&BULK_MARK)
 }
@@ -157,7 +156,7 @@ pub(crate) async fn carry(
         Purpose::Membership => stream(main, Channel::Silent),
         Purpose::Bulk => {
             let link = BulkLink { peer, id, connection: connection.clone(), main };
-            // A thread that is gone has reported its death.
+            // This fails only if the bulk thread has died, which it reports itself.
             let _ = bulk.links.send(link).await;
             open_heavy_streams(peer, &connection, (clock, events.clone()))
         }
@@ -219,7 +218,7 @@ async fn write(mut stream: SendStream, outgoing: Rc<Outgoing>) {
         }
     }
     if stream.finish().is_ok() {
-        // It ends with the connection at the latest.
+        // This cannot hang: it also completes when the connection closes.
         let _ = stream.stopped().await;
     }
     outgoing.finish();
@@ -240,17 +239,17 @@ pub(crate) async fn read(
                 let missing = decoder.missing();
                 let buffer = decoder.buffer();
                 if buffer.capacity() - buffer.len() < chunk.bytes.len() {
-                    // A large frame would be copied each time that the buffer grows.
+                    // Reserve the whole frame at once, or it would be copied each time the buffer grows.
                     buffer.reserve(READ_BYTES.max(missing).max(chunk.bytes.len()));
                 }
                 buffer.extend_from_slice(&chunk.bytes);
             }
-            // The peer stops. It closes the connection when its other streams have arrived, too.
+            // The peer is shutting down, and will close the connection once its other streams are delivered.
             Ok(None) => {
                 let _ = timeout(limits::GREETING_WITHIN, connection.closed()).await;
                 return CloseCode::Protocol.close(&connection);
             }
-            // To close it again would hide why it was lost.
+            // Closing the connection again would overwrite its close reason.
             Err(ReadError::ConnectionLost(_)) => return,
             Err(_) => return CloseCode::Protocol.close(&connection),
         }
@@ -282,7 +281,7 @@ async fn read_datagrams(peer: NodeId, connection: Connection, events: mpsc::Send
 }
 
 kvorum_protocol::wire_enum! {
-    /// What a connection is for. Numbers are pinned: they stand in the greeting.
+    /// The purpose of a connection. The numbers are sent in the greeting and must not change.
     #[derive(Copy, PartialOrd, Ord)]
     pub(crate) enum Purpose {
         /// Gossip datagrams for failure detection.
@@ -301,14 +300,14 @@ impl Purpose {
 /// The members of the cluster, and the `host:port` at which each is dialled.
 pub(crate) type Members = BTreeMap<NodeId, String>;
 
-/// One life of a connection. Numbers are not reused within a process.
+/// Identifies one connection. Ids are not reused within a process.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct LinkId(pub(crate) u64);
 
 /// Which stream a frame came on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Channel {
-    /// The engine's: the first stream of the requests connection, and those for heavy messages.
+    /// Engine messages: the first stream of the requests connection, and the bulk connection's streams for heavy messages.
     Requests,
     /// Cluster metadata, on the requests connection.
     Facts,
@@ -326,7 +325,7 @@ pub(crate) struct Link {
     pub(crate) features: Features,
     /// The peer's process, from its greeting.
     pub(crate) process: u64,
-    /// Of the bulk connection: the stream for the engine's heavy messages.
+    /// The send buffer of the first stream or, on the bulk connection, of the stream for the engine's heavy messages.
     pub(crate) main: Rc<Outgoing>,
     /// Only on the requests connection.
     pub(crate) facts: Option<Rc<Outgoing>>,
@@ -338,13 +337,13 @@ pub(crate) enum PeerEvent {
     Up { peer: NodeId, purpose: Purpose, link: Link },
     /// A connection that was up is lost.
     Down { peer: NodeId, purpose: Purpose, id: LinkId },
-    /// A whole frame, and when its last bytes had come, in monotonic nanoseconds.
+    /// A complete frame. `arrived_ns` is the monotonic time at which its last bytes were read.
     Frame { peer: NodeId, channel: Channel, frame: Bytes, arrived_ns: u64 },
     /// A membership datagram.
     Datagram { peer: NodeId, datagram: Bytes },
     /// A peer has persistently reported that another process has this node's id.
     Duplicate,
-    /// A peer says that this node is no member any more.
+    /// A peer reports that this node is no longer a member.
     Gone { by: NodeId },
     /// An unknown node announced itself, and this node has to dial it.
     Announced { peer: NodeId },
@@ -362,7 +361,7 @@ kvorum_protocol::wire_struct! {
     pub(crate) struct PeerHello {
         /// The lowest protocol version that the sender speaks.
         pub(crate) version_min: u16,
-        /// The highest.
+        /// The highest protocol version that the sender speaks.
         pub(crate) version_max: u16,
         /// Optional features, one bit each; none from releases without epochs.
         pub(crate) features: Features,
@@ -418,25 +417,25 @@ impl PeerHello {
     }
 }
 
-/// The code in a close.
+/// The QUIC application close codes of peer connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u32)]
 pub(crate) enum CloseCode {
-    /// The node stops.
+    /// The node is shutting down.
     Stopping = 1,
     /// The certificate is a client's: clients do not speak the peer protocol.
     Client = 2,
-    /// The node is not a member of this cluster. Only releases without epochs say so.
+    /// The node is not a member of this cluster. Sent only by releases without epochs.
     NotAMember = 3,
     /// The certificate has no recognised identity.
     Unnamed = 4,
     /// No common protocol version.
     Version = 5,
-    /// The node is of another cluster.
+    /// The node belongs to another cluster.
     OtherCluster = 6,
     /// Another process with this node's id was here first.
     Duplicate = 7,
-    /// The same process has connected again.
+    /// The connection is obsolete: the peer has reconnected or restarted, or its requests connection was lost.
     Replaced = 8,
     /// The greeting or a frame was malformed, or took too long.
     Protocol = 9,

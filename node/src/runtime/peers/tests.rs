@@ -50,7 +50,7 @@ fn credentials(authority: &ClusterAuthority, issued: &Issued) -> Credentials {
     credentials_with(authority, issued, None)
 }
 
-/// The same, with a list that has revoked somebody's certificate.
+/// Like `credentials`, with a revocation list that names the certificate of `revoked`.
 fn credentials_with(
     authority: &ClusterAuthority,
     issued: &Issued,
@@ -78,7 +78,7 @@ fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-/// A node's peer side, whatever its credentials.
+/// The peer networking of one node.
 struct Peer {
     endpoint: Endpoint,
     credentials: Credentials,
@@ -87,7 +87,7 @@ struct Peer {
     members: watch::Sender<Members>,
     security: watch::Sender<Rc<Security>>,
     rejections: Rc<Rejections>,
-    /// What the thread of large values would get.
+    /// The links that the bulk thread would receive.
     bulk_links: mpsc::Receiver<BulkLink>,
 }
 
@@ -177,7 +177,7 @@ impl Peer {
         self.events.recv().await.unwrap()
     }
 
-    /// Waits until all three connections are up; gives that of the requests.
+    /// Waits until all three connections are up, and returns the requests connection.
     async fn all_up(&mut self) -> (NodeId, Link) {
         self.links().await.remove(&Purpose::Requests).unwrap()
     }
@@ -295,12 +295,12 @@ fn a_name_is_looked_up_for_every_attempt_and_stands_for_all_of_its_addresses() {
         });
         let mut low = peer_with(LOW, 1, node(&authority, LOW), lookup);
         low.dial_by(HIGH, "high.example:7400");
-        // The node starts before the name is known anywhere.
+        // At first the name does not resolve.
         while asked.get() == 0 {
             tokio::task::yield_now().await;
         }
         for process in [2, 3] {
-            // Then it comes to be known, and later it is another machine's.
+            // Then it resolves to one machine, and later to another.
             let mut high = peer(HIGH, process, node(&authority, HIGH));
             *now.borrow_mut() = Some(vec![ipv6, nobody, high.address()]);
             low.all_up().await;
@@ -379,14 +379,14 @@ fn a_node_of_a_foreign_authority_is_refused_by_both_sides() {
     run(async {
         let (ours, foreign) = (authority(), authority());
         let high = peer(HIGH, 2, node(&ours, HIGH));
-        // Its root is ours, so it accepts the server; its certificate is foreign, and TLS on the server refuses it.
+        // The dialler trusts our root and accepts the server. The server refuses the dialler's foreign certificate.
         let forged = {
             let issued = foreign.issue_node(LOW, SystemTime::now()).unwrap();
             credentials(&ours, &issued)
         };
         let error = ended(&high, HIGH, &forged).await;
         assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error}");
-        // It trusts the foreign root only: it refuses the server itself.
+        // A dialler that trusts only the foreign root refuses the server.
         let error = connect(&high, HIGH, &node(&foreign, LOW)).await.unwrap_err();
         assert!(matches!(error, ConnectionError::TransportError(_)), "{error}");
     });
@@ -503,7 +503,7 @@ fn a_process_that_was_killed_does_not_keep_its_successor_out() {
     run(async move {
         let mut high = peer(HIGH, 2, high);
         let address = high.address();
-        // A process of its own: connected once, and never heard of again.
+        // Simulates a killed process: a separate runtime that connects and then freezes.
         let (frozen, is_frozen) = tokio::sync::oneshot::channel();
         let (thaw, thawed) = std::sync::mpsc::sync_channel::<()>(1);
         let process = std::thread::spawn(move || {
@@ -512,7 +512,7 @@ fn a_process_that_was_killed_does_not_keep_its_successor_out() {
                 low.dial_at(HIGH, address);
                 low.all_up().await;
                 frozen.send(()).unwrap();
-                // The whole runtime stands still until the test is over.
+                // Blocks the whole runtime until the test is over.
                 let _ = thawed.recv();
             });
         });
@@ -600,7 +600,7 @@ fn both_sides_know_which_certificate_ended_a_handshake_and_why() {
     });
 }
 
-/// Open connections for requests and bulk transfers to a process of [`HIGH`], and what keeps them open.
+/// Opens requests and bulk connections to a process of [`HIGH`]. They stay open while the second result is kept.
 pub(crate) async fn links_to(process: u64) -> ([Link; 2], impl Sized) {
     let authority = authority();
     let (mut low, high) =

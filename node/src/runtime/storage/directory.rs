@@ -23,7 +23,7 @@ const EPOCH_FILE: &str = "epoch";
 /// The file that marks a node that is no longer a member.
 pub const GONE_FILE: &str = "GONE";
 
-/// A directory that this process, and no other, uses.
+/// A node's directory, locked by this process.
 #[derive(Debug)]
 pub(crate) struct Directory {
     root: PathBuf,
@@ -32,7 +32,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Takes a directory into use.
+    /// Locks the directory and reads its start counter.
     ///
     /// # Errors
     /// [`RunError::Locked`] names the process that uses it already.
@@ -42,7 +42,7 @@ impl Directory {
         Ok(Directory { root: root.to_owned(), starts, _lock: lock })
     }
 
-    /// A path of the settings, seen from this directory.
+    /// Resolves a path from the settings relative to this directory.
     pub(crate) fn path(&self, path: &Path) -> PathBuf {
         self.root.join(path)
     }
@@ -52,7 +52,7 @@ impl Directory {
         self.starts > 0
     }
 
-    /// Notes, durably, that the store is open. Returns how many starts that makes.
+    /// Durably increments the start counter and returns it. Call once the store is open.
     pub(crate) fn note_start(&mut self) -> Result<u64, RunError> {
         let starts = self.starts + 1;
         let path = self.root.join(STARTS_FILE);
@@ -102,14 +102,14 @@ impl Directory {
     }
 }
 
-/// Replaces a file's content so that after a crash it is the old or the new one, whole.
+/// Replaces a file atomically and durably.
 pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     let next = path.with_extension("next");
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(&next)?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(&next, path)?;
-    // Without it the new name may be lost although the content is not.
+    // The rename is durable only once the directory is synced.
     sync_directory(path.parent())
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// The disk that a directory is on; `None` when the system does not say.
+    /// Measures the file system of a directory. `None` if it reports no size.
     pub(crate) fn of(directory: &Path) -> Option<DiskSpace> {
         let disk = statvfs(directory).ok().filter(|disk| disk.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
@@ -89,7 +89,7 @@ impl Measured {
         }
     }
 
-    /// Free bytes of the disk that this is about: the log's, unless the index alone is short of space.
+    /// The free bytes to report: those of the log's disk, unless only the index's disk is short of space.
     pub(crate) fn free_bytes(&self, store: &ShardStats) -> u64 {
         let log_is_short = store.refuses_clients || self.log.is_some_and(DiskSpace::is_low);
         let index_is_short = store.index_full || self.index.is_some_and(DiskSpace::is_low);
@@ -105,7 +105,7 @@ pub(crate) struct Disks {
     /// How many measurements the driver has seen.
     seen: u64,
     notices: Notices,
-    /// The fault that the log named last.
+    /// The fault that was logged last.
     logged_fault: Option<DiskFault>,
     /// The thread ends when this and its clones are dropped.
     write_errors: SyncSender<FragmentError>,
@@ -131,7 +131,7 @@ impl Disks {
         Ok(Disks { directories, latest, seen: 0, notices, logged_fault: None, write_errors })
     }
 
-    /// Where the writers of fragments report failed writes.
+    /// The channel on which fragment writers report failed writes.
     pub(crate) fn write_errors(&self) -> SyncSender<FragmentError> {
         self.write_errors.clone()
     }

@@ -20,7 +20,7 @@ use crate::runtime::error::RunError;
 const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
 const FORMAT: u8 = 1;
 
-/// What a start finds.
+/// The state of the epoch file at startup.
 #[derive(Debug)]
 pub(crate) enum Found {
     /// There has never been a file.
@@ -44,7 +44,7 @@ pub(crate) fn encode(store: u128, kept: &Kept) -> Vec<u8> {
 /// Reads the file. `has_been` says whether the facts file records one. A damaged file stays until the next write replaces it.
 ///
 /// # Errors
-/// [`RunError::File`] when it cannot be read, or is of a later release.
+/// [`RunError::File`] if the file cannot be read, or was written by a later release.
 pub(crate) fn load(path: &Path, has_been: bool) -> Result<Found, RunError> {
     let trouble = match fs::read(path) {
         Ok(bytes) => match decode(&bytes).map_err(RunError::file(path))? {
@@ -65,7 +65,7 @@ pub(crate) fn load(path: &Path, has_been: bool) -> Result<Found, RunError> {
     Ok(Found::Lost)
 }
 
-/// `None` when it is damaged.
+/// `None` if the file is corrupt.
 fn decode(bytes: &[u8]) -> io::Result<Option<Found>> {
     let whole = bytes.split_last_chunk().filter(|(content, sum)| blake3::hash(content) == **sum);
     let Some(content) = whole.and_then(|(content, _)| content.strip_prefix(MAGIC)) else {
@@ -81,7 +81,7 @@ fn decode(bytes: &[u8]) -> io::Result<Option<Found>> {
 }
 
 impl Found {
-    /// The epoch that was kept.
+    /// The saved epoch.
     pub(crate) fn epoch(&self) -> Option<&Arc<Epoch>> {
         match self {
             Found::Kept { kept, .. } => Some(&kept.epoch),
@@ -89,7 +89,7 @@ impl Found {
         }
     }
 
-    /// The engine's initial state for the store `in_use`. `epoch` is used if the saved state is not.
+    /// The engine's initial state for the store `in_use`. It starts from `epoch` unless there is saved state for that store.
     pub(crate) fn resume(self, in_use: u128, epoch: Arc<Epoch>) -> Kept {
         match self {
             Found::Nothing => Kept::new(in_use, epoch),

@@ -23,7 +23,7 @@ pub(crate) fn index_limit_bytes(store: &StoreConfig) -> u64 {
     limit_within(store, memory_bytes(|path| fs::read_to_string(path).ok()))
 }
 
-/// The limit as statuses and metrics tell it: 0 for none.
+/// The limit for status replies and metrics, where 0 means unlimited.
 pub(crate) fn reported_limit_bytes(store: &ShardStats) -> u64 {
     if store.index_limit_bytes == UNLIMITED { 0 } else { store.index_limit_bytes }
 }
@@ -39,7 +39,7 @@ fn limit_within(store: &StoreConfig, memory_bytes: Option<u64>) -> u64 {
     }
 }
 
-/// The least of the machine's memory and the limits of this process's cgroup and those above it; `None` when the system tells none.
+/// The minimum of the machine's memory and the limits of this process's cgroup and its ancestors. `None` if none can be read.
 fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let machine = read(Path::new("/proc/meminfo")).and_then(|text| {
         let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -56,7 +56,7 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
             }
             _ => return None,
         };
-        // A container may see its own group as the root. No limit is `max`, or a huge number.
+        // A container may see its own cgroup as the root. An unlimited cgroup has `max` or a huge number.
         let groups = Path::new(group.trim_start_matches('/')).ancestors();
         let paths = groups.flat_map(|it| files.iter().map(move |file| it.join(file)));
         paths.filter_map(|path| read(&Path::new(root).join(path))?.trim().parse().ok()).min()
@@ -64,14 +64,14 @@ fn memory_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     of_groups.chain(machine).min()
 }
 
-/// Whether the operator knows that new keys are refused.
+/// Whether the warning that new keys are refused has been logged.
 #[derive(Default, Debug)]
 pub(crate) struct MemoryNotice {
     is_told: bool,
 }
 
 impl MemoryNotice {
-    /// Warns when refusing has begun.
+    /// Warns when the store starts refusing new keys.
     pub(crate) fn log_change(&mut self, store: &ShardStats) {
         if self.is_due(store.index_bytes, store.index_limit_bytes) {
             tracing::warn!(

@@ -20,7 +20,7 @@ pub(crate) struct Saver {
 }
 
 impl Saver {
-    /// Starts the thread. Each file handed to [`Saver::save`] is answered on `saved`.
+    /// Starts the thread. The result of each [`Saver::save`] is sent on `saved`.
     ///
     /// # Errors
     /// If a thread cannot be spawned.
@@ -46,9 +46,9 @@ impl Saver {
         Ok(Saver { files, thread })
     }
 
-    /// Replaces the file, durably. Called again only after the answer.
+    /// Queues a durable replacement of the file. Do not call again before its result has arrived.
     pub(crate) fn save(&self, content: Vec<u8>) {
-        // The thread lives as long as this does, and its queue is empty between an answer and the next file.
+        // This cannot fail: the thread outlives `self`, and at most one save is in flight.
         let _ = self.files.try_send(content);
     }
 
@@ -59,7 +59,7 @@ impl Saver {
     }
 }
 
-/// Saves until there is space; `None` when the queue was closed before.
+/// Retries `save` while the disk is full. `None` if the queue is closed meanwhile.
 fn retry_while_full(
     mut save: impl FnMut() -> io::Result<()>,
     queue: &Receiver<Vec<u8>>,

@@ -24,7 +24,7 @@ const OWNER_FILE: &str = "owner";
 /// Present if the directory is the root of a file system.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The directory of large values within a log's. They are not the log, and stay in use when it is set aside.
+/// The subdirectory of the log's directory that holds fragments. It stays in use when the log is set aside.
 pub(crate) const FRAGMENTS: &str = "fragments";
 
 /// The suffix of a log that was set aside.
@@ -37,7 +37,7 @@ fn owner_of(config: &Config) -> (NodeId, &str) {
 /// Checks that a log belongs to this node or is unclaimed.
 ///
 /// # Errors
-/// [`RunError::OtherOwner`] names whose it is.
+/// [`RunError::OtherOwner`] names the log's owner.
 pub(crate) fn check_owner(log: &Path, config: &Config) -> Result<(), RunError> {
     let path = log.join(OWNER_FILE);
     let text = match fs::read(&path) {
@@ -58,7 +58,7 @@ pub(crate) fn check_owner(log: &Path, config: &Config) -> Result<(), RunError> {
     }
 }
 
-/// Notes that a log is this node's.
+/// Records this node as the log's owner.
 pub(crate) fn note_owner(log: &Path, config: &Config) -> Result<(), RunError> {
     let path = log.join(OWNER_FILE);
     let (node, cluster) = owner_of(config);
@@ -74,7 +74,7 @@ fn place_of(log: &Path) -> PathBuf {
     fs::canonicalize(log).unwrap_or_else(|_| log.to_owned())
 }
 
-/// The names of logs that were set aside beside this one or within its directory, ascending.
+/// The sorted names of the set-aside logs next to or inside the log's directory.
 pub(crate) fn found(log: &Path) -> Result<Vec<String>, RunError> {
     let log = place_of(log);
     let (Some(parent), Some(name)) = (log.parent(), log.file_name()) else {
@@ -97,10 +97,10 @@ pub(crate) fn found(log: &Path) -> Result<Vec<String>, RunError> {
     Ok(names)
 }
 
-/// Sets a log aside, leaves an empty directory in its place, and says where it is now.
+/// Moves a log aside, leaving only its fragments in place. Returns the new location.
 ///
 /// # Errors
-/// [`RunError::TooManySetAside`] when it has happened too often: then a person should look before the disk is full of them.
+/// [`RunError::TooManySetAside`] at the limit, so that an operator investigates before set-aside logs fill the disk.
 pub(crate) fn set_aside(log: &Path, reason: &str) -> Result<PathBuf, RunError> {
     let earlier = found(log)?;
     if earlier.len() >= limits::SET_ASIDE {
@@ -124,7 +124,7 @@ pub(crate) fn set_aside(log: &Path, reason: &str) -> Result<PathBuf, RunError> {
     }
 }
 
-/// Gives an empty log the large values of the one that was set aside.
+/// Moves the fragments from the set-aside log back into the new log's directory.
 fn keep_fragments(aside: &Path, log: &Path) -> io::Result<()> {
     match fs::rename(aside.join(FRAGMENTS), log.join(FRAGMENTS)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -23,7 +23,7 @@ const INDEX_THREADS: &str = "sled-io-";
 /// What a worker's thread is doing.
 #[derive(Default, Debug)]
 pub(crate) struct Heartbeat {
-    /// The system's number for the thread.
+    /// The OS thread id.
     thread: AtomicI32,
     /// Incremented at the start and end of each job, so it is odd during a job.
     job: AtomicU64,
@@ -36,7 +36,7 @@ impl Heartbeat {
         self.thread.store(rustix::thread::gettid().as_raw_pid(), Ordering::Relaxed);
     }
 
-    /// A job begins, or ends.
+    /// Call at the start and at the end of each job.
     pub(crate) fn beat(&self) {
         self.job.fetch_add(1, Ordering::Relaxed);
     }
@@ -52,7 +52,7 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts its thread. Before the process ends `remove_index` is called.
+    /// Starts the watchdog thread, which calls `remove_index` before it exits the process.
     ///
     /// # Errors
     /// If a thread cannot be spawned.
@@ -123,8 +123,7 @@ fn is_hanging(waits: &[Wait]) -> bool {
     is_endless || waits_in_vain && !waits.iter().any(is_slow)
 }
 
-/// Whether a worker or one of sled's threads runs, could run, or waits for a disk. Where the system does not tell, they are given the
-/// benefit of the doubt.
+/// Whether the worker or any sled thread is runnable or waiting for disk I/O. Assumed true without `/proc`.
 fn is_active(worker: i32) -> bool {
     let Ok(threads) = fs::read_dir("/proc/self/task") else { return true };
     let worker = worker.to_string();
@@ -212,7 +211,7 @@ mod tests {
         assert_eq!((name_of(""), state_of("")), ("", None));
     }
 
-    /// Tells the test below that it runs in the process that is to end.
+    /// Set in the child process of the test below, which the watchdog is expected to terminate.
     const IS_TO_END: &str = "KVORUM_TEST_IS_TO_END";
 
     fn lose_a_thread_of_the_index() {
@@ -250,7 +249,7 @@ mod tests {
         assert!(is_active(me), "it asks");
         let (tell, told) = sync_channel(0);
         let looks = thread::spawn(move || {
-            // It goes to sleep at some moment from now on.
+            // Wait until the test thread blocks in `recv`.
             while is_active(me) {
                 thread::yield_now();
             }

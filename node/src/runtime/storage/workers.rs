@@ -103,7 +103,7 @@ impl Workers {
         }
     }
 
-    /// A job was finished: a queue that was full may have room.
+    /// Call after a job has finished, because a full queue may have room again.
     pub(crate) fn retry(&mut self) {
         self.commit.flush();
         self.index.flush();
@@ -111,7 +111,7 @@ impl Workers {
         self.readers.iter_mut().for_each(Lane::flush);
     }
 
-    /// Ends the threads after their current jobs, and waits for that. Files are closed then.
+    /// Joins the threads once they have finished their queued jobs, which closes the files.
     pub(crate) fn stop(self) {
         let Workers { commit, index, compact, readers, at_once, threads, watchdog, .. } = self;
         drop((commit, index, compact, readers, at_once));
@@ -157,12 +157,12 @@ impl<J: Send + 'static> Lane<J> {
         self.flush();
     }
 
-    /// Hands over what waited for room.
+    /// Moves waiting jobs into the thread's queue until it is full.
     pub(crate) fn flush(&mut self) {
         while let Some(job) = self.waiting.pop_front() {
             match self.sender.try_send(job) {
                 Ok(()) => {}
-                // A thread that is gone has reported its death: the driver is about to stop.
+                // If the channel is disconnected, the thread has reported its panic and the driver is about to stop.
                 Err(TrySendError::Full(job) | TrySendError::Disconnected(job)) => {
                     self.waiting.push_front(job);
                     return;
@@ -189,7 +189,7 @@ fn work<J, D>(
     }
 }
 
-/// Reports the end of its thread when that was a panic.
+/// Reports a panic of its thread to the driver.
 pub(crate) struct PanicGuard<D> {
     pub(crate) name: &'static str,
     pub(crate) reports: mpsc::Sender<WorkerReport<D>>,

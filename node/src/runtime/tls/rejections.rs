@@ -22,7 +22,7 @@ use crate::runtime::limits;
 use crate::runtime::metrics::{Exposition, Kind};
 use crate::runtime::net::quota::Source;
 
-/// Where the handshake was.
+/// The kind of connection on which a handshake failed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum PortKind {
     /// The port where nodes connect.
@@ -35,7 +35,7 @@ pub(crate) enum PortKind {
     Admin,
 }
 
-/// Whose certificate it was.
+/// Whose certificate was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Whose {
     /// The other side's.
@@ -50,7 +50,7 @@ const SIDES: [&str; 2] = ["theirs", "ours"];
 /// The other side.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Who {
-    /// A node: it was dialled, or the address is its own.
+    /// A known node: this node dialled it, or the address is a member's.
     Node(NodeId, SocketAddr),
     /// An unidentified address.
     Unknown(SocketAddr),
@@ -65,7 +65,7 @@ impl fmt::Display for Who {
     }
 }
 
-/// A fault of one side.
+/// Whose certificate was rejected, and why.
 type Fault = (Whose, CertificateFault);
 
 /// The key by which log lines are rate-limited.
@@ -78,13 +78,13 @@ pub(crate) struct Rejections {
 }
 
 impl Rejections {
-    /// Takes note of a failed TLS handshake over TCP; gives whether it was about a certificate.
+    /// Records a failed TLS handshake over TCP if a certificate caused it, and returns whether one did.
     pub(crate) fn in_io(&self, port: PortKind, who: Who, error: &io::Error) -> bool {
         let tls = error.get_ref().and_then(|inner| inner.downcast_ref());
         self.note(port, who, tls.and_then(of_tls))
     }
 
-    /// The same for a QUIC connection that was lost or never came about.
+    /// Like `in_io`, for a QUIC connection that failed or was closed.
     pub(crate) fn in_quic(&self, port: PortKind, who: Who, error: &ConnectionError) -> bool {
         self.note(port, who, of_quic(error))
     }
@@ -144,7 +144,6 @@ impl Rejections {
         }
     }
 
-    /// How often a fault was met.
     #[cfg(test)]
     pub(crate) fn count(&self, port: PortKind, whose: Whose, fault: CertificateFault) -> u64 {
         self.cell(port, whose, fault).get()
@@ -176,7 +175,7 @@ fn of_quic(error: &ConnectionError) -> Option<Fault> {
     match error {
         ConnectionError::TransportError(error) => {
             let fault = CertificateFault::of_quic_code(error.code.into())?;
-            // QUIC keeps only the number of this side's alert, which is the same for several faults, and the text.
+            // QUIC keeps only the alert number and the error text. Several faults share a number, so the text has to tell them apart.
             let fault = match fault {
                 CertificateFault::Expired if error.reason.contains(NOT_YET) => {
                     CertificateFault::NotYetValid

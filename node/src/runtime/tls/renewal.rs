@@ -33,11 +33,10 @@ use crate::runtime::limits;
 use crate::runtime::metrics::Meters;
 use crate::runtime::tls::{Current, Security};
 
-/// Whose credentials, and where they are.
+/// A node's id and the directory of its certificate files.
 #[derive(Clone)]
 pub(crate) struct Home {
     pub(crate) node: NodeId,
-    /// The directory of the files.
     pub(crate) directory: PathBuf,
 }
 
@@ -66,11 +65,11 @@ impl Home {
 
 /// The result of one poll.
 enum Look {
-    /// Nothing, or nothing new.
+    /// Nothing to do: the files are unchanged, still changing, or already reported as invalid.
     Same,
-    /// Renewed credentials, checked.
+    /// The files have changed and are valid.
     Renewed(Box<Security>),
-    /// Something new that cannot be used.
+    /// The files have changed and are invalid, for this reason.
     Refused(String),
 }
 
@@ -82,7 +81,7 @@ struct Comparison {
     spread: Vec<Bytes>,
     /// The result of the previous poll, if it differed from `used`.
     last: Option<Result<CredentialFiles, String>>,
-    /// Why the files were refused last, until they are usable again.
+    /// The last reported error. Cleared when the files are usable again.
     said: Option<String>,
 }
 
@@ -128,7 +127,7 @@ impl Comparison {
     }
 }
 
-/// The endpoints that are told of renewed credentials.
+/// The QUIC endpoints on which renewed credentials are installed.
 pub(crate) struct Endpoints {
     /// Where nodes connect.
     pub(crate) peers: Endpoint,
@@ -164,7 +163,7 @@ impl Renewal {
         Ok((Renewal { comparison, security, warned: ExpiryStage::Far }, current))
     }
 
-    /// Enforces the cluster's revocation lists before it returns, and starts the task that follows the files and the lists.
+    /// Enforces the cluster's revocation lists at once, then starts the task that watches the files and the lists.
     pub(crate) fn spawn(
         mut self,
         clock: Clock,
@@ -242,7 +241,7 @@ impl Renewal {
         self.security.send_replace(Rc::new(security));
     }
 
-    /// What status, readiness and metrics report.
+    /// The current certificate errors, for status, readiness and metrics.
     fn errors(&self, now: SystemTime) -> CertificateErrors {
         let credentials = &self.security.borrow().credentials;
         let in_use = credentials.fault(now).map(|fault| format!("{fault}: {}", fault.remedy()));

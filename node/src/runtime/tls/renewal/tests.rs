@@ -50,7 +50,7 @@ impl Fixture {
         self.comparison.look(CredentialFiles::read(self.directory.path()), now())
     }
 
-    /// The second look at what was written.
+    /// Polls twice, and returns the second result.
     fn looks(&mut self) -> Look {
         assert!(matches!(self.look(), Look::Same), "the first look only waits");
         self.look()
@@ -120,7 +120,7 @@ fn unusable_files_leave_the_old_credentials_in_use_and_are_logged_once() {
         assert!(said.contains(expected), "{said}");
         assert!(matches!(fixture.looks(), Look::Same), "said once");
         assert!(fixture.comparison.used == before);
-        // A good one is taken after it.
+        // A valid certificate is still loaded afterwards.
         fixture.write(&fixture.issue(ME, now()));
         assert!(matches!(fixture.looks(), Look::Renewed(_)), "{expected}");
     }
