@@ -21,7 +21,7 @@ use crate::context::read_hex;
 use crate::key::BucketName;
 use crate::limits;
 
-/// Separates these digests from other uses of BLAKE3. Pinned.
+/// Domain separation for BLAKE3. Must never change, because stored digests depend on it.
 const DIGEST_CONTEXT: &str = "kvorum 2026-11 access token";
 
 /// The prefix of every token's text, by which secret scanners find it.
@@ -55,7 +55,7 @@ pub struct AccessToken {
 }
 
 impl AccessToken {
-    /// A token of an id and a secret that were both drawn at random.
+    /// Builds a token from a random id and a random secret.
     pub fn new(id: TokenId, secret: [u8; 32]) -> AccessToken {
         AccessToken { id, secret }
     }
@@ -72,7 +72,7 @@ impl AccessToken {
         TokenDigest(*hasher.finalize().as_bytes())
     }
 
-    /// The text, **secret included**: for showing it once after its creation, and for the greeting.
+    /// The token's text, **including the secret**. Use it only in the greeting, and to show a new token once.
     pub fn reveal(&self) -> String {
         let secret: String = self.secret.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{PREFIX}{}_{secret}", self.id)
@@ -138,14 +138,14 @@ pub struct TokenDigest(pub [u8; 32]);
 
 impl PartialEq for TokenDigest {
     fn eq(&self, other: &TokenDigest) -> bool {
-        // This comparison of `blake3` is the constant-time one.
+        // `blake3::Hash` compares in constant time.
         blake3::Hash::from_bytes(self.0) == blake3::Hash::from_bytes(other.0)
     }
 }
 
 impl Eq for TokenDigest {}
 
-/// The name of a token for people: 1 to [`limits::TOKEN_NAME_BYTES`] of `A-Z a-z 0-9 . _ -`. Several tokens may have one name.
+/// A human-readable token name: 1 to [`limits::TOKEN_NAME_BYTES`] of `A-Z a-z 0-9 . _ -`. Names need not be unique.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TokenName(String);
 
@@ -191,7 +191,7 @@ impl Wire for TokenName {
 pub struct Rights(pub u8);
 
 impl Rights {
-    /// Nothing.
+    /// No rights.
     pub const NONE: Rights = Rights(0);
     /// Get and list keys.
     pub const READ: Rights = Rights(1);
@@ -199,7 +199,7 @@ impl Rights {
     pub const WRITE: Rights = Rights(2);
     /// Create the bucket and change its settings.
     pub const ADMIN: Rights = Rights(4);
-    /// All that this version knows.
+    /// All rights known to this release.
     pub const ALL: Rights = Rights(7);
 
     /// Whether this set includes all rights of `other`.
@@ -207,7 +207,7 @@ impl Rights {
         self.0 & other.0 == other.0
     }
 
-    /// Whether the set is neither empty nor contains unknown rights.
+    /// Whether the set has at least one right and no unknown ones.
     pub fn is_known(self) -> bool {
         self != Rights::NONE && Rights::ALL.contains(self)
     }
@@ -221,11 +221,11 @@ impl BitOr for Rights {
     }
 }
 
-/// The names and the bits, in the order in which they are written.
+/// The name of each right, in display order.
 const NAMES: [(&str, Rights); 3] =
     [("read", Rights::READ), ("write", Rights::WRITE), ("admin", Rights::ADMIN)];
 
-/// `read,write,admin`, or a part of it.
+/// A comma-separated subset of `read,write,admin`.
 impl fmt::Display for Rights {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let held = NAMES.iter().filter(|(_, right)| self.contains(*right)).map(|(name, _)| *name);
@@ -250,7 +250,7 @@ crate::wire_struct! {
     pub struct Grant {
         /// The bucket, which need not exist yet; every bucket when absent.
         pub bucket: Option<BucketName>,
-        /// What may be done there.
+        /// The rights granted.
         pub rights: Rights,
     }
 }
@@ -286,7 +286,7 @@ pub fn rights_in(grants: &[Grant], bucket: &BucketName) -> Rights {
     covering.fold(Rights::NONE, |rights, grant| rights | grant.rights)
 }
 
-/// Lowercase hex digits, exactly `N` bytes of them.
+/// Decodes exactly `N` bytes from lowercase hex.
 fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let is_lowercase = !text.bytes().any(|byte| byte.is_ascii_uppercase());
     read_hex(text).filter(|_| is_lowercase)?.try_into().ok()
@@ -296,10 +296,10 @@ crate::wire_enum! {
     /// Why a client is not authenticated.
     #[derive(Copy, thiserror::Error)]
     pub enum AccessRefusal {
-        /// It showed neither a certificate nor a token.
+        /// The client presented neither a certificate nor a token.
         #[error("neither a client certificate nor an access token was provided")]
         1 = Nothing,
-        /// It showed no valid token.
+        /// The token is malformed or unknown, or its secret is wrong.
         #[error("the access token is wrong")]
         2 = Wrong,
         /// The token has expired.
@@ -316,7 +316,7 @@ crate::wire_enum! {
 }
 
 crate::wire_enum! {
-    /// What a refused request would need.
+    /// The permission that a forbidden request requires.
     #[derive(thiserror::Error)]
     pub enum Needed {
         /// Rights in a bucket.
@@ -344,7 +344,7 @@ crate::wire_struct! {
         pub name: TokenName,
         /// The digest of its secret, from [`AccessToken::digest`](crate::access::AccessToken::digest).
         pub digest: TokenDigest,
-        /// What it allows: 1 to [`limits::TOKEN_GRANTS`].
+        /// The token's grants: 1 to [`limits::TOKEN_GRANTS`] entries.
         pub grants: Vec<Grant>,
         /// When it was created, in milliseconds since 1970 by its creator's clock.
         pub created_at_ms: u64,
@@ -362,7 +362,7 @@ crate::wire_struct! {
     pub struct TokenCreate {
         /// The id, drawn at random.
         pub id: TokenId,
-        /// Its terms.
+        /// The token's definition.
         pub terms: TokenTerms,
     }
 }
@@ -372,7 +372,7 @@ crate::wire_struct! {
     pub struct TokenRevoke {
         /// The token's id.
         pub id: TokenId,
-        /// When, in milliseconds since 1970 by the operator's clock. For information only.
+        /// The revocation time in milliseconds since 1970, by the operator's clock. For information only.
         pub revoked_at_ms: u64,
     }
 }
@@ -381,7 +381,7 @@ crate::wire_struct! {
     /// The revocation of a token, as stored in the cluster metadata.
     #[derive(Copy)]
     pub struct Revocation {
-        /// When, in milliseconds since 1970 by the operator's clock.
+        /// The revocation time in milliseconds since 1970, by the operator's clock.
         pub revoked_at_ms: u64,
     }
 }
@@ -393,7 +393,7 @@ crate::wire_struct! {
         pub id: TokenId,
         /// A human-readable name.
         pub name: TokenName,
-        /// What it allows.
+        /// The token's grants.
         pub grants: Vec<Grant>,
         /// When it was created, in milliseconds since 1970.
         pub created_at_ms: u64,

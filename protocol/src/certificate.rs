@@ -16,7 +16,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// The certificate revocation lists that a node enforces. A list that it was just given follows within moments.
+    /// The certificate revocation lists that a node enforces. A newly submitted list may take a moment to appear.
     pub struct RevocationLists {
         /// X.509 CRLs in DER.
         pub lists: Vec<Bytes>,
@@ -27,7 +27,7 @@ crate::wire_struct! {
     /// What is wrong with a node's certificates, for people to read.
     #[derive(Default)]
     pub struct CertificateErrors {
-        /// Why others refuse the certificate in use. It completes "the certificate ..".
+        /// Why the certificate in use is rejected, as a phrase that follows "the certificate", such as "has expired".
         pub in_use: Option<String>,
         /// Why the node cannot use the certificate files on its disk.
         pub files: Option<String>,
@@ -45,14 +45,14 @@ pub enum CertificateFault {
     ForeignAuthority,
     /// It is for another name: another node answers at that address.
     WrongName,
-    /// Anything else: damaged, made for another purpose.
+    /// Any other fault, such as a corrupt certificate or one issued for another purpose.
     Unfit,
     /// The cluster's authority has revoked it.
     Revoked,
 }
 
 impl CertificateFault {
-    /// All of them, in order.
+    /// All variants, in declaration order.
     pub const ALL: [CertificateFault; 6] = [
         CertificateFault::Expired,
         CertificateFault::NotYetValid,
@@ -62,7 +62,7 @@ impl CertificateFault {
         CertificateFault::Revoked,
     ];
 
-    /// The fault that a TLS alert (RFC 8446, 6.2) reports of its receiver's certificate; `None` for other alerts.
+    /// Maps a received TLS alert (RFC 8446, 6.2) to the fault in our certificate; `None` if the alert is not about a certificate.
     ///
     /// A wrong signature counts as a foreign authority: the authorities of two clusters may have the same name.
     pub fn of_alert(alert: u8) -> Option<CertificateFault> {
@@ -76,7 +76,7 @@ impl CertificateFault {
         }
     }
 
-    /// The same for the error code of a closed QUIC connection (RFC 9001, 4.8), which carries the alert in its low byte.
+    /// Like `of_alert`, for the error code of a closed QUIC connection (RFC 9001, 4.8), whose low byte is the alert.
     pub fn of_quic_code(code: u64) -> Option<CertificateFault> {
         let alert = code.checked_sub(0x100)?;
         CertificateFault::of_alert(u8::try_from(alert).ok()?)
@@ -117,7 +117,7 @@ impl CertificateFault {
     }
 }
 
-/// Completes "its certificate ..".
+/// A phrase that follows "its certificate", such as "has expired".
 impl fmt::Display for CertificateFault {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {

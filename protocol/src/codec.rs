@@ -50,16 +50,16 @@ pub trait WireFields: Sized {
 
 /// An enum with a fixed tag per variant: `[tag, field, ...]`, or `[tag, request id, field, ...]`.
 pub trait Tagged: Sized {
-    /// The kind's tag.
+    /// The variant's tag.
     fn tag(&self) -> u32;
 
     /// Appends the value, with a request id after its tag if there is one.
     fn write_tagged(&self, request_id: Option<u64>, writer: &mut Writer<'_>);
 
-    /// Reads the fields of the kind `tag`; the caller read the tag and the request id, and closes the array.
+    /// Reads the fields of the variant `tag`. The caller has already read the tag and the request id, and must close the array.
     ///
     /// # Errors
-    /// [`DecodeError::UnknownTag`], or what is wrong with a field.
+    /// [`DecodeError::UnknownTag`], or the error of an invalid field.
     fn read_tagged(tag: u32, reader: &mut Reader, fields: &mut Fields)
     -> Result<Self, DecodeError>;
 }
@@ -222,7 +222,7 @@ impl<'a> Writer<'a> {
         Writer { out }
     }
 
-    /// The head of an array of `count` values, which the caller writes next.
+    /// Writes an array header. The caller must write `count` values next.
     pub fn array(&mut self, count: u32) {
         rmp::encode::write_array_len(self.out, count).expect(IN_MEMORY);
     }
@@ -237,7 +237,7 @@ impl<'a> Writer<'a> {
         rmp::encode::write_bool(self.out, truth).expect(IN_MEMORY);
     }
 
-    /// The absent value.
+    /// Nil, which encodes `None`.
     pub fn nil(&mut self) {
         rmp::encode::write_nil(self.out).expect(IN_MEMORY);
     }
@@ -252,12 +252,12 @@ impl<'a> Writer<'a> {
         self.out.extend_from_slice(bytes);
     }
 
-    /// A text.
+    /// A UTF-8 string.
     pub fn text(&mut self, text: &str) {
         rmp::encode::write_str(self.out, text).expect(IN_MEMORY);
     }
 
-    /// Values that are already encoded, as they are.
+    /// Appends already encoded values unchanged.
     pub fn encoded(&mut self, encoded: &[u8]) {
         self.out.extend_from_slice(encoded);
     }
@@ -282,7 +282,7 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// How many are left.
+    /// The number of unread fields.
     pub fn left(&self) -> u32 {
         self.left
     }
@@ -328,7 +328,7 @@ impl Reader {
         self.cut(length)
     }
 
-    /// A text of at most `limit` bytes.
+    /// A UTF-8 string of at most `limit` bytes.
     pub fn text(&mut self, limit: usize) -> Result<String, DecodeError> {
         let length = self.step(|rest| rmp::decode::read_str_len(rest).map_err(value_error))?;
         let bytes = self.cut(length)?;
@@ -379,7 +379,7 @@ impl Reader {
         read(self)
     }
 
-    /// The next field, or its default when the writer did not know it yet.
+    /// Reads the next field, or returns its default if an older writer omitted it.
     pub fn field_or<T: Wire>(
         &mut self,
         fields: &mut Fields,
@@ -422,7 +422,7 @@ impl Reader {
         Ok(Surplus::new(count, self.slice_from(start)))
     }
 
-    /// Reads a list of at most `limit` elements with `push`. The caller allocates element by element, never by the announced number.
+    /// Calls `push` for each element of a list of at most `limit`. The declared length is untrusted, so nothing is preallocated.
     pub fn each(
         &mut self,
         limit: usize,
@@ -442,7 +442,7 @@ impl Reader {
     /// Skips one value of any type.
     ///
     /// # Errors
-    /// When there is none, or it nests too deep.
+    /// If the value is missing or malformed, or nests too deeply.
     pub fn skip(&mut self) -> Result<(), DecodeError> {
         // The number of values still to skip, for each level.
         let mut levels = [0u64; limits::DEPTH];
@@ -467,7 +467,7 @@ impl Reader {
         }
     }
 
-    /// Skips one value's head and bytes; returns how many values it contains.
+    /// Skips a scalar, or the header of an array or map. Returns the number of nested values that follow.
     fn skip_head(&mut self) -> Result<u64, DecodeError> {
         let marker = self.marker()?;
         let (head, body, children) = match marker {
@@ -581,7 +581,6 @@ impl Surplus {
     /// No such fields.
     pub const NONE: Surplus = Surplus(None);
 
-    /// `count` encoded fields.
     fn new(count: u32, encoded: Bytes) -> Surplus {
         Surplus((count > 0).then(|| Box::new(Kept { count, encoded })))
     }
@@ -602,8 +601,8 @@ impl Surplus {
     }
 }
 
-/// Bytes that could not be decoded. Nothing was changed. A request from a client is answered as invalid, and the connection is closed if
-/// no frame boundary can be trusted. A record from the disk is damaged and counts as missing.
+/// A decoding failure. A node rejects an undecodable request as invalid without applying it, and closes the connection if the framing is
+/// broken. An undecodable record on disk is corrupt and counts as missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end inside a value.
@@ -618,7 +617,7 @@ pub enum DecodeError {
     /// A length or a number of elements that the frame cannot hold.
     #[error("a length reaches beyond the frame")]
     BeyondFrame,
-    /// A value of another type than the field has.
+    /// A value does not have the field's type.
     #[error("a value of the wrong type")]
     WrongType,
     /// A number outside of its field's range.
@@ -636,10 +635,10 @@ pub enum DecodeError {
     /// A text that is not UTF-8.
     #[error("a text is not UTF-8")]
     NotUtf8,
-    /// A list longer than its limit.
+    /// A list or string is longer than its limit.
     #[error("a list of more than {limit} elements")]
     TooMany {
-        /// The maximum number of elements that this list may have.
+        /// The maximum number of elements or bytes.
         limit: usize,
     },
     /// A stored format newer than this version reads.
@@ -665,22 +664,22 @@ pub enum Invalid {
     /// A record key is truncated or has an unknown key space.
     #[error("not a record key")]
     RecordKey,
-    /// A clock's entries ascend by actor.
+    /// A clock's entries must be sorted by actor.
     #[error("a clock out of order")]
     ClockOrder,
-    /// Counters are from 1 to [`limits::COUNTER`].
+    /// A dot's counter must be from 1 to [`limits::COUNTER`].
     #[error("a counter out of range")]
     Counter,
-    /// The versions and deletions of a set ascend by dot, each dot once.
+    /// A set's versions and deletions must be sorted by dot, without duplicates.
     #[error("dots out of order")]
     DotOrder,
-    /// A set's clock covers all of its dots.
+    /// A set's clock must cover all of its dots.
     #[error("a dot that its set's clock does not cover")]
     UncoveredDot,
-    /// A list of operation ids is at most eight times sixteen bytes.
+    /// A list of operation ids must be a multiple of 16 bytes. A list of superseded ids holds at most eight.
     #[error("not a list of operation ids")]
     OperationIds,
-    /// A CRDT whose parts do not fit together: see [`State`](crate::mergeable::State).
+    /// A CRDT state is inconsistent: see [`State`](crate::mergeable::State).
     #[error("not a valid CRDT state")]
     State,
     /// See [`AccessToken`](crate::access::AccessToken). The input is omitted because it may contain a secret.

@@ -34,7 +34,7 @@ impl Context {
     /// The context of a key that was never written. A write with it replaces nothing.
     pub const EMPTY: Context = Context(Bytes::new());
 
-    /// A context of these bytes. A node checks them when it opens the context.
+    /// Wraps the bytes without validation. The node that receives the context verifies it.
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Context {
         Context(bytes.into())
     }
@@ -98,13 +98,13 @@ crate::wire_enum! {
     /// Why a context was not accepted. Nothing was applied. Read the key again and use the context of that read.
     #[derive(Copy, thiserror::Error)]
     pub enum ContextError {
-        /// Not a context: cut short, too long, or without a clock.
+        /// The context is truncated or too long, or has no valid clock.
         #[error("not a context")]
         1 = Malformed,
-        /// Of a version that this node does not know.
+        /// The context's format version is unknown to this node.
         #[error("the context has an unsupported format version")]
         2 = Version,
-        /// Not sealed by this cluster, altered, or sealed under a key that has since been replaced twice.
+        /// The MAC is wrong: the context is from another cluster, was altered, or predates the last two key rotations.
         #[error("the context was altered, is too old, or comes from another cluster")]
         3 = Tag,
         /// Made for another bucket or key.
@@ -117,18 +117,18 @@ crate::wire_enum! {
     }
 }
 
-/// The cluster's context keys. New contexts are sealed under the current key. The previous key still opens contexts, so that a change of
-/// keys invalidates no recent read.
+/// The cluster's MAC keys for contexts. New contexts are sealed with the current key. The previous key is still accepted, so that a key
+/// rotation does not invalidate recent reads.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ContextKeys {
-    /// The key that seals.
+    /// The key that seals new contexts.
     pub current: [u8; 32],
-    /// The key before it.
+    /// The key in use before the last rotation.
     pub previous: Option<[u8; 32]>,
 }
 
 impl ContextKeys {
-    /// Seals the clock of a read of the key with this hash.
+    /// Creates the context for a read of `key` that saw `clock`.
     pub fn seal(&self, key: KeyHash, clock: &Clock) -> Context {
         let mut out = Vec::with_capacity(HEAD_BYTES + TAG_BYTES + 5 + 18 * clock.len());
         out.push(VERSION);
@@ -139,10 +139,10 @@ impl ContextKeys {
         Context(out.into())
     }
 
-    /// The clock in a context of the key with this hash.
+    /// Verifies that the context is authentic and belongs to `key`, and returns its clock.
     ///
     /// # Errors
-    /// Why it is not accepted. Only the version is read before the tag has been checked.
+    /// The reason for rejecting the context. Only the format version is parsed before the MAC is verified.
     pub fn open(&self, key: KeyHash, context: &[u8]) -> Result<Clock, ContextError> {
         if context.len() > limits::CONTEXT_BYTES || context.len() < HEAD_BYTES + TAG_BYTES {
             return Err(ContextError::Malformed);
@@ -177,7 +177,7 @@ fn tag(key: &[u8; 32], sealed: &[u8]) -> [u8; TAG_BYTES] {
     tag
 }
 
-/// BLAKE3's hashes compare in constant time. So the tags are widened to hashes.
+/// Pads both tags to 32 bytes, to use the constant-time comparison of `blake3::Hash`.
 fn equal_in_constant_time(expected: &[u8; TAG_BYTES], given: &[u8]) -> bool {
     let widen = |tag: &[u8]| {
         let mut wide = [0; 32];
@@ -192,7 +192,7 @@ pub(crate) fn write_hex(bytes: &[u8], formatter: &mut fmt::Formatter<'_>) -> fmt
     bytes.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
 }
 
-/// The bytes of these hex digits, in either case; `None` for anything else.
+/// Decodes upper- or lowercase hex; `None` if the text is not valid hex.
 pub(crate) fn read_hex(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     let (pairs, odd) = text.as_bytes().as_chunks::<2>();

@@ -4,7 +4,7 @@
 //! true history. It gives no advice. Ages are relative to the reports.
 //!
 //! 1. Merge all reported records to get the true state of the key.
-//! 2. An owner is *behind* by each event of the merge that its clock does not cover.
+//! 2. An owner is *behind* if its clock does not cover an event (a write or delete) of the merged record.
 //! 3. The coordinator of that event records which owners did not acknowledge it, and why. If no report has that record, list the nodes that
 //!    may have been the coordinator.
 //!
@@ -24,7 +24,7 @@ mod tests;
 /// A summary of the key's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// No owner or fallback holds anything. All of them answered, and none is rebuilding.
+    /// The key does not exist: all owners and fallbacks responded, none has a record, and none is rebuilding.
     Nothing,
     /// All owners responded and agree.
     Agree,
@@ -34,7 +34,7 @@ pub enum Verdict {
     AgreeOnLive,
     /// Some owners lack a version, or hold one that was replaced.
     Behind {
-        /// How many.
+        /// The number of stale owners.
         owners: usize,
     },
     /// The owners' records contradict each other.
@@ -46,9 +46,9 @@ pub enum Verdict {
 pub struct Explanation {
     /// A summary of the key's state.
     pub verdict: Verdict,
-    /// The live versions of the merge, and where they came from.
+    /// The live versions of the merged record, and the nodes that wrote them.
     pub siblings: Siblings,
-    /// Findings about single nodes, owners in preference order first.
+    /// All findings. Those about the health of a node come first, in preference list order.
     pub findings: Vec<Finding>,
 }
 
@@ -85,9 +85,9 @@ pub enum Finding {
     Behind(Behind),
     /// Two owners have seen the same events and hold different versions.
     Contradiction {
-        /// The one that holds it.
+        /// The owner that holds the version.
         holder: NodeId,
-        /// The one that does not.
+        /// The owner whose clock covers the version, but which does not hold it.
         other: NodeId,
         /// The version.
         dot: Dot,
@@ -118,11 +118,11 @@ pub enum Finding {
 pub struct Behind {
     /// The owner.
     pub node: NodeId,
-    /// What it lacks.
+    /// The writes and deletes that it has missed.
     pub lacks: Vec<Lack>,
-    /// Whether a read of this owner alone would return other versions.
+    /// Whether a read of this owner alone would return stale results.
     pub shows: bool,
-    /// What will repair it.
+    /// The mechanisms that will repair it.
     pub mending: Vec<Mending>,
 }
 
@@ -131,11 +131,11 @@ pub struct Behind {
 pub struct Lack {
     /// The event.
     pub dot: Dot,
-    /// Whether it is a live version of the merge. Otherwise it was replaced, or is a delete.
+    /// Whether the event is a live version of the merged record. Otherwise it was replaced, or is a delete.
     pub live: bool,
     /// The nodes that have seen it.
     pub holders: Vec<NodeId>,
-    /// How long ago it was minted, if a node remembers.
+    /// The event's age, if it is still in its coordinator's event history.
     pub ago_ms: Option<u64>,
     /// Why the owner lacks it.
     pub reason: Reason,
@@ -171,14 +171,14 @@ pub enum Reason {
         /// How long ago.
         ago_ms: u64,
     },
-    /// No node that answered remembers minting it. If the layout has ever changed, a former owner may have, too.
+    /// The write is in no responding node's event history. If the layout has ever changed, a former owner may also have coordinated it.
     WriterUnknown {
-        /// The nodes that may have minted it.
+        /// The current owners and fallbacks that may have coordinated the write.
         suspects: Vec<Suspect>,
     },
     /// The layout may have changed since the write, so its coordinator may not have known this owner.
     OwnersChanged,
-    /// By the coordinator's replica report, the owner should have seen it.
+    /// According to the coordinator's report, the owner should have the write. This indicates a bug.
     Unexplained,
 }
 
@@ -187,7 +187,7 @@ pub enum Reason {
 pub struct Suspect {
     /// The node.
     pub node: NodeId,
-    /// Why this is not known.
+    /// Why the node cannot confirm or deny it.
     pub why: Forgotten,
 }
 
@@ -196,25 +196,25 @@ pub struct Suspect {
 pub enum Forgotten {
     /// It does not answer.
     Silent,
-    /// It ended a write before its own store answered, and does not know what was minted.
+    /// A write ended before the node's own store responded, so the node never learned the write's dot.
     Unanswered {
-        /// How long ago, the last time.
+        /// The age of the most recent such write.
         ago_ms: u64,
     },
-    /// It has restarted since.
+    /// Its event history begins at its last start, which may be after the write.
     Restarted {
         /// How long ago it started.
         ago_ms: u64,
-        /// Its record nevertheless names it as the writer.
+        /// The mark in its record names the event's actor, which proves that it coordinated the write.
         is_writer: bool,
-        /// It had not seen the event when it answered: it has lost it, or minted it a moment later.
+        /// Its reported records lack the event. If it is the writer, it has lost the event, or minted it just after reporting.
         lacks: bool,
     },
     /// Its event history does not go back far enough.
     Overwritten {
-        /// How far.
+        /// How far back the history reaches.
         ago_ms: u64,
-        /// Its record nevertheless names it as the writer.
+        /// The mark in its record names the event's actor, which proves that it coordinated the write.
         is_writer: bool,
         /// As for [`Forgotten::Restarted`].
         lacks: bool,
@@ -224,13 +224,13 @@ pub enum Forgotten {
 /// An outage of a node, as another node saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outage {
-    /// Who saw it.
+    /// The observing node.
     pub by: NodeId,
-    /// How long ago it became unreachable; none if it never was reachable since the other node started.
+    /// How long ago the node became unreachable; `None` if it has been unreachable since the observer started.
     pub fell_ms: Option<u64>,
-    /// How long ago it became reachable again; none if it did not.
+    /// How long ago the node became reachable again; `None` if it is still down.
     pub rose_ms: Option<u64>,
-    /// The observer's wall clock at its replica report.
+    /// The observer's wall-clock time when it made its report.
     pub now_ms: u64,
 }
 
@@ -239,14 +239,14 @@ pub struct Outage {
 pub enum Mending {
     /// Hinted handoff of the missing write.
     Hint {
-        /// The node.
+        /// The node that holds the hint.
         node: NodeId,
     },
     /// The next anti-entropy round with another owner.
     Exchange {
         /// The other owner.
         with: NodeId,
-        /// How long ago the last one was completed.
+        /// How long ago the last round between the two owners completed.
         compared_ms: Option<u64>,
     },
     /// The write is still being replicated.
@@ -263,15 +263,15 @@ pub struct Hint {
     pub node: NodeId,
     /// The owners that it is for.
     pub targets: Vec<NodeId>,
-    /// Whether enough owners have it. If not, it counts as a copy.
+    /// True for a best-effort hint: enough owners have the write. False for a quorum hint, which counts as a copy.
     pub spare: bool,
-    /// Its age, as far as the node's process knows.
+    /// The hint's age, capped at the node's uptime.
     pub held_ms: Option<u64>,
     /// Failed deliveries that the node remembers, and the cause of the last one.
     pub failed: Option<(usize, OwnerCause)>,
 }
 
-/// What a tombstone waits for.
+/// A condition that blocks the removal of a tombstone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WaitsFor {
     /// An unresponsive node may still hold the deleted value.
@@ -282,7 +282,7 @@ pub enum WaitsFor {
     Behind(NodeId),
     /// An owner has lost records.
     Refilling(NodeId),
-    /// Only the next tombstone GC round.
+    /// Nothing blocks it: the next tombstone GC round can remove it.
     Round,
 }
 
@@ -304,7 +304,6 @@ pub fn explain(done: &WhyDone) -> Explanation {
     Explanation { verdict, siblings: Siblings::of(&reports, &merged), findings }
 }
 
-/// The replica reports, with lookups.
 #[derive(Clone, Copy)]
 struct Reports<'a> {
     done: &'a WhyDone,
@@ -319,12 +318,11 @@ impl<'a> Reports<'a> {
         self.done.owners.contains(&node)
     }
 
-    /// The replica reports of owners.
     fn owners(self) -> impl Iterator<Item = &'a Testimony> {
         self.all().filter(move |report| self.is_owner(report.node))
     }
 
-    /// The replica report of the node that minted an event, with the event's age, if a node remembers.
+    /// Finds the minting of `dot` in the event histories. Returns the coordinator's report, the event's age and the event.
     fn minted(self, dot: Dot) -> Option<(&'a Testimony, u64, &'a Happened)> {
         self.all().find_map(|report| {
             let minted = report.events.iter().find(
@@ -347,7 +345,7 @@ impl<'a> Reports<'a> {
                 )
             });
         match (shown, behind.len()) {
-            // A silent fallback may hold what no owner has.
+            // A fallback that did not respond may hold a write that no owner has.
             (0, 0) if merged.is_empty() && all && self.done.silent.is_empty() => Verdict::Nothing,
             (0, 0) if all && !merged.is_empty() => Verdict::Agree,
             (0, 1..) if all => Verdict::AgreeOnLive,
@@ -364,7 +362,7 @@ fn record(copy: &KeptCopy) -> Option<&KeptRecord> {
     }
 }
 
-/// Whether a record's mark names this actor: the node minted under it last.
+/// Whether the node last wrote the key under this actor, according to the marks in its records.
 fn names(report: &Testimony, actor: Actor) -> bool {
     [&report.owned, &report.hinted]
         .into_iter()
@@ -412,8 +410,8 @@ impl Merged {
         self.live.is_empty() && !self.clock.is_empty()
     }
 
-    /// The events of the merge that a clock does not cover, each with whether it is live: live versions, deletes, and the last event of
-    /// every other actor.
+    /// The merged events that `clock` does not cover, each with a flag that says whether it is live. Considers live versions, deletes, and
+    /// each actor's last event.
     fn beyond(&self, clock: &Clock) -> Vec<(Dot, bool)> {
         let is_news = |dot: &Dot| !clock.covers(*dot);
         let live = self.live.iter().map(|version| version.dot).filter(is_news);
@@ -434,7 +432,7 @@ fn shown(versions: &[KeptVersion]) -> impl Iterator<Item = &KeptVersion> {
     versions.iter().filter(|version| !version.open)
 }
 
-/// Whether a version is live in a record. If the replica report omits some of the record's versions, any may be.
+/// Whether a version is live in a record. Assumes that it is if the report's version list was truncated.
 fn holds(record: &KeptRecord, dot: Dot) -> bool {
     record.versions.iter().any(|version| version.dot == dot)
         || (record.live as usize > record.versions.len())
@@ -471,13 +469,13 @@ impl Reports<'_> {
         findings
     }
 
-    /// The latest outage of a node that another one saw.
+    /// The most recent outage of `node` in any report.
     fn seen(self, node: NodeId) -> Option<Outage> {
         let outages = self.all().filter_map(|report| outage(report, node));
         outages.min_by_key(|outage| outage.fell_ms.unwrap_or(u64::MAX))
     }
 
-    /// Versions that one owner holds and that another has seen, but neither holds nor has replaced.
+    /// Finds versions that one owner holds and another has dropped, although the second has seen no write that could replace them.
     fn contradictions(self) -> Vec<Finding> {
         let mut findings = Vec::new();
         let records =
@@ -485,7 +483,7 @@ impl Reports<'_> {
         for (holder, held) in records() {
             for (other, seen) in records().filter(|(other, _)| *other != holder) {
                 let differs = |dot: Dot| seen.clock.covers(dot) && !holds(seen, dot);
-                // An owner that replaced it has seen an event that the holder has not.
+                // If the other owner has seen an event that the holder has not, that event may have replaced the version.
                 let excused = !held.clock.descends(&seen.clock);
                 // Expiry and aborted uploads remove a version without an event.
                 let lasts = shown(&held.versions).filter(|version| version.expires_at_ms.is_none());
@@ -519,7 +517,7 @@ impl Reports<'_> {
         hints.collect()
     }
 
-    /// Owners whose trees differ although their records of this key do not: another key of the leaf does.
+    /// Finds owners whose Merkle leaves differ although they agree on this key. Another key in the leaf must differ.
     fn trees(self) -> Vec<Finding> {
         let owners: Vec<&Testimony> =
             self.owners().filter(|report| report.leaf.is_some()).collect();
@@ -550,7 +548,7 @@ impl Reports<'_> {
     }
 }
 
-/// The outage of a node that this replica report reports, if any.
+/// The last outage of `node` that the reporting node observed, if any.
 fn outage(report: &Testimony, node: NodeId) -> Option<Outage> {
     let sight = report.peers.iter().find(|sight| sight.node == node)?;
     let is_known = sight.fell_ms.is_some() || !sight.up;
@@ -566,7 +564,7 @@ fn outage(report: &Testimony, node: NodeId) -> Option<Outage> {
 const ENDING_MS: u64 = 1_000;
 
 impl Reports<'_> {
-    /// The owners that are behind the merge, in preference order.
+    /// The stale owners, in preference list order.
     fn behind(self, merged: &Merged) -> Vec<Behind> {
         let owners = self.done.owners.iter();
         let report = owners.filter_map(|node| self.all().find(|report| report.node == *node));
@@ -614,7 +612,7 @@ impl Reports<'_> {
         match (reclaimed.next(), &owner.owned) {
             // Writes after tombstone GC start a new clock, which covers no earlier event.
             (Some(event), _) if !live => return Reason::Reclaimed { ago_ms: event.ago_ms },
-            // The tombstone was just removed, and the removal is not synced yet. A former owner has the same marker.
+            // The removal of the tombstone is not synced yet. Valid only if the layout never changed: a handover leaves the same marker.
             (None, KeptCopy::Removed { .. }) if self.done.unchanged_ms.is_none() => {
                 return Reason::Reclaimed { ago_ms: 0 };
             }
@@ -631,7 +629,7 @@ impl Reports<'_> {
                     {
                         Reason::OwnersChanged
                     }
-                    // Tombstone GC may have removed the record before its event history starts.
+                    // Tombstone GC may have removed the record before the start of the owner's event history.
                     Reason::Unexplained if !live && owner.remembers_ms < ago_ms => {
                         Reason::Reclaimed { ago_ms: owner.remembers_ms }
                     }
@@ -683,8 +681,8 @@ impl Reports<'_> {
         }
     }
 
-    /// The nodes that may have minted an event that no node remembers: every owner and fallback. If a record names the event's actor, only
-    /// its node.
+    /// The possible coordinators of a write that is in no event history. If a node's record is marked with the write's actor, returns only
+    /// that node; otherwise all owners and fallbacks.
     fn suspects(self, dot: Dot) -> Vec<Suspect> {
         let nodes = self.done.owners.iter().chain(&self.done.fallbacks);
         let suspect = |node: &NodeId| match self.all().find(|report| report.node == *node) {
@@ -758,7 +756,7 @@ fn knows(report: &Testimony, dot: Dot) -> bool {
     records.any(|record| record.clock.covers(dot))
 }
 
-/// The live versions of the merge without open uploads, ascending by dot.
+/// The live versions of the merged record, sorted by dot. Excludes open uploads.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Siblings(pub Vec<Sibling>);
 
@@ -767,11 +765,11 @@ pub struct Siblings(pub Vec<Sibling>);
 pub struct Sibling {
     /// The version.
     pub version: KeptVersion,
-    /// The node that minted it, if one remembers.
+    /// The coordinator, if the write is still in its event history.
     pub writer: Option<NodeId>,
-    /// When, by the writer's wall clock: milliseconds since 1970.
+    /// The write time in milliseconds since 1970, by the coordinator's clock.
     pub written_at_ms: Option<u64>,
-    /// What the write replaced.
+    /// How the write selected the versions to replace.
     pub mode: Option<WriteMode>,
     /// Owners that hold it.
     pub owners: Vec<NodeId>,

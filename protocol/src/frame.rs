@@ -27,7 +27,7 @@ pub enum FrameError {
 /// Appends a frame to `out`; `body` writes its content.
 ///
 /// # Errors
-/// [`FrameError::TooLong`] above `limit` bytes; `out` is as it was.
+/// [`FrameError::TooLong`] above `limit` bytes; `out` is then unchanged.
 pub fn write_frame(
     out: &mut Vec<u8>,
     limit: usize,
@@ -71,7 +71,7 @@ impl FrameDecoder {
     /// The next whole frame without its length, or `None` when more bytes are needed.
     ///
     /// # Errors
-    /// [`FrameError::TooLong`], again at every further call.
+    /// [`FrameError::TooLong`]. Every later call returns the same error.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(head) = self.buffer.first_chunk::<LENGTH_BYTES>() else {
             return Ok(None);
@@ -94,7 +94,7 @@ impl FrameDecoder {
         length.map_or(0, |length| (LENGTH_BYTES + length).saturating_sub(self.buffer.len()))
     }
 
-    /// Whether no frame has begun. A stream that ends while this is false was cut off.
+    /// Whether no partial frame is buffered. If the stream ends while this is false, it was truncated.
     pub fn is_between_frames(&self) -> bool {
         self.buffer.is_empty()
     }
@@ -104,7 +104,7 @@ impl FrameDecoder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{error}")]
 pub struct BadMessage {
-    /// The request id, if it could be read. The error can then be answered.
+    /// The request id, if it was readable, so that the receiver can send an error response.
     pub request_id: Option<u64>,
     /// What was wrong.
     pub error: DecodeError,
@@ -113,7 +113,7 @@ pub struct BadMessage {
 /// Appends a client message as a frame: `[tag, request id, field, ...]`.
 ///
 /// # Errors
-/// [`FrameError::TooLong`] above `limit` bytes; `out` is as it was.
+/// [`FrameError::TooLong`] above `limit` bytes; `out` is then unchanged.
 pub fn write_message<M: Tagged>(
     out: &mut Vec<u8>,
     limit: usize,
@@ -137,7 +137,7 @@ pub fn read_message<M: Tagged>(body: Bytes) -> Result<(u64, M), BadMessage> {
         .map_err(|error| BadMessage { request_id: Some(request_id), error })
 }
 
-/// The request id of a client frame that is still incomplete; `None` when it cannot be read. It ends within the first 24 bytes.
+/// Reads the request id from the start of a client frame's body; `None` if it is unreadable. The first 24 bytes are always enough.
 pub fn read_request_id(beginning: Bytes) -> Option<u64> {
     read_head(&mut Reader::new(beginning)).ok().map(|(_, request_id, _)| request_id)
 }

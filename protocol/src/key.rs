@@ -17,7 +17,7 @@ use crate::version::{EncodedSet, Mark};
 pub struct BucketName(Bytes);
 
 impl BucketName {
-    /// The name in these bytes, sharing their memory.
+    /// Validates and wraps the bytes without copying them.
     ///
     /// # Errors
     /// [`Invalid::BucketName`].
@@ -82,7 +82,7 @@ impl Wire for BucketName {
 pub struct Key(Bytes);
 
 impl Key {
-    /// A key of these bytes, sharing their memory.
+    /// Validates and wraps the bytes without copying them.
     ///
     /// # Errors
     /// [`Invalid::Key`] when it is empty or too long.
@@ -117,7 +117,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The key's bytes; what is not printable ASCII is escaped.
+/// Escapes all bytes except printable ASCII.
 impl fmt::Display for Key {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}", self.0.escape_ascii())
@@ -171,8 +171,8 @@ impl Wire for Space {
     }
 }
 
-/// The key of a stored record. Ordered like its index bytes: by space, class, partition, length of the bucket's name, bucket and key. So
-/// a bucket's records of one partition are neighbours, in key order. Its encoding must never gain a field.
+/// The key of a stored record. Sorts like its index bytes: by space, class, partition, bucket name length, bucket and key. Within a
+/// partition, a bucket's records are therefore contiguous and in key order. The encoding must never gain a field.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct RecordKey {
     /// Whether the node holds it as an owner.
@@ -188,7 +188,7 @@ pub struct RecordKey {
 }
 
 impl RecordKey {
-    /// The record of a key that a node holds as an owner.
+    /// Builds a key in the owned space, computing its partition from the hash.
     pub fn new(
         class: ClassId,
         partitions: PartitionCount,
@@ -219,8 +219,7 @@ impl RecordKey {
         KeyHash::of(self.bucket.as_bytes(), self.key.as_bytes())
     }
 
-    /// A copy that does not keep the received frame in memory. Bucket and key share one allocation, so comparing both touches one piece
-    /// of memory.
+    /// A copy that does not keep the received frame in memory. Bucket and key share one allocation, for cache locality.
     pub fn detached(&self) -> RecordKey {
         let (bucket, key) = (self.bucket.as_bytes(), self.key.as_bytes());
         let both = Bytes::from([bucket, key].concat());
@@ -234,8 +233,7 @@ impl RecordKey {
         [space.tag()]
     }
 
-    /// Bytes whose order is the keys' order: space (1), class (1), partition (4, big-endian), length of the bucket's name
-    /// (1), bucket, key.
+    /// An order-preserving encoding: space (1 byte), class (1), partition (4, big-endian), bucket name length (1), bucket, key.
     pub fn to_index_bytes(&self) -> Vec<u8> {
         let bucket = self.bucket.as_bytes();
         let key = self.key.as_bytes();
@@ -249,10 +247,10 @@ impl RecordKey {
         bytes
     }
 
-    /// The key that [`RecordKey::to_index_bytes`] wrote, sharing the bytes' memory.
+    /// The inverse of [`RecordKey::to_index_bytes`]. Does not copy the bytes.
     ///
     /// # Errors
-    /// When the bytes are no such key. Whether the partition exists is not checked.
+    /// If the bytes are not a valid record key. Does not check that the partition exists.
     pub fn from_index_bytes(bytes: &Bytes) -> Result<RecordKey, Invalid> {
         let Some((&[space, class, p0, p1, p2, p3, length], rest)) =
             bytes.split_first_chunk::<INDEX_HEAD>()
@@ -318,15 +316,15 @@ impl Wire for RecordKey {
     }
 }
 
-/// What a store keeps for one key. The record's sequence number is in the log's frame around it.
+/// The stored state of one key. The record's sequence number is kept in the enclosing log frame.
 ///
 /// Encoded as one byte of format version and an array `[key, set, mark or nil, hinted for, spare, in doubt]`. The last two are omitted
 /// when they are false and no field follows. Fields of later versions are kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Which key, in which space.
+    /// The key, including its space.
     pub key: RecordKey,
-    /// What the key holds.
+    /// The key's versions and vector clock.
     pub set: EncodedSet,
     /// The actor that this node may reuse for its next write, if any.
     pub mark: Option<Mark>,
@@ -334,8 +332,8 @@ pub struct Record {
     pub hinted_for: Vec<NodeId>,
     /// For a hint: whether it is a best-effort hint, which may be lost because enough owners have its versions.
     pub spare: bool,
-    /// An earlier record of the key was damaged, and not every other owner has been asked since. So this record may lack a write that the
-    /// node had acknowledged, and a quorum must count it like a missing one.
+    /// An earlier record of this key was corrupt, and the other owners have not all been consulted since. This record may therefore lack a
+    /// write that the node acknowledged, so a quorum must treat it as missing.
     pub in_doubt: bool,
     /// Fields of a later version of this format.
     pub surplus: Surplus,
@@ -376,7 +374,7 @@ impl Record {
     /// Decodes bytes that hold one record and nothing else. Values are slices of them.
     ///
     /// # Errors
-    /// What is wrong with the bytes: the record is damaged, or of a later format.
+    /// If the record is corrupt or has a newer format.
     pub fn decode(mut bytes: Bytes) -> Result<Record, DecodeError> {
         let format = *bytes.first().ok_or(DecodeError::Truncated)?;
         if format != RECORD_FORMAT {

@@ -71,7 +71,7 @@ crate::wire_struct! {
     pub struct Part {
         /// The part's id.
         pub id: PartId,
-        /// The partition whose owners and fallbacks in class 0 hold its fragments.
+        /// The partition whose preference list (in replication class 0) supplies the fragment holders.
         pub partition: PartitionId,
         /// Its erasure coding parameters.
         pub coding: Coding,
@@ -147,7 +147,7 @@ crate::wire_struct! {
 pub struct Slice {
     /// The piece's index in the part.
     pub piece: u32,
-    /// The fragment: one of the first k.
+    /// The index of the data fragment, below k.
     pub index: u8,
     /// The start offset in the fragment.
     pub from: u32,
@@ -158,7 +158,7 @@ pub struct Slice {
 }
 
 impl Part {
-    /// The slices of a range within the part, in its order. The coding is [valid](Coding::is_valid).
+    /// Splits a byte range of the part into per-fragment slices, in order. The coding must be [valid](Coding::is_valid).
     pub fn slices(&self, offset: u32, length: u32) -> impl Iterator<Item = Slice> + use<> {
         let Part { coding, length: part_length, .. } = *self;
         let end = offset + length;
@@ -204,13 +204,13 @@ impl Coding {
         if self.piece_bytes == 0 { 0 } else { part_length.div_ceil(self.piece_bytes) }
     }
 
-    /// The length of a piece of a part of this length.
+    /// The length of piece number `piece` in a part of `part_length` bytes.
     pub fn piece_length(&self, part_length: u32, piece: u32) -> u32 {
         let before = piece.saturating_mul(self.piece_bytes);
         part_length.saturating_sub(before).min(self.piece_bytes)
     }
 
-    /// The length of each fragment of a piece of this length. Even, because the code works on pairs of bytes. 0 if no fragment holds data.
+    /// The fragment length for a piece of `piece_length` bytes; 0 if k is 0. Always even, because the code works on byte pairs.
     pub fn fragment_length(&self, piece_length: u32) -> u32 {
         let length = if self.data == 0 { 0 } else { piece_length.div_ceil(self.data.into()) };
         length.saturating_add(1) & !1

@@ -38,8 +38,8 @@ pub const SIBLINGS: usize = 64;
 /// The total size of siblings at which a put that replaces none of them is rejected. Keeps a key's response far below the frame limit.
 pub const SIBLING_BYTES: usize = 4 * 1024 * 1024;
 
-/// Operation ids of replaced writes that a version remembers, and concurrent deletes that a coordinator keeps. A retry is recognised
-/// within this many later writes and [`RETRY_WINDOW_MS`].
+/// The number of replaced operation ids that a version keeps, and of concurrent deletes that a coordinator keeps. A retry is recognised if
+/// it arrives within this many later writes and within [`RETRY_WINDOW_MS`].
 pub const SUPERSEDED_IDS: usize = 8;
 
 /// Length of one client frame, without its four length bytes: room for a batch of inline values, or for the siblings of one key. A reader
@@ -57,7 +57,7 @@ pub const REQUESTS_IN_FLIGHT: usize = 1_024;
 /// How deep arrays may nest. The deepest message needs seven levels; the limit protects the stack from hostile frames.
 pub const DEPTH: usize = 16;
 
-/// Elements of a list without a limit of its own: more than any cluster has members.
+/// The default maximum length of a list. It exceeds the member count of any cluster.
 pub const LIST_ITEMS: usize = 65_536;
 
 /// Keys in one batch: enough to hide the round trip, few enough not to delay other requests for long.
@@ -66,8 +66,7 @@ pub const BATCH_ITEMS: usize = 1_024;
 /// Keys in one page of a listing.
 pub const LIST_PAGE_ITEMS: usize = 1_000;
 
-/// Bytes of keys in one page of a listing: a page ends at this or at [`LIST_PAGE_ITEMS`], whichever comes first, so that
-/// pages of long keys are answered as quickly as pages of short ones.
+/// Total key bytes in one page of a listing, so that long keys do not slow a page down. [`LIST_PAGE_ITEMS`] applies too.
 pub const LIST_PAGE_BYTES: usize = 1024 * 1024;
 
 /// Clock entries above which a clock is refused. It only limits hostile input: each restart of a coordinator adds an entry to the keys
@@ -78,14 +77,14 @@ pub const CLOCK_ENTRIES: usize = 65_536;
 /// hostile clocks from overflowing.
 pub const COUNTER: u64 = 1 << 62;
 
-/// Length of a context: the largest clock with its key hash and tag.
+/// Maximum length of a context: enough for the largest clock, the key hash and the MAC.
 pub const CONTEXT_BYTES: usize = 2 * 1024 * 1024;
 
-/// Versions that a session's token lists: more than one user action writes, few enough to send with every request. With more, the session's
-/// reads become strict.
+/// Maximum versions listed in a session token: more than one user action writes, but few enough to send with every request. Beyond this,
+/// the session's reads become strict.
 pub const SESSION_VERSIONS: usize = 32;
 
-/// Length of a session's token: the most versions with the longest names, and room for fields of later versions.
+/// Maximum length of a session token: a full list of versions with the largest dots, plus room for future fields.
 pub const SESSION_BYTES: usize = 4 * 1024;
 
 /// Longest request deadline in milliseconds. It bounds how long tombstone GC must wait for requests in flight.
@@ -97,18 +96,18 @@ pub const DEADLINE_DEFAULT_MS: u32 = 10_000;
 /// How long deduplication of retries is guaranteed, in milliseconds.
 pub const RETRY_WINDOW_MS: u32 = 60_000;
 
-/// How long a why request waits for the replica report of one node, in milliseconds, and at most for half of its deadline. Longer than a
-/// disk takes; then the node is reported as silent. Two replica reports are at most this far apart.
+/// How long a `Why` request waits for a node's report before listing the node as unresponsive, in milliseconds. Longer than a disk read,
+/// but capped at half of the deadline. It also bounds the time between any two reports.
 pub const WHY_PATIENCE_MS: u32 = 2_000;
 
-/// Live versions of one record that a replica report names. A coordinator refuses more than [`SIBLINGS`], so only concurrent coordinators
-/// can create more.
+/// Maximum live versions per record in a replica report. A coordinator rejects more than [`SIBLINGS`], so only concurrent coordinators can
+/// exceed that number.
 pub const WHY_VERSIONS: usize = 256;
 
-/// Events of one key in a replica report: days for a key that is written by hand, the last second for a busy counter.
+/// Maximum events in a replica report. This covers days for a manually written key, or about a second for a busy counter.
 pub const WHY_EVENTS: usize = 128;
 
-/// Longest text in a message: a section of a diagnosis. Names and addresses are far shorter.
+/// Longest string in a message, sized for a section of a diagnostic report. Names and addresses are far shorter.
 pub const TEXT_BYTES: usize = 4 * 1024 * 1024;
 
 /// Buckets per cluster. Each is an entry of the cluster metadata, which every node keeps in memory and gossips.
@@ -134,7 +133,7 @@ pub const TOKENS: usize = 2_048;
 /// of later versions.
 pub const HELLO_BYTES: usize = 4 * 1024;
 
-/// Owners that a hint may be for: those of its partition, and the new ones while a layout changes.
+/// Maximum target owners of a hint: the partition's owners, plus the new ones during a layout change.
 pub const HINTED_FOR: usize = 64;
 
 /// Version sets up to this many bytes are copied when they are read, so that they do not keep the received frame in memory.
@@ -158,13 +157,13 @@ pub const ELEMENT_BYTES: usize = 4 * 1024;
 /// Longest name of a field of a map in bytes.
 pub const FIELD_NAME_BYTES: usize = 256;
 
-/// Elements or fields that one operation names: as many as a batch has items.
+/// Maximum elements or fields in one CRDT operation, the same as the batch limit.
 pub const OPERATION_ITEMS: usize = 1_024;
 
 /// Elements of one list in the state of a CRDT. It only limits hostile input: a state is at most [`INLINE_VALUE_BYTES`] long
 /// when it is written, and a join of a few is not much longer.
 pub const STATE_ITEMS: usize = 1 << 24;
 
-/// How far a coordinator's clock may differ from those of a majority of a key's owners, in milliseconds, for it to stamp a write of a
-/// `lossy-lww` bucket. Far above the error of NTP and a round trip between nodes, far below a wrong hour.
+/// The maximum skew in milliseconds between a coordinator's clock and a majority of the key's owners for a `lossy-lww` write. It is far
+/// above NTP error plus a round trip, and far below a clock that is an hour off.
 pub const CLOCK_SKEW_MS: u64 = 1_000;

@@ -4,15 +4,15 @@
 //! applies the operation, and stores the result as one new version that replaces them. Replicas merge version sets as usual and never
 //! inspect a state. A read returns the join of the live versions.
 //!
-//! **Why replicas agree.** Every event that a version's dot and clock cover is in the version's state, unless a covered event
-//! removed it. A state therefore contains every state that it replaced. Events are numbered by their dots, and [`counter`] and
-//! [`set`] keep one entry per actor, which only this actor writes: of two copies of an entry, the one with the newer event contains
-//! the other. So every join is commutative, associative and idempotent (`tests/protocol/mergeable.rs`).
+//! **Why replicas agree.** A version's state includes every event that its dot and clock cover, unless another covered event removed it. A
+//! state therefore subsumes every state that it replaced. Events are numbered by their dots. [`counter`] and [`set`] keep one entry per
+//! actor, written only by that actor, so the newer copy of an entry subsumes the older one. Every join is thus commutative, associative and
+//! idempotent (`tests/protocol/mergeable.rs`).
 //!
-//! **An operation id counts once.** A retry that was minted a second time elsewhere leaves two events of one id. Neither can be
-//! dropped without coordination, so both stay, and a reader counts the id once. A counter remembers the ids of all events that it
-//! has not folded, a set and a map those of each actor's last [`limits::REMEMBERED_EVENTS`]. If the two events meet only after one
-//! of them was forgotten, the operation counts twice.
+//! **An operation id counts once.** A retry through another coordinator creates two events with the same id. Neither can be dropped without
+//! coordination, so both stay, and readers deduplicate them. A counter keeps an event's id until it *folds* the event into a sum. Sets and
+//! maps keep the ids of each actor's last [`limits::REMEMBERED_EVENTS`] events. If one id is forgotten before the two events are merged,
+//! the operation counts twice.
 //!
 //! **Deletes** remove the versions that they saw, as in any bucket. A concurrent operation brings back the state that it was based on. If
 //! an actor saw the delete, its share of that state disappears again with its next operation, whose entry replaces the older one.
@@ -45,8 +45,7 @@ pub use register::Register;
 pub use set::AddWinsSet;
 pub use stamped::Stamped;
 
-/// The format that this version writes. It never grows by appended fields, since a node could not join a field that it does not know. A
-/// reader refuses any other number.
+/// The format version of an encoded state. Readers reject any other. Never append fields: a node cannot join a field unknown to it.
 pub const STATE_FORMAT: u8 = 1;
 
 /// The state of a CRDT.
@@ -62,7 +61,7 @@ pub enum State {
     Map(Map),
 }
 
-/// One event: an operation with the dot that it gets and its id.
+/// Identifies one application of an operation.
 #[derive(Clone, Copy, Debug)]
 pub struct Event {
     /// The dot of the version that will hold the result.
@@ -72,7 +71,7 @@ pub struct Event {
 }
 
 impl State {
-    /// The empty state to which an operation is applied when nothing is live.
+    /// The initial state for an operation on a key without a live version: an empty CRDT, or the imported state for a join.
     ///
     /// # Errors
     /// The operation applies to no CRDT, or contains an invalid state.
@@ -115,7 +114,7 @@ impl State {
         State::decode(version.value.clone()).map_err(|_| OperationRefusal::Unreadable)
     }
 
-    /// The state that has seen the events of both.
+    /// Merges two states.
     ///
     /// # Errors
     /// [`OperationRefusal::Unreadable`] when the two are of different kinds.
@@ -129,7 +128,7 @@ impl State {
         })
     }
 
-    /// The state after an operation. It must contain all earlier events of the minting actor.
+    /// Returns the state after an operation. `self` must contain all earlier events of the event's actor.
     ///
     /// # Errors
     /// Why the operation was not applied.
@@ -200,8 +199,7 @@ impl State {
         out.into()
     }
 
-    /// Decodes bytes that hold one state and nothing else. Elements and values are slices of them, and no list is allocated by
-    /// its announced length.
+    /// Decodes exactly one state. Elements and values share the input's memory. Declared lengths are not trusted for allocation.
     ///
     /// # Errors
     /// If the bytes cannot be decoded.
@@ -225,7 +223,7 @@ impl State {
     }
 }
 
-// The tags of the bucket rules that the states belong to.
+// These equal the wire tags of the corresponding `MergeRule` variants.
 const COUNTER: u64 = 2;
 const SET: u64 = 3;
 const MAP: u64 = 4;
@@ -254,7 +252,7 @@ pub fn operate(
     }
 }
 
-/// The first live version whose state remembers the operation. A state remembers more operations than the set's own ids.
+/// The first live version whose state contains the operation id. A CRDT state keeps more ids than the version set does.
 pub fn remembering(set: &VersionSet, operation: OperationId) -> Option<Dot> {
     let knows =
         |version: &Version| State::from_version(version).is_ok_and(|state| state.knows(operation));
@@ -262,7 +260,7 @@ pub fn remembering(set: &VersionSet, operation: OperationId) -> Option<Dot> {
 }
 
 crate::wire_enum! {
-    /// An operation on a CRDT. It fits one kind of bucket, or one kind of field of a map.
+    /// An operation on a CRDT. It must match the bucket's merge rule, or the type of the map field.
     pub enum Operation {
         /// For a counter: add.
         1 = Increment {
@@ -289,14 +287,14 @@ crate::wire_enum! {
             /// The new value.
             value: Bytes,
         },
-        /// For a map: change some fields, all or none.
+        /// For a map: changes several fields atomically.
         6 = Fields {
             /// Each field once, up to [`OPERATION_ITEMS`](crate::limits::OPERATION_ITEMS).
             changes: Vec<FieldChange>,
         },
         /// For a map field: removes the changes that the coordinator has seen.
         7 = Clear,
-        /// For a whole value: join this state, as from an export. Changes nothing if the value has seen all of it.
+        /// For any CRDT bucket: merges in an exported state. Idempotent.
         8 = Join {
             /// The encoding of a [`State`] of the bucket's kind.
             state: Bytes,
@@ -380,7 +378,6 @@ crate::wire_struct! {
 }
 
 impl OperationRefusal {
-    /// Refuses more bytes than a limit.
     fn longer_than(limit: usize, bytes: usize) -> Result<(), OperationRefusal> {
         match bytes > limit {
             true => Err(OperationRefusal::TooLarge { bytes: bytes as u64, limit: limit as u64 }),
@@ -388,7 +385,6 @@ impl OperationRefusal {
         }
     }
 
-    /// Refuses more elements or fields than a limit.
     fn more_than(limit: usize, items: usize) -> Result<(), OperationRefusal> {
         match items > limit {
             true => Err(OperationRefusal::TooMany { items: items as u64, limit: limit as u64 }),
@@ -400,13 +396,13 @@ impl OperationRefusal {
 /// Why an operation was not applied. Nothing was changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OperationRefusal {
-    /// The value, or the field, is of another kind.
+    /// The operation does not match the CRDT type of the value or field.
     #[error("the operation does not match the value's type")]
     WrongType,
     /// The operation has no elements or fields.
     #[error("the operation has no elements or fields")]
     Empty,
-    /// It names a field twice, or one without a name.
+    /// A field name is empty or appears twice.
     #[error("a field name is empty or appears twice")]
     FieldTwice,
     /// The counter would overflow a signed 64-bit integer.
@@ -420,7 +416,7 @@ pub enum OperationRefusal {
         /// The limit.
         limit: u64,
     },
-    /// More elements or fields than one operation may name, or one value may have.
+    /// The operation or the resulting value has too many elements or fields.
     #[error("{items} elements or fields: at most {limit}")]
     TooMany {
         /// How many there would be.

@@ -17,12 +17,12 @@ pub struct Rollup {
     /// The listing's prefix. A delimiter inside it is ignored.
     listed: Bytes,
     delimiter: Bytes,
-    /// The prefix inside which the page begins.
+    /// The common prefix of the key after which the page starts. Its remaining keys are examined individually.
     entered: Option<Key>,
 }
 
 impl Rollup {
-    /// For the keys after `after` that start with `listed`. An empty delimiter disables grouping.
+    /// Creates the rollup for a page of keys after `after` with the prefix `listed`. An empty delimiter disables grouping.
     pub fn new(listed: &Bytes, delimiter: &Bytes, after: Option<&Key>) -> Rollup {
         let rollup = Rollup { listed: listed.clone(), delimiter: delimiter.clone(), entered: None };
         Rollup { entered: after.and_then(|after| rollup.prefix_of(after)), ..rollup }
@@ -48,7 +48,7 @@ impl Rollup {
         self.prefix_of(key).filter(|prefix| Some(prefix) != self.entered.as_ref())
     }
 
-    /// The key's prefix, if a `live` key up to this one already represents it. The rest of that prefix can be skipped.
+    /// The key's common prefix, if `live` has a representative for it at or before `key`. The rest of that prefix can be skipped.
     pub fn skipped<V>(&self, live: &BTreeMap<Key, V>, key: &Key) -> Option<Key> {
         self.witnessed_by(key).filter(|prefix| live.range(prefix..=key).next().is_some())
     }

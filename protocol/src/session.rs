@@ -27,7 +27,7 @@ const VERSION: u8 = 1;
 pub struct SessionToken(Bytes);
 
 impl SessionToken {
-    /// A token of these bytes. A node checks them when it opens the token.
+    /// Wraps the bytes without validation. The node that receives the token checks it.
     pub fn from_bytes(bytes: impl Into<Bytes>) -> SessionToken {
         SessionToken(bytes.into())
     }
@@ -95,7 +95,7 @@ crate::wire_struct! {
     pub struct Session {
         strict: bool,
         seen: Vec<Seen>,
-        /// Places in the list that are reserved for other requests of the same batch.
+        /// Entries of `seen` reserved for other requests of the same batch.
         reserved: u8 = 0,
         /// The session has seen versions that are not listed because all owners hold them.
         settled: bool = false,
@@ -119,7 +119,7 @@ impl Session {
         }
     }
 
-    /// The token to hand out.
+    /// Encodes the session as a token.
     pub fn token(&self) -> SessionToken {
         if *self == Session::default() {
             return SessionToken::default();
@@ -129,12 +129,12 @@ impl Session {
         SessionToken(out.into())
     }
 
-    /// Whether versions are missing from the list for lack of room, so that all reads have to be strict.
+    /// Whether the version list has overflowed, so that all reads must be strict.
     pub fn is_strict(&self) -> bool {
         self.strict
     }
 
-    /// Whether a read needs the answer of an owner, because versions that all owners hold are not listed.
+    /// Whether a read needs a response from an owner, because the session has seen versions that the token does not list.
     pub fn needs_owner(&self) -> bool {
         self.strict || self.settled
     }
@@ -154,8 +154,8 @@ impl Session {
         self.seen.len() + usize::from(self.reserved) + versions <= limits::SESSION_VERSIONS
     }
 
-    /// Lists versions of a key. If there is no room, the session becomes strict; the caller has made sure that a strict read finds the
-    /// versions.
+    /// Adds versions of a key. If the list is full, the session becomes strict instead. The caller must then have ensured that a strict
+    /// read finds these versions.
     pub fn add(&mut self, key: KeyHash, dots: &[Dot]) {
         let mut fresh: Vec<Seen> = dots.iter().map(|dot| Seen { key, dot: *dot }).collect();
         fresh.retain(|seen| !self.seen.contains(seen));
@@ -170,14 +170,14 @@ impl Session {
         self.seen.retain(|seen| seen.key != key || !is_done(seen.dot));
     }
 
-    /// The session for one of several requests of a batch, with its share of the room.
+    /// A copy of the session for one item of a batch, limited to an equal share of the free list entries.
     pub fn share(&self, requests: usize) -> Session {
         let room = limits::SESSION_VERSIONS - self.seen.len();
         let reserved = room - room / requests.max(1);
         Session { reserved: u8::try_from(reserved).unwrap_or(u8::MAX), ..self.clone() }
     }
 
-    /// Merges the session that a batch's request for `key` returned. `given` is the session that the request began with.
+    /// Applies the session changes made by a batch item for `key`. The item started with `given` and returned `made`.
     pub fn take_over(&mut self, key: KeyHash, given: &Session, made: &Session) {
         self.strict |= made.strict;
         self.settled |= made.settled;

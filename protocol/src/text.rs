@@ -31,12 +31,12 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     }
 }
 
-/// The text without blanks, line ends, a byte order mark, and one pair of quotes around it.
+/// Trims whitespace, byte order marks and one pair of enclosing quotes.
 pub fn bare(text: &str) -> &str {
     let text = text.trim_matches(is_blank);
     let inside = |quote: char| {
         let inside = text.strip_prefix(quote)?.strip_suffix(quote)?;
-        // Two quoted words are not one.
+        // In `'a', 'b'`, the outer quotes are not a pair.
         (!inside.contains(quote)).then_some(inside)
     };
     inside('"').or_else(|| inside('\'')).map_or(text, |inside| inside.trim_matches(is_blank))

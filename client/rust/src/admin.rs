@@ -42,7 +42,7 @@ pub struct Cluster {
     pub other: Option<Layout>,
     /// Too many new owners are lost for the change to finish. It must be cancelled.
     pub is_stuck: bool,
-    /// All members, also those without partitions and those that are gone.
+    /// All members, including gateway nodes and former members.
     pub members: Vec<ClusterMember>,
 }
 
@@ -122,8 +122,7 @@ impl Client {
     /// Proposes a step of a change. Returns once the members agree, before the data has moved. Idempotent. Operator only.
     ///
     /// # Errors
-    /// As for [`Client::cluster`]; [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when the step does not fit the
-    /// cluster as it is now.
+    /// As for [`Client::cluster`]; [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) if the step is not possible now.
     pub async fn change(&self, step: ChangeStep) -> Result<Reply<()>, OperationError> {
         let request = |options| Request::Change(ChangeAsk { step, options });
         let accept = |response| matches!(response, Response::Done(_)).then_some(());
@@ -214,8 +213,8 @@ impl Client {
     ///
     /// # Errors
     /// [`OperationError`]; [`BucketExists`](kvorum_protocol::RequestError::BucketExists) when there is one of this name;
-    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) when it is the first with this number of copies, and the cluster
-    /// cannot change its layout now.
+    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) if it is the first bucket with this replication factor, and the
+    /// cluster cannot change its layout now.
     pub async fn create_bucket(
         &self,
         name: BucketName,
@@ -254,7 +253,7 @@ impl Client {
         self.buckets(Request::BucketList(Nothing {}), false).await
     }
 
-    /// A new random access token. [`Client::create_token`] makes it known to a cluster.
+    /// Generates a random access token. Register it with [`Client::create_token`].
     pub fn draw_token() -> AccessToken {
         AccessToken::new(TokenId(rand::random()), rand::random())
     }

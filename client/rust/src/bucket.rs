@@ -3,8 +3,8 @@
 //! Each request is a builder that does nothing until `send`. Unset options use the bucket's defaults.
 //!
 //! Every read returns a context, which is [`Context::EMPTY`] if the key was never written. A write with that context replaces exactly the
-//! versions read, so two clients that create a key concurrently produce siblings. A put also returns a context. After concurrent writes
-//! that context is empty, and a put with it overwrites nothing.
+//! versions read, so two clients that create a key concurrently produce siblings. A put also returns a context, for the next put. If there
+//! were concurrent writes, that context is empty, so the next put replaces nothing.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ impl Bucket {
         GetRequest { any_size: true, about_only: true, ..self.get(key) }
     }
 
-    /// Deletes the value of a key: by default whatever the coordinator holds.
+    /// Deletes a key. Without a context, it deletes the versions that the coordinator holds.
     pub fn delete(&self, key: impl Into<Bytes>) -> DeleteRequest {
         DeleteRequest {
             bucket: self.clone(),
@@ -195,7 +195,6 @@ impl Settings {
         Ready { client: bucket.client.clone(), call, accept }
     }
 
-    /// Prepares a write.
     pub(crate) fn write<T>(
         &self,
         bucket: &Bucket,
@@ -376,7 +375,6 @@ impl PutRequest {
     }
 }
 
-/// Accepts the answer to a write.
 pub(crate) fn accept_put(response: Response) -> Option<PutDone> {
     match response {
         Response::Put(done) => Some(put_done(done)),
@@ -530,7 +528,7 @@ impl BatchGetRequest {
     }
 }
 
-/// Whether a value is large, and its bytes were wanted.
+/// Whether the caller asked for the bytes of a large value, which only `Bucket::open` can read.
 fn has_to_be_opened(value: &GetValue) -> bool {
     is_large(value) && value.left_out.is_none()
 }

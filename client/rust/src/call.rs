@@ -39,14 +39,14 @@ use crate::transport::Purpose;
 /// With less time left than this, an attempt gets all of it.
 const WHOLE_BELOW: Duration = Duration::from_millis(500);
 
-/// No known node could be reached: a fresh topology may name others.
+/// The next step when no known node is reachable: a fresh topology may list others.
 const WITH_FRESH_TOPOLOGY: Next =
     Next::Again { at_least: Duration::ZERO, refresh: true, elsewhere: false };
 
 /// Retry at another node.
 const ELSEWHERE: Next = Next::Again { at_least: Duration::ZERO, refresh: false, elsewhere: true };
 
-/// How a node refuses a request that does not fit the merge rule of its bucket.
+/// The error for a request that does not match its bucket's merge rule.
 const WRONG_RULE: RequestError = RequestError::InvalidArgument { argument: ArgumentKind::Rule };
 
 /// A response, with the node and the attempts that produced it. Dereferences to the response.
@@ -54,7 +54,7 @@ const WRONG_RULE: RequestError = RequestError::InvalidArgument { argument: Argum
 pub struct Reply<T> {
     /// The response.
     pub answer: T,
-    /// The node that answered; for a request on a key, its coordinator.
+    /// The node that responded. For a request on a key, this is the coordinator unless the node forwarded the request.
     pub node: NodeId,
     /// The number of attempts.
     pub attempts: u32,
@@ -70,7 +70,7 @@ impl<T> Deref for Reply<T> {
     }
 }
 
-/// A request, and how long it may take.
+/// A request with its deadline and its routing and retry options.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) request: Request,
@@ -83,7 +83,7 @@ pub(crate) struct Call {
     pub(crate) any_size: bool,
     /// Selects the connection pool.
     pub(crate) purpose: Purpose,
-    /// The node that can serve it from its own disk, and is asked first.
+    /// The fragment's holder, which is tried first.
     pub(crate) holder: Option<NodeId>,
     /// The request targets specific fragment holders. If they are unreachable, the part should be placed again instead of retrying.
     pub(crate) is_placed: bool,
@@ -114,7 +114,7 @@ pub(crate) struct Ready<T> {
 }
 
 impl<T> Ready<T> {
-    /// Marks a bulk transfer, which may be slow on the network or disk. The node must still answer each attempt within the deadline.
+    /// Uses the bulk connection pool and allows extra transmission time. The deadline still limits the node's work on each attempt.
     pub(crate) fn bulk(mut self) -> Ready<T> {
         self.call.purpose = Purpose::Bulk;
         self
@@ -126,7 +126,6 @@ impl<T> Ready<T> {
         self
     }
 
-    /// Sets [`Call::is_placed`].
     pub(crate) fn placed(mut self) -> Ready<T> {
         self.call.is_placed = true;
         self
@@ -137,7 +136,7 @@ impl<T> Ready<T> {
     }
 }
 
-/// Accepts answers of one kind only.
+/// Builds an `accept` function for one `Response` variant.
 macro_rules! only {
     ($kind:path) => {
         |response| match response {
@@ -242,7 +241,7 @@ impl Shared {
         None
     }
 
-    /// Sends an attempt over this connection. Returns when to begin the next one if there is no answer by then.
+    /// Sends an attempt, if there is a connection and time left. Returns when to start the next attempt (a hedge or a retry), if at all.
     fn attempt(
         &self,
         state: &mut CallState,
@@ -312,7 +311,7 @@ impl CallState {
         }
     }
 
-    /// The nodes that may get the next attempt, the best one first.
+    /// The candidates for the next attempt, best first.
     fn order(&self, topology: &Topology, spread: usize) -> Vec<NodeId> {
         let first = self.attempts.first_coordinator().or(self.call.holder);
         let mut order = topology.order(&self.call.request, first, spread);
@@ -321,7 +320,7 @@ impl CallState {
         order
     }
 
-    /// The request as it is sent with an attempt that may take `window`.
+    /// A copy of the request with the deadline and retry flag for an attempt that may take `window`.
     fn request(&self, window: Duration) -> Request {
         let mut request = self.call.request.clone();
         if let Some(options) = request.options_mut() {
@@ -410,16 +409,16 @@ fn window(left: Duration, is_last: bool) -> Duration {
     if is_last || left <= WHOLE_BELOW { left } else { left / 2 }
 }
 
-/// The pause before attempt `attempt` (the second attempt is 1): doubling, with full jitter, which spreads clients that failed at the
-/// same moment best ("Exponential Backoff and Jitter", AWS Architecture Blog, 2015). `draw` is uniform in 0..1. `at_least` is what the
-/// node asked for; jitter never shortens it.
+/// Exponential backoff with full jitter, which best spreads out clients that failed together ("Exponential Backoff and Jitter", AWS
+/// Architecture Blog, 2015). `attempt` is 1 for the first retry, and `draw` is uniform in 0..1. The result is added to `at_least`, the
+/// delay that the node requested.
 fn backoff(attempt: u32, draw: f64, at_least: Duration) -> Duration {
     let doublings = attempt.saturating_sub(1).min(16);
     let bound = limits::BACKOFF_FIRST.saturating_mul(1 << doublings).min(limits::BACKOFF_LONGEST);
     at_least + bound.mul_f64(draw.clamp(0.0, 1.0))
 }
 
-/// The node that rejected our credentials, if any did. All others would, too.
+/// Finds an authentication failure among the connection errors. It is final, because all nodes would reject the credentials.
 fn refusal(unreachable: &[(Endpoint, ConnectError)]) -> Option<Outcome> {
     unreachable.iter().find_map(|(endpoint, error)| match error {
         ConnectError::Refused(error @ RequestError::Unauthenticated { .. }) => {
@@ -442,7 +441,6 @@ fn holds_large(response: &Response) -> bool {
     matches!(response.bare(), Response::Get(done) | Response::Stored(done) if done.values.iter().any(is_large))
 }
 
-/// Whether a value has to be read by ranges.
 pub(crate) fn is_large(value: &GetValue) -> bool {
     value.large.is_some()
 }
@@ -471,12 +469,12 @@ fn bucket_of(request: &Request) -> Option<&BucketName> {
     }
 }
 
-/// Whether the topology lists the bucket of a request. One that it does not list may be newer than the topology.
+/// Whether the topology lists the request's bucket, if it has one. An unlisted bucket may have been created since the last refresh.
 fn is_known(request: &Request, topology: &Topology) -> bool {
     bucket_of(request).is_none_or(|bucket| topology.buckets.contains_key(bucket))
 }
 
-/// Whether a node does not know the bucket. If the topology lists it, news of the bucket has not reached that node yet.
+/// Whether the node does not know the bucket. If the topology lists it, the bucket's metadata has not reached that node yet.
 fn lacks_bucket(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Answered(_, error) if *error.of_attempt() == RequestError::NoSuchBucket)
 }
@@ -502,7 +500,7 @@ fn lacks_holders(outcome: &Outcome) -> bool {
 pub(crate) enum Outcome {
     /// The node answered with an error.
     Answered(NodeId, RequestError),
-    /// The answer does not belong to the request.
+    /// The response has the wrong type for the request.
     Unexpected(NodeId),
     /// There was no answer.
     Silent(NodeId, NoAnswer),
@@ -525,7 +523,7 @@ pub(crate) enum Next {
     GiveUp,
     /// Try again.
     Again {
-        /// The shortest pause before that.
+        /// The minimum delay before the retry.
         at_least: Duration,
         /// Fetch the topology first.
         refresh: bool,
@@ -536,11 +534,11 @@ pub(crate) enum Next {
 
 /// Tracks the attempts of one operation, decides whether to retry, and determines the final error. Does no I/O.
 ///
-/// Once a write *may* have been applied, no later answer proves the opposite: "not applied" from a second coordinator is about the second
-/// attempt only. So the first uncertain outcome is kept, and every later attempt is marked as a retry, for which the coordinator looks
-/// for the operation id at the owners first. Only a success ends the doubt.
+/// Once a write *may* have been applied, it is *in doubt* until an attempt succeeds: "not applied" from a second coordinator covers only
+/// the second attempt. The first uncertain outcome is therefore kept. Later attempts are marked as retries, which makes the coordinator
+/// look up the operation id on the owners first.
 ///
-/// Several attempts may be in flight, each at another node. One without an answer is in doubt; only its own answer can clear it.
+/// Several attempts may be in flight, each to a different node. Each is in doubt until its own response arrives.
 #[derive(Clone, Debug)]
 pub(crate) struct Attempts {
     is_write: bool,
@@ -566,7 +564,7 @@ impl Attempts {
         self.made
     }
 
-    /// An attempt begins, at a node that has none in flight.
+    /// Records the start of an attempt. The node must have no other attempt in flight.
     pub(crate) fn begin(&mut self, node: NodeId) {
         self.made += 1;
         self.in_flight.push(node);
@@ -619,7 +617,7 @@ impl Attempts {
         }
     }
 
-    /// How the operation failed; `otherwise` when there was no attempt.
+    /// The operation's final error; `otherwise` if no attempt was made.
     pub(crate) fn verdict(self, otherwise: ErrorKind) -> ErrorKind {
         let in_doubt = self.are_in_doubt().then_some(ErrorKind::OutcomeUnknown);
         let uncertain = self.uncertain.map(|(_, kind)| kind).or(in_doubt);
@@ -652,8 +650,8 @@ fn next_after(outcome: &Outcome) -> Next {
             Retry::AfterTopology => again(0, true, true),
         },
         Outcome::Unexpected(_) | Outcome::Silent(_, NoAnswer::TooLong(_)) => Next::GiveUp,
-        // After a lost connection the same node may be tried again, after silence it is avoided. The topology is not fetched first:
-        // that could cost the time of another node that is down.
+        // After a lost connection, the same node may be retried. After a timeout, prefer another node. Do not refresh the topology first,
+        // since that could waste time on another node that is down.
         Outcome::Silent(_, why) => {
             again(0, false, matches!(why, NoAnswer::TimedOut | NoAnswer::Silent))
         }
@@ -690,7 +688,7 @@ fn class_of(kind: &ErrorKind) -> ErrorClass {
 /// recent answers, up to a bound, and a budget allows a few hedges in a hundred operations.
 #[derive(Debug)]
 pub(crate) struct Hedging {
-    /// The time of the slowest recent answers.
+    /// A decaying maximum of recent response times.
     slowest: Duration,
     /// Hedges that may be sent, in hundredths.
     budget: u32,
@@ -728,7 +726,7 @@ impl Hedging {
 
 type Answer = Result<Response, NoAnswer>;
 
-/// The attempts of one operation that have no answer yet, each over the connection to another node. Dropping it cancels them.
+/// The pending attempts of one operation, each to a different node. Dropping it cancels them.
 #[derive(Default)]
 struct InFlight(Vec<Attempt>);
 
@@ -740,7 +738,7 @@ struct Attempt {
     answer: Pin<Box<dyn Future<Output = Answer> + Send>>,
 }
 
-/// An attempt that was answered or given up.
+/// An attempt that got a response, failed or timed out.
 struct Ended {
     connection: Arc<Connection>,
     took: Duration,
@@ -752,7 +750,7 @@ impl InFlight {
         self.0.is_empty()
     }
 
-    /// Sends a request and waits for its answer at most `patience`.
+    /// Starts an attempt with a timeout of `patience`.
     fn send(&mut self, connection: Arc<Connection>, request: Request, patience: Duration) {
         let (begun, reads_before) = (Instant::now(), connection.reads());
         let asked = Arc::clone(&connection);
@@ -760,7 +758,7 @@ impl InFlight {
         self.0.push(Attempt { connection, begun, reads_before, answer });
     }
 
-    /// The next attempt that ends. Pending for ever when there is none.
+    /// Waits for the next attempt to end. Never completes if there is none.
     async fn next(&mut self) -> Ended {
         poll_fn(|context| {
             for place in 0..self.0.len() {

@@ -127,8 +127,8 @@ impl Config {
 
     /// The age at which the topology is fetched again, whether or not requests are made:
     /// [`limits::TOPOLOGY_AGE`](crate::limits::TOPOLOGY_AGE) by default, and at least
-    /// [`limits::TOPOLOGY_PAUSE`](crate::limits::TOPOLOGY_PAUSE). A client loses its cluster if all members that it knows are replaced and
-    /// switched off within this time.
+    /// [`limits::TOPOLOGY_PAUSE`](crate::limits::TOPOLOGY_PAUSE). If all known members are replaced and shut down within this time, the
+    /// client can no longer find the cluster.
     #[must_use]
     pub fn topology_age(mut self, age: Duration) -> Config {
         self.topology_age = age.max(limits::TOPOLOGY_PAUSE);
@@ -165,9 +165,9 @@ pub(crate) struct Shared {
     refreshing: Arc<AsyncMutex<()>>,
     /// Round-robin counter for requests that any node can serve.
     spread: AtomicUsize,
-    /// A node could not be reached since the topology was fetched, which may list it as up.
+    /// The topology may be stale: since it was fetched, a node was unreachable or could not reach its peers.
     doubted: AtomicBool,
-    /// No request was made since [`Client::close`].
+    /// Set by [`Client::close`] and cleared by the next request. Suspends background refreshes.
     is_closed: AtomicBool,
 }
 
@@ -178,12 +178,12 @@ struct Known {
     /// The topology with the newest layout seen so far.
     newest: Arc<Topology>,
     since: Instant,
-    /// The transport that the seed demands, or plaintext. It is used for all other nodes, too.
+    /// The transport for all nodes: plaintext if the seed was reached that way, otherwise the seed's explicit scheme, if any.
     transport: Option<Transport>,
 }
 
 impl Client {
-    /// Fetches the topology from the first endpoint that gives it.
+    /// Connects to the cluster, and fetches the topology from the first endpoint that responds.
     ///
     /// # Errors
     /// [`OpenError`] says why no endpoint can be used.
@@ -213,7 +213,7 @@ impl Client {
         Ok(Client { shared })
     }
 
-    /// A bucket of this cluster. Only a request finds out whether it exists.
+    /// A handle to a bucket. Does not check that the bucket exists.
     ///
     /// # Errors
     /// [`Invalid`] when the name is malformed.
@@ -226,7 +226,7 @@ impl Client {
         Bucket { client: self.clone(), name }
     }
 
-    /// The last known topology: at most about 30 seconds old while some node answers.
+    /// The cached topology. By default it is at most about 30 seconds old, provided that a node is reachable.
     pub fn topology(&self) -> Arc<Topology> {
         self.shared.known().topology
     }
@@ -240,14 +240,14 @@ impl Client {
     /// Fetches the topology now.
     ///
     /// # Errors
-    /// [`OpenError`] when no node gives it. The last known one stays.
+    /// [`OpenError`] if no node returns it. The cached topology is then kept.
     pub async fn refresh_topology(&self) -> Result<Arc<Topology>, OpenError> {
         self.shared.refetch().await?;
         Ok(self.topology())
     }
 
-    /// Closes all connections of this handle and its clones. Await it before the program ends: otherwise nodes that were reached over QUIC
-    /// keep the connection for half a minute. Requests in flight fail. Later requests connect again.
+    /// Closes the QUIC connections of this handle and its clones, failing their requests in flight. Await it before exiting, or the nodes
+    /// keep them open for half a minute. Later requests reconnect. TCP connections close when the last handle is dropped.
     pub async fn close(&self) {
         self.shared.is_closed.store(true, Ordering::Relaxed);
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
@@ -395,7 +395,7 @@ impl Shared {
     }
 }
 
-/// Fetches the topology whenever no request has done so for `age`, as long as the client exists.
+/// Refreshes the topology whenever it reaches `age`, until the client is dropped.
 async fn follow_members(shared: Weak<Shared>, age: Duration) {
     let mut pause = age;
     loop {
@@ -414,10 +414,9 @@ async fn follow_members(shared: Weak<Shared>, age: Duration) {
     }
 }
 
-/// Why a node did not give the topology.
 struct NotFetched {
     error: TopologyError,
-    /// Nothing came over its connection.
+    /// The connection received no bytes during the wait.
     is_silent: bool,
 }
 
@@ -427,8 +426,8 @@ impl From<TopologyError> for NotFetched {
     }
 }
 
-/// Fetches the topology from the first endpoint that gives it. A node that is stopping or hangs may accept a connection and answer nothing
-/// more, so only the last endpoint gets all of `patience`.
+/// Fetches the topology from the first seed that returns it. A stopping or hung node may accept a connection and then not respond, so only
+/// the last seed gets the full `patience`.
 async fn fetch_from(
     nodes: &Nodes,
     seeds: &[Endpoint],
@@ -541,7 +540,7 @@ impl Topology {
         })
     }
 
-    /// Whether its layout came before that of another topology.
+    /// Whether this topology's layout is older than the other's.
     fn is_behind(&self, other: &Topology) -> bool {
         let (own, other) = (self.layout.name(), other.layout.name());
         (own.lineage, own.version) < (other.lineage, other.version)

@@ -5,9 +5,8 @@
 //! their requests fail as lost.
 //!
 //! Invariants:
-//! - A request that was handed to the writing task never counts as unsent. The opposite can happen: a frame in the queue counts as sent.
-//! - A connection is silent only if no byte has come over it while a request waited. One unanswered request proves nothing about the
-//!   others.
+//! - A request counts as sent once it is queued for the writing task, even if it never reaches the socket.
+//! - A connection is *silent* only if it received no bytes at all while a request waited. One unanswered request is not enough.
 //! - Late answers are dropped.
 
 #[cfg(test)]
@@ -64,18 +63,18 @@ pub(crate) struct Connection {
 pub(crate) enum NoAnswer {
     /// Not sent: the connection was closed, or stayed at its in-flight limit until the deadline.
     NotSent,
-    /// It does not fit into a frame.
+    /// Not sent: the request exceeds the frame limit.
     TooLong(FrameError),
     /// It was sent, and the connection was lost.
     Lost,
-    /// It was sent, and no answer came in time. The node sent other bytes, or the wait was too short to call it silent.
+    /// Sent, but timed out. The connection received other bytes, or the wait was too short to declare it silent.
     TimedOut,
-    /// It was sent, and then no byte came over the connection: the node hangs or cannot be reached.
+    /// Sent, and the connection has received no bytes since: the node is hung or unreachable.
     Silent,
 }
 
 impl Connection {
-    /// Exchanges greetings and starts the two tasks. It will carry at most `in_flight` requests at a time.
+    /// Exchanges greetings and starts the reading and writing tasks. `in_flight` limits the concurrent requests.
     pub(crate) async fn open(
         mut stream: Stream,
         transport: Transport,
@@ -221,7 +220,6 @@ fn estimated_bytes(request: &Request) -> usize {
     }
 }
 
-/// The request id of a greeting.
 const GREETING_ID: u64 = 0;
 
 /// Sends the hello and checks the welcome. The decoder may already hold bytes that came after it.
@@ -336,7 +334,7 @@ impl Pending {
     fn fill(&self, id: u64, response: Response) {
         let slot = self.table().slots.remove(&id);
         if let Some(slot) = slot {
-            // The request may time out at this moment.
+            // The request may have just timed out.
             let _ = slot.send(response);
         }
     }
@@ -375,7 +373,7 @@ impl Drop for Slot {
     }
 }
 
-/// Closes the table when its task ends or is cancelled.
+/// Fails all pending requests when the reading or writing task ends or is cancelled.
 struct ClosesOnDrop(Arc<Pending>);
 
 impl Drop for ClosesOnDrop {
@@ -384,7 +382,7 @@ impl Drop for ClosesOnDrop {
     }
 }
 
-/// Writes frames until the connection is dropped or the stream breaks. Waiting frames are written at once.
+/// Writes frames until the connection is dropped or the stream breaks. Queued frames are batched into one write.
 async fn write(
     mut writer: Box<dyn AsyncWrite + Send + Unpin>,
     mut queue: mpsc::Receiver<Vec<u8>>,

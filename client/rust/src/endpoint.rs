@@ -9,12 +9,12 @@ use std::str::FromStr;
 
 use kvorum_ring::NodeId;
 
-/// The transport of the frames.
+/// The transport protocol of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub enum Transport {
-    /// A QUIC stream: mutual TLS 1.3 over UDP.
+    /// A QUIC stream: TLS 1.3 over UDP.
     Quic,
-    /// Mutual TLS over TCP.
+    /// TLS 1.3 over TCP.
     Tls,
     /// Plaintext over TCP. Refused for any address that is not loopback.
     Plain,
@@ -76,7 +76,7 @@ impl Endpoint {
         self.transport.is_none() && self.node.is_none()
     }
 
-    /// The transports to try, in order. A client with an identity then tries TLS for a [bare](Endpoint::is_bare) endpoint.
+    /// The transports to try, in order. For a [bare](Endpoint::is_bare) endpoint, a client with an identity also tries TLS afterwards.
     pub fn transports(&self) -> &'static [Transport] {
         match (self.transport, self.node) {
             (Some(Transport::Quic), _) => &[Transport::Quic],

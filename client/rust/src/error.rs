@@ -41,7 +41,7 @@ pub enum ConnectError {
     /// The node rejected the client's certificate. Nothing was sent. A retry fails, too, until it is renewed.
     #[error("the node does not accept our certificate: it {fault}: {remedy}", remedy = fault.remedy())]
     OwnCertificate {
-        /// What is wrong with it, as far as the node's alert tells.
+        /// The fault, as far as the node's TLS alert identifies it.
         fault: CertificateFault,
     },
     /// The TLS handshake failed for a reason other than a certificate.
@@ -53,7 +53,7 @@ pub enum ConnectError {
     /// The identity cannot be used for QUIC, or the address cannot be dialled.
     #[error("QUIC cannot be set up with this identity and address")]
     QuicCrypto,
-    /// Nothing happened within [`limits::CONNECT_PATIENCE`](crate::limits::CONNECT_PATIENCE), or before the request's deadline.
+    /// Connecting exceeded [`limits::CONNECT_PATIENCE`](crate::limits::CONNECT_PATIENCE) or the request's deadline.
     #[error("no answer in time")]
     TimedOut,
     /// Plaintext is for loopback addresses only.
@@ -92,10 +92,10 @@ pub enum ConnectError {
     Resting,
 }
 
-/// Why a client could not be created, or fetch the topology.
+/// Why connecting to the cluster or refreshing the topology failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum OpenError {
-    /// No endpoint answered. Each with its reason.
+    /// No endpoint responded. Lists each endpoint with its error.
     #[error("none of {} endpoints answered", .0.len())]
     NoNode(Vec<(Endpoint, ConnectError)>),
     /// A node answered, but not with a topology that can be used.
@@ -108,7 +108,7 @@ pub enum OpenError {
     },
 }
 
-/// Why a node did not give the topology.
+/// Why fetching the topology from a node failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TopologyError {
     /// The node answered with an error.
@@ -142,7 +142,7 @@ pub struct OperationError {
 /// What went wrong with an operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ErrorKind {
-    /// A node answered with this error, which says what was applied.
+    /// A node returned this error, which says whether the write may have been applied.
     #[error("{}", describe(error))]
     Answered {
         /// The node that answered.
@@ -156,10 +156,10 @@ pub enum ErrorKind {
     /// A write got no answer and may have been applied. Retry it under its operation id.
     #[error("no answer: it may have been applied")]
     OutcomeUnknown,
-    /// A read got no answer before the deadline.
+    /// A read, or a step of an upload before its finish, got no response in time. The key's value is unchanged.
     #[error("no answer before the deadline")]
     NoAnswer,
-    /// The answer does not belong to the request. A write may have been applied.
+    /// The response has the wrong type for the request. A write may have been applied.
     #[error("{node} sent an unexpected type of response")]
     UnexpectedAnswer {
         /// The node.

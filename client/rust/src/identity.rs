@@ -14,7 +14,7 @@ use webpki::BorrowedCertRevocationList;
 
 use crate::verifier::Verifier;
 
-/// The protocol's name in the TLS handshake, for clients.
+/// The ALPN name of the client protocol.
 pub const ALPN: &[u8] = b"kvorum-client/1";
 
 /// The cluster's CA, and optionally a client certificate and key. A client with an access token needs only the CA.
@@ -56,7 +56,7 @@ pub struct RevocationListError;
 const CERTIFICATE: &str = "PEM from BEGIN CERTIFICATE to END CERTIFICATE";
 const KEY: &str = "PEM from BEGIN PRIVATE KEY to END PRIVATE KEY";
 
-/// Removes the line that the parser repeats in its error: it may be the key.
+/// Removes the input line that the parser quotes in its error, since it may contain the private key.
 fn redact(error: pem::Error) -> pem::Error {
     match error {
         pem::Error::IllegalSectionStart { .. } => pem::Error::NoItemsFound,
@@ -100,8 +100,8 @@ impl Identity {
         Ok(Identity::of(builder.with_client_auth_cert(chain, key)?, verifier))
     }
 
-    /// Reads the cluster's CA alone, for a client with an access token ([`Config::token`](crate::Config::token)) in place of a certificate.
-    /// Nodes are verified all the same.
+    /// Reads only the cluster's CA, for a client that authenticates with an access token ([`Config::token`](crate::Config::token)). The
+    /// nodes' certificates are still verified.
     ///
     /// # Errors
     /// [`IdentityError::Ca`] when it cannot be read.
@@ -147,7 +147,7 @@ impl Identity {
 
     fn verified_by(&self, verifier: Verifier) -> Identity {
         let mut tls = rustls::ClientConfig::clone(&self.tls);
-        // No check is lost: `Verifier` calls the standard one.
+        // This is safe: `Verifier` runs all of the standard verifier's checks.
         tls.dangerous().set_certificate_verifier(Arc::new(verifier.clone()));
         Identity { tls: Arc::new(tls), verifier }
     }

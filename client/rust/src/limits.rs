@@ -8,17 +8,17 @@ pub const IN_FLIGHT: usize = kvorum_protocol::limits::REQUESTS_IN_FLIGHT;
 /// The highest configurable in-flight limit: about 10 MiB of pending requests.
 pub const IN_FLIGHT_MAX: usize = 100_000;
 
-/// Frames that wait for the writer of one connection. Small, because a request that has not been queued can still time out as unsent.
+/// The capacity of a connection's write queue, in frames. Small, because a write that times out is in doubt once it has been queued.
 pub const WRITE_QUEUE: usize = 128;
 
-/// The maximum number of bytes written at once: waiting frames share one system call, and no frame waits for others.
+/// The size up to which queued frames are batched into one system call. The writer never waits for more frames.
 pub const WRITE_BATCH_BYTES: usize = 64 * 1024;
 
-/// The size of a receive buffer. Many small answers arrive with one system call. Values are slices of the buffer, so one that a program
-/// keeps holds this much memory besides its own.
+/// The size of a receive buffer, which lets one system call read many small responses. Values are slices of the buffer, so keeping one
+/// value keeps the whole buffer allocated.
 pub const READ_BYTES: usize = 16 * 1024;
 
-/// How long opening a connection may take, including the handshake. On a LAN it takes milliseconds, and other nodes can coordinate, too.
+/// The connect timeout, including the handshake. Short, because connecting takes milliseconds on a LAN and other nodes can be tried.
 pub const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The connect timeout while another transport remains to be tried. It is shorter because an unused UDP port does not respond.
@@ -39,21 +39,20 @@ pub const SILENCE: Duration = Duration::from_millis(300);
 /// An extra wait before declaring a connection silent. A process starved of CPU may not have read a response that has arrived.
 pub const LAST_LOOK: Duration = Duration::from_millis(10);
 
-/// The longest delay before a request is hedged. When nodes fail, the other answers are slow, too, and must not make the client wait longer
-/// for failed nodes.
+/// The longest delay before hedging. Node failures slow down other responses too, which must not delay failover further.
 pub const PATIENCE_LONGEST: Duration = Duration::from_secs(1);
 
 /// Hedges per hundred operations. Without a bound an overloaded cluster would get every request twice.
 pub const HEDGE_PERCENT: u32 = 5;
 
-/// How many unused hedges are kept for later. One is enough to find a silent node, which fails all other requests that wait for it. The
-/// rest is for several nodes that fail together.
+/// The burst size of the hedging budget. One hedge is enough to detect a silent node and make all of its pending requests fail over. The
+/// rest allow for several nodes failing together.
 pub const HEDGES_SAVED: u32 = 10;
 
-/// How long one node may take to send the topology while others could send it.
+/// The timeout for fetching the topology from one node, if other nodes remain to be tried.
 pub const TOPOLOGY_PATIENCE: Duration = Duration::from_millis(500);
 
-/// First pause between two attempts of one request.
+/// The upper bound of the jittered backoff before the first retry.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 
 /// Longest pause between two attempts. A deadline is seconds, so a longer pause would waste it.
@@ -69,7 +68,7 @@ pub const ATTEMPTS_AT_ONE_NODE: u32 = 3;
 /// space, but older releases check only their own disk.
 pub const FULL_NODES: u32 = 3;
 
-/// The age at which the topology is fetched again. Owners change rarely, and a wrong first choice costs a forward, not a failure.
+/// The topology refresh interval. Ownership rarely changes, and stale routing only costs an extra hop.
 pub const TOPOLOGY_AGE: Duration = Duration::from_secs(30);
 
 /// The shortest time between two fetches of the topology, whatever the errors: failures must not add load.
@@ -85,7 +84,7 @@ pub const GOODBYE_PATIENCE: Duration = Duration::from_millis(500);
 /// The interval of keep-alive packets on an idle QUIC connection.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// After how long without a packet a QUIC connection is closed.
+/// A QUIC connection is closed after this long without a packet.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Concurrent pieces per transfer. Each has up to 4 MiB and is briefly in memory twice, so a transfer uses about 32 MiB. More would not be
@@ -99,22 +98,22 @@ pub const PIECE_ON_THE_WAY: Duration = Duration::from_secs(60);
 /// unsealed fragments of a part.
 pub const TRANSFER_THROTTLED_LONGEST: Duration = Duration::from_secs(600);
 
-/// The factor by which a transfer extends its deadline after nodes were too slow. Two steps lead from a usual deadline to the longest.
+/// The factor by which a transfer extends its deadline after a timeout. Two extensions take the default deadline to the maximum.
 pub const TRANSFER_DEADLINE_GROWTH: u32 = 4;
 
-/// Attempts to upload one part. Individual requests have their own retries, so a part is resent only if one of its holders goes down.
+/// Attempts to upload one part. Individual requests have their own retries, so a part is resent only if its holders fail or time out.
 pub const PART_ATTEMPTS: u32 = 4;
 
 /// Attempts to finish an upload, when parts must be resent or the response is lost.
 pub const FINISH_ATTEMPTS: u32 = 4;
 
-/// How often a large value is looked up again because it was replaced before its first byte had come.
+/// Attempts to open a large value that keeps being replaced before its first bytes arrive.
 pub const REPLACED_ATTEMPTS: u32 = 4;
 
 /// The maximum number of a key's interrupted uploads that are compared with a file. More than two are rare.
 pub const UPLOADS_COMPARED: usize = 8;
 
-/// How much longer than the deadline sent with a request the client waits: an answer "outcome unknown" says more than a timeout.
+/// How long the client waits beyond the deadline that it sent, because the node's error is more informative than a local timeout.
 pub const ANSWER_GRACE: Duration = Duration::from_millis(250);
 
 /// The maximum number of nodes of a cluster: as many as a layout can have.

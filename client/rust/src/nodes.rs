@@ -24,8 +24,8 @@ use crate::transport::Dialler;
 /// The pause before the next seed is tried while others have not answered.
 const SEED_STAGGER: Duration = Duration::from_millis(250);
 
-/// The same for the addresses of one name. It is shorter because they all lead to the same node: the first ones may be of an address family
-/// that the node or this machine does not support.
+/// The pause before trying the next address of a host name. It is shorter because all addresses lead to the same node, and the first ones
+/// may be in an address family that the node or the client does not support.
 const ADDRESS_STAGGER: Duration = Duration::from_millis(100);
 
 /// The connection to one node, or the last attempt to open it.
@@ -212,7 +212,7 @@ impl Link {
         opening.await.unwrap_or(Err(ConnectError::Resting))
     }
 
-    /// Dials and keeps the result. The guard keeps out other attempts.
+    /// Connects and stores the result. The guard excludes concurrent attempts.
     async fn open(
         self: Arc<Link>,
         mut state: OwnedMutexGuard<LinkState>,
@@ -245,7 +245,7 @@ async fn dial(
     let mut last = ConnectError::NoAddress;
     let transports = dialler.transports(&endpoint);
     for (position, transport) in transports.iter().copied().enumerate() {
-        // A plaintext port that is slow does not speak TLS either.
+        // A plaintext timeout is final: a port that does not respond would not respond to TLS either.
         let is_last = position + 1 == transports.len() || transport == Transport::Plain;
         let patience = if is_last { limits::CONNECT_PATIENCE } else { limits::OTHERWISE_PATIENCE };
         let open = |address: &SocketAddr| {
@@ -271,7 +271,7 @@ async fn dial(
     Err(last)
 }
 
-/// Whether the node itself answered, or showed its certificate.
+/// Whether the error comes from the node's greeting or a certificate check, so that another transport would not help.
 fn is_final(error: &ConnectError) -> bool {
     matches!(
         error,
@@ -282,8 +282,8 @@ fn is_final(error: &ConnectError) -> bool {
     )
 }
 
-/// The result of the first attempt that succeeds, or why each failed, in the order in which they did. The next attempt begins when one
-/// fails, or after `stagger`. A success cancels the others.
+/// Runs staggered attempts: the next starts when one fails, or after `stagger`. Returns the first success and cancels the rest, or returns
+/// all errors in the order in which they occurred.
 async fn race<T, E, A>(
     attempts: impl IntoIterator<Item = A, IntoIter: ExactSizeIterator>,
     stagger: Duration,

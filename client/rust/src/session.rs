@@ -77,7 +77,7 @@ macro_rules! in_session {
             /// Sends the request in a session and updates the token. On failure the token is unchanged.
             ///
             /// # Errors
-            /// As for `send`; a read also with [`SessionUnmet`](kvorum_protocol::RequestError::SessionUnmet).
+            /// As for `send`. A read can also fail with [`SessionUnmet`](kvorum_protocol::RequestError::SessionUnmet).
             pub async fn send_in(
                 self,
                 session: &mut SessionToken,

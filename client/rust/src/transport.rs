@@ -63,7 +63,7 @@ impl Dialler {
     /// The transports to try, in order. Bulk data prefers TCP, which uses less CPU because the kernel does the segmentation.
     pub(crate) fn transports(&self, endpoint: &Endpoint) -> Vec<Transport> {
         let mut transports = endpoint.transports().to_vec();
-        // Plaintext is for loopback only. Anywhere else, and where the port wants TLS, the CA is enough to verify a node.
+        // Fall back to TLS for a remote address or a TLS-only port. Without a node id, any node certified by the CA is accepted.
         if endpoint.is_bare() && self.identity.is_some() {
             transports.push(Transport::Tls);
         }
@@ -88,12 +88,11 @@ impl Dialler {
         }
     }
 
-    /// Closes all connections over QUIC. Those over TCP are closed by the system.
+    /// Closes all QUIC connections. TCP needs no such call, because the kernel closes sockets at exit.
     pub(crate) async fn close(&self) {
         self.quic.close().await;
     }
 
-    /// The addresses of an endpoint.
     pub(crate) async fn addresses(
         &self,
         endpoint: &Endpoint,
@@ -138,7 +137,7 @@ impl Dialler {
 async fn connect(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let stream =
         TcpStream::connect(address).await.map_err(|error| ConnectError::Tcp(error.kind()))?;
-    // Frames are written whole: to wait for more would only add latency.
+    // Frames are written whole, so Nagle's algorithm would only add latency.
     stream.set_nodelay(true).map_err(|error| ConnectError::Tcp(error.kind()))?;
     Ok(stream)
 }

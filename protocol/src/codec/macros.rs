@@ -3,7 +3,7 @@
 //! A field written `name: Type` has been there since the first version and is required. A field written `name: Type = default` was
 //! appended later, and a reader that does not find it takes the default. A tag is never reused.
 
-/// Declares a struct and its encoding, an array of its fields in the order in which they stand here.
+/// Declares a struct and its encoding: an array of its fields in declaration order.
 ///
 /// ```
 /// kvorum_protocol::wire_struct! {
@@ -64,9 +64,9 @@ macro_rules! wire_struct {
     };
 }
 
-/// Declares an enum and its encoding, `[tag, field, ...]`. A kind has no fields, the fields of a [`wire_struct!`](crate::wire_struct)
-/// (`7 = Put(put: Put)`), or fields of its own (`8 = Wait { ms: u32 }`). After the enum, `else { Other }` adds a kind for all tags that
-/// this version does not know; without it such a tag is an error.
+/// Declares an enum and its encoding, `[tag, field, ...]`. A variant has no fields, wraps a [`wire_struct!`](crate::wire_struct) (`7 =
+/// Put(put: Put)`), or has named fields (`8 = Wait { ms: u32 }`). After the enum, `else { Other }` adds a catch-all variant for unknown
+/// tags. Without it, an unknown tag is an error.
 ///
 /// ```
 /// kvorum_protocol::wire_enum! {
@@ -166,7 +166,7 @@ macro_rules! wire_enum {
     };
 }
 
-/// Encodes structs around one value as that value: `wire_newtype!(Actor, Run)`.
+/// Encodes each newtype as its inner value: `wire_newtype!(Actor, Run)`.
 #[macro_export]
 macro_rules! wire_newtype {
     ($($name:ident),* $(,)?) => {$(

@@ -51,7 +51,7 @@ fn record(clock: &[(u64, u64)], live: &[Dot]) -> KeptRecord {
     }
 }
 
-/// A node that has been up for a minute, sees everybody, and holds this.
+/// The report of a node that has been up for a minute and can reach all peers.
 fn report(number: u128, owned: KeptCopy) -> Testimony {
     let others = (1..=4).filter(|other| *other != number);
     let sight = |other| PeerSight {
@@ -119,7 +119,7 @@ fn behind(explanation: &Explanation) -> Vec<&Behind> {
     behind.collect()
 }
 
-/// One owner of three has the first of two writes only.
+/// Reports in which the second of three owners has missed the second of two writes.
 fn one_behind() -> WhyDone {
     let new = record(&[(10, 2)], &[dot(10, 2)]);
     let old = record(&[(10, 1)], &[dot(10, 1)]);

@@ -16,10 +16,9 @@
 //! - Otherwise it adds the increment, and keeps the id as *claimed* while a higher slot holds it unfolded. A claimed id counts nowhere
 //!   else.
 //!
-//! This holds even if both fold at the same time. An id counts twice only if an actor folded it before it received the other
-//! increment. That takes at least sixteen later operations of this actor, twice the eight within which a retry is promised to be
-//! recognised. A counter keeps as many more as its size allows: a coordinator that is cut off accepts writes for a second or two until
-//! the cut is noticed, and all of these are retried elsewhere.
+//! This holds even if both fold concurrently. An id counts twice only if an actor folds it before receiving the duplicate. That takes at
+//! least sixteen later operations by that actor, whereas deduplication is guaranteed only for eight. A counter keeps more ids when its size
+//! allows, because a partitioned coordinator accepts writes for a second or two before it notices, and clients retry all of them elsewhere.
 //!
 //! **No other actor may fold an active actor's slot.** If two folded it, each could count a retried id unknown to the other. An
 //! ended actor's slot (about 300 bytes) stays until tombstone GC drops the actor from the key's clock. By then all owners have the slot, no
@@ -41,16 +40,16 @@ struct Increment {
     by: i64,
 }
 
-/// What one actor added.
+/// One actor's contribution to the counter.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 struct Slot {
     /// Ascending by number; never empty.
     unfolded: Vec<Increment>,
-    /// The newest increment that is folded; 0 when none is.
+    /// The number of the newest folded increment; 0 if there is none.
     folded_through: u64,
-    /// The sum of those that are folded.
+    /// The sum of the folded increments.
     sum: i64,
-    /// Ids in the sum that higher actors' slots may still hold, ascending.
+    /// Folded ids that a higher actor's slot may still hold unfolded, sorted.
     claimed: Vec<OperationId>,
 }
 
@@ -59,7 +58,7 @@ impl Slot {
         self.unfolded.last().map_or(0, |increment| increment.number)
     }
 
-    /// Grows whenever the actor writes its slot.
+    /// Orders the copies of a slot: it increases with every write to the slot.
     fn age(&self) -> (u64, u64) {
         (self.newest(), self.folded_through)
     }
@@ -68,7 +67,6 @@ impl Slot {
         self.unfolded.iter().any(|increment| increment.operation == operation)
     }
 
-    /// Whether the id counts here, or would if no other slot had it.
     fn remembers(&self, operation: OperationId) -> bool {
         self.has(operation) || self.claims(operation)
     }
@@ -87,8 +85,8 @@ impl Slot {
         i128::from(self.sum) + unfolded.sum::<i128>()
     }
 
-    /// How many of the oldest increments, at most `most`, can be folded together, so that the sum fits 64 bits. After a clear of more than
-    /// 64 bits, single increments may not fit although all together do.
+    /// The length of the longest prefix of the unfolded increments, up to `most`, that can be folded without overflowing the sum. After
+    /// clearing a value beyond 64 bits, a short prefix may overflow although a longer one fits.
     fn foldable(&self, most: usize) -> usize {
         let fits = |oldest: &usize| i64::try_from(self.total_of(*oldest)).is_ok();
         (1..=most).rev().find(fits).unwrap_or(0)
@@ -115,7 +113,7 @@ impl Counter {
                 Err(place) => slots.insert(place, (*actor, theirs.clone())),
                 Ok(place) => {
                     let ours = &mut slots[place].1;
-                    // Equal ages mean equal slots. If a faulty node breaks that, both sides still choose the same.
+                    // Equal ages imply equal slots. Comparing the contents too keeps the join commutative if a faulty node breaks that.
                     if (ours.age(), &*ours) < (theirs.age(), theirs) {
                         *ours = theirs.clone();
                     }
@@ -125,7 +123,7 @@ impl Counter {
         Counter { slots }
     }
 
-    /// Applies an increment or a decrement, and folds what exceeds the actor's share.
+    /// Applies an increment or decrement, then folds the increments beyond the actor's share of the id budget.
     pub(super) fn apply(
         &mut self,
         event: Event,
@@ -164,7 +162,7 @@ impl Counter {
         if i64::try_from(slot.total() + by).is_err() {
             return Err(OperationRefusal::OutOfRange);
         }
-        // Only a clear can exceed one increment: by up to 2^63 below zero, or by what several actors added.
+        // Only a clear can overflow `i64`: it negates `i64::MIN` or the total of several actors. The excess goes into the sum.
         let most = by.clamp(i64::MIN.into(), i64::MAX.into());
         let sum = i64::try_from(i128::from(slot.sum) + by - most);
         let sum = sum.map_err(|_| OperationRefusal::OutOfRange)?;
@@ -179,7 +177,7 @@ impl Counter {
         Ok(())
     }
 
-    /// Folds the increments that the event's actor added before its last `kept` events. The event is being minted and is one of these.
+    /// Folds the increments of the dot's actor that are older than its last `kept` events. `dot` is being minted and counts as one.
     pub(super) fn fold_before(&mut self, dot: Dot, kept: usize) {
         let Ok(place) = self.slots.binary_search_by_key(&dot.actor, |slot| slot.0) else { return };
         let slot = &self.slots[place].1;
@@ -233,7 +231,7 @@ impl Counter {
         }
     }
 
-    /// The first event of each slot that was restarted after its last event in `earlier`.
+    /// The first dot of each slot that started afresh, as after a delete, later than that actor's last event in `earlier`.
     pub(super) fn begun_after(&self, earlier: &Counter) -> Vec<Dot> {
         let begun = |(actor, slot): &(Actor, Slot)| {
             let place = earlier.slots.binary_search_by_key(actor, |slot| slot.0).ok()?;

@@ -9,7 +9,7 @@ use crate::codec::{DecodeError, Invalid, Reader, Wire, Writer};
 use crate::limits;
 use crate::version::{Actor, Dot, OperationId};
 
-/// The last events of one actor, the newest last; never empty. Only the actor itself adds to them.
+/// One actor's recent events, oldest first; never empty. Only that actor appends to it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 struct Line {
     recent: Vec<(u64, OperationId)>,
@@ -21,7 +21,7 @@ impl Line {
     }
 }
 
-/// For each actor its newest event, which covers all earlier ones, and the ids of the last few.
+/// Per actor, the newest event (which covers all earlier ones) and the operation ids of the most recent events.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(super) struct Events {
     /// Ascending by actor.
@@ -29,13 +29,13 @@ pub(super) struct Events {
 }
 
 impl Events {
-    /// For each actor the line with the newer event.
+    /// Keeps the newer history of each actor.
     pub(super) fn join(&self, other: &Events) -> Events {
         let mut lines = self.lines.clone();
         for (actor, theirs) in &other.lines {
             match lines.binary_search_by_key(actor, |line| line.0) {
                 Err(place) => lines.insert(place, (*actor, theirs.clone())),
-                // Equal numbers mean equal lines. If a faulty node breaks that, both sides still choose the same.
+                // Equal numbers imply equal histories. Comparing the contents too keeps the join commutative if a faulty node breaks that.
                 Ok(place)
                     if (lines[place].1.newest(), &lines[place].1) < (theirs.newest(), theirs) =>
                 {
@@ -47,7 +47,7 @@ impl Events {
         Events { lines }
     }
 
-    /// The first event of each line that was restarted after its last event in `earlier`.
+    /// The first dot of each history that started afresh, as after a delete, later than that actor's last event in `earlier`.
     pub(super) fn begun_after(&self, earlier: &Events) -> Vec<Dot> {
         let begun = |(actor, line): &(Actor, Line)| {
             let newest = earlier.line(*actor)?.newest();
@@ -94,7 +94,7 @@ impl Events {
         Ok(())
     }
 
-    /// The id of an event, while it is remembered.
+    /// The event's operation id; `None` if the event is unknown or no longer recent.
     pub(super) fn id_of(&self, dot: Dot) -> Option<OperationId> {
         let line = self.line(dot.actor)?;
         let place = line.recent.binary_search_by_key(&dot.counter, |event| event.0).ok()?;
@@ -106,7 +106,7 @@ impl Events {
         self.all().any(|(id, _)| id == operation)
     }
 
-    /// The remembered events whose ids are remembered more than once, ascending by id.
+    /// The recent events that share their operation id with another event, sorted by id.
     pub(super) fn repeated(&self) -> Vec<(OperationId, Dot)> {
         if self.lines.len() < 2 {
             return Vec::new();
@@ -197,7 +197,7 @@ pub(super) fn write_numbers(writer: &mut Writer<'_>, numbers: impl ExactSizeIter
     }
 }
 
-/// What [`write_numbers`] wrote: strictly ascending, from 1 to [`limits::COUNTER`].
+/// The inverse of [`write_numbers`]. The numbers must be strictly ascending, from 1 to [`limits::COUNTER`].
 pub(super) fn read_numbers(reader: &mut Reader) -> Result<Vec<u64>, DecodeError> {
     let mut numbers = Vec::new();
     let mut before = 0u64;

@@ -3,8 +3,8 @@
 //! The fields are joined one by one. An add-wins set of names says which fields exist, and every change of a field adds its name. So a
 //! field that is cleared and concurrently changed stays, with just that change.
 //!
-//! The kind is part of a field's name. A change for another kind is refused. Concurrent changes can create one name with two kinds; these
-//! are two fields, and both are shown.
+//! A field is identified by its type and name. An operation of a different type on an existing name is rejected. Concurrent operations can
+//! still create one name with two types. These are separate fields, and a read returns both.
 //!
 //! A cleared field leaves metadata behind, or an older copy would restore it. Per actor, a counter leaves about 50 bytes (up to 300 until
 //! the actor's next sixteen operations on the map) and a set about 300. A register leaves about 200 bytes. A map therefore suits hundreds
@@ -25,14 +25,14 @@ use crate::version::{Actor, Dot, OperationId};
 /// Named counters, sets and registers.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Map {
-    /// The fields that exist: kind and name.
+    /// The existing fields, each as its type byte followed by its name.
     names: AddWinsSet,
     counters: BTreeMap<Bytes, Counter>,
     sets: BTreeMap<Bytes, AddWinsSet>,
     registers: BTreeMap<Bytes, Register>,
 }
 
-/// The kind of a field. Its number precedes the name in the set of names.
+/// The CRDT type of a field. The discriminant is the prefix byte in `Map::names`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 enum Kind {
@@ -44,7 +44,6 @@ enum Kind {
 const KINDS: [Kind; 3] = [Kind::Counter, Kind::Register, Kind::Set];
 
 impl Kind {
-    /// The kind that an operation changes.
     fn of(operation: &Operation) -> Option<Kind> {
         match operation {
             Operation::Increment { .. } | Operation::Decrement { .. } => Some(Kind::Counter),
@@ -86,7 +85,7 @@ impl Map {
         }
     }
 
-    /// Applies changes of fields, all or none.
+    /// Applies the field changes. On an error, `self` may be partly changed and must be discarded.
     pub(super) fn apply(
         &mut self,
         event: Event,
@@ -106,7 +105,7 @@ impl Map {
             }
         }
         OperationRefusal::more_than(limits::SET_ELEMENTS, self.names.elements().count())?;
-        // All counters, changed or not. Otherwise each would keep the ids of its own last events.
+        // Fold unchanged counters too. Otherwise every counter field would keep its own list of recent ids.
         let counters = self.counters.values_mut();
         counters.for_each(|one| one.fold_before(event.dot, limits::REMEMBERED_EVENTS));
         self.names.note(event)
@@ -136,7 +135,7 @@ impl Map {
             if !self.names.contains(&kind.before(name)) {
                 continue;
             }
-            // A concurrent change has added the name again, which keeps it.
+            // If a concurrent change adds the name again, the add wins and the field survives.
             self.names.remove(&kind.before(name));
             match kind {
                 Kind::Counter => self.counters.get_mut(name).map(|one| one.clear(event)),
@@ -187,7 +186,7 @@ fn check(changes: &[FieldChange]) -> Result<(), OperationRefusal> {
     OperationRefusal::more_than(limits::OPERATION_ITEMS, changes.len())?;
     let mut names: Vec<&Bytes> = changes.iter().map(|change| &change.name).collect();
     names.sort_unstable();
-    // One event cannot change a field twice, because it identifies an actor's increment.
+    // An increment is identified by its event's dot, so one event cannot change a field twice.
     if names.windows(2).any(|pair| pair[0] == pair[1]) || names[0].is_empty() {
         return Err(OperationRefusal::FieldTwice);
     }
@@ -229,7 +228,7 @@ impl Wire for Map {
         let names: AddWinsSet = reader.field(&mut fields)?;
         let kinds = KINDS.map(|kind| kind as u8);
         let is_named = |element: &Bytes| element.len() > 1 && kinds.contains(&element[0]);
-        // Hidden names count as well: a join can show them again.
+        // Validate hidden names too, because a join can make them visible again.
         if !names.held().all(is_named) {
             return Err(Invalid::State.into());
         }
@@ -274,7 +273,7 @@ mod tests {
 
     const ACTORS: u64 = 3;
 
-    /// Changes one field as an actor whose last event was `number - 1`.
+    /// Changes one field, with `number` as the counter of the actor's dot.
     fn change(fields: &mut Map, actor: u64, number: u64, field: u64, change: Operation) {
         let operation = OperationId(u128::from(actor) << 64 | u128::from(number));
         let event = Event { dot: Dot::new(Actor(actor << 40), number), operation };

@@ -17,12 +17,11 @@ pub struct Register {
 }
 
 impl Register {
-    /// The register that has seen the assignments of both.
+    /// Merges two registers, keeping concurrent assignments.
     pub fn join(&self, other: &Register) -> Register {
         Register { assigned: self.assigned.merge(&other.assigned) }
     }
 
-    /// Applies an assignment.
     pub(super) fn apply(
         &mut self,
         event: Event,
@@ -35,7 +34,6 @@ impl Register {
         self.write(event, Content::of_bytes(value.clone(), None, About::default()))
     }
 
-    /// Removes what is assigned.
     pub(super) fn clear(&mut self, event: Event) -> Result<(), OperationRefusal> {
         self.write(event, Content::Nothing)
     }
@@ -46,7 +44,7 @@ impl Register {
             // The register already covers this new dot, so the state is corrupt.
             return Err(OperationRefusal::Unreadable);
         }
-        // Only a delete of a register without a value is refused, and it changes nothing.
+        // An error is ignored. It occurs when an empty register is cleared, which is a no-op.
         if let Ok(minted) = self.assigned.mint_as(dot, Replaces::Latest, content, operation) {
             self.assigned = minted.set;
         }

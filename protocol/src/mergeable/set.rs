@@ -4,10 +4,10 @@
 //! has seen its event, and is new otherwise. So a remove affects only the adds that its coordinator has seen, and leaves no tombstone
 //! except the actors' newest events (`events.rs`).
 //!
-//! **A retried add that was removed meanwhile stays removed.** If the retry was minted elsewhere, the remove has not seen its dot. But
-//! both events are remembered with their common operation id. An add is hidden if another event of its id is missing from the element,
-//! and the next operation drops it. For this to work, an add keeps all dots of the element that are still remembered: a remembered
-//! dot that is missing was removed.
+//! **A retry does not resurrect a removed element.** A retried add through another coordinator gets a second dot, which the remove has not
+//! seen. Both events have the same operation id, however. An add is *hidden* if the element lacks the dot of another event with that id,
+//! and the next operation drops it. To make this sound, an add keeps the element's other recent dots, so that a recent dot can be missing
+//! only because of a remove.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::codec::{DecodeError, Invalid, Reader, Wire, WireFields, Writer};
 use crate::limits;
 use crate::version::{Actor, Dot, OperationId};
 
-/// The adds of one element that were not removed, ascending; never empty.
+/// The dots of an element's surviving adds, sorted; never empty.
 type Dots = SmallVec<[Dot; 1]>;
 
 /// A set of byte strings in which an add wins over a concurrent remove.
@@ -32,7 +32,7 @@ pub struct AddWinsSet {
 }
 
 impl AddWinsSet {
-    /// The set that has seen the adds and removes of both.
+    /// Merges two sets.
     pub fn join(&self, other: &AddWinsSet) -> AddWinsSet {
         let mut elements = BTreeMap::new();
         let nothing = Dots::new();
@@ -113,18 +113,17 @@ impl AddWinsSet {
         self.elements.remove(element);
     }
 
-    /// Removes everything.
     pub(super) fn clear(&mut self, event: Event) -> Result<(), OperationRefusal> {
         self.elements.clear();
         self.note(event)
     }
 
-    /// Notes the event of adds and removes.
+    /// Records the event in the set's causal history.
     pub(super) fn note(&mut self, event: Event) -> Result<(), OperationRefusal> {
         self.events.note(event.dot, event.operation)
     }
 
-    /// Drops hidden elements. Their dots are seen, so merging drops them on every replica.
+    /// Drops hidden adds. The history still covers their dots, so merging drops them on every replica.
     pub(super) fn drop_hidden(&mut self) {
         let removed = self.removed();
         if removed.is_empty() {
@@ -173,7 +172,7 @@ impl AddWinsSet {
     }
 }
 
-/// Whether another event of this add's operation is missing from the element's dots: then a remove has seen the operation.
+/// Whether the add duplicates one that was removed: the element lacks the dot of another event with the same operation id.
 fn is_hidden(events: &Events, twins: &[(OperationId, Dot)], dots: &[Dot], dot: Dot) -> bool {
     if twins.is_empty() {
         return false;

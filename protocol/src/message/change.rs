@@ -10,7 +10,7 @@ use super::request::RequestOptions;
 crate::wire_struct! {
     /// Requests the current epoch and each member's migration progress.
     pub struct ClusterAsk {
-        /// Only the deadline is used. The node waits for part of it for unresponsive members.
+        /// Only the deadline is used. It limits the wait for unresponsive members.
         pub options: RequestOptions,
     }
 }
@@ -44,7 +44,7 @@ crate::wire_enum! {
         },
         /// Adds a layout table for another replication factor.
         4 = AddClass {
-            /// Owners of each partition.
+            /// The replication factor.
             n: u8,
         },
     }
@@ -97,7 +97,7 @@ crate::wire_struct! {
         pub name: String,
         /// Its zone, from the layout or else from its invitation.
         pub zone: String,
-        /// Its weight, from the same source.
+        /// Its weight, from the layout or else from its invitation.
         pub weight: u16,
         /// `host:port` at which clients reach it.
         pub client_address: String,
@@ -140,7 +140,7 @@ crate::wire_struct! {
         pub partitions: u64,
         /// Records received or handed over in this phase, since the process started.
         pub records: u64,
-        /// Their bytes.
+        /// The total size of those records.
         pub bytes: u64,
         /// Progress on fragments; `None` until the node has scanned them in this phase.
         pub fragments: Option<FragmentsLeft>,
@@ -159,7 +159,7 @@ crate::wire_struct! {
 }
 
 crate::wire_enum! {
-    /// Why a step was not taken.
+    /// Why a membership or layout change was rejected.
     #[derive(thiserror::Error)]
     pub enum ChangeRefusal {
         /// The last change has not ended.
@@ -176,7 +176,7 @@ crate::wire_enum! {
         4 = NoMajority {
             /// Members that have to agree.
             needed: u32,
-            /// Those that can be reached and have not lost their disk since the last epoch.
+            /// Members that can vote: they are reachable and have not lost their disk since the last epoch.
             got: u32,
         },
         /// The node is not a member, or is leaving.
@@ -194,12 +194,12 @@ crate::wire_enum! {
         /// The layout is undecodable or changes the partitions or classes, or a replication factor is out of range.
         #[error("the layout is invalid, or does not match the cluster's partitions and replication classes")]
         7 = BadLayout,
-        /// A bucket's requests would wait for more owners than there are.
+        /// A bucket's quorum would exceed the number of owners.
         #[error("bucket {bucket} needs {needed} owners")]
         8 = TooFewOwners {
             /// The bucket.
             bucket: String,
-            /// Its r or w.
+            /// Its read or write quorum.
             needed: u8,
         },
         /// The layout still names a member that is lost.

@@ -38,19 +38,19 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A layout's name.
+    /// Identifies a layout.
     #[derive(Copy)]
     pub struct LayoutLabel {
         /// The generation, raised by each forced recovery.
         pub lineage: u64,
         /// The version within the generation.
         pub version: u64,
-        /// The hash of its body.
+        /// The hash of the encoded layout.
         pub hash: LayoutHash,
     }
 }
 
-/// BLAKE3 of a layout's body.
+/// The BLAKE3 hash of an encoded layout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LayoutHash(pub [u8; 32]);
 
@@ -63,9 +63,9 @@ crate::wire_struct! {
         pub node: NodeId,
         /// All members, ascending by id.
         pub nodes: Vec<TopologyNode>,
-        /// The layout's name.
+        /// The layout's generation, version and hash.
         pub layout_name: LayoutLabel,
-        /// The layout's body, as `kvorum-ring` encodes it.
+        /// The layout, as encoded by `kvorum-ring`.
         pub layout: Bytes,
         /// How many partitions it has.
         pub partitions: u32,
@@ -93,20 +93,20 @@ crate::wire_struct! {
         pub p95_us: u64 = 0,
         /// Hints that the responding node holds for it.
         pub hinted_keys: u64 = 0,
-        /// The age of the oldest of them, in milliseconds.
+        /// The age of the oldest of those hints, in milliseconds.
         pub hinted_ms: u64 = 0,
-        /// The responding node already held records when the peer became reachable the last time: the peer may lack them.
+        /// The peer may lack records, because the responding node already had some when the peer last became reachable.
         pub may_lack: bool = false,
-        /// The two have not completed anti-entropy since then. Reported only by the node with the lower id.
+        /// No anti-entropy round has completed since the peer last became reachable. Reported only by the node with the lower id.
         pub uncompared: bool = false,
     }
 }
 
 crate::wire_enum! {
-    /// How much room a node's disk has.
+    /// The free-space status of a node's disk.
     #[derive(Copy)]
     pub enum DiskRoom {
-        /// Enough.
+        /// There is enough free space.
         1 = Enough,
         /// Writes are accepted, but may soon be refused.
         2 = Low,
@@ -147,11 +147,11 @@ crate::wire_enum! {
 crate::wire_struct! {
     /// A background task.
     pub struct TaskStatus {
-        /// What it does.
+        /// The task's name.
         pub name: String,
         /// Steps done.
         pub done: u64,
-        /// Steps in all, as far as known.
+        /// The total number of steps, as far as known.
         pub total: u64,
         /// Whether it is paused.
         pub paused: bool,
@@ -169,11 +169,11 @@ crate::wire_struct! {
         pub name: String,
         /// The software's version.
         pub version: String,
-        /// The number of this run of its process.
+        /// Identifies this run of the node's process.
         pub run: u64,
         /// Milliseconds since it started.
         pub uptime_ms: u64,
-        /// Records in its index, including tombstones. Entries of `index_backlog` may be new keys or newer versions of these.
+        /// Records in its index, including tombstones. Excludes `index_backlog`, whose entries may be new keys or updates.
         pub keys: u64,
         /// Bytes of its log.
         pub log_bytes: u64,
@@ -185,14 +185,13 @@ crate::wire_struct! {
         pub refilling: bool,
         /// Client requests answered since the start.
         pub requests: u64,
-        /// Hints.
+        /// Keys for which it holds hints.
         pub hinted_keys: u64 = 0,
         /// When its certificate expires, in milliseconds since 1970; 0 when it is not known.
         pub certificate_expires_at_ms: u64 = 0,
-        /// Free bytes on the disk of its log, or on that of its index if only that one is short of space. Meaningless while `disk` is not
-        /// known.
+        /// Free bytes on the log's disk, or on the index's disk if only that is low on space. Meaningless if `disk` is unknown.
         pub disk_free_bytes: u64 = 0,
-        /// Whether that is enough.
+        /// Whether the free space is sufficient.
         pub disk: DiskRoom = DiskRoom::Unknown(0),
         /// How far its wall clock is ahead of cluster time; 0 if in sync or unknown.
         pub clock_ahead_ms: u64 = 0,
@@ -204,7 +203,7 @@ crate::wire_struct! {
         pub index_limit_bytes: u64 = 0,
         /// Why it cannot store fragments of large values; `None` when it can or that is not known.
         pub disk_fault: Option<DiskFault> = None,
-        /// What is wrong with its certificates; `None` when nothing is, or that is not known.
+        /// Problems with its certificates; `None` if there are none or the node does not report them.
         pub certificate_errors: Option<Box<CertificateErrors>> = None,
     }
 }
@@ -222,7 +221,7 @@ crate::wire_struct! {
         pub below_quorum: u32 = 0,
         /// Partitions with an owner down.
         pub degraded: u32 = 0,
-        /// Its large values; nil from a release that does not report them.
+        /// The redundancy of its large values; `None` from a release that does not report it.
         pub large: Option<LargeValueStatus> = None,
     }
 }
@@ -262,7 +261,7 @@ crate::wire_enum! {
 }
 
 impl TaskKind {
-    /// All that this version knows.
+    /// All kinds known to this release.
     pub const ALL: [TaskKind; 12] = [
         TaskKind::Hints,
         TaskKind::Exchanges,
@@ -297,7 +296,7 @@ impl TaskKind {
         }
     }
 
-    /// Whether the store does it by itself, without the scheduler.
+    /// Whether the store runs this task itself, outside the node's scheduler.
     pub fn is_upkeep(self) -> bool {
         matches!(self, TaskKind::Scrubs | TaskKind::Compactions | TaskKind::Rebuilds)
     }
@@ -307,7 +306,7 @@ impl TaskKind {
         self != TaskKind::Rebuilds
     }
 
-    /// The kind of this name.
+    /// Looks up a kind by its stable name.
     pub fn named(name: &str) -> Option<TaskKind> {
         TaskKind::ALL.into_iter().find(|kind| kind.name() == name)
     }
@@ -346,19 +345,19 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// A background task of the responding node.
     pub struct Task {
-        /// What it does.
+        /// The kind of work.
         pub kind: TaskKind,
-        /// The other node, if the task concerns a certain one.
+        /// The peer that the task works with, if any.
         pub peer: Option<NodeId>,
-        /// That node's name; empty without one.
+        /// The peer's name; empty if there is no peer.
         pub peer_name: String,
-        /// What it is doing.
+        /// The task's current state.
         pub state: TaskState,
         /// Progress: hints delivered, partitions for anti-entropy or a node rebuild, bytes for a scrub or compaction.
         pub done: u64,
         /// The total in the same unit; 0 if unknown.
         pub total: u64,
-        /// Steps since it began: records given, received or compared one by one.
+        /// Steps since the task began. A step is one record sent, received or individually compared.
         pub steps: u64,
         /// Recent steps per second; for a scrub or a compaction, bytes.
         pub per_s: u64,
@@ -370,7 +369,7 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// The background tasks of a node.
     pub struct TasksDone {
-        /// By kind and peer; an idle kind is listed once.
+        /// One entry per kind and peer. An idle kind has a single entry.
         pub tasks: Vec<Task>,
         /// The shared rate limit: steps that all tasks together may begin per second.
         pub pace_per_s: u64,
@@ -399,17 +398,17 @@ crate::wire_struct! {
         pub up: bool,
         /// Hinted keys.
         pub keys: u64,
-        /// Approximate bytes of them, in the log and in memory.
+        /// The approximate size of those hints, in the log and in memory.
         pub bytes: u64,
         /// Quorum hints, which count as copies because too few owners have the write.
         pub bearing: u64,
-        /// The age of the oldest in milliseconds, at most that of the process.
+        /// The age of the oldest hint in milliseconds, capped at the node's uptime.
         pub oldest_ms: u64,
     }
 }
 
 crate::wire_struct! {
-    /// A node's hints. Counters count from its start.
+    /// A node's hints. The cumulative counters reset when the node restarts.
     pub struct HintsDone {
         /// Delivery is paused.
         pub paused: bool,
@@ -429,13 +428,13 @@ crate::wire_struct! {
         pub dropped: u64,
         /// Quorum hints rejected for lack of space.
         pub refused: u64,
-        /// Hints lost to damage: unreadable ones that enough owners had, and ones missing from a damaged log.
+        /// Hints lost to corruption: unreadable best-effort hints, and hints missing from a damaged log.
         pub damaged: u64,
-        /// By owner, ascending by id. A key for several owners counts for each; an unread or unreadable one for none.
+        /// Totals per target owner, sorted by id. A hint counts for each of its targets. Unread and unreadable hints are excluded.
         pub targets: Vec<TargetHints>,
         /// Keys whose record could not be read. Reading is retried, and nothing is delivered until it succeeds.
         pub unreadable: u64 = 0,
-        /// Bytes of unread hints, and of unreadable ones that may count as copies.
+        /// Bytes of unread hints, and of unreadable ones that may be quorum hints.
         pub unread_bytes: u64 = 0,
         /// Best-effort hints rejected for lack of space.
         pub spare_refused: u64 = 0,
@@ -447,7 +446,7 @@ crate::wire_enum! {
     pub enum ReclaimState {
         /// Tombstones were found and await the next round.
         1 = Found,
-        /// An earlier owner in the preference list leads the rounds. If it does not, this one takes over after a while.
+        /// An earlier owner in the preference list is expected to run the GC round. If it does not, this node takes over later.
         2 = LeftTo {
             /// That owner.
             node: NodeId,
@@ -459,28 +458,28 @@ crate::wire_enum! {
             /// Milliseconds left.
             left_ms: u64,
         },
-        /// All nodes concerned finish their requests in flight.
+        /// The nodes involved are draining their in-flight requests.
         5 = Settling,
         /// The tombstones are being removed.
         6 = Dropping,
-        /// The last round was aborted: this node cannot be reached.
+        /// The last round was aborted because `node` is unreachable.
         7 = Away {
             /// The node.
             node: NodeId,
         },
-        /// The last round was aborted: this node did not answer in time.
+        /// The last round was aborted because `node` timed out.
         8 = Silent {
             /// The node.
             node: NodeId,
         },
-        /// The last round was aborted: this node holds hints of the partition that must be delivered first.
+        /// The last round was aborted because `node` holds hints for the partition, which must be delivered first.
         9 = Hinted {
             /// The node.
             node: NodeId,
             /// The owners that they are for, as far as known.
             targets: Vec<NodeId>,
         },
-        /// The last round was aborted: this node received a hint meanwhile, lost records, or is overloaded.
+        /// The last round was aborted because `node` received a hint during it, lost records, or is overloaded.
         10 = Disturbed {
             /// The node.
             node: NodeId,
@@ -503,11 +502,11 @@ crate::wire_struct! {
         pub class: ClassId,
         /// The partition.
         pub partition: PartitionId,
-        /// Tombstones found by the last listing.
+        /// Tombstones found by the last scan.
         pub count: u64,
-        /// Whether there are more.
+        /// Whether the partition has more tombstones than `count`.
         pub more: bool,
-        /// Milliseconds for which every listing has found some.
+        /// How long the partition has had tombstones in every scan, in milliseconds.
         pub for_ms: u64,
         /// The progress of tombstone GC, or what blocks it.
         pub state: ReclaimState,
@@ -515,7 +514,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A node's tombstones. Counters count from its start.
+    /// A node's tombstones. The cumulative counters reset when the node restarts.
     pub struct TombstonesDone {
         /// Whether new GC rounds are paused.
         pub paused: bool,
@@ -540,7 +539,7 @@ crate::wire_enum! {
             /// The key.
             key: Key,
         },
-        /// The keys of one partition in the order of their hashes, as many as fit into one step. Only an owner can do that.
+        /// One step of a partition repair, which visits keys in hash order. The request must be sent to an owner.
         2 = Partition {
             /// The replication class.
             class: ClassId,
@@ -570,7 +569,7 @@ crate::wire_enum! {
         1 = Nothing,
         /// A record.
         2 = Record {
-            /// Live versions; none for a delete.
+            /// The number of live versions; 0 for a tombstone.
             values: u32,
             /// Bytes of the record.
             bytes: u64,
@@ -588,7 +587,7 @@ crate::wire_struct! {
     pub struct RepairedOwner {
         /// The owner.
         pub node: NodeId,
-        /// For a key: what the owner held before; nil if it did not answer.
+        /// For a key repair, the owner's state beforehand; `None` if it did not respond.
         pub before: Option<RepairHolding>,
         /// Keys for which it received and durably stored missing data.
         pub given: u64,
@@ -602,11 +601,11 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// The state of a large value's fragments, as found by a repair of its key.
     pub struct RepairedValue {
-        /// The value.
+        /// The value's dot.
         pub dot: Dot,
-        /// Its parts.
+        /// The number of parts.
         pub parts: u32,
-        /// Parts with a fragment that no responding node has. Reconstruction starts now.
+        /// Parts with a fragment that no responding node has. The repair starts their reconstruction.
         pub lacking: u32,
         /// Those parts that have too few fragments for reconstruction.
         pub unreadable: u32,
@@ -626,7 +625,7 @@ crate::wire_struct! {
         pub compared: u64,
         /// Keys that differed between owners.
         pub differing: u64,
-        /// Those that may still differ.
+        /// Keys that may still differ after the repair.
         pub left: u64,
         /// The hash at which the next step begins; nil after the last key.
         pub next: Option<KeyHash>,

@@ -15,7 +15,7 @@ crate::wire_enum! {
     /// Why a request was not carried out as asked. [`RequestError::class`] and [`RequestError::retry`] say what to do.
     #[derive(thiserror::Error)]
     pub enum RequestError {
-        /// Too few nodes could be reached. Nothing was applied. In the answer to a read of a large value, the numbers count fragments.
+        /// Too few nodes are reachable. Nothing was applied. For a read of a large value, `needed` and `got` count fragments.
         #[error("too few nodes are available: got {got} of the {needed} answers needed")]
         1 = Unavailable {
             /// The required number of responses.
@@ -25,7 +25,7 @@ crate::wire_enum! {
             /// Why each of the others failed.
             causes: Vec<OwnerFailure>,
         },
-        /// The write has fewer durable copies than asked, and may still get more. Retry with the same operation.
+        /// The write has fewer than W durable copies, but may still gain more. Retry with the same operation id.
         #[error("stored on only {got} of the {needed} nodes needed; retry operation {operation}")]
         2 = AppliedBelowW {
             /// The write quorum.
@@ -37,7 +37,7 @@ crate::wire_enum! {
             /// Why each of the others failed.
             causes: Vec<OwnerFailure>,
         },
-        /// The write may have been applied or not. Retry with the same operation.
+        /// The write may or may not have been applied. Retry with the same operation id.
         #[error("outcome unknown; retry operation {operation}")]
         3 = OutcomeUnknown {
             /// The operation.
@@ -67,27 +67,26 @@ crate::wire_enum! {
             /// Which argument.
             argument: ArgumentKind,
         },
-        /// Something is over its limit. Nothing was applied.
+        /// A size limit was exceeded. Nothing was applied.
         #[error("{size} {what}: at most {limit}")]
         9 = TooLarge {
             /// The limit that was exceeded.
             what: LimitKind,
-            /// Its size.
+            /// The actual size.
             size: u64,
             /// The limit.
             limit: u64,
         },
-        /// The key has too many siblings for a write that replaces none of them. Nothing was applied. Read the key and put
-        /// with that context.
+        /// The key is at its sibling limit, and the write replaces no sibling. Nothing was applied. Read, then put with that context.
         #[error("too many siblings: read and resolve them first")]
         10 = TooManySiblings,
         /// The deadline passed before anything was applied.
         #[error("deadline exceeded")]
         11 = DeadlineExceeded,
-        /// The node has another layout than the client. Nothing was applied. Ask for the topology and retry.
+        /// The node's layout differs from the client's. Nothing was applied. Refresh the topology and retry.
         #[error("the layout has changed: ask for the topology again")]
         12 = WrongLayout,
-        /// The data lives elsewhere now. Nothing was applied. Ask for the topology and retry.
+        /// The data has moved to other nodes. Nothing was applied. Refresh the topology and retry.
         #[error("the data has moved: ask for the topology again")]
         13 = Moved,
         /// The stored data is damaged, and no undamaged copy could be reached.
@@ -99,15 +98,15 @@ crate::wire_enum! {
         /// No common protocol version. Update the older side.
         #[error("the node speaks protocol versions {min} to {max}")]
         16 = UnsupportedVersion {
-            /// The lowest that the node speaks.
+            /// The lowest version that the node supports.
             min: u16,
-            /// The highest.
+            /// The highest version that the node supports.
             max: u16,
         },
         /// A listing would have gaps. Ask for a partial one, or retry.
         #[error("{partitions} partitions have too few reachable replicas")]
         17 = Uncovered {
-            /// Partitions without an owner that could be asked.
+            /// The number of partitions with too few reachable owners.
             partitions: u32,
         },
         /// The disk has no room for writes. Nothing was applied. Other owners may have room. Deletes still work.
@@ -116,8 +115,8 @@ crate::wire_enum! {
         /// The node is stopping. Nothing was applied. Ask another node.
         #[error("the node is stopping")]
         19 = Stopping,
-        /// The client is not authenticated. Nothing was applied. After a greeting, the connection is closed. After a request, the
-        /// connection's token has expired or was revoked. Connect again with a valid token or certificate.
+        /// The client is not authenticated. Nothing was applied. In response to a greeting, the node also closes the connection. In
+        /// response to a request, it means that the token has expired or was revoked. Reconnect with valid credentials.
         #[error("authentication failed: {reason}")]
         20 = Unauthenticated {
             /// The reason.
@@ -126,14 +125,13 @@ crate::wire_enum! {
         /// The client's token does not allow this. Nothing was applied. Use a token with the rights that `needed` names.
         #[error("not allowed: this needs {needed}")]
         21 = Forbidden {
-            /// What would allow it.
+            /// The missing permission.
             needed: Needed,
         },
         /// There is no access token of this id. Nothing was applied.
         #[error("no such access token")]
         22 = NoSuchToken,
-        /// A retry was refused and applied nothing, but an earlier attempt may have been applied. Follow the advice of the refusal, with
-        /// the same operation.
+        /// This retry applied nothing, but an earlier attempt may have. Handle `refusal` as usual, keeping the operation id.
         #[error("an earlier attempt may have been applied, this one was refused: {refusal}")]
         23 = EarlierAttemptUnknown {
             /// The operation.
@@ -145,7 +143,7 @@ crate::wire_enum! {
         /// Ask another owner.
         #[error("the coordinator's clock is {skew_ms} ms off")]
         24 = ClockSkew {
-            /// The difference to the nearest peer's clock, at least.
+            /// A lower bound on the skew from the closest peer clock.
             skew_ms: u64,
         },
         /// The session has seen versions of the key that no reachable node holds. Retry until the nodes that hold them are back, or begin a
@@ -154,15 +152,15 @@ crate::wire_enum! {
         25 = SessionUnmet {
             /// Owners and fallbacks of the key that answered.
             heard: u8,
-            /// How many there are.
+            /// The total number of the key's owners and fallbacks.
             of: u8,
-            /// Why each of the others did not.
+            /// Why each of the others failed to answer.
             causes: Vec<OwnerFailure>,
         },
         /// The value is large, and the client did not request that feature in its greeting. Use a newer client.
         #[error("the value is large: a newer client can read it")]
         26 = LargeValue,
-        /// The upload was aborted, has ended with another value, or never began. Nothing was applied. Begin another one.
+        /// The upload was aborted, was finished with a different value, or never existed. Nothing was applied. Start a new upload.
         #[error("there is no such upload")]
         27 = NoSuchUpload,
         /// These parts have too few durable fragments. Nothing was applied. Resend them, then finish with the same operation id.
@@ -186,7 +184,7 @@ crate::wire_enum! {
             /// The reason.
             reason: ChangeRefusal,
         },
-        /// The key is new, and its coordinator has no memory for another one. Nothing was applied. Keys that exist are still written.
+        /// The coordinator has no memory for a new key. Nothing was applied. Existing keys can still be written.
         #[error("there is no memory for another key")]
         32 = MemoryFull,
     } else {
@@ -209,7 +207,7 @@ pub enum ErrorClass {
     Conflict,
     /// The node refuses the request, for example for lack of rights or space.
     Refused,
-    /// It was or may have been applied, but not as asked: retry with the same operation id.
+    /// The write may have been applied, or has fewer than W copies. Retry with the same operation id.
     Unknown,
     /// Stored data is damaged.
     Damaged,
@@ -218,7 +216,7 @@ pub enum ErrorClass {
 /// What a client may do about a failure.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Retry {
-    /// Nothing: the same request fails again.
+    /// Do not retry: the request would fail again.
     No,
     /// Send it again with the same operation id, after this many milliseconds or more.
     After {
@@ -297,7 +295,7 @@ impl RequestError {
         }
     }
 
-    /// What the client may do.
+    /// Whether and when the client should retry.
     pub fn retry(&self) -> Retry {
         match self.of_attempt() {
             RequestError::Overloaded { retry_after_ms } => Retry::After { ms: *retry_after_ms },
@@ -337,7 +335,7 @@ impl From<OperationRefusal> for RequestError {
     fn from(refusal: OperationRefusal) -> RequestError {
         let invalid = |argument| RequestError::InvalidArgument { argument };
         match refusal {
-            // An operation that does not fit its bucket was refused earlier. So this is a field of a map.
+            // A mismatch with the bucket's merge rule is rejected earlier, so this one must concern a map field.
             OperationRefusal::WrongType => invalid(ArgumentKind::FieldKind),
             OperationRefusal::Empty => invalid(ArgumentKind::Empty),
             OperationRefusal::FieldTwice => invalid(ArgumentKind::Field),
@@ -378,7 +376,7 @@ crate::wire_enum! {
         /// It is rebuilding after data loss, so its "not found" does not count yet.
         #[error("refilling")]
         5 = Refilling,
-        /// It has another layout.
+        /// It uses a different layout.
         #[error("other layout")]
         6 = WrongLayout,
         /// It stopped or is stopping.
@@ -387,10 +385,10 @@ crate::wire_enum! {
         /// Its disk has no room for writes.
         #[error("disk full")]
         8 = DiskFull,
-        /// Only a fallback could have taken the write, and the request asked for owners.
+        /// The node is a fallback, and the request is strict.
         #[error("a fallback, and the request is strict")]
         9 = NotAnOwner,
-        /// The merged record would exceed a limit, which correct nodes do not cause.
+        /// The merged record would exceed a limit. Only a faulty node can cause this.
         #[error("the record would be too large")]
         10 = Oversized,
         /// Its clock differs from that of most of its peers, and the bucket's merge rule uses clocks.
@@ -436,13 +434,13 @@ crate::wire_enum! {
         /// The replication class does not exist.
         #[error("no such replication class: a bucket keeps 1 to 5 copies")]
         5 = Class,
-        /// A setting that is fixed when the bucket is made.
+        /// The request changes a setting that is fixed at bucket creation.
         #[error("the number of copies and the merge rule of a bucket cannot be changed")]
         6 = FixedSetting,
-        /// A delete that replaces nothing, or of a key that holds nothing.
+        /// The delete would remove no version, for example because the key has no value.
         #[error("there is nothing to delete")]
         7 = NothingToDelete,
-        /// An empty batch, or a page of no keys.
+        /// The batch or CRDT operation is empty, or the page limit is 0.
         #[error("the batch, page or operation is empty")]
         8 = Empty,
         /// The tag of the request is unknown to this node.
@@ -460,16 +458,16 @@ crate::wire_enum! {
         /// A strict write that asks for fewer copies than the bucket's `w`, on which strict reads rely.
         #[error("the w of a strict write must be at least the bucket's w")]
         13 = StrictWriteQuorum,
-        /// A token's limit of 0.
+        /// A token's rate or concurrency limit is 0.
         #[error("the limits of an access token must be at least 1")]
         14 = TokenLimit,
         /// A request that does not fit the bucket's merge rule: a put into a CRDT bucket, or an operation of another kind.
         #[error("the request does not fit the bucket's merge rule")]
         15 = Rule,
-        /// The field of a map is of another kind than the operation.
+        /// The operation does not match the CRDT type of the map field.
         #[error("the field already exists as another kind of CRDT")]
         16 = FieldKind,
-        /// A field that one operation names twice, or a field without a name.
+        /// A field name is empty or appears twice in one operation.
         #[error("a field name is empty or appears twice")]
         17 = Field,
         /// The counter would exceed a signed 64-bit number.
@@ -525,10 +523,10 @@ crate::wire_enum! {
         /// The versions and clock entries of one key.
         #[error("entries in one record")]
         8 = Record,
-        /// A counter, set, register or map, an element or a field's name.
+        /// The size of a CRDT, a set element or a field name, in bytes.
         #[error("bytes in a CRDT")]
         9 = Mergeable,
-        /// Elements or fields, of one operation or one value.
+        /// The number of elements or fields in one CRDT or operation.
         #[error("elements or fields")]
         10 = Items,
         /// The parts of a large value.

@@ -45,7 +45,7 @@ impl Features {
     /// The node places large values by zone and by the bucket's N, and reports their redundancy. An older node would move fragments back.
     pub const REDUNDANCY: Features = Features(16);
 
-    /// All that this version knows.
+    /// All features known to this release.
     pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16);
 
     /// Whether this set includes all features of `other`.
@@ -77,7 +77,7 @@ crate::wire_struct! {
     pub struct Hello {
         /// The lowest protocol version that the client speaks.
         pub protocol_min: u16,
-        /// The highest.
+        /// The highest protocol version that the client speaks.
         pub protocol_max: u16,
         /// The optional features that it would use.
         pub features: Features = Features::NONE,
@@ -116,7 +116,7 @@ crate::wire_enum! {
 }
 
 impl Hello {
-    /// The greeting of a client of this crate.
+    /// A greeting for this crate's protocol version, without features or a token.
     pub fn current() -> Hello {
         Hello {
             protocol_min: PROTOCOL_VERSION,
@@ -140,7 +140,7 @@ pub struct NoCommonVersion;
 /// Picks the highest common version and the common features. `ours` are the versions that this side supports.
 ///
 /// # Errors
-/// [`NoCommonVersion`] when the ranges do not meet; answer [`RequestError::UnsupportedVersion`] and close.
+/// [`NoCommonVersion`] if the ranges do not overlap. Respond with [`RequestError::UnsupportedVersion`] and close the connection.
 pub fn negotiate(
     hello: &Hello,
     ours: std::ops::RangeInclusive<u16>,
@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(pick(4, 4), Ok((4, Features(0b010))));
         assert_eq!(pick(1, 1), Err(NoCommonVersion));
         assert_eq!(pick(5, 9), Err(NoCommonVersion));
-        // A range the wrong way round meets nothing.
+        // An inverted range is empty.
         assert_eq!(pick(4, 2), Err(NoCommonVersion));
     }
 

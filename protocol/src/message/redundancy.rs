@@ -1,6 +1,6 @@
 //! Reports on the redundancy of erasure-coded values.
 //!
-//! Every fragment holder checks a value, so several nodes know of the same risk. Only one counts it, so the counts can be summed.
+//! Every holder of a value's fragments checks that value, but only one of them counts it. The nodes' counts can therefore be summed.
 
 use bytes::Bytes;
 
@@ -9,37 +9,37 @@ use crate::key::{BucketName, Key};
 use crate::version::Actor;
 
 crate::wire_struct! {
-    /// A number of large values, as one node sees them.
+    /// The number of large values in a given state, according to one node.
     #[derive(Copy, Default)]
     pub struct ValueCount {
         /// The values that this node knows to be in that state.
         pub known: u64,
-        /// Those of them that no other node counts.
+        /// The subset of `known` that only this node counts. Sum it over all nodes for the cluster total.
         pub counted: u64,
     }
 }
 
 crate::wire_struct! {
-    /// The large values of which one node holds fragments.
+    /// The redundancy of the large values for which a node holds fragments.
     #[derive(Copy, Default)]
     pub struct LargeValueStatus {
         /// Fragments on its disk.
         pub fragments: u64,
         /// Their bytes, estimated from a sample.
         pub bytes: u64,
-        /// The node has started, and its peers have not confirmed yet that it lacks no fragments.
+        /// The node has just started, and its peers have not yet confirmed that it has all of its fragments.
         pub is_starting: bool,
         /// Values that it has to check, because a node has started or the layout has changed.
         pub unchecked: u64,
         /// Values that are below full redundancy.
         pub at_risk: ValueCount,
-        /// Values of which too few fragments are left to read them.
+        /// Values with too few fragments left to be read.
         pub lost: ValueCount,
     }
 }
 
 impl LargeValueStatus {
-    /// Whether every value that is not lost is known to have its full redundancy. A node may be taken away when this is true of all nodes.
+    /// Whether all values, except lost ones, are known to be fully redundant. If all nodes report this, one can safely be removed.
     pub fn is_safe(&self) -> bool {
         !self.is_starting && self.unchecked == 0 && self.at_risk.known == 0
     }

@@ -122,7 +122,7 @@ crate::wire_struct! {
         pub after: Option<Key>,
         /// The maximum number of keys in the page; at most [`limits::LIST_PAGE_ITEMS`].
         pub limit: u32,
-        /// Answer even if some partitions have no owner that can be asked; the answer names these partitions.
+        /// Skip partitions without a reachable owner instead of failing. The response lists them.
         pub partial: bool,
         /// The quorum, deadline and retry options.
         pub options: RequestOptions,
@@ -143,7 +143,7 @@ crate::wire_struct! {
         pub value: Bytes,
         /// The versions to replace.
         pub replaces: Replaces<Context>,
-        /// This put's own operation.
+        /// This item's operation id.
         pub operation: OperationId,
         /// As in [`Put::expires_at_ms`].
         pub expires_at_ms: Option<u64> = None,
@@ -183,7 +183,7 @@ crate::wire_struct! {
 crate::wire_struct! {
     /// Applies an operation to a CRDT.
     pub struct Update {
-        /// The bucket, whose rule the operation has to fit.
+        /// The bucket. The operation must match its merge rule.
         pub bucket: BucketName,
         /// The key.
         pub key: Key,
@@ -213,9 +213,9 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Asks for a diagnosis of the responding node.
+    /// Requests a diagnostic report from the responding node.
     pub struct Diag {
-        /// The sections wanted, by name; none for all.
+        /// The names of the sections to include; empty for all.
         pub sections: Vec<String>,
     }
 }
@@ -248,7 +248,7 @@ impl Get {
 }
 
 impl List {
-    /// Whether it has no delimiter and asks no quorum.
+    /// Whether the listing uses neither a delimiter nor a quorum.
     pub fn is_plain(&self) -> bool {
         self.delimiter.is_empty() && !self.quorum
     }
@@ -292,9 +292,9 @@ crate::wire_enum! {
         15 = BatchGet(batch: BatchGet),
         /// Apply an operation to a CRDT. Answered by `Update`.
         16 = Update(update: Update),
-        /// Carry out a request for data, other than a listing, as the next one of a session. Answered by `InSession`.
+        /// Run a data request within a session. Listings are not supported. Answered by `InSession`.
         18 = InSession {
-            /// The token that the session received last; empty at its beginning.
+            /// The session's latest token; empty for a new session.
             session: SessionToken,
             /// The request.
             request: Box<Request>,
@@ -305,7 +305,7 @@ crate::wire_enum! {
         20 = Topology(nothing: Nothing),
         /// The status of the responding node. Answered by `Status`.
         21 = Status(nothing: Nothing),
-        /// A diagnosis of the responding node. Answered by `Diag`.
+        /// A diagnostic report of the responding node. Answered by `Diag`.
         22 = Diag(diag: Diag),
         /// List, pause or resume the background tasks of the responding node. Answered by `Tasks`. Operator only.
         23 = Tasks(ask: TasksAsk),
@@ -329,7 +329,7 @@ crate::wire_enum! {
         33 = BucketList(nothing: Nothing),
         /// The members and the progress of a layout change. Answered by `Cluster`. Operator only.
         34 = Cluster(ask: ClusterAsk),
-        /// Change the layout or the members. Answered by `Done` when they have agreed on it. Operator only.
+        /// Change the layout or membership. Answered by `Done` once the members have agreed on the change. Operator only.
         35 = Change(ask: ChangeAsk),
         /// Register an access token. Answered by `Tokens`. Operator only.
         40 = TokenCreate(create: TokenCreate),
@@ -339,7 +339,7 @@ crate::wire_enum! {
         42 = TokenRevoke(revoke: TokenRevoke),
         /// Give the cluster a certificate revocation list. Answered by `RevocationLists`. Operator only.
         43 = CertificateRevoke(revoke: CertificateRevoke),
-        /// Begin to store a large value. Answered by `Put`, whose dot names the upload.
+        /// Start the upload of a large value. Answered by `Put`; the actor of its dot is the upload id.
         50 = BeginUpload(begin: BeginUpload),
         /// Ask where to store a part. Answered by `Placed`.
         51 = PlacePart(place: PlacePart),
@@ -349,9 +349,9 @@ crate::wire_enum! {
         53 = SealPart(seal: SealPart),
         /// List the durable parts of an upload. Answered by `UploadedParts`.
         54 = UploadedParts(upload: UploadRequest),
-        /// End an upload with its value. Answered by `Put`.
+        /// Finish an upload and make its value visible. Answered by `Put`.
         55 = FinishUpload(finish: FinishUpload),
-        /// End an upload without a value. Answered by `Put`.
+        /// Abort an upload. Answered by `Put`.
         56 = AbortUpload(upload: UploadRequest),
         /// Read a range of a large value. Answered by `Range`.
         57 = GetRange(range: GetRange),
@@ -371,7 +371,7 @@ crate::wire_enum! {
 }
 
 impl Request {
-    /// The request itself, without its session.
+    /// The request without its `InSession` wrapper.
     pub fn bare(&self) -> &Request {
         match self {
             Request::InSession { request, .. } => request.bare(),
@@ -379,7 +379,7 @@ impl Request {
         }
     }
 
-    /// The options of a request for data; `None` for requests that a node answers by itself.
+    /// The request's options; `None` for administrative requests that have none.
     pub fn options(&self) -> Option<&RequestOptions> {
         match self {
             Request::InSession { request, .. } => request.options(),
@@ -417,7 +417,7 @@ impl Request {
         }
     }
 
-    /// As [`Request::options`], to change them: a forwarded request carries the rest of its deadline.
+    /// Mutable access to [`Request::options`], for example to set the remaining deadline before forwarding.
     pub fn options_mut(&mut self) -> Option<&mut RequestOptions> {
         match self {
             Request::InSession { request, .. } => request.options_mut(),
@@ -480,7 +480,7 @@ impl Request {
         if says_something { Features::ABOUT } else { Features::NONE }
     }
 
-    /// The operation, if this is a write of which an earlier attempt may have been applied.
+    /// The operation id, if this is a retried write.
     pub fn retried(&self) -> Option<OperationId> {
         let options = self.options().filter(|options| options.retry && self.is_write());
         options.map(|options| options.operation)
@@ -535,7 +535,7 @@ crate::wire_enum! {
         3 = Set,
         /// Every value is a map of counters, sets and registers.
         4 = Map,
-        /// The last one by the coordinators' clocks wins, and the others are lost.
+        /// Last write wins, by the coordinators' clocks. Other concurrent writes are lost.
         5 = LossyLww,
         /// Every value is a register that keeps concurrent assignments.
         6 = Register,
@@ -543,7 +543,7 @@ crate::wire_enum! {
 }
 
 impl MergeRule {
-    /// All of them.
+    /// All merge rules.
     pub const ALL: [MergeRule; 6] = [
         MergeRule::Siblings,
         MergeRule::Counter,
@@ -553,7 +553,7 @@ impl MergeRule {
         MergeRule::LossyLww,
     ];
 
-    /// How it is written on a command line and shown to people.
+    /// The name used on the command line and in output.
     pub fn name(self) -> &'static str {
         match self {
             MergeRule::Siblings => "siblings",
@@ -628,7 +628,7 @@ impl BucketSettings {
         Ok(BucketSettings { class: class.ok_or(Invalid::Copies)?.id(), ..self })
     }
 
-    /// How many copies of each key its class keeps; `None` for a class that this version does not know.
+    /// The replication factor; `None` if the class is unknown to this release.
     pub fn n(&self) -> Option<u8> {
         match self.class.0 {
             0 => Some(DEFAULT_REPLICAS),

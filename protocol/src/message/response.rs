@@ -85,8 +85,8 @@ crate::wire_struct! {
     pub struct GetDone {
         /// The live versions, ascending by dot; several are siblings.
         pub values: Vec<GetValue>,
-        /// Covers what was read, for a later put. Absent if the key was never written, as far as the nodes that answered know. After a
-        /// delete there is a context without values.
+        /// Identifies the versions read, for a later put. Absent if no responding node has a record of the key. A deleted key has a context
+        /// but no values.
         pub context: Option<Context>,
         /// If false, "not found" is uncertain. True if every owner and fallback responded or, for a strict get, enough owners to find every
         /// write acknowledged by the bucket's `w` owners.
@@ -120,7 +120,7 @@ crate::wire_struct! {
         pub needed: u8,
         /// As in [`PutDone::retry_checked`].
         pub retry_checked: bool = true,
-        /// The new value of a counter at its coordinator. Absent for other values, which may be large.
+        /// A counter's new value at the coordinator. Absent for other CRDTs, which may be large.
         pub value: Option<Joined> = None,
     }
 }
@@ -130,7 +130,7 @@ crate::wire_struct! {
     pub struct MergedDone {
         /// The merged state of the responding owners; `None` means "not found".
         pub value: Option<Joined>,
-        /// Covers what was read, for a later delete. As in [`GetDone::context`].
+        /// Identifies the versions read, for a later delete. As in [`GetDone::context`].
         pub context: Option<Context>,
         /// As in [`GetDone::complete`].
         pub complete: bool,
@@ -188,7 +188,7 @@ crate::wire_struct! {
         pub items: Vec<ListItem>,
         /// The `after` for the next page; `None` on the last page.
         pub next: Option<Key>,
-        /// Partitions without an owner that could be asked; only if the request allowed a partial answer.
+        /// Partitions skipped because their owners are unreachable. Empty unless the request set `partial`.
         pub uncovered: Vec<PartitionId>,
         /// The common prefixes in order, each ending in the delimiter. They count towards the page limit.
         pub prefixes: Vec<Key> = Vec::new(),
@@ -248,7 +248,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A part of a diagnosis, for a person to read.
+    /// A human-readable section of a diagnostic report.
     pub struct DiagSection {
         /// Its name.
         pub name: String,
@@ -258,7 +258,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A diagnosis of one node.
+    /// One node's diagnostic report.
     pub struct Diagnosis {
         /// Its sections.
         pub sections: Vec<DiagSection>,
@@ -302,7 +302,7 @@ crate::wire_enum! {
         20 = Topology(done: TopologyDone),
         /// A node's status.
         21 = Status(done: StatusDone),
-        /// A diagnosis.
+        /// A diagnostic report.
         22 = Diag(done: Diagnosis),
         /// A node's background tasks.
         23 = Tasks(done: TasksDone),
@@ -326,7 +326,7 @@ crate::wire_enum! {
         43 = RevocationLists(done: RevocationLists),
         /// Where to store a part of a large value.
         51 = Placed(done: Placed),
-        /// A piece of it is stored.
+        /// A piece was stored, but is not durable yet.
         52 = Piece(done: PieceDone),
         /// A part is durable.
         53 = Sealed(done: Sealed),
@@ -344,7 +344,7 @@ crate::wire_enum! {
 }
 
 impl Response {
-    /// The answer itself, without its session.
+    /// The response without its `InSession` wrapper.
     pub fn bare(&self) -> &Response {
         match self {
             Response::InSession { response, .. } => response.bare(),

@@ -54,7 +54,7 @@ crate::wire_struct! {
         pub place: PartPlace,
         /// The piece's index in the part, from 0.
         pub piece: u32,
-        /// Its bytes: as many as the part's coding says, fewer in the last piece of a value.
+        /// The piece's data: `piece_bytes` of the part's coding, or fewer for the value's last piece.
         pub bytes: Bytes,
         /// The quorum, deadline and retry options.
         pub options: RequestOptions,
@@ -112,7 +112,7 @@ impl PutPiece {
 }
 
 impl PutFragment {
-    /// The node that is to hold it; `None` if the place has no such fragment.
+    /// The node assigned to this fragment; `None` if the index is out of range.
     pub fn holder(&self) -> Option<NodeId> {
         self.place.holders.get(usize::from(self.index)).copied()
     }
@@ -137,7 +137,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Names an upload: to list its parts, or to end it without a value.
+    /// Identifies an upload, to list or discard its parts or to abort it.
     pub struct UploadRequest {
         /// The bucket.
         pub bucket: BucketName,
@@ -151,8 +151,8 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// Adopts the durable parts of an interrupted upload of the same key, which also keeps them. An upload belongs to the client that began
-    /// it, so resuming always uses a new upload.
+    /// Adds the durable parts of an interrupted upload to a new upload of the same key. The old upload keeps them too. An upload belongs to
+    /// the client that began it, so resuming always uses a new upload.
     pub struct TakeParts {
         /// The bucket.
         pub bucket: BucketName,
@@ -252,7 +252,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A part is durable, and survives the failures that its bucket survives.
+    /// A part is durable, with the same fault tolerance as its bucket.
     pub struct Sealed {
         /// The entry to pass to [`FinishUpload`].
         pub part: Part,
@@ -260,7 +260,7 @@ crate::wire_struct! {
 }
 
 crate::wire_struct! {
-    /// A part that an upload has.
+    /// A durable part of an upload.
     pub struct UploadedPart {
         /// The zero-based part number. A part that was sent twice may appear twice.
         pub number: u32,

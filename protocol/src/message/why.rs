@@ -34,11 +34,11 @@ crate::wire_struct! {
         pub owners: Vec<NodeId>,
         /// Its fallbacks in their order.
         pub fallbacks: Vec<NodeId>,
-        /// The replica reports of those that answered.
+        /// The reports of the nodes that responded.
         pub testimonies: Vec<Testimony>,
-        /// Those that did not answer, and why.
+        /// The nodes that did not respond, with the reasons.
         pub silent: Vec<OwnerFailure>,
-        /// How long the collection took, in milliseconds: the largest time between two replica reports.
+        /// How long collecting the reports took, in milliseconds. It bounds the time between any two of them.
         pub took_ms: u32 = WHY_PATIENCE_MS,
         /// Milliseconds since any ownership last changed; 0 during a layout change, `None` if there never was one.
         pub unchanged_ms: Option<u64> = None,
@@ -66,9 +66,9 @@ crate::wire_struct! {
         pub hinted: KeptCopy,
         /// The hash of the key's leaf in its Merkle tree; `None` if unknown or if the node is not an owner.
         pub leaf: Option<LeafSum>,
-        /// How it sees the others.
+        /// Its view of its peers.
         pub peers: Vec<PeerSight>,
-        /// The key's events there, the newest last.
+        /// The key's event history on this node, oldest first.
         pub events: Vec<KeyEvent>,
     }
 }
@@ -76,16 +76,16 @@ crate::wire_struct! {
 crate::wire_enum! {
     /// A node's copy of a key, as an owner or as a hint.
     pub enum KeptCopy {
-        /// Nothing.
+        /// No record.
         1 = Absent,
         /// The marker of a removed record.
         2 = Removed {
-            /// The marker's sequence.
+            /// The marker's sequence number in the store.
             sequence: u64,
         },
         /// A corrupt record. It counts as missing, and the next merge repairs it.
         3 = Damaged {
-            /// The record's sequence.
+            /// The record's sequence number in the store.
             sequence: u64,
             /// Where it is stored.
             place: Option<LogPlace>,
@@ -106,33 +106,33 @@ crate::wire_enum! {
 crate::wire_struct! {
     /// A record without its values.
     pub struct KeptRecord {
-        /// The clock of its set.
+        /// The record's vector clock.
         pub clock: Clock,
         /// Its live versions, ascending by dot; at most [`WHY_VERSIONS`](crate::limits::WHY_VERSIONS) of them.
         pub versions: Vec<KeptVersion>,
-        /// How many there are.
+        /// The total number of live versions, including any omitted from `versions`.
         pub live: u32,
         /// Its deletes that nothing has replaced.
         pub deletions: Vec<KeptDeletion>,
         /// The digest of its live versions.
         pub digest: LeafSum,
-        /// Its sequence in the store.
+        /// Its sequence number in the store.
         pub sequence: u64,
-        /// Whether it is on the disk.
+        /// Whether it has been synced to disk.
         pub synced: bool,
         /// Whether it was in memory.
         pub in_memory: bool,
         /// Where its newest synced version is stored; none before the first sync.
         pub place: Option<LogPlace>,
-        /// Whether the index names that place.
+        /// Whether the index points to `place`.
         pub indexed: bool,
-        /// The actor that the node minted under last, as far as the record tells.
+        /// The actor of this node's last write to the key, if the record has a mark.
         pub actor: Option<Actor>,
         /// For a hint: the owners that it is for.
         pub held_for: Vec<NodeId>,
         /// For a hint: whether it is a best-effort hint, which may be dropped because enough owners have the write.
         pub spare: bool,
-        /// For a hint: its age, as far as the process knows.
+        /// For a hint: its age, capped at the node's uptime.
         pub held_ms: Option<u64>,
     }
 }
@@ -149,7 +149,7 @@ crate::wire_struct! {
         pub bytes: u64,
         /// The expiry in milliseconds since 1970. An expired value reads as deleted.
         pub expires_at_ms: Option<u64>,
-        /// Whether it is an open upload, of which readers see nothing.
+        /// Whether it is an open upload, which is invisible to readers.
         pub open: bool = false,
     }
 }
@@ -171,7 +171,7 @@ crate::wire_struct! {
     pub struct LogPlace {
         /// The segment's number.
         pub segment: u32,
-        /// Bytes from its beginning.
+        /// The byte offset in the segment.
         pub offset: u32,
         /// Bytes of the whole frame.
         pub length: u32,
@@ -222,13 +222,13 @@ crate::wire_enum! {
             dot: Dot,
             /// The operation.
             operation: OperationId,
-            /// What the write replaced.
+            /// How the write selected the versions to replace.
             mode: WriteMode,
             /// Live versions that it replaced.
             replaced: u32,
             /// Live versions after the write: more than one are siblings.
             live: u32,
-            /// Milliseconds for which the write is replicated. Owners that have not acknowledged it by then are left behind.
+            /// The time allowed for replication. An owner that has not acknowledged by then gets a `LeftBehind` event.
             within_ms: u32,
             /// The node is a fallback and keeps the write as a hint.
             stands_in: bool,
@@ -242,11 +242,11 @@ crate::wire_enum! {
             /// Live versions after the merge.
             live: u32,
         },
-        /// A write that the node coordinated ended without the acknowledgement of this owner.
+        /// An owner did not acknowledge a write that this node coordinated.
         3 = LeftBehind {
             /// The owner.
             node: NodeId,
-            /// Why not.
+            /// The reason.
             cause: OwnerCause,
             /// The write.
             dot: Dot,
@@ -272,7 +272,7 @@ crate::wire_enum! {
             /// The reason.
             cause: OwnerCause,
         },
-        /// A hint was dropped for its age; enough owners had it.
+        /// A best-effort hint was dropped because of its age.
         7 = HintDropped,
         /// The record could not be read.
         8 = FoundDamaged,
@@ -290,14 +290,14 @@ crate::wire_enum! {
 }
 
 crate::wire_enum! {
-    /// What a write replaced, without the context: [`Replaces`](crate::Replaces) as a node remembers it.
+    /// The [`Replaces`](crate::Replaces) mode of a write, without the context.
     #[derive(Copy)]
     pub enum WriteMode {
-        /// What the coordinator held.
+        /// The write replaced the coordinator's current versions.
         1 = Latest,
-        /// Nothing: the write added a sibling.
+        /// The write replaced nothing and added a sibling.
         2 = Beside,
-        /// What its client had read.
+        /// The write replaced the versions that its client had read.
         3 = Context,
     } else {
         /// A mode that a later version added.
@@ -317,11 +317,11 @@ crate::wire_enum! {
         3 = Exchange,
         /// Hinted handoff: a hint for this owner was delivered.
         4 = Hint,
-        /// The node keeps it as a hint for an owner.
+        /// The record was sent to this node to be stored as a hint.
         5 = Hold,
         /// A retry found the write at another node and replicated it again.
         6 = Retry,
-        /// Hand-over: a former owner gave it to this one.
+        /// Handover: a former owner sent the record after a layout change.
         7 = HandOver,
         /// Rebuild: the node fetched it from another owner after data loss.
         8 = Rebuild,
@@ -332,7 +332,7 @@ crate::wire_enum! {
         /// Tombstone GC synchronised the owners before removing tombstones.
         11 = TombstoneGc,
     } else {
-        /// A way that a later version added, or one that the sender did not name.
+        /// A mechanism that a later version added, or that the sender did not specify.
         Other
     }
 }

@@ -25,10 +25,10 @@ impl fmt::Display for Actor {
     }
 }
 
-/// One event of one key: the `counter`-th that `actor` minted. No two writes of a key ever have the same dot.
+/// The unique id of a write to a key: an actor and that actor's event counter. No two writes to a key share a dot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {
-    /// Who minted it.
+    /// The actor that minted the write.
     pub actor: Actor,
     /// From 1 to [`limits::COUNTER`](crate::limits::COUNTER).
     pub counter: u64,
@@ -110,7 +110,7 @@ impl Clock {
         clock
     }
 
-    /// Entries that already ascend by actor, with counters of at least one.
+    /// The entries must be sorted by actor and have nonzero counters.
     pub(super) fn from_sorted(entries: Entries) -> Clock {
         debug_assert!(entries.is_sorted_by(|left, right| left.0 < right.0));
         Clock { entries }
@@ -124,12 +124,12 @@ impl Clock {
         }
     }
 
-    /// Whether the event is known.
+    /// Whether the clock includes the event.
     pub fn covers(&self, dot: Dot) -> bool {
         self.get(dot.actor) >= dot.counter
     }
 
-    /// Whether every event that `other` knows is known here.
+    /// Whether this clock covers every event that `other` covers.
     pub fn descends(&self, other: &Clock) -> bool {
         other.iter().all(|(actor, counter)| self.get(actor) >= counter)
     }
@@ -187,7 +187,7 @@ impl Clock {
         self.entries.len()
     }
 
-    /// Whether nothing is known.
+    /// Whether the clock has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -17,8 +17,7 @@ use crate::large::Large;
 use crate::limits;
 use crate::mergeable::{self, Event, Operation, OperationRefusal, Stamped, stamped};
 
-/// A run of a node's process: a random number, drawn when the store is opened and again when it has lost records. No two runs share
-/// a number, and runs have no order.
+/// A random id for one run of a node's process, renewed when the store opens or loses records. Runs are unique and unordered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Run(pub u64);
 
@@ -49,8 +48,8 @@ impl Wire for Mark {
     }
 }
 
-/// The actor to mint under: the mark's if this run set it, else a fresh one from `draw`, a random `u64`. After minting the
-/// record's mark is this actor and this run.
+/// Chooses the actor for a write: the mark's actor if the mark is from this run, otherwise a new random one from `draw`. After minting, the
+/// caller must mark the record with this actor and run.
 pub fn choose_actor(mark: Option<Mark>, run: Run, draw: impl FnOnce() -> Actor) -> Actor {
     match mark {
         Some(mark) if mark.run == run => mark.actor,
@@ -121,16 +120,16 @@ pub enum Change {
     Stamped(Box<Stamping>),
     /// Applies a CRDT operation to the join of the live versions. Always replaces the latest. See [`mergeable`](crate::mergeable).
     Operation(Box<Operation>),
-    /// Deletes what it replaces.
+    /// Deletes the replaced versions.
     Delete,
     /// Begins an upload, and replaces nothing.
     Begin {
         /// The start time in milliseconds since 1970.
         begun_ms: u64,
     },
-    /// Ends an upload with its value.
+    /// Finishes an upload and stores its manifest.
     Finish(Box<Finish>),
-    /// Ends an upload without a value, and replaces nothing.
+    /// Aborts an upload. Replaces nothing.
     Abort {
         /// The upload.
         upload: Actor,
@@ -138,7 +137,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// Whether it always replaces the latest: its value is computed from that, or stamped to win against it.
+    /// Whether the change always replaces the coordinator's live versions, because its value or timestamp is derived from them.
     pub fn replaces_latest(&self) -> bool {
         matches!(self, Change::Operation(_) | Change::Stamped(_))
     }
@@ -152,13 +151,13 @@ impl Change {
         }
     }
 
-    /// Whether it begins or ends an upload. Its actor is the upload's own, and the record's mark stays as it is.
+    /// Whether the change begins, finishes or aborts an upload. It then uses the upload's actor and leaves the record's mark unchanged.
     pub fn is_of_upload(&self) -> bool {
         matches!(self, Change::Begin { .. } | Change::Finish(_) | Change::Abort { .. })
     }
 }
 
-/// A value that is about to be stamped. Boxed in [`Change`], which would be as large as its largest variant.
+/// A `lossy-lww` value that has no timestamp yet. Boxed in [`Change`] to keep that enum small.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stamping {
     /// The value, up to [`limits::INLINE_VALUE_BYTES`].
@@ -172,41 +171,40 @@ pub struct Stamping {
 /// A minted write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Minted {
-    /// What the key holds now.
+    /// The key's version set after the write.
     pub set: VersionSet,
-    /// The new write's dot, never used before.
+    /// The write's dot. An abort reuses the dot that opened the upload.
     pub dot: Dot,
     /// The live versions that the write replaced, ascending.
     pub replaced: Vec<Dot>,
 }
 
-/// Why nothing was minted. The set is as it was.
+/// Why a write was rejected. The set is unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MintRefusal {
     /// The key has too many siblings for a write that replaces none of them. Read them and put with that context.
     #[error("the key has too many siblings: read and resolve them first")]
     TooManySiblings,
-    /// A delete that replaces nothing, or a delete of the latest where nothing is live.
+    /// The delete covers no event, or uses `Replaces::Latest` on a key without a live version.
     #[error("there is nothing to delete")]
     NothingToDelete,
-    /// The upload to end is not open here.
+    /// The upload to finish or abort is not open on this replica.
     #[error("there is no such upload")]
     NoSuchUpload,
     /// The key's clock has too many entries for another upload. Tombstone GC shortens it.
     #[error("the key has had too many uploads lately")]
     TooManyUploads,
-    /// The operation does not fit what is stored, or its result is too large.
+    /// The CRDT operation is invalid for the stored state, or its result is too large.
     #[error("{0}")]
     Operation(OperationRefusal),
 }
 
 impl VersionSet {
-    /// Mints a write under `actor`, which [`choose_actor`] gave for this very record.
+    /// Mints a write under `actor`, which must come from [`choose_actor`] for this record.
     ///
-    /// The new clock covers what the set and the context cover. The dot is the actor's next event. What the context covers is no
-    /// longer live.
+    /// The write gets the actor's next dot, and replaces the versions that the context covers. The context is merged into the clock.
     ///
-    /// `actor` is fresh where an upload begins, and has no effect where one ends.
+    /// To begin an upload, `actor` must be new. To finish or abort one, it is ignored.
     ///
     /// # Errors
     /// A [`MintRefusal`]; nothing was minted.
@@ -309,13 +307,13 @@ impl VersionSet {
         Ok(Minted { set, dot, replaced })
     }
 
-    /// Adds a version that is newer than all of its actor.
+    /// Inserts a version in dot order. It must be its actor's newest.
     pub(super) fn add(&mut self, dot: Dot, version: Version) {
         let place = self.versions.partition_point(|entry| entry.0 < dot);
         self.versions.insert(place, (dot, version));
     }
 
-    /// A value with the stamp that makes it win.
+    /// Timestamps a `lossy-lww` value so that it wins over all live versions.
     fn stamped(&self, stamping: Stamping, about: About) -> Content {
         let Stamping { bytes, wall_ms, expires_at_ms } = stamping;
         let stamped = Stamped { at_ms: stamped::stamp(self, wall_ms), value: bytes };
@@ -346,7 +344,7 @@ impl VersionSet {
         Ok(Content::of_bytes(bytes, None, About { written_ms, description: None }))
     }
 
-    /// Whether a write may be minted. A context that covers no live version adds a sibling, too.
+    /// Rejects empty deletes and enforces the sibling limit. That limit also applies if a context covers no live version.
     fn check(
         &self,
         content: &Content,
@@ -367,7 +365,7 @@ impl VersionSet {
     }
 }
 
-/// What a write leaves under its dot.
+/// The payload stored under a write's dot.
 pub(crate) enum Content {
     /// A version, as it is stored.
     Value { bytes: Bytes, large: Option<Box<Large>>, expires_at_ms: Option<u64>, about: About },
@@ -384,10 +382,10 @@ impl Content {
 
 type Entry<T> = (Dot, T);
 
-/// What a write replaces: nearly always one version or none.
+/// The entries that a write replaces: nearly always one or none.
 type Replaced<'a, T> = SmallVec<[&'a Entry<T>; 1]>;
 
-/// Entries that the clock covers, and those that stay.
+/// Splits the entries into those that the clock covers and the rest.
 fn split<'a, T: Clone>(
     entries: &'a [Entry<T>],
     covered: &Clock,

@@ -8,10 +8,10 @@
 //! replace the other on different branches. A replica that dropped one duplicate and then saw the other replaced would treat both as
 //! replaced, and merging two such replicas would lose both operations.
 //!
-//! **Spent clock entries.** A coordinator that restarts draws a new actor for each key that it writes. The old actor's clock entry
-//! stays, because it keeps replaced versions from coming back. Once no replica holds anything that could come back, and nobody
-//! mints under the actor, the entry can go ([`VersionSet::without`]). Merging with a set that still has it brings it back, which is
-//! harmless.
+//! **Pruning the clock.** After a restart, a coordinator uses a new actor for each key that it writes. The old actor's clock entry stays,
+//! to prevent replaced versions from being resurrected. An entry without a live version or delete is *spent*. It can be pruned
+//! ([`VersionSet::without`]) once no replica holds such a replaced version and no node uses the actor. Merging with an unpruned set
+//! restores the entry, which is harmless.
 //!
 //! **Encoding** is the same on the wire and in the log. Unknown fields are preserved, and a set is encoded only once ([`EncodedSet`]).
 //! - Set: `[clock, versions, deletions]`. Clock: `[actor, counter, actor, counter, ...]`.
@@ -44,7 +44,7 @@ pub struct Version {
     pub value: Bytes,
     /// The expiry in milliseconds since 1970. An expired value reads as deleted. It stays live for merging.
     pub expires_at_ms: Option<u64>,
-    /// Set for a large value or an open upload; `value` is then empty. Boxed, because it is rare.
+    /// Set for a large value (`value` is empty) or an open upload (`value` holds the key's tips at its start). Boxed, as it is rare.
     pub large: Option<Box<Large>>,
     /// The value's metadata.
     pub about: About,
@@ -82,7 +82,7 @@ impl Version {
 pub struct Deletion {
     /// The client operation that deleted.
     pub operation: OperationId,
-    /// What it replaced.
+    /// The operations that it replaced.
     pub superseded: SupersededIds,
     /// Fields of a later version of this format.
     pub surplus: Surplus,
@@ -91,9 +91,9 @@ pub struct Deletion {
 /// The result of looking up an operation id in a set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Found {
-    /// It made this live version.
+    /// The operation created this live version.
     Live(Dot),
-    /// It deleted, and nothing has replaced the delete.
+    /// The operation is a delete that has not been replaced.
     Deleted(Dot),
     /// Its version was replaced, and a later write remembers its id.
     Superseded {
@@ -107,7 +107,7 @@ pub(super) type Versions = SmallVec<[(Dot, Version); 1]>;
 
 /// A dotted version vector set: one clock, the live versions and the unreplaced deletes.
 ///
-/// Invariants: versions ascend by dot, and so do deletions; no dot stands twice; the clock covers every dot.
+/// Invariants: versions and deletions are each sorted by dot, no dot appears twice, and the clock covers every dot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct VersionSet {
     pub(super) clock: Clock,
@@ -122,10 +122,10 @@ impl VersionSet {
         VersionSet::default()
     }
 
-    /// A set of these parts.
+    /// Builds a set and checks its invariants.
     ///
     /// # Errors
-    /// The invariant that they break.
+    /// The invariant that is violated.
     pub fn from_parts(
         clock: Clock,
         versions: impl IntoIterator<Item = (Dot, Version)>,
@@ -135,7 +135,6 @@ impl VersionSet {
         VersionSet { clock, versions: versions.into_iter().collect(), deletions, surplus }.checked()
     }
 
-    /// The set itself, once its invariants are checked.
     pub(super) fn checked(self) -> Result<VersionSet, Invalid> {
         let set = self;
         let ascending = set.versions.is_sorted_by(|left, right| left.0 < right.0)
@@ -152,7 +151,7 @@ impl VersionSet {
         Ok(set)
     }
 
-    /// Every event that the set has seen.
+    /// The vector clock, which covers every event that the set has seen.
     pub fn clock(&self) -> &Clock {
         &self.clock
     }
@@ -174,10 +173,9 @@ impl VersionSet {
 
     /// The versions visible to readers, sorted by dot: one per unreplaced operation, without open uploads.
     ///
-    /// A retry that was minted elsewhere gives its operation a second dot. Of two live versions of one operation, only the one with the
-    /// lower dot is shown. If a write has replaced one of them, as its superseded ids tell, the other is not shown beside that write:
-    /// its client has read the same value. Two operations that were both retried can each have replaced the other on some branch;
-    /// then both are shown.
+    /// A retry through another coordinator gives an operation a second dot. If both versions are live, only the lower dot is returned. If a
+    /// later write lists the operation as superseded, the surviving duplicate is hidden, because that write's client has already read the
+    /// value. If two retried operations have superseded each other on different replicas, both are returned.
     pub fn values(&self) -> impl Iterator<Item = &(Dot, Version)> {
         let is_first = |(place, (_, version)): &(usize, &(Dot, Version))| {
             !self.written().take(*place).any(|(_, lower)| lower.operation == version.operation)
@@ -186,8 +184,7 @@ impl VersionSet {
         shown.filter(|(_, version)| !self.is_replaced(version))
     }
 
-    /// Whether a live version or an unreplaced delete has replaced this version's operation under another dot, and was not replaced
-    /// itself.
+    /// Whether a write or delete in this set has superseded the version's operation, without being superseded itself.
     fn is_replaced(&self, version: &Version) -> bool {
         if self.versions.len() + self.deletions.len() < 2 {
             return false;
@@ -219,8 +216,8 @@ impl VersionSet {
         Some(&self.versions[index].1)
     }
 
-    /// The writes that nothing here has replaced, deletes included. A replica that has seen them has seen everything that this set has.
-    /// With more concurrent deletes than a set keeps, these are the last events of its clock.
+    /// The causal frontier: the dots of the unreplaced writes and deletes. A replica that has seen them has seen this set's whole history.
+    /// If there are none, or deletes may have been dropped, returns each actor's last event instead. Excludes open uploads.
     pub fn tips(&self) -> Vec<Dot> {
         let deletions = self.deletions.iter().map(|(dot, _)| *dot);
         let tips: Vec<Dot> = self.written().map(|(dot, _)| *dot).chain(deletions).collect();
@@ -238,7 +235,7 @@ impl VersionSet {
         self.written().filter_map(|(_, version)| version.about.written_ms).max()
     }
 
-    /// Whether the key was never written: nothing live and nothing known.
+    /// Whether the clock is empty, as for a key that was never written.
     pub fn is_empty(&self) -> bool {
         self.clock.is_empty()
     }
@@ -248,8 +245,8 @@ impl VersionSet {
         self.versions.is_empty() && !self.clock.is_empty()
     }
 
-    /// The tombstone that replaces a set whose live versions have all expired by then. It has the same clock, so it replaces them
-    /// wherever it is merged. `None` if there are no live versions, or not all have expired.
+    /// Converts the set to a tombstone if it has live versions and all have expired by `wall_ms`. The tombstone has the same clock, so
+    /// merging it removes those versions on any replica.
     pub fn expired(&self, wall_ms: u64) -> Option<VersionSet> {
         let has_expired =
             |version: &Version| version.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms);
@@ -280,8 +277,8 @@ impl VersionSet {
         Some(Found::Superseded { by })
     }
 
-    /// Whether operation ids may have been dropped here. If so, an operation that [`VersionSet::find_operation`] does not find may have
-    /// been applied all the same, and the reply to its retry has to say so.
+    /// Whether operation ids may have been dropped. If so, an operation may have been applied even though [`VersionSet::find_operation`]
+    /// does not find it, and the response to its retry must say so.
     pub fn operation_ids_full(&self) -> bool {
         self.deletions.len() >= crate::limits::SUPERSEDED_IDS
             || self.memories().any(|(_, superseded)| superseded.is_full())
@@ -328,7 +325,7 @@ impl SupersededIds {
         SupersededIds(Bytes::copy_from_slice(kept[..count].as_flattened()))
     }
 
-    /// The ids in these bytes, or `None` when no list of ids has that length.
+    /// Wraps encoded ids; `None` if the length is invalid.
     pub(super) fn from_bytes(bytes: Bytes) -> Option<SupersededIds> {
         let whole =
             bytes.len().is_multiple_of(WIDTH) && bytes.len() <= limits::SUPERSEDED_IDS * WIDTH;
@@ -355,7 +352,7 @@ impl SupersededIds {
         self.len() == limits::SUPERSEDED_IDS || self.iter().any(|id| id == SupersededIds::UNKNOWN)
     }
 
-    /// The id in this place, counted from the most recently replaced.
+    /// The id at index `age`, where 0 is the most recently replaced.
     pub fn get(&self, age: usize) -> Option<OperationId> {
         self.iter().nth(age)
     }
@@ -396,8 +393,8 @@ impl VersionSet {
         }
     }
 
-    /// Whether this set is a newer write that replaces all of `other`, so that their merge is this set. A cheap test that catches most
-    /// merges; `false` proves nothing.
+    /// A cheap test for the common case that this set is one newer write that replaces all of `other`, so that their merge equals this set.
+    /// It may return false negatives.
     pub fn overtakes(&self, other: &VersionSet) -> bool {
         let [(dot, _)] = &self.versions[..] else { return false };
         self.deletions.is_empty()
@@ -406,7 +403,7 @@ impl VersionSet {
             && self.clock.descends(&other.clock)
     }
 
-    /// Merges `other` in; says whether anything changed.
+    /// Merges `other` into this set. Returns whether the set changed.
     pub fn merge_into(&mut self, other: &VersionSet) -> bool {
         let merged = self.merge(other);
         let changed = merged != *self;
@@ -417,7 +414,7 @@ impl VersionSet {
     }
 }
 
-/// The entries of two sets by the rule of dotted version vectors. Both ascend by dot, and so does the result.
+/// Merges two lists sorted by dot. An entry on only one side is dropped if the other side's clock covers it.
 fn join<T: Clone + Ord, C: Default + Extend<(Dot, T)>>(
     left: &[(Dot, T)],
     left_clock: &Clock,
@@ -446,7 +443,7 @@ fn join<T: Clone + Ord, C: Default + Extend<(Dot, T)>>(
     }
 }
 
-/// Unknown fields cannot be merged. Every replica keeps the greater ones.
+/// Unknown fields cannot be merged, so every replica deterministically keeps the maximum.
 fn later<'a>(left: &'a Surplus, right: &'a Surplus) -> &'a Surplus {
     left.max(right)
 }
@@ -475,23 +472,23 @@ impl VersionSet {
     }
 }
 
-/// The digest by which replicas are compared: BLAKE3-128 of the live versions' dots, expiries and values, in dot order. Clock and
-/// operation ids are left out, so that replicas which differ only in their memory of the past count as equal.
+/// The digest by which replicas are compared: BLAKE3-128 of the live versions' dots, expiries and values, in dot order. It excludes the
+/// clock and operation ids, so that replicas that differ only in their history compare equal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct LiveDigest(pub u128);
 
 impl LiveDigest {
-    /// The digest of a set without a live version, empty or a tombstone. It adds nothing to a sum of digests.
+    /// The digest of an empty set or a tombstone. It is zero, so it does not affect a sum of digests.
     pub const NOTHING: LiveDigest = LiveDigest(0);
 }
 
-/// Separates these hashes from other uses of BLAKE3. Its number changes with the layout below.
+/// Domain separation for BLAKE3. Change the number if the format of the hash input changes.
 const DOMAIN: &[u8] = b"kvorum live versions 1";
 
-/// Bytes of one version in front of its value.
+/// The size of the header that precedes each value in the hash input.
 const HEAD_BYTES: usize = 33;
 
-/// Values up to this length are hashed in one call, together with their head.
+/// Values up to this length are hashed in one call, together with their header.
 const GATHERED_BYTES: usize = 512;
 
 impl VersionSet {
@@ -521,7 +518,7 @@ impl VersionSet {
     }
 }
 
-/// Fixed widths, with the value's length: no two sets give the same bytes.
+/// A version's header in the hash input. Fixed-width fields and the value's length make the input unambiguous.
 fn head(dot: Dot, version: &Version) -> [u8; HEAD_BYTES] {
     let mut head = [0u8; HEAD_BYTES];
     head[0..8].copy_from_slice(&dot.actor.0.to_be_bytes());
@@ -532,7 +529,7 @@ fn head(dot: Dot, version: &Version) -> [u8; HEAD_BYTES] {
     head
 }
 
-/// One version with a small value, as nearly every key has. Hashed from the stack, it costs a third of an incremental hasher.
+/// The fast path for a single small value. Hashing a stack buffer takes a third of the time of an incremental hasher.
 fn gathered(dot: Dot, version: &Version) -> blake3::Hash {
     const VALUE: usize = DOMAIN.len() + HEAD_BYTES;
     let mut bytes = [0u8; VALUE + GATHERED_BYTES];
@@ -737,7 +734,7 @@ impl EncodedSet {
     }
 }
 
-/// The approximate length of the encoding, rounded up: a vector that grows would copy the values again.
+/// A generous estimate of the encoded size, because growing the buffer would copy the values again.
 fn size_estimate(set: &VersionSet) -> usize {
     let versions = set
         .versions()

@@ -11,9 +11,9 @@
 //!
 //! - **An open upload is not a value.** Reads, sibling counts, contexts and "latest" ignore it. Otherwise any put would cancel it.
 //! - **A finish always has the dot u:2**, wherever it is retried. A second dot could resurrect a replaced value whose parts are gone.
-//! - **A finish always replaces the same versions.** "Latest" means the versions present when the upload began, whose clock the open
-//!   version stores as its value. If each coordinator used its current versions, two uploads that are both finished twice could replace
-//!   each other, and merging would lose both.
+//! - **A finish always replaces the same versions.** "Latest" means the versions present when the upload began, whose dots the open version
+//!   stores as its value. If each coordinator used its current versions, two uploads that are both finished twice could replace each other,
+//!   and merging would lose both.
 //! - **An abort never covers u:2**, so a concurrent finish wins.
 //! - **The start time** does not affect merging. It is shown to users and used to abort abandoned uploads.
 
@@ -27,10 +27,10 @@ use crate::codec::{self, Surplus};
 use crate::large::{Large, Manifest};
 use crate::limits;
 
-/// The event of an upload's actor that opens it.
+/// The counter of the dot that opens an upload.
 const BEGUN: u64 = 1;
 
-/// The one that ends it with a value.
+/// The counter of the dot that finishes an upload.
 const FINISHED: u64 = 2;
 
 /// The dot of an upload while it is open.
@@ -61,14 +61,14 @@ pub struct Finish {
 }
 
 impl Finish {
-    /// The dot of the value, wherever the upload is ended.
+    /// The dot of the finished value, which is the same on every coordinator.
     pub fn dot(&self) -> Dot {
         Dot::new(self.upload, FINISHED)
     }
 }
 
 impl VersionSet {
-    /// The uploads that are open, ascending.
+    /// The open uploads, sorted by id.
     pub fn uploads(&self) -> impl Iterator<Item = Upload> {
         self.versions().iter().filter_map(|(dot, version)| match version.large.as_deref() {
             Some(Large::Open { begun_ms }) => Some(Upload { id: dot.actor, begun_ms: *begun_ms }),
@@ -89,7 +89,7 @@ impl VersionSet {
         })
     }
 
-    /// Whether an upload has ended with this value, by this operation or another one.
+    /// Whether this finish was already applied, judging by its operation id or by the value's content.
     pub fn has_finished(&self, finish: &Finish, operation: OperationId) -> bool {
         let value = self.version(finish.dot()).and_then(Version::manifest);
         self.clock().covers(finish.dot())
@@ -97,7 +97,7 @@ impl VersionSet {
                 || value.is_some_and(|value| value.is_same_value(&finish.manifest)))
     }
 
-    /// Whether an upload has ended without a value.
+    /// Whether the upload was aborted.
     pub fn has_aborted(&self, upload: Actor) -> bool {
         self.clock().get(upload) == BEGUN && self.version(beginning(upload)).is_none()
     }
@@ -129,7 +129,7 @@ impl VersionSet {
         Ok(Minted { set, dot, replaced: Vec::new() })
     }
 
-    /// Ends an open upload with its value, which replaces as a put does.
+    /// Finishes an open upload. Its value replaces versions like a put.
     pub(super) fn finish(
         &self,
         finish: Finish,
@@ -158,7 +158,7 @@ impl VersionSet {
         self.closed(upload)?.mint_as(dot, replaces, content, operation)
     }
 
-    /// The key's clock when the upload began, without entries that have since been pruned.
+    /// A clock of the key's tips when the upload began, without entries that have since been pruned.
     fn held_at_beginning(&self, upload: Actor) -> Option<Clock> {
         let tips: Vec<Dot> = codec::decode(self.version(beginning(upload))?.value.clone()).ok()?;
         let mut held = Clock::EMPTY;
@@ -166,13 +166,12 @@ impl VersionSet {
         Some(held)
     }
 
-    /// Ends an open upload without a value.
     pub(super) fn abort(&self, upload: Actor) -> Result<Minted, MintRefusal> {
         let dot = beginning(upload);
         self.closed(upload).map(|set| Minted { set, dot, replaced: Vec::new() })
     }
 
-    /// The set without an open upload, which its clock still covers.
+    /// A copy of the set without the upload's open version. The clock still covers its dot.
     fn closed(&self, upload: Actor) -> Result<VersionSet, MintRefusal> {
         if !self.uploads().any(|open| open.id == upload) {
             return Err(MintRefusal::NoSuchUpload);

@@ -88,7 +88,7 @@ fn a_coding_that_is_not_valid_has_lengths_all_the_same() {
     assert_eq!([0, 1, 4, 5].map(|length| coding(2, 1).fragment_length(length)), [0, 2, 2, 4]);
 }
 
-/// Lengths of a fragment: two that are no multiple of 64, one cell, and more than one cell.
+/// Fragment lengths to test: two that are not multiples of 64, exactly one cell, and more than one cell.
 const FRAGMENT_LENGTHS: [usize; 4] = [66, 1_000, CELL_BYTES, CELL_BYTES + 1_002];
 
 /// The coding k+m, the length, and the BLAKE3-128 of the concatenated parity fragments of `piece(k * length)`.

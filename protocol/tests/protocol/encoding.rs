@@ -17,7 +17,6 @@ use proptest::{prop_assert_eq, prop_oneof};
 
 use crate::samples;
 
-/// A message through a frame and back.
 fn round_trip<M: Tagged + PartialEq + std::fmt::Debug>(message: &M) {
     let mut out = Vec::new();
     write_message(&mut out, CLIENT_FRAME_BYTES, 1 << 40, message).expect("fits a frame");
@@ -47,7 +46,7 @@ fn every_kind_of_message_has_a_sample_and_a_tag_of_its_own() {
     assert_eq!(errors, (1..=32).collect());
 }
 
-/// The tags below 256 that a type knows, found by asking it.
+/// Finds a type's tags below 256 by trying to decode each.
 fn known<M: Tagged>() -> Vec<u32> {
     let is_known = |tag: &u32| {
         let mut reader = Reader::new(Bytes::from_static(&[0x90]));
@@ -161,7 +160,7 @@ fn a_newer_writers_field_of_a_version_survives_mint_and_merge() {
         old.surplus().clone(),
     )
     .expect("valid");
-    // A copy that went through an older writer, which it should not, loses against the one that kept the field.
+    // Even if an older node wrongly strips the field, the copy that kept it wins the merge.
     for merged in [newer.merge(&old), old.merge(&newer), newer.merge(&newer)] {
         assert_eq!(merged, newer);
     }
@@ -262,7 +261,7 @@ fn an_unknown_request_can_be_answered_by_its_id() {
     assert_eq!((bad.request_id, bad.error), (None, DecodeError::MissingField));
 }
 
-/// A request for one key with anything in it.
+/// A put with arbitrary field values.
 fn any_request() -> impl Strategy<Value = Request> {
     let bytes = prop::collection::vec(any::<u8>(), 0..300);
     let key = prop::collection::vec(any::<u8>(), 1..40);

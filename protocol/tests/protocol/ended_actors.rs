@@ -15,7 +15,7 @@ const OWNERS: usize = 3;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// An increment of a new id, or of one that another owner may have.
+    /// An increment with a new operation id or, with `again`, a retry of an earlier one.
     Add {
         at: usize,
         again: Option<u8>,
@@ -53,9 +53,9 @@ struct Owner {
     set: VersionSet,
     /// The owner's current actor.
     actor: Option<Actor>,
-    /// What the last round lets it drop.
+    /// The clock entries that the last GC round allows it to prune.
     spent: Vec<Dot>,
-    /// Ids whose increments are here.
+    /// The operation ids of the increments that it has received.
     seen: BTreeSet<u128>,
 }
 
@@ -98,7 +98,7 @@ impl Key {
         }
         let actor = *owner.actor.get_or_insert_with(|| {
             self.actors += 1;
-            // Neither ascending nor descending by age.
+            // Scramble the ids, so that actor order is unrelated to age.
             Actor(self.actors * 7919 % 10_007)
         });
         owner.set = owner.set.mint(actor, Replaces::Latest, change, operation).unwrap().set;
@@ -134,7 +134,7 @@ impl Key {
     }
 }
 
-/// What a set's counter shows.
+/// The counter's value.
 fn number(set: &VersionSet) -> u64 {
     match State::of(set).unwrap().map(|state| state.shown()) {
         None => 0,

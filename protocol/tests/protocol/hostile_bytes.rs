@@ -9,10 +9,10 @@ use kvorum_protocol::{Actor, Clock, EncodedSet, Record, VersionSet};
 
 use crate::samples;
 
-/// Whether the bytes can be read.
+/// A decoder that returns whether it accepted the bytes.
 type Reads = fn(Bytes) -> bool;
 
-/// Everything that is decoded from outside, as a reader of bytes and a valid input.
+/// The decoders of untrusted input, each with a valid sample.
 fn readers() -> Vec<(Reads, Bytes)> {
     let mut readers: Vec<(Reads, Bytes)> = Vec::new();
     readers.extend(samples::requests().iter().map(|one| (reads::<Request> as Reads, body(one))));
@@ -67,7 +67,7 @@ fn any_altered_byte_is_read_without_a_panic() {
     }
 }
 
-/// Heads of values that claim 2^32 - 1 of something.
+/// Msgpack headers that declare a length of 2^32 - 1.
 const HUGE: [&[u8]; 4] = [
     &[0xdd, 0xff, 0xff, 0xff, 0xff], // array
     &[0xc6, 0xff, 0xff, 0xff, 0xff], // bytes
@@ -96,7 +96,7 @@ fn a_length_beyond_the_frame_is_rejected_at_any_position() {
 
 #[test]
 fn deep_nesting_is_refused_in_known_and_in_unknown_fields() {
-    // A thousand arrays in each other, as a value and as a field that no version knows.
+    // A thousand nested arrays, used both as a value and as an unknown field.
     let deep = [vec![0x91; 1_000], vec![0xc0]].concat();
     let mut surplus = encode(&samples::version_set()).to_vec();
     surplus[0] += 1;

@@ -11,7 +11,7 @@ use proptest::prelude::{ProptestConfig, any, prop_assert_eq, proptest};
 const RULES: [MergeRule; 4] =
     [MergeRule::Counter, MergeRule::Set, MergeRule::Register, MergeRule::Map];
 
-/// What one cluster's key holds.
+/// The state of one key in one cluster.
 #[derive(Clone, Default)]
 struct Held {
     set: VersionSet,
@@ -44,7 +44,7 @@ fn bytes(byte: u8) -> Bytes {
     Bytes::copy_from_slice(&[b'a' + byte])
 }
 
-/// Some operation on a value of this rule.
+/// An operation for this merge rule, derived from `what`.
 fn operation(rule: MergeRule, what: u8) -> Operation {
     let elements = vec![bytes(what % 4)];
     match rule {
@@ -62,7 +62,7 @@ fn operation(rule: MergeRule, what: u8) -> Operation {
     }
 }
 
-/// A value that three actors of a cluster have changed. Those of another cluster have other names.
+/// A value changed by three actors, whose ids start at `cluster` so that clusters share none.
 fn held(rule: MergeRule, cluster: u64, history: &[u8]) -> Held {
     let mut held = Held::default();
     held.operate(cluster, operation(rule, 1));

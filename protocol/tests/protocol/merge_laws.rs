@@ -21,8 +21,8 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
     vec(step.prop_map(|(kind, at, other, operation)| Step { kind, at, other, operation }), 0..40)
 }
 
-/// Four replicas after a history. With `retries` a few operation ids are used again and again at different replicas, as by
-/// clients that retry elsewhere; without, each write has its own.
+/// Replays a history on four replicas. With `retries`, a few operation ids are reused across replicas, as when clients retry through other
+/// coordinators. Otherwise each write has its own id.
 fn replicas(history: &[Step], retries: bool) -> [VersionSet; REPLICAS] {
     let mut sets: [VersionSet; REPLICAS] = Default::default();
     for (number, step) in history.iter().enumerate() {
@@ -63,7 +63,7 @@ fn finish(upload: Actor) -> Change {
     Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms: None }))
 }
 
-/// All replicas after everybody exchanged with everybody, in the order that the seed gives.
+/// Merges the replicas pairwise in an order derived from the seed, and finally all with all.
 fn converge(mut sets: [VersionSet; REPLICAS], seed: u64) -> [VersionSet; REPLICAS] {
     for round in 0..2 * REPLICAS {
         for step in 0..REPLICAS {
@@ -114,7 +114,7 @@ proptest! {
         let sets = replicas(&history, retries);
         for (newer, older) in sets.iter().flat_map(|newer| sets.iter().map(move |older| (newer, older))) {
             if newer.overtakes(older) {
-                // The other way round nothing is known beforehand.
+                // The fast path does not apply in this direction, so `merge` runs the full algorithm.
                 prop_assert!(!older.overtakes(newer));
                 prop_assert_eq!(&newer.merge(older), newer);
             }

@@ -12,7 +12,7 @@ use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, proptest};
 
 const REPLICAS: usize = 4;
 
-/// Events of one actor within which ids are remembered for certain.
+/// The number of recent events per actor whose operation ids are guaranteed to be kept.
 const EVENTS: usize = limits::REMEMBERED_EVENTS;
 
 #[derive(Clone, Copy, Debug)]
@@ -32,12 +32,12 @@ fn bytes(byte: u8) -> Bytes {
     Bytes::copy_from_slice(&[byte])
 }
 
-/// One replica, with what a plain model says that it has seen: for each event its operation, and what it observed.
+/// A replica's version set, alongside a simple reference model of the operations that it has seen.
 #[derive(Clone, Default)]
 struct Replica {
     set: VersionSet,
     events: usize,
-    /// Ids whose effects are here.
+    /// The ids of the operations that it has applied or merged.
     seen: BTreeSet<u128>,
     /// Adds that some remove here has observed, as (element, id).
     removed: BTreeSet<(u8, u128)>,
@@ -53,7 +53,7 @@ impl Replica {
         self.added.extend(&other.added);
     }
 
-    /// Applies an operation as a coordinator does: never one that it already knows.
+    /// Applies an operation unless it is a known duplicate, as a coordinator does. Returns whether it was applied.
     fn operate(&mut self, actor: usize, id: u128, operation: Operation) -> bool {
         let known = OperationId(id);
         if self.set.find_operation(known).is_some() || remembering(&self.set, known).is_some() {
@@ -106,7 +106,7 @@ fn increment(id: u128) -> Operation {
     }
 }
 
-/// The id of a step: with retries one of a few, which are used again and again at different replicas.
+/// The operation id of a step. With `retries`, it is one of eight ids that are reused across replicas.
 fn id_of(number: usize, step: Step, retries: bool) -> u128 {
     match retries {
         true => 1_000 + u128::from(step.what % 8),
@@ -128,7 +128,7 @@ fn counters(history: &[Step], retries: bool) -> [Replica; REPLICAS] {
     replicas
 }
 
-/// Sets of a few elements. What a retried id does is fixed by the id, as in a retry of one request.
+/// Replays a history on small sets. With `retries`, the id determines the operation, as in a real retry.
 fn sets(history: &[Step], retries: bool) -> [Replica; REPLICAS] {
     let mut replicas: [Replica; REPLICAS] = Default::default();
     for (number, step) in history.iter().enumerate() {
@@ -164,7 +164,7 @@ fn sets(history: &[Step], retries: bool) -> [Replica; REPLICAS] {
     replicas
 }
 
-/// States of every kind, a map with all of them among its fields.
+/// Replays a history on the CRDT type that `kind` selects. A map has fields of all other types.
 fn states(history: &[Step], kind: u8, retries: bool) -> Vec<State> {
     let mut replicas: [Replica; REPLICAS] = Default::default();
     for (number, step) in history.iter().enumerate() {
@@ -253,7 +253,7 @@ proptest! {
             let at = place.index(encoded.len());
             encoded[at] ^= flip;
             if let Ok(read) = State::decode(encoded.clone().into()) {
-                // What peers send may be joined with anything, applied to, and written.
+                // Any state that decodes must be safe to join, update and encode.
                 let _ = read.join(&state).map(|joined| joined.shown());
                 let event = kvorum_protocol::mergeable::Event {
                     dot: kvorum_protocol::Dot::new(Actor(1), 1_000),
@@ -275,7 +275,7 @@ proptest! {
             encoded.truncate(at);
             prop_assert!(State::decode(encoded.into()).is_err());
         }
-        // What one of them hides another can show.
+        // A join can reveal elements that are hidden in one of the states.
         for left in &damaged {
             for right in &damaged {
                 let _ = left.join(right).map(|joined| joined.shown());
@@ -346,7 +346,7 @@ fn an_id_counts_once_when_both_of_its_increments_are_folded_in_whatever_order() 
         let mut met = both[&1].clone();
         met.merge(&both[&2]);
         assert_eq!(met.number(), 1);
-        // One folds, then the other, once knowing of the first's fold and once not.
+        // Both actors fold in turn. The second does so with and without having merged the first one's fold.
         for knows in [true, false] {
             let (mut one, mut other) = (met.clone(), met.clone());
             let second = 3 - first;
@@ -455,7 +455,7 @@ fn a_field_that_is_cleared_keeps_just_what_was_changed_concurrently() {
     assert_eq!(shown_fields(&a), expected);
 }
 
-/// What a state's counter of this name shows.
+/// The value of a map's counter field.
 fn number_of(state: &State, name: u8) -> u64 {
     let Joined::Map { fields } = state.shown() else { panic!("{state:?} is no map") };
     let field = fields.into_iter().find(|field| field.name == bytes(name));
@@ -476,7 +476,7 @@ fn an_id_counts_once_in_a_field_whose_increments_were_folded_while_others_change
         let mut met = Replica::default();
         for actor in [1, 2] {
             let mut replica = Replica::default();
-            // The id that both have, and an own one after it: the newest of a slot is never folded.
+            // Follow the shared id with a unique one, because a slot's newest increment is never folded.
             assert!(replica.operate(actor, 7, increment(b'n')));
             assert!(replica.operate(actor, 7 + actor as u128, increment(b'n')));
             met.merge(&replica);
@@ -495,7 +495,7 @@ fn an_id_counts_once_in_a_field_whose_increments_were_folded_while_others_change
                 assert!(other.operate(3 - first, 2_000 + id, increment(b'o')));
             }
             let (one, other) = (one.state().unwrap(), other.state().unwrap());
-            // An older copy, whose slots have the same newest increments, brings back nothing.
+            // Joining an older copy with the same newest increments must not count the folded ones again.
             for [x, y, z] in
                 [[&one, &other, &before], [&before, &one, &other], [&other, &before, &one]]
             {
@@ -530,7 +530,7 @@ fn a_map_with_a_field_that_has_no_name_is_refused_even_where_it_is_hidden() {
         a.merge(&b);
         let set = a.state().unwrap();
         assert_eq!(set.shown(), Joined::Set { elements: Vec::new() }, "the retry is hidden");
-        // Format, an array of two, the tag, and then the set, which here becomes the names of a map without values.
+        // Strip the set's format byte, array header and tag, and splice it into an empty map as its field names.
         let (set, map) = (set.encode(), State::before(&Operation::Clear).expect("a map").encode());
         let state = [&map[..4], &set[3..], &map[map.len() - 3..]].concat();
         assert_eq!(State::decode(state.into()).is_ok(), is_state, "{name:?}");
@@ -585,7 +585,7 @@ fn a_counter_leaves_64_bits_in_no_direction() {
         refusal(&replica, Operation::Decrement { by: u64::MAX }),
         OperationRefusal::OutOfRange
     );
-    // Concurrent increments can add up to more; the sum is exact as far as a client can be told it.
+    // Concurrent increments can exceed `i64`. The result is exact while its magnitude fits in `u64`.
     let mut other = Replica::default();
     other.operate(2, 2, Operation::Increment { by: most });
     replica.merge(&other);

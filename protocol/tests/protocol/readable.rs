@@ -1,8 +1,7 @@
 //! The readable form of a message: JSON that can be encoded without a schema.
 //!
-//! An object is an array of its values, in their order; a string says what it stands for (`bytes:`, `hex:`, `text:`, and
-//! `uint:` for numbers beyond 2^53, which JavaScript's numbers cannot hold). A program in any language can encode it
-//! with a msgpack library alone, and its names explain the bytes to a person.
+//! An object encodes as an array of its values, in order. A string has a type prefix: `bytes:`, `hex:`, `text:`, or `uint:` for numbers
+//! beyond JavaScript's limit of 2^53. Encoding needs only a msgpack library, and the field names document the bytes.
 
 use std::fmt;
 
@@ -10,7 +9,6 @@ use kvorum_protocol::codec::Writer;
 use serde::Deserialize;
 use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-/// A value in its readable form.
 #[derive(Clone, Debug)]
 pub(crate) enum Readable {
     Nil,
@@ -19,12 +17,12 @@ pub(crate) enum Readable {
     Text(String),
     Bytes(Vec<u8>),
     List(Vec<Readable>),
-    /// A struct, or a tag with its fields: grows in later versions.
+    /// A struct or an enum variant, to which later versions may append fields.
     Fields(Vec<Readable>),
 }
 
 impl Readable {
-    /// The encoding. With `surplus` every struct has a field more, `[0, "later"]`, as a later version might write it.
+    /// Encodes the value. With `surplus`, every struct gets an extra field, `[0, "later"]`, to imitate a later version.
     pub(crate) fn write(&self, surplus: bool, writer: &mut Writer<'_>) {
         match self {
             Readable::Nil => writer.nil(),
@@ -49,7 +47,7 @@ impl Readable {
     }
 }
 
-/// The bytes in hex digits.
+/// Decodes hex, ignoring all other characters.
 pub(crate) fn unhex(text: &str) -> Vec<u8> {
     let digits: Vec<u8> =
         text.chars().filter_map(|digit| digit.to_digit(16)).map(|digit| digit as u8).collect();
@@ -62,7 +60,7 @@ impl<'de> Deserialize<'de> for Readable {
     }
 }
 
-/// By hand, because the order of an object's values matters here and JSON libraries forget it.
+/// A custom visitor, because the order of an object's fields matters and `serde_json::Value` does not preserve it.
 struct ReadableVisitor;
 
 impl<'de> Visitor<'de> for ReadableVisitor {

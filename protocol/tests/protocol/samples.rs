@@ -126,7 +126,7 @@ pub(crate) fn record() -> Record {
     }
 }
 
-/// One state of each kind, after a few operations of two actors that met once.
+/// One state of each CRDT type: the join of concurrent operations by two actors.
 pub(crate) fn states() -> Vec<(&'static str, State)> {
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
     let change = |name, change| FieldChange { name: bytes(name), change };
@@ -372,7 +372,7 @@ fn part() -> Part {
     Part { id: PartId(0x5555), partition: PartitionId(4_095), coding: coding(), length: 5, hash }
 }
 
-/// One request of each kind for large values, in the order in which an upload asks them.
+/// One request of each kind for large values.
 fn of_uploads() -> Vec<Request> {
     let (bucket, key, options) = (bucket(), key("greeting"), options());
     let upload = UploadRequest {
@@ -493,7 +493,7 @@ fn every_change() -> Operation {
     }
 }
 
-/// Every kind of value, a map of which holds the others.
+/// A map with one field of each CRDT type.
 pub(crate) fn merged_done() -> MergedDone {
     let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
     let field = |name, value| JoinedField { name: bytes(name), value };

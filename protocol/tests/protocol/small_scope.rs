@@ -28,7 +28,7 @@ const COUNTERS: u64 = 6;
 
 /// The actor of the upload.
 const UPLOAD: Actor = Actor(REPLICAS as u64 * RUNS);
-/// The upload's events: its beginning, an end for each replica and run, and an abort. All ends have one dot, and an abort has none.
+/// The upload's events: its begin, one finish per replica and run, and an abort. All finishes share a dot, and the abort has none.
 const BEGUN: u32 = (UPLOAD.0 * COUNTERS) as u32;
 const ENDS: u32 = BEGUN + 1;
 const ABORTED: u32 = Events::BITS - 1;
@@ -36,7 +36,7 @@ const ABORTED: u32 = Events::BITS - 1;
 /// A set of events, one bit each.
 type Events = u128;
 
-/// What a reader has seen: everything but an upload that is open still.
+/// The events visible to a reader: all except the begin of an upload that is still open.
 fn visible(heard: Events) -> Events {
     if heard >> ENDS == 0 { heard & !(1 << BEGUN) } else { heard }
 }
@@ -80,7 +80,7 @@ struct Replica {
     mark: Option<Mark>,
     run: u64,
     heard: Events,
-    /// What the disk holds when the last mint was not synced.
+    /// The state on disk, if the last write has not been synced.
     synced: Option<Box<Replica>>,
 }
 
@@ -166,7 +166,7 @@ impl World {
         Ok(done.then_some(world))
     }
 
-    /// Mints at a replica; without `replaces` with the client's old context.
+    /// Mints a write on a replica. If `replaces` is `None`, uses the client's old context.
     fn write(
         &mut self,
         at: usize,
@@ -217,7 +217,7 @@ impl World {
         }
     }
 
-    /// A replica has changed its set, and not synced it yet.
+    /// Installs a replica's new set as an unsynced write.
     fn apply(&mut self, at: usize, set: VersionSet, heard: Events) -> Result<bool, String> {
         let replica = &mut self.replicas[at];
         replica.synced = None;
@@ -228,14 +228,14 @@ impl World {
         Ok(true)
     }
 
-    /// A replica's set against the events that it has heard of.
+    /// Checks a replica's set against the events that it has seen according to the model.
     fn check(&self, at: usize) -> Result<(), String> {
         let Replica { set, heard, .. } = &self.replicas[at];
         let known = || self.events.iter().filter(|event| heard >> event.number & 1 == 1);
         let aborted = if heard >> ABORTED == 1 { 1 << BEGUN } else { 0 };
         let replaced = known().fold(aborted, |replaced, event| replaced | event.replaced);
         for event in &self.events {
-            // Only the ends of an upload share a dot.
+            // Only the finishes of an upload share a dot.
             let same = self.events.iter().filter(|same| same.dot == event.dot);
             let same = same.fold(0, |same, event| same | 1 << event.number);
             let (is_known, is_replaced) = (heard & same != 0, replaced & same != 0);
@@ -266,8 +266,7 @@ impl World {
         Ok(())
     }
 
-    /// Steps that are possible. A replica is first touched only after the one before it, which loses nothing: replicas
-    /// differ only in their numbers.
+    /// The possible next steps. Replicas are symmetric, so it is enough to bring them into use in index order.
     fn steps(&self) -> Vec<Step> {
         let touched = |at: usize| !self.replicas[at].set.is_empty() || self.replicas[at].run > 0;
         let reachable = (0..REPLICAS).filter(|at| *at == 0 || touched(at - 1));
@@ -305,7 +304,7 @@ impl World {
         self.events.iter().filter(|event| event.dot.actor == actor).count() < COUNTERS as usize
     }
 
-    /// Equal for worlds with the same future.
+    /// A hash that is equal for equivalent states, so that the search visits each once.
     fn fingerprint(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         for replica in &self.replicas {
@@ -329,8 +328,7 @@ impl World {
 }
 
 impl Replica {
-    /// Everything that its future depends on. Operation ids differ between interleavings and change nothing here, so of
-    /// the versions only the dots are taken.
+    /// Hashes the state that affects later steps. Omits operation ids, which vary between interleavings but have no effect here.
     fn feed(&self, hasher: &mut blake3::Hasher) {
         hasher.update(&encode(self.set.clock()));
         for (dot, _) in self.set.versions() {
@@ -353,7 +351,7 @@ fn finish() -> Change {
     Change::Finish(Box::new(Finish { upload: UPLOAD, manifest, expires_at_ms: None }))
 }
 
-/// Runs every sequence of `depth` steps; gives the number of worlds, or the first violation with the steps to it.
+/// Tries every sequence of `depth` steps. Returns the number of distinct states, or the first violation and its trace.
 fn search(start: World, depth: usize, rules: &Rules) -> Result<usize, String> {
     let mut seen = BTreeSet::new();
     let mut level = vec![(start, Vec::new())];
@@ -419,7 +417,7 @@ fn longer_random_histories_agree_with_causality() {
     }
 }
 
-/// Runs the search over wrong rules, which must not survive it.
+/// Asserts that the search finds the expected violation in faulty rules.
 fn assert_refused(rules: Rules, expected: &str) {
     let violation =
         search(World::default(), 5, &rules).expect_err("the wrong rule was not noticed");
@@ -493,7 +491,7 @@ fn a_put_that_covers_more_than_its_context_is_noticed() {
 
 #[test]
 fn a_put_that_forgets_what_its_context_knew_is_noticed() {
-    // The new version then stands beside the one it replaced as soon as the two meet again.
+    // The replaced version then reappears as a sibling in the next merge.
     let rules = Rules {
         mint: |set, actor, replaces, change, operation| {
             let mut minted = set.mint(actor, replaces, change, operation).ok()?;

@@ -102,7 +102,7 @@ fn every_field_of_a_golden_message_is_documented() {
             .iter()
             .any(|words| text.contains(words))
     };
-    // Every message and choice begins with these; section 3 draws them.
+    // These header fields are documented once for all messages, in section 3.
     for head in ["tag", "request_id"] {
         assert!(names.remove(head), "{head}");
     }

@@ -5,9 +5,9 @@
 //! pruned, after which an upload's parts may be deleted.
 //!
 //! - A value that no write replaced is live once all sets are merged, and nothing else is.
-//! - An upload that nobody ended is open still, whatever was put to the key.
-//! - However often an upload is ended, its value has one dot.
-//! - No value is shown whose parts may be gone.
+//! - An upload stays open until it is finished or aborted, regardless of other writes to the key.
+//! - An upload's value has one dot, however often the finish is retried.
+//! - No read returns a value whose parts may have been deleted.
 //!
 //! The reference model uses sets of seen writes instead of clocks. It must reject four faulty rules, each of which would lose data.
 
@@ -22,7 +22,7 @@ use kvorum_ring::PartitionId;
 
 const NODES: usize = 4;
 
-/// Actors from here on are uploads.
+/// Actor ids from this number upwards belong to uploads.
 const UPLOADS: u64 = 100;
 
 type Mint = fn(&VersionSet, Actor, Replaces, Change, OperationId) -> Option<Minted>;
@@ -52,14 +52,14 @@ fn draw(state: &mut u64, below: usize) -> usize {
 #[derive(Clone, Default)]
 struct Node {
     set: VersionSet,
-    /// The values that it has heard of.
+    /// The dots of the values that it has seen.
     heard: BTreeSet<Dot>,
 }
 
 /// What clients know of an upload.
 #[derive(Default)]
 struct Upload {
-    /// What its coordinator had heard of when it was begun.
+    /// The values that its coordinator had seen when it began.
     heard: BTreeSet<Dot>,
     is_aborted: bool,
     dots: BTreeSet<Dot>,
@@ -114,11 +114,11 @@ impl World {
         self.nodes[into].heard.extend(heard);
     }
 
-    /// A put or delete, or the end of an upload. Notes what it replaced.
+    /// Applies a put, delete or finish, and records the versions that it replaced.
     fn write(&mut self, at: usize, change: Change) {
         self.operations += 1;
         let operation = match &change {
-            // The same in every repetition.
+            // Every retry of a finish uses the same id.
             Change::Finish(finish) => OperationId(finish.upload.0.into()),
             _ => OperationId(self.operations),
         };
@@ -166,7 +166,7 @@ impl World {
         self.uploads.insert(upload, Upload { heard, ..Upload::default() });
     }
 
-    /// Ends any upload, once the node knows it if anybody does.
+    /// Finishes or aborts a random upload. If the node does not know it, first merges from a node that does.
     fn end(&mut self, at: usize, aborts: bool) -> Result<(), String> {
         if self.uploads.is_empty() {
             return Ok(());
@@ -332,7 +332,7 @@ fn an_abort_that_wins_against_an_end_that_it_has_not_seen_is_noticed() {
             };
             let minted = right(set, actor, replaces, change, operation)?;
             let context = Clock::of([(upload, 2)]);
-            // A delete with that context covers the end, too.
+            // A delete with this context also covers the dot of the finish.
             let replaces = Replaces::Context { context };
             minted.set.mint(actor, replaces, Change::Delete, operation).ok()
         },

@@ -22,7 +22,7 @@ use crate::transport::Stream;
 
 const BYTES: usize = 1 << 20;
 
-/// Longer than it takes to call a connection silent.
+/// Longer than `SILENCE`.
 const PATIENCE: Duration = Duration::from_millis(400);
 
 fn request() -> Request {
@@ -95,7 +95,7 @@ async fn a_connection_on_which_anything_came_since_the_request_is_not_silent() {
     let asking = connection.ask(&ask, PATIENCE);
     let speaking = async {
         let id = node.asked().await;
-        // A part of an answer: a large value on a slow network.
+        // Send a partial response, as for a large value on a slow network.
         node.say(&answer(id)[..2]).await;
         id
     };
@@ -103,7 +103,7 @@ async fn a_connection_on_which_anything_came_since_the_request_is_not_silent() {
     assert_eq!(outcome, Err(NoAnswer::TimedOut));
     let asking = connection.ask(&ask, PATIENCE);
     let speaking = async {
-        // The rest of the late answer, and then the one that is waited for.
+        // Send the rest of the late response, then the response to the current request.
         node.say(&answer(id)[2..]).await;
         let id = node.asked().await;
         node.say(&answer(id)).await;

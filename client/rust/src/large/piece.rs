@@ -1,7 +1,7 @@
-//! Transfers one piece, either directly to and from its fragment holders or through a gateway node.
+//! Transfers one piece, either directly to and from its fragment holders or through a *gateway*, which here means any node.
 //!
 //! The direct path is only an optimisation. If a holder rejects a fragment, the whole piece goes to a gateway, which decides whether the
-//! other holders suffice. Holders write nothing twice. A holder that has lost a requested fragment reconstructs it, as any node can.
+//! other holders suffice. Holders ignore duplicates. A holder that has lost a requested fragment reconstructs it, as any node can.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,7 +77,7 @@ impl Route {
         same(&reply, reply.hash == hash).map(|()| hash)
     }
 
-    /// Reads a range that lies within one piece.
+    /// Reads a range, which must be within one piece.
     pub(super) async fn fetch(&self, range: GetRange) -> Result<Reply<Fetched>, OperationError> {
         let holders = self.holders.get_or_init(|| self.locate(&range)).await;
         let ranges = by_holder(&range, holders).unwrap_or_else(|| vec![(None, range)]);
@@ -157,7 +157,7 @@ async fn outcome<T>(ended: Result<T, JoinError>) -> T {
     }
 }
 
-/// Returns an error unless the node's data matches.
+/// Returns a `Damaged` error for the responding node unless `is_same`.
 pub(super) fn same<T>(reply: &Reply<T>, is_same: bool) -> Result<(), OperationError> {
     let Reply { node, attempts, operation, .. } = *reply;
     let kind = ErrorKind::Answered { node, error: RequestError::Damaged };

@@ -158,7 +158,7 @@ pub struct Reader {
     deadline: Duration,
     /// The remaining bytes of the current range.
     ready: VecDeque<Bytes>,
-    /// The next byte to ask for, the end, and where the part that holds the next byte begins.
+    /// `next..end` is the byte range not yet requested. `part` is the part being requested, and starts at offset `part_begin`.
     next: u64,
     end: u64,
     part: usize,
@@ -277,7 +277,6 @@ impl Reader {
         }
     }
 
-    /// Prefetches the next ranges.
     fn prefetch(&mut self) {
         let Some(manifest) = &self.value.large else { return };
         while self.next < self.end && self.asked.len() < limits::PIECES_UNDER_WAY {

@@ -91,7 +91,7 @@ impl PutFromRequest {
 /// Cached hashes of the source's parts, since several uploads may contain the same part.
 #[derive(Default)]
 struct Known {
-    /// By number, length of a piece, and length.
+    /// Keyed by part number, piece size and part length.
     hashes: BTreeMap<(u32, u32, u32), ContentHash>,
     /// Total bytes hashed.
     bytes: u64,

@@ -208,7 +208,7 @@ impl<'a> Sending<'a> {
             };
             let mut missing = match refusal(&error) {
                 Some(RequestError::PartsMissing { numbers }) => numbers.clone(),
-                // After a lost response, the call hides later rejections because the value may be stored. An explicit retry reveals them.
+                // After a lost response, the call reports only "unknown" and hides a later `PartsMissing`. A new call reveals it.
                 _ if !error.is_not_applied() && attempt == 1 => Vec::new(),
                 _ => return Err(error.into()),
             };
@@ -247,7 +247,7 @@ fn may_go_elsewhere(error: &OperationError) -> bool {
     is_full || !matches!(error.class(), ErrorClass::NotFound | ErrorClass::Refused)
 }
 
-/// Whether the put has certainly failed and the upload can be aborted.
+/// Whether the put was certainly not applied, for a reason other than unavailable nodes. The upload can then be aborted.
 fn has_certainly_failed(sent: &Result<Reply<PutDone>, PutError>) -> bool {
     match sent {
         Ok(_) => false,

@@ -91,7 +91,7 @@ impl Source {
         Source::stream(Chunks { chunks: chunks.into_iter(), rest: Bytes::new() })
     }
 
-    /// The first `length` bytes, fewer only if there are no more. They are read again with the first part.
+    /// Peeks at the first `length` bytes without consuming them. Returns fewer only if the source is shorter.
     pub(crate) async fn head(&mut self, length: usize) -> io::Result<Bytes> {
         let Kind::Stream(stream) = &mut self.0 else { return self.read(0, 0, length).await };
         let head = fill(&mut stream.reader, length).await?;
@@ -125,7 +125,7 @@ impl Source {
         }
     }
 
-    /// Whether it is known to have more than `bytes` before it is read.
+    /// Whether the source is a file longer than `bytes`.
     pub(crate) fn exceeds(&self, bytes: u64) -> bool {
         matches!(&self.0, Kind::File(_, (length, _)) if *length > bytes)
     }
@@ -243,7 +243,7 @@ async fn unlinked_file() -> io::Result<File> {
     .await
 }
 
-/// Names the temporary directory in its error, which would otherwise look like one of the stream.
+/// Names the temporary directory in the error, so that it is not mistaken for an error of the stream.
 fn spool_error(error: io::Error) -> io::Error {
     let directory = std::env::temp_dir();
     let message = format!(

@@ -81,7 +81,7 @@ impl PutRequest {
     ) -> Result<Reply<PutDone>, OperationError> {
         let value = std::mem::take(&mut self.value);
         let (operation, length) = (self.settings.options.operation, value.len() as u64);
-        // Boxed, because few puts are large, and all would carry its state.
+        // Box the future, so that its size does not burden every small put.
         let sent = Box::pin(PutFromRequest::new(self, value.into()).run(session)).await;
         sent.map_err(|error| match error {
             PutError::Operation(error) => error,
@@ -117,7 +117,7 @@ impl PutFromRequest {
         self
     }
 
-    /// Calls `watcher` with every piece of a large value that has been compared or stored.
+    /// Reports progress to `watcher` after each piece of a large value is compared or stored.
     pub fn watch(mut self, watcher: impl FnMut(Progress) + Send + 'static) -> PutFromRequest {
         self.watcher = Box::new(watcher);
         self

@@ -53,7 +53,7 @@ impl Bucket {
         settings.read(self, request, only!(Response::UploadedParts)).send().await
     }
 
-    /// Ends an open upload without a value. Its parts are deleted.
+    /// Aborts an open upload. Fragment GC deletes its parts.
     ///
     /// # Errors
     /// [`OperationError`]; [`NoSuchUpload`](kvorum_protocol::RequestError::NoSuchUpload) when it has ended.
@@ -104,7 +104,7 @@ impl Bucket {
         })
     }
 
-    /// Gives an upload the parts of another one of the same key.
+    /// Adds the parts of the upload `from` to `upload`. Both must be for the same key.
     pub(super) async fn take_parts(
         &self,
         key: &Key,

@@ -36,7 +36,7 @@ fn in_tls(error: &rustls::Error) -> Option<ConnectError> {
                 }
                 CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. } => CertificateFault::WrongName,
-                // One alert stands for wrong names, which were handled above, and for unreadable certificates.
+                // Wrong names and unreadable certificates share one alert. Wrong names were handled above.
                 error => CertificateFault::of_alert(AlertDescription::from(error.clone()).into())
                     .filter(|fault| *fault != CertificateFault::WrongName)
                     .unwrap_or(CertificateFault::Unfit),
@@ -54,7 +54,7 @@ pub(crate) fn in_quic(error: &ConnectionError) -> Option<ConnectError> {
     match error {
         ConnectionError::TransportError(error) => {
             let fault = CertificateFault::of_quic_code(error.code.into())?;
-            // For the client's own alert, QUIC keeps only the text and a number that several faults share.
+            // QUIC reports a local failure only as a message and an alert code. Several faults share a code, so check the message.
             let fault = match fault {
                 CertificateFault::Expired if error.reason.contains(NOT_YET) => {
                     CertificateFault::NotYetValid

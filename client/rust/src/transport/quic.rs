@@ -39,7 +39,7 @@ impl QuicSockets {
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(Arc::new(transport_profile()));
         let connecting = match self.socket(address)?.connect_with(config.clone(), address, name) {
-            // An endpoint stops at the first error of its socket, and with the runtime in which it was created.
+            // A quinn endpoint stops after a socket error, or when the runtime that created it shuts down.
             Err(quinn::ConnectError::EndpointStopping) => {
                 *self.slot(address) = None;
                 self.socket(address)?.connect_with(config, address, name)
@@ -87,7 +87,7 @@ impl QuicSockets {
 
 fn bind(local: SocketAddr) -> io::Result<quinn::Endpoint> {
     let socket = std::net::UdpSocket::bind(local)?;
-    // The system may give less.
+    // The kernel may grant a smaller buffer.
     let _ = SockRef::from(&socket).set_recv_buffer_size(limits::SOCKET_BUFFER_BYTES);
     let config = quinn::EndpointConfig::default();
     quinn::Endpoint::new(config, None, socket, Arc::new(quinn::TokioRuntime))

@@ -17,7 +17,6 @@ use tokio_rustls::TlsAcceptor;
 
 const NODE: NodeId = NodeId(7);
 
-/// When a certificate is valid.
 #[derive(Clone, Copy)]
 enum Validity {
     Now,
@@ -25,7 +24,6 @@ enum Validity {
     Future,
 }
 
-/// A certificate authority of a test.
 struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
@@ -126,7 +124,7 @@ async fn serve_tls_as(server: rustls::ServerConfig) -> SocketAddr {
     tokio::spawn(async move {
         loop {
             let (stream, _) = listener.accept().await.expect("accepts");
-            // A client that does not like our certificate goes away; the next one may.
+            // The handshake fails if either side rejects a certificate. Keep serving other clients.
             let Ok(stream) = acceptor.accept(stream).await else { continue };
             let (reader, writer) = tokio::io::split(stream);
             tokio::spawn(speak(Arc::clone(&node), Arc::clone(&shape), reader, writer));
@@ -270,7 +268,7 @@ async fn a_node_on_the_revocation_list_is_refused_with_and_without_its_id() {
     assert!(identity.refusing(certificate.as_bytes()).is_err());
 }
 
-/// How a client with this identity fails at a node that shows a certificate of this authority, over both transports.
+/// The connection errors over TLS and QUIC, for a client with `identity` and a node certified by `authority`.
 async fn failures(
     authority: &Authority,
     validity: Validity,
@@ -322,12 +320,12 @@ async fn a_fault_in_the_clients_certificate_is_reported() {
         assert!(is_own(&error, CertificateFault::Expired), "{error:?}");
         assert!(error.to_string().contains("kv cert renew"), "{error}");
     }
-    // One alert stands for both, and its remedy names the clocks.
+    // TLS uses one alert for "expired" and "not yet valid", so the advice mentions clocks.
     for error in outdated(Validity::Future).await {
         assert!(is_own(&error, CertificateFault::Expired), "{error:?}");
         assert!(error.to_string().contains("clock"), "{error}");
     }
-    // It believes in the node's authority and shows a certificate of another one.
+    // The client trusts the node's CA, but presents a certificate from another CA.
     let (certificate, key) = Authority::new().issue("client.kvorum.internal", Validity::Now);
     let ca = authority.0.pem();
     let identity = || {

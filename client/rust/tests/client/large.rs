@@ -39,7 +39,7 @@ struct Stage {
 }
 
 impl Stage {
-    /// With a client that goes through nodes.
+    /// Starts a cluster and a client with the direct path disabled.
     async fn open(nodes: u128) -> Stage {
         Stage::with(nodes, false).await
     }
@@ -59,7 +59,7 @@ impl Stage {
         read(&self.bucket, key).await.expect("read")
     }
 
-    /// All that the nodes were asked.
+    /// The requests received by all nodes.
     fn asked(&self) -> Vec<Request> {
         self.cluster.nodes.iter().flat_map(|node| node.asked()).collect()
     }
@@ -78,7 +78,7 @@ async fn read(bucket: &Bucket, key: &'static str) -> Result<Vec<u8>, OperationEr
     Ok(all)
 }
 
-/// A file that nobody else can open.
+/// An unlinked temporary file with this content.
 fn file(content: &[u8]) -> File {
     let path = std::env::temp_dir().join(format!("{:032x}", rand::random::<u128>()));
     File::create_new(&path).expect("created").write_all(content).expect("written");
@@ -139,7 +139,7 @@ async fn any_range_can_be_read() {
     }
 }
 
-/// Programs that use only the ordinary `send` can store large values too.
+/// An ordinary put can store a large value, so a program that does not expect one may read it.
 #[tokio::test]
 async fn a_read_that_does_not_know_large_values_fails_and_never_shows_an_empty_one() {
     let stage = Stage::open(1).await;
@@ -230,7 +230,7 @@ async fn one_node_takes_all_of_a_part_and_the_parts_go_to_all_nodes() {
                 _ => {}
             }
         }
-        // A place, four pieces and a seal.
+        // Six requests per part: a placement, four pieces and a seal.
         let whole = parts.iter().filter(|requests| **requests == 6).count();
         let none = parts.iter().filter(|requests| **requests == 0).count();
         assert_eq!((whole, none), (2, 4), "{parts:?}");
@@ -271,7 +271,7 @@ async fn a_piece_rejected_by_a_holder_goes_through_a_gateway_to_the_same_place()
     let away = RequestError::Unavailable { needed: 6, got: 0, causes: Vec::new() };
     for error in [away, RequestError::DiskFull, MISFIT] {
         let stage = Stage::with(1, true).await;
-        // A beginning, a place and two fragments.
+        // The begin, the placement and two fragments succeed.
         let before = std::iter::repeat_n(Reaction::Usual, 4);
         stage.cluster.nodes[0].script(before.chain([Reaction::Fail(error)]));
         stage.bucket.put("k", bytes(2 * PART)).send().await.expect("stored");
@@ -317,7 +317,7 @@ const MISFIT: RequestError =
 async fn a_failed_part_is_placed_again_and_resent_in_full() {
     let value = bytes(PART + 5);
     let away = RequestError::Unavailable { needed: 6, got: 4, causes: Vec::new() };
-    // The second piece, and the sealing.
+    // Request 3 is the second piece, and request 6 is the seal.
     let failing = [(3, MISFIT), (3, away.clone()), (6, away), (6, RequestError::DiskFull)];
     for (failing, error) in failing {
         for source in [Source::from(file(&value)), Source::chunks([Bytes::from(value.clone())])] {
@@ -349,7 +349,7 @@ async fn data_stored_with_the_wrong_hash_is_resent() {
 async fn a_part_that_never_succeeds_is_given_up_and_so_is_the_upload() {
     let stage = Stage::open(1).await;
     let node = &stage.cluster.nodes[0];
-    // Every sealing fails.
+    // Every seal fails.
     let usual = |count| std::iter::repeat_n(Reaction::Usual, count);
     node.script(usual(1));
     for _ in 0..4 {
@@ -400,10 +400,10 @@ async fn parts_that_got_lost_before_the_end_are_sent_again() {
     assert!(stage.bucket.get("k").send().await.expect("read").values.is_empty());
 }
 
-/// Stores what it can of a file before the node refuses the `parts`-th part, counted from 0.
+/// Runs a resumable put that fails after storing `parts` parts.
 async fn interrupted(stage: &Stage, value: &[u8], parts: usize) {
     let refusal = Reaction::Fail(RequestError::NotAllowed);
-    // A listing, a beginning, and of each part a place, four pieces and a seal.
+    // These succeed: the listing, the begin, and per part a placement, four pieces and a seal.
     let before = std::iter::repeat_n(Reaction::Usual, 2 + 6 * parts);
     stage.cluster.nodes[0].script(before.chain([refusal]));
     let put = stage.bucket.put_from("k", file(value)).resume().send().await;
@@ -412,7 +412,7 @@ async fn interrupted(stage: &Stage, value: &[u8], parts: usize) {
     assert_eq!(stage.model.open_parts(), parts);
 }
 
-/// How many parts were found, and the numbers of those that were sent.
+/// Resumes the put. Returns how many parts were reused, and the numbers of the parts sent.
 async fn resumed(stage: &Stage, value: &[u8]) -> (u32, Vec<u32>) {
     let found = Arc::new(Mutex::new(0));
     let seen = Arc::clone(&found);
@@ -448,7 +448,7 @@ async fn a_resumed_put_sends_only_missing_or_changed_parts() {
     changed[PART + 1] ^= 1;
     assert_eq!(resumed(&stage, &changed).await, (2, vec![1, 3, 4]));
 
-    // It has become shorter, and then longer again.
+    // The file is shorter when the put resumes. Then a put of the full file is interrupted and resumed.
     let stage = Stage::open(1).await;
     interrupted(&stage, &value[..2 * PART + 5], 2).await;
     assert_eq!(resumed(&stage, &value[..PART + 5]).await, (1, vec![1]));
@@ -461,7 +461,7 @@ async fn a_resumed_put_sends_only_missing_or_changed_parts() {
     assert_eq!(resumed(&stage, &other).await.0, 0, "nothing of it is the same");
 }
 
-/// Two clients may find the same one, and end it with different files.
+/// Otherwise two clients could resume the same upload and finish it with different files.
 #[tokio::test]
 async fn a_resumed_put_finishes_its_own_upload() {
     let (value, stage) = (bytes(2 * PART + 5), Stage::open(1).await);
@@ -581,7 +581,7 @@ impl AsyncRead for Broken {
     }
 }
 
-/// A source without an end that counts what was read of it.
+/// An infinite source that counts the bytes read.
 struct Endless(Arc<AtomicU64>);
 
 impl AsyncRead for Endless {
@@ -604,7 +604,7 @@ async fn no_more_is_read_ahead_than_a_few_pieces() {
     let cluster = Cluster::storing(1, &model).await;
     let bucket = cluster.client().await.bucket("default").expect("a name");
     let node = &cluster.nodes[0];
-    // It begins, has a place, and then no piece is answered.
+    // The begin and the placement succeed, and all later requests hang.
     node.script(std::iter::repeat_n(Reaction::Usual, 2));
     node.script(std::iter::repeat_n(Reaction::Hang, 100));
     let read = Arc::new(AtomicU64::new(0));
@@ -700,7 +700,7 @@ async fn overload_slows_a_transfer_down_and_uses_up_none_of_its_attempts() {
     let busy = || Reaction::Fail(RequestError::Overloaded { retry_after_ms: 1 });
     let busy_holder = Reaction::Fail(unavailable(6, 4, &[(1, OwnerCause::Overloaded)]));
     let step = || [busy(), busy(), busy(), Reaction::Usual];
-    // The beginning, then the place, the only piece, the sealing and the end.
+    // The begin succeeds. The placement, the only piece, the seal and the finish are each rejected as overloaded at first.
     node.script([Reaction::Usual].into_iter().chain(step()).chain([busy_holder]));
     node.script((0..3).flat_map(|_| step()));
     bucket.put("k", bytes(PIECE)).send().await.expect("stored");
@@ -736,7 +736,7 @@ async fn slow_holders_get_a_longer_deadline() {
 async fn an_end_that_misses_a_part_of_a_stream_is_asked_for_once_more() {
     let stage = Stage::open(1).await;
     let missing = Reaction::Fail(RequestError::PartsMissing { numbers: vec![0] });
-    // A beginning, and for each of three parts a place, four pieces and the sealing.
+    // 19 requests succeed: the begin, and a placement, four pieces and a seal for each of three parts.
     stage.cluster.nodes[0].script(std::iter::repeat_n(Reaction::Usual, 19).chain([missing]));
     let stream = Source::stream(std::io::Cursor::new(bytes(3 * PART)));
     stage.bucket.put_from("k", stream).send().await.expect("stored");

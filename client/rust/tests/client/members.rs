@@ -12,7 +12,7 @@ use kvorum_ring::NodeId;
 /// Far longer than anything here takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// So long that no topology of a test gets old.
+/// Long enough that the topology is never refreshed because of its age.
 const NEVER: Duration = Duration::from_secs(3_600);
 
 const OLD: Range<usize> = 0..3;
@@ -28,7 +28,7 @@ fn tell(nodes: &[Arc<Node>], shape: Shape) {
     nodes.iter().for_each(|node| node.tell(&shape));
 }
 
-/// Six machines of which the first three are members, and a client that was told of the first.
+/// Starts six nodes, of which the first three are members, and a client with the first as its seed.
 async fn before(topology_age: Duration) -> (Vec<Arc<Node>>, Client) {
     let nodes = Cluster::start(6).await.nodes;
     tell(&nodes, shape(1, &nodes[OLD]));

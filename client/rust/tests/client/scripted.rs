@@ -31,19 +31,19 @@ use model::Model;
 /// What a scripted node does with a request.
 #[derive(Debug, Clone)]
 pub(crate) enum Reaction {
-    /// The answer of a healthy node.
+    /// Respond like a healthy node.
     Usual,
-    /// This error.
+    /// Respond with this error.
     Fail(RequestError),
-    /// No answer, ever.
+    /// Never respond.
     Hang,
     /// The request is carried out, and the connection ends without an answer.
     Hangup,
-    /// The answer waits until this many more requests have come, then all go out, newest first.
+    /// Hold the response until this many more requests have arrived, then send all responses in reverse order.
     Gather(usize),
 }
 
-/// One node: its script, and what it was asked.
+/// A fake node, with its script and the requests that it has received.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
@@ -56,7 +56,7 @@ pub(crate) struct Node {
     last_on: AtomicUsize,
     /// The number of topology requests to ignore.
     mute: AtomicUsize,
-    /// It greets as a release without optional features.
+    /// Whether it imitates an old release without optional features.
     pub(crate) is_old: AtomicBool,
     /// Connections that the client has ended.
     ended: AtomicUsize,
@@ -65,13 +65,13 @@ pub(crate) struct Node {
     serving: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// What all nodes know.
+/// The cluster configuration shared by all nodes.
 #[derive(Debug)]
 pub(crate) struct Shape {
     pub(crate) cluster: String,
     pub(crate) layout: Layout,
     pub(crate) addresses: Vec<(NodeId, SocketAddr)>,
-    /// What they hold, if they store.
+    /// The stored data. Without it, nodes return canned responses.
     pub(crate) model: Option<Arc<Model>>,
 }
 
@@ -88,7 +88,7 @@ impl Cluster {
         Cluster::with(count, None).await
     }
 
-    /// The same, with nodes that store.
+    /// Like `start`, but the nodes store data in `model`.
     pub(crate) async fn storing(count: u128, model: &Arc<Model>) -> Cluster {
         Cluster::with(count, Some(Arc::clone(model))).await
     }
@@ -110,7 +110,7 @@ impl Cluster {
         Cluster { nodes: nodes.collect(), shape }
     }
 
-    /// A client that was told of the first node only.
+    /// A client with the first node as its only seed.
     pub(crate) async fn client(&self) -> Client {
         let seed = Endpoint::loopback(self.nodes[0].address.port());
         Client::connect(Config::new([seed])).await.expect("the first node answers")
@@ -120,7 +120,7 @@ impl Cluster {
         self.nodes.iter().find(|node| node.id == id).expect("a node of this cluster")
     }
 
-    /// The nodes in the order in which a key's requests should go to them.
+    /// The key's preference list.
     pub(crate) fn preference(&self, client: &Client, key: &str) -> Vec<Arc<Node>> {
         let key = kvorum_protocol::Key::new(Bytes::copy_from_slice(key.as_bytes())).expect("a key");
         let bucket = "default".parse().expect("a name");
@@ -208,12 +208,12 @@ impl Node {
         self.connections() - ended
     }
 
-    /// What the node will do with its next requests.
+    /// Appends reactions for the node's next requests.
     pub(crate) fn script(&self, reactions: impl IntoIterator<Item = Reaction>) {
         self.script.lock().expect("not poisoned").extend(reactions);
     }
 
-    /// What it was asked, topology and buckets left out.
+    /// The requests received, except those for the topology and the bucket list.
     pub(crate) fn asked(&self) -> Vec<Request> {
         self.asked.lock().expect("not poisoned").clone()
     }
@@ -265,7 +265,7 @@ impl Node {
     }
 }
 
-/// Speaks on one connection until it ends.
+/// Serves one connection until it closes.
 pub(crate) async fn speak(
     node: Arc<Node>,
     shape: Arc<Shape>,
@@ -347,7 +347,7 @@ fn about_the_cluster(node: &Node, shape: &Shape, request: &Request) -> Option<Re
     }
 }
 
-/// What a healthy node would say; a value is the key it was asked for, and no read has a context.
+/// A canned success response. A read returns the key as its value, without a context.
 fn usual(request: &Request) -> Response {
     let dot = Dot::new(Actor(1), 1);
     let read = |key: &Key| GetDone {

@@ -11,10 +11,10 @@ use tokio::task::JoinSet;
 /// An attempt gets half of this, which is enough to declare a connection silent.
 const DEADLINE: Duration = Duration::from_millis(1_500);
 
-/// So long that half of it would be noticed.
+/// Long enough that a test can tell if an attempt waited for its half of the deadline.
 const LONG: Duration = Duration::from_secs(40);
 
-/// Gets a key again and again while something else happens; says of each which node answered at which attempt.
+/// Reads a key repeatedly until `other` completes. Also returns the responding node and the attempt count of each read.
 async fn meanwhile<T>(bucket: &Bucket, other: impl Future<Output = T>) -> (T, Vec<(u128, u32)>) {
     let mut answered = Vec::new();
     let asking = async {
@@ -102,7 +102,7 @@ async fn a_first_answer_that_comes_late_counts() {
         while order[1].asked().is_empty() {
             tokio::task::yield_now().await;
         }
-        // Whatever comes next brings the first one's answer along.
+        // The next request makes the first node release its held response.
         bucket.get("k").send().await.expect("an answer");
     };
     let (put, ()) = tokio::join!(put, second);
@@ -133,7 +133,7 @@ async fn a_request_on_an_abandoned_connection_does_not_close_its_replacement() {
     node.script([Reaction::Hang, Reaction::Hang]);
     let short = bucket.get("k").deadline(Duration::from_millis(400)).send();
     let long = bucket.get("k").deadline(Duration::from_secs(6)).send();
-    // Until the node may be connected to again, nobody reaches it.
+    // Requests fail until the node's backoff has passed.
     let again = async {
         short.await.expect_err("no answer");
         while bucket.get("k").deadline(DEADLINE).send().await.is_err() {}
@@ -173,7 +173,7 @@ async fn a_question_to_one_node_outlives_the_connection_that_another_request_giv
     let client = cluster.client().await;
     let bucket = client.bucket("default").expect("a name");
     let node = &cluster.preference(&client, "k")[0];
-    // The third reaction shows that the question has come again.
+    // The third reaction proves that the status request was resent.
     node.script([Reaction::Hang, Reaction::Hang, Reaction::Fail(RequestError::NoSuchBucket)]);
     let (told, got) = tokio::join!(client.status_of(node.id), bucket.get("k").send());
     assert_ne!(got.expect("another node answers").node, node.id);

@@ -9,7 +9,7 @@ use kvorum_ring::NodeId;
 
 use super::{NODE, options};
 
-/// The question, and a step of each kind.
+/// A `Cluster` request, and a `Change` request for each kind of step.
 pub(crate) fn requests() -> Vec<Request> {
     let steps = [
         ChangeStep::Move { layout: Bytes::from_static(b"new") },
@@ -21,7 +21,7 @@ pub(crate) fn requests() -> Vec<Request> {
     [Request::Cluster(ClusterAsk { options: options() })].into_iter().chain(changes).collect()
 }
 
-/// A member copies, and another one is lost.
+/// A cluster in which one member is copying data and another is lost.
 pub(crate) fn cluster_done() -> ClusterDone {
     let duty = Duty {
         done: false,

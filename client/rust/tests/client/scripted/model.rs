@@ -28,20 +28,20 @@ pub(crate) struct Model {
 struct State {
     /// Requests so far.
     asked: usize,
-    /// Those, counted from 0, whose answer is lost.
+    /// The zero-based numbers of the requests whose responses are dropped.
     lost: BTreeSet<usize>,
     drawn: u64,
     /// The next piece is stored with a wrong byte.
     garbles: bool,
     values: BTreeMap<Key, Vec<GetValue>>,
     uploads: BTreeMap<Actor, Upload>,
-    /// The pieces of parts, by the names of the parts.
+    /// The stored pieces, by part id and piece index.
     pieces: BTreeMap<PartId, BTreeMap<u32, Bytes>>,
     /// The fragments received through the direct path.
     fragments: BTreeMap<(PartId, u32), BTreeMap<u8, Bytes>>,
 }
 
-/// Who holds the fragments of every part.
+/// The holder of each fragment index, the same for every part.
 pub(crate) const HOLDERS: [NodeId; 6] =
     [NodeId(2), NodeId(3), NodeId(1), NodeId(2), NodeId(3), NodeId(1)];
 
@@ -52,7 +52,6 @@ struct Upload {
     end: Option<End>,
 }
 
-/// How an upload ended.
 #[derive(Debug)]
 enum End {
     Value(OperationId, Manifest),
@@ -62,7 +61,7 @@ enum End {
 type Answer = Result<Response, RequestError>;
 
 impl Model {
-    /// An empty one that cuts parts into pieces of this length.
+    /// An empty model with this piece size.
     pub(crate) fn new(piece_bytes: u32) -> Model {
         Model { coding: Coding { data: 4, parity: 2, piece_bytes }, state: Mutex::default() }
     }
@@ -76,17 +75,17 @@ impl Model {
         self.state().asked
     }
 
-    /// The answer to this request, counted from 0, will be lost.
+    /// Drops the response to the request with this zero-based number.
     pub(crate) fn lose(&self, request: usize) {
         self.state().lost.insert(request);
     }
 
-    /// The next piece is not stored as it was sent.
+    /// Corrupts the next piece that is stored.
     pub(crate) fn garble(&self) {
         self.state().garbles = true;
     }
 
-    /// Parts of uploads that are open.
+    /// The total number of parts in open uploads.
     pub(crate) fn open_parts(&self) -> usize {
         let state = self.state();
         let open = state.uploads.values().filter(|upload| upload.end.is_none());
@@ -141,7 +140,7 @@ impl State {
         self.drawn
     }
 
-    /// The open uploads of keys that begin with this, by key.
+    /// The open uploads of keys with this prefix, sorted by key.
     fn listed(&self, prefix: &[u8]) -> Vec<OpenUpload> {
         let open = self.uploads.iter().filter(|(_, upload)| upload.end.is_none());
         let open = open.filter(|(_, upload)| upload.key.as_bytes().starts_with(prefix));
@@ -250,7 +249,7 @@ impl State {
 
     fn put_piece(&mut self, piece: &PutPiece) -> Answer {
         self.open(piece.upload)?;
-        // A slice of a frame would keep all of it.
+        // Copy the bytes, because a slice would keep the whole frame in memory.
         let mut bytes = BytesMut::from(&piece.bytes[..]);
         bytes[0] ^= u8::from(std::mem::take(&mut self.garbles));
         let hash = ContentHash::of_piece(&bytes);
@@ -259,7 +258,7 @@ impl State {
         Ok(Response::Piece(PieceDone { hash }))
     }
 
-    /// A piece is there when all of its fragments are. It is computed from the last ones, so that wrong parity shows.
+    /// Stores a piece once all of its fragments have arrived. Decodes it from the last k, so that wrong parity is detected.
     fn put_fragment(&mut self, fragment: &PutFragment) -> Answer {
         let PutFragment { place: PartPlace { id, coding, .. }, piece, .. } = *fragment;
         self.open(fragment.upload)?;
