@@ -41,7 +41,7 @@ pub enum Step {
     OwnContents(PartitionId, Leaves, KeyHash),
     /// Repair these keys; then [`Exchange::repaired`].
     Repair(Vec<KeyRepair>),
-    /// The end.
+    /// The exchange is over.
     End(End),
 }
 
@@ -50,7 +50,7 @@ pub enum Step {
 pub struct KeyRepair {
     /// The record.
     pub key: RecordKey,
-    /// The other owner has no record of it, and there is a live version here.
+    /// The key is live locally and the peer has no record of it.
     pub is_lacking: bool,
 }
 
@@ -63,12 +63,12 @@ pub enum End {
     Refused(Refusal),
 }
 
-/// A key with a live version here.
+/// A key with a local live version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Listed {
     /// Its hash.
     pub hash: KeyHash,
-    /// Its tag.
+    /// A keyed fingerprint of its live versions.
     pub tag: u64,
     /// The record's key.
     pub key: RecordKey,
@@ -108,8 +108,8 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// An exchange about the partitions of a class that both own, ascending. `scope` identifies the key of the trees and the assignment of
-    /// partitions.
+    /// Creates an exchange over the `shared` partitions of a class, which must be ascending. `scope` identifies the trees' secret and the
+    /// assignment of partitions.
     pub fn new(class: ClassId, scope: u64, shared: Vec<PartitionId>) -> Exchange {
         Exchange {
             class,
@@ -158,7 +158,7 @@ impl Exchange {
         self.differing
     }
 
-    /// The local roots of the range; none while they are not known.
+    /// Handles the local roots of the current range; `None` if they are unknown.
     pub fn on_roots(&mut self, roots: Option<Vec<Sum>>) -> Step {
         let Stage::Roots { first, count } = self.stage else { return self.descend() };
         match roots {
@@ -173,7 +173,7 @@ impl Exchange {
         }
     }
 
-    /// The next range, or the suspects, or the end.
+    /// Continues with the next range. If none is left or there are enough suspects, turns to the suspects or ends.
     fn descend(&mut self) -> Step {
         let enough = self.suspects.len() >= self.most_suspects;
         if let Some((first, count)) = if enough { None } else { self.ranges.pop() } {
@@ -224,7 +224,7 @@ impl Exchange {
         self.next_suspect()
     }
 
-    /// The local leaves of the partition; none while they are not known.
+    /// Handles the local leaves of the current partition; `None` if they are unknown.
     pub fn on_leaves(&mut self, leaves: Option<[Sum; LEAVES]>) -> Step {
         let (Some(leaves), Some(partition)) = (leaves, self.partition()) else {
             return self.pass_over();
@@ -341,7 +341,7 @@ impl Exchange {
     }
 }
 
-/// A record that is held here: the hash of its key, the tag of its live versions, and the key.
+/// A local record: the hash of its key, the tag of its live versions (if any), and the key.
 pub type Held = (KeyHash, Option<u64>, RecordKey);
 
 fn refused(reason: Refusal) -> Answer {
@@ -367,8 +367,8 @@ pub fn answer_leaves(leaves: Option<[Sum; LEAVES]>, theirs: &[u8]) -> Answer {
     }
 }
 
-/// The answer to a list of keys. `held` are the records here between the same hashes; `more` says that there are further ones. The
-/// answer names at most `most_extra` unlisted keys, usually [`limits::EXTRA_KEYS`].
+/// Answers a contents question. `held` lists the local records in the same hash range, and `more` means that this list is truncated. The
+/// answer names at most `most_extra` keys that the initiator did not list, usually [`limits::EXTRA_KEYS`].
 pub fn answer_contents(
     held: &[Held],
     more: bool,
@@ -377,7 +377,7 @@ pub fn answer_contents(
     most_extra: usize,
 ) -> Answer {
     let Some(listed) = unpack_keys(theirs) else { return refused(Refusal::Damaged) };
-    // An incomplete list is complete up to its last key.
+    // A truncated list covers the range only up to its last key.
     let last = held.last().map_or(through, |held| held.0);
     let mut through = if more { last } else { through };
     let tags: Vec<(KeyHash, Option<u64>)> = held.iter().map(|held| (held.0, held.1)).collect();
@@ -420,7 +420,7 @@ pub struct Differences {
     pub extra: Vec<usize>,
 }
 
-/// Compares the records here, each with a tag if it has a live version, with the other owner's list of live keys. Both ascend by hash.
+/// Compares the local records, each with a tag if it is live, with the peer's list of live keys. Both must ascend by hash.
 pub fn compare(held: &[(KeyHash, Option<u64>)], listed: &[(KeyHash, u64)]) -> Differences {
     let mut differences = Differences::default();
     let (mut here, mut there) = (0, 0);
@@ -462,7 +462,7 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Nothing.
+    /// No transfer in either direction.
     pub const NOTHING: Transfer = Transfer { gives: false, wants: false };
 
     /// Compares the local record with the initiator's vector clock and digest.
@@ -488,7 +488,7 @@ impl Transfer {
         }
     }
 
-    /// As [`Transfer::of`] for a record that cannot be read. It counts as missing, but a tombstone is wanted, too.
+    /// Like [`Transfer::of`], for an unreadable record. It counts as missing, except that the responder also wants a tombstone.
     pub fn of_damaged(clock: &Clock) -> Transfer {
         Transfer { gives: false, wants: !clock.is_empty() }
     }

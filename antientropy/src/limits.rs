@@ -16,5 +16,5 @@ pub const UNKNOWN: usize = 16;
 /// a few questions, and none of them delays a connection.
 pub const PAGE_KEYS: usize = 2_048;
 
-/// Unlisted keys that an answer may name, since names may be kilobytes long. The next page begins with the rest.
+/// Maximum keys that an answer names beyond the initiator's list, because names may be kilobytes long. The next page covers the rest.
 pub const EXTRA_KEYS: usize = 512;

@@ -9,17 +9,17 @@ use kvorum_ring::{ClassId, KeyHash, PartitionId};
 use crate::tree::{LEAVES, Sum};
 
 wire_enum! {
-    /// A question about what the other owner holds.
+    /// A request from the initiator about the responder's records.
     pub enum Question {
         /// Is the sum of the trees of these shared partitions the same at the other owner?
         1 = Range {
             /// The replication class.
             class: ClassId,
-            /// Identifies the key of the trees and the assignment of partitions.
+            /// Identifies the trees' secret and the assignment of partitions.
             scope: u64,
-            /// The first of the shared partitions, counted from 0 in ascending order.
+            /// The start of the range, as an index into the ascending list of shared partitions.
             first: u32,
-            /// How many of them.
+            /// The number of partitions in the range.
             count: u32,
             /// The sum of their trees.
             sum: Sum,
@@ -30,35 +30,35 @@ wire_enum! {
             class: ClassId,
             /// The partition.
             partition: PartitionId,
-            /// As in a range.
+            /// As in `Range`.
             scope: u64,
             /// The initiator's leaves, sixteen bytes each.
             leaves: Bytes,
         },
-        /// Which of these keys does the other owner hold differently, and which others does it hold?
+        /// Which of these keys differ at the responder, and which additional keys does it have?
         3 = Contents {
             /// The replication class.
             class: ClassId,
             /// The partition.
             partition: PartitionId,
-            /// As in a range.
+            /// As in `Range`.
             scope: u64,
-            /// The leaves concerned, one bit for each.
+            /// A bit mask of the leaves to compare.
             leaves: u16,
-            /// The lowest hash concerned.
+            /// The lowest key hash of the range.
             from: KeyHash,
-            /// The highest.
+            /// The highest key hash of the range.
             through: KeyHash,
-            /// The initiator's live keys between them: hash (16 bytes) and tag (8) of each, ascending.
+            /// The initiator's live keys in the range: hash (16 bytes) and tag (8 bytes) of each, ascending.
             keys: Bytes,
         },
-        /// Offers a key: which owner lacks something of it?
+        /// Offers one key: which of the two replicas lacks writes?
         4 = Offer {
             /// The record.
             key: RecordKey,
-            /// The clock of the initiator's record; empty without one.
+            /// The vector clock of the initiator's record; empty if it has none.
             clock: Clock,
-            /// The digest of its live versions, big-endian; zero without any.
+            /// The digest of its live versions, big-endian; zero if it has none.
             digest: Sum,
         },
         /// Sent by a replica that is being rebuilt: requests all records other than the listed ones, including tombstones.
@@ -67,15 +67,15 @@ wire_enum! {
             class: ClassId,
             /// The partition.
             partition: PartitionId,
-            /// As in a range.
+            /// As in `Range`.
             scope: u64,
-            /// Only keys after this one, in the order of the index; from the first if there is none.
+            /// Only keys after this one, in index order; `None` starts at the first key.
             after: Option<(BucketName, Key)>,
-            /// And up to this one; to the last if there is none.
+            /// Only keys up to and including this one; `None` continues to the last key.
             through: Option<(BucketName, Key)>,
-            /// The initiator's records between them: hash (16 bytes) and the first 8 bytes of the record's digest, ascending.
+            /// The initiator's records in the range: key hash (16 bytes) and the first 8 bytes of the record's digest, ascending.
             held: Bytes,
-            /// Sync all applied writes before the page is read. A release that does not know this does not sync.
+            /// Sync all applied writes before the page is read. Older releases ignore this field.
             sync_first: bool = false,
         },
     }
@@ -102,19 +102,19 @@ wire_enum! {
             lacking: Vec<u32>,
             /// Positions of the listed keys whose record differs at the responder.
             differing: Vec<u32>,
-            /// Live keys here that were not listed.
+            /// The responder's live keys that the initiator did not list.
             extra: Vec<(BucketName, Key)>,
             /// The hash up to which this answer is complete.
             through: KeyHash,
         },
         /// The answer to an offer.
         5 = Offered {
-            /// The record here, if the initiator lacks something of it.
+            /// The responder's record, if it has writes that the initiator lacks.
             set: Option<EncodedSet>,
-            /// Whether this owner lacks something.
+            /// Whether the responder lacks writes that the initiator has.
             wants: bool,
         },
-        /// No answer.
+        /// The question was refused.
         6 = Refused {
             /// Why.
             reason: Refusal,
@@ -125,8 +125,8 @@ wire_enum! {
             records: Vec<(RecordKey, EncodedSet)>,
             /// The key up to which this answer is complete; none if it covers the whole question.
             through: Option<(BucketName, Key)>,
-            /// Set while the sender is being rebuilt, so that the page may lack records. Each rebuild has its own number. A release that
-            /// does not know this never sets it.
+            /// Set while the responder is itself being rebuilt, so the page may lack records. Each rebuild has its own number. Older
+            /// releases never set it.
             rebuild: Option<u64> = None,
         },
     }
@@ -136,19 +136,19 @@ wire_enum! {
     /// Why a question was not answered. The initiator continues with other work.
     #[derive(Copy)]
     pub enum Refusal {
-        /// The owners use different keys for their trees, or another assignment of partitions.
+        /// The replicas use different secrets for their trees, or different assignments of partitions.
         1 = OtherScope,
         /// The trees are being computed.
         2 = Unknown,
         /// The partition is being compared with another owner, so differences may already be under repair.
         3 = Busy,
-        /// By its layout the node does not own the partition.
+        /// The responder does not own the partition according to its layout.
         4 = NotShared,
-        /// It is overloaded.
+        /// The responder is overloaded.
         5 = Overloaded,
-        /// It is stopping.
+        /// The responder is stopping.
         6 = Stopping,
-        /// It cannot read its index or its record.
+        /// The responder cannot read its index or its record, or the question's key list is malformed.
         7 = Damaged,
     } else {
         /// A reason that a later version added.
@@ -171,7 +171,7 @@ pub fn pack_keys(keys: impl Iterator<Item = (KeyHash, u64)>) -> Bytes {
     packed.into()
 }
 
-/// The keys in a list; `None` when it is cut short, too long or not ascending.
+/// Decodes a list of keys; `None` if it is truncated, too long or not ascending.
 pub fn unpack_keys(packed: &[u8]) -> Option<Vec<(KeyHash, u64)>> {
     let (listed, rest) = packed.as_chunks::<LISTED_BYTES>();
     if !rest.is_empty() || listed.len() > crate::limits::PAGE_KEYS {
@@ -190,7 +190,7 @@ pub fn pack_leaves(leaves: &[Sum; LEAVES]) -> Bytes {
     leaves.iter().flat_map(|sum| sum.0.to_be_bytes()).collect::<Vec<u8>>().into()
 }
 
-/// The leaves that [`pack_leaves`] packed; `None` when they are not sixteen.
+/// Decodes the output of [`pack_leaves`]; `None` unless there are exactly sixteen leaves.
 pub fn unpack_leaves(packed: &[u8]) -> Option<[Sum; LEAVES]> {
     let (leaves, rest) = packed.as_chunks::<16>();
     let leaves: [[u8; 16]; LEAVES] = leaves.try_into().ok()?;

@@ -51,12 +51,12 @@ impl std::iter::Sum for Sum {
     }
 }
 
-/// Some leaves of a tree: bit `n` stands for leaf `n`.
+/// A set of leaves: bit `n` stands for leaf `n`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Leaves(pub u16);
 
 impl Leaves {
-    /// All of them.
+    /// All leaves.
     pub const ALL: Leaves = Leaves(u16::MAX);
 
     /// Whether the key's leaf is among them.
@@ -64,7 +64,7 @@ impl Leaves {
         self.0 & (1 << leaf_of(key)) != 0
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     pub fn is_empty(self) -> bool {
         self.0 == 0
     }
@@ -113,14 +113,14 @@ impl Tree {
         }
     }
 
-    /// Adds another tree: of other keys, or of changes that this one lacks.
+    /// Adds another tree leaf by leaf. That tree covers other keys, or changes that this one lacks.
     pub fn add(&mut self, other: &Tree) {
         for (leaf, more) in self.leaves.iter_mut().zip(&other.leaves) {
             *leaf = leaf.plus(*more);
         }
     }
 
-    /// The sum of all leaves. Two trees of one class and key have equal roots exactly when their contents are equal.
+    /// The sum of all leaves. Two trees with the same class and secret have equal roots exactly when their contents are equal.
     pub fn root(&self) -> Sum {
         self.leaves.iter().copied().sum()
     }
@@ -133,13 +133,13 @@ impl Tree {
     }
 }
 
-/// The digest of a key's live versions, as the store computes it. A key without a live version has none and adds nothing, so that owners
-/// which reclaim a tombstone at different moments do not differ.
+/// The digest of a key's live versions, as the store computes it. A key without a live version has no digest and adds no term, so replicas
+/// do not differ when tombstone GC reaches them at different times.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Digest(NonZeroU128);
 
 impl Digest {
-    /// The digest of this number; `None` for zero, which stands for "nothing live".
+    /// Wraps a digest; `None` for zero, which means that no version is live.
     pub fn new(digest: u128) -> Option<Digest> {
         NonZeroU128::new(digest).map(Digest)
     }
@@ -182,7 +182,7 @@ impl LeafKey {
         u128::from_be_bytes(*first)
     }
 
-    /// What a key with this content adds to its leaf. Every write computes two, so the bytes are hashed in one call from the stack.
+    /// The term that a key with this digest adds to its leaf. A tree update computes up to two, so the input is hashed in one call.
     pub fn term(&self, key: KeyHash, digest: Digest, class: ClassId) -> Term {
         let mut bytes = [0u8; TERM_BYTES];
         bytes[0] = Kind::Term as u8;
@@ -200,14 +200,14 @@ impl fmt::Debug for LeafKey {
     }
 }
 
-/// Separates hashes of different things. The numbers are part of the format.
+/// Domain separation for the keyed hash. The numbers are part of the format.
 #[derive(Clone, Copy)]
 enum Kind {
     Term = 1,
     Name = 3,
 }
 
-/// What one key adds.
+/// One key's contribution to its leaf.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Term(pub u128);
 

@@ -29,7 +29,7 @@ pub enum WalkStep {
     Ask(Question),
     /// Merge these, durably; then [`Walk::taken`].
     Take(Vec<(RecordKey, EncodedSet)>),
-    /// Everything that the other owner holds is here.
+    /// All of the peer's records have been merged locally.
     End,
 }
 
@@ -46,7 +46,7 @@ pub struct Walk {
     through: Option<Named>,
 }
 
-/// Distinguishes a record from others of its key.
+/// A fingerprint of a record: the first 8 bytes of its digest.
 fn tag(set: &EncodedSet) -> u64 {
     (u128::from_be_bytes(set.digest().0) >> 64) as u64
 }
@@ -65,7 +65,7 @@ pub fn lacking(
 }
 
 impl Walk {
-    /// A walk through the partitions that both own. `scope` is that of exchanges.
+    /// A walk over the partitions that both replicas own. `scope` has the same meaning as in an exchange.
     pub fn new(scope: u64, places: Arc<[(ClassId, PartitionId)]>) -> Walk {
         Walk { scope, places, done: 0, after: None, through: None }
     }
@@ -80,7 +80,7 @@ impl Walk {
         self.done
     }
 
-    /// Partitions in all.
+    /// The total number of partitions.
     pub fn total(&self) -> usize {
         self.places.len()
     }
@@ -103,8 +103,7 @@ impl Walk {
         }
     }
 
-    /// The local store's records after the requested key, up to `through` or to the partition's end. `sync_first` is passed on in the
-    /// question.
+    /// Handles a page of local records, which ends at `through` or at the partition's end. `sync_first` is passed on in the question.
     pub fn on_own(
         &mut self,
         records: &[(RecordKey, EncodedSet)],
@@ -130,7 +129,7 @@ impl Walk {
         })
     }
 
-    /// The records that only the other owner holds, up to `through` or to the end of what was asked for.
+    /// Handles the peer's records that are missing or different locally. They extend to `through`, or to the end of the requested range.
     pub fn on_records(
         &mut self,
         records: Vec<(RecordKey, EncodedSet)>,

@@ -16,7 +16,7 @@ pub const MAX_FACTS: usize = 16_384;
 /// connection.
 pub const BODIES_BATCH_BYTES: usize = 256 << 10;
 
-/// Largest fact that its writer sends to every peer unasked: a bucket's settings or a member, not a layout.
+/// The largest fact that its writer pushes to every peer: enough for a bucket's settings or a member, but not for a layout.
 pub const PUSHED_FACT_BYTES: usize = 4 << 10;
 
 /// Highest Lamport number accepted from other nodes. A number near 2^64, as from a flipped bit, would leave no room for later writes. At a

@@ -53,7 +53,7 @@ pub struct MembershipOptions {
     pub address: SocketAddr,
     /// The incarnation number of this process. It must exceed that of the previous process.
     pub renewal: u64,
-    /// The other expected nodes. Each is asked until it is known to be alive.
+    /// The other expected nodes. This node announces itself to each until that node is known to be alive.
     pub seeds: Vec<Seed>,
 }
 
@@ -82,7 +82,7 @@ pub enum MembershipOutput {
     Renewed(u64),
 }
 
-/// A datagram that was refused. Nothing changed.
+/// Why a datagram was rejected. Nothing changed, except as noted for `Refused`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
     /// It came over one peer's connection and names another one as its source.
@@ -94,7 +94,7 @@ pub enum DatagramError {
     /// Its header does not decode.
     #[error("the datagram does not decode: {0}")]
     Malformed(#[from] DecodeError),
-    /// Its content is too large or does not decode. Members in front of the damage were merged.
+    /// Its content is too large or does not decode. Member updates before the malformed part were merged.
     #[error("the datagram was refused: it is too large or malformed")]
     Refused,
 }
@@ -123,7 +123,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// Begins alone. The first call of [`Membership::tick`] announces this node to its seeds.
+    /// Starts with no known peers. The first call of [`Membership::tick`] announces this node to its seeds.
     ///
     /// `seed` initialises both random generators: which peers to probe, and which seeds to ask.
     pub fn new(options: MembershipOptions, seed: u64) -> Membership {
@@ -183,7 +183,7 @@ impl Membership {
         self.foca.identity().renewal
     }
 
-    /// How often foca found its timing violated, as by a long pause. It recovers by itself.
+    /// How often foca returned an error, for example after a long pause. It recovers by itself.
     pub fn irregularities(&self) -> u64 {
         self.irregularities
     }
@@ -193,7 +193,7 @@ impl Membership {
         self.health.score()
     }
 
-    /// Peers that did not answer and may still refute.
+    /// The number of suspected peers, which may still refute the suspicion.
     pub fn suspects(&self) -> usize {
         self.foca.iter_members().filter(|member| member.state() == foca::State::Suspect).count()
     }
@@ -294,9 +294,9 @@ impl Membership {
         (!self.left).then_some(timer.min(self.next_announce_ns))
     }
 
-    /// Spreads the announcement of a fact, if it is newer than all before.
+    /// Gossips the announcement of a fact, unless the same or a newer version was already announced.
     pub fn announce_fact(&mut self, summary: &FactSummary) {
-        // It fails for an item larger than a datagram or undecodable, and a summary is neither.
+        // This fails only for an undecodable item or one larger than a datagram, and a summary is neither.
         let added = self.foca.add_broadcast(&encode(summary));
         debug_assert!(added.is_ok(), "a summary is a valid announcement");
     }
@@ -320,7 +320,7 @@ impl Membership {
         self.outputs.pop_front()
     }
 
-    /// Asks a few of the seeds that are not known to be alive; any seeds while foca is not probing.
+    /// Announces this node to a few seeds that are not known to be alive. While foca is not probing, all seeds are candidates.
     fn announce(&mut self) {
         self.next_announce_ns = self.now_ns + limits::ANNOUNCE_EVERY_MS * MILLISECOND_NS;
         let missing = |seed: &&Seed| !self.connected || !self.alive.contains_key(&seed.node);
@@ -435,7 +435,7 @@ fn local_network(members: usize) -> foca::Config {
     let suspect_to_down_after = PROBE_PERIOD * u32::from(2 + digits);
     foca::Config {
         probe_period: PROBE_PERIOD,
-        // Far beyond a round trip in a local network, and short enough to leave the indirect probe two thirds.
+        // Far longer than a LAN round trip, yet it leaves two thirds of the probe period for indirect probes.
         probe_rtt: Duration::from_millis(300),
         num_indirect_probes: nonzero(indirect_probes(members)),
         max_transmissions: transmissions(suspect_to_down_after),
@@ -497,8 +497,8 @@ struct Health {
 }
 
 impl Health {
-    /// Notes that the oldest timer was due at `due_ns` and runs at `now_ns`. After a long delay it returns until when no suspect may be
-    /// declared down, because their refutations may be unread.
+    /// Updates the score, given that the oldest timer was due at `due_ns` and runs at `now_ns`. After a long delay, returns a time before
+    /// which no suspect may be declared down, because its refutation may still be unread.
     fn ticked(&mut self, due_ns: u64, now_ns: u64) -> Option<u64> {
         let late_ns = now_ns.saturating_sub(due_ns);
         if late_ns >= LATE_NS {

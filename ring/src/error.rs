@@ -71,7 +71,7 @@ pub enum LayoutError {
         /// The first partition that is wrong.
         partition: u32,
     },
-    /// A received body is of a form that this release does not know.
+    /// A received body has a format version that this release does not know.
     #[error("unknown layout format {0}")]
     UnknownFormat(u8),
     /// A received body is not the layout that was asked for.

@@ -106,7 +106,7 @@ impl PartitionCount {
 
     /// All partitions in ascending order, which is hash order.
     pub fn partitions(self) -> impl ExactSizeIterator<Item = PartitionId> + Clone {
-        // A range over u32 is not `ExactSizeIterator`; the count fits usize on every platform we run on.
+        // The count fits `usize` on every supported platform.
         (0..self.0 as usize).map(|number| PartitionId(number as u32))
     }
 }

@@ -95,7 +95,7 @@ impl Table {
     }
 }
 
-/// Owners, and owners plus fallbacks, of a row: n of each, as far as there are members.
+/// The number of owners and the total width of a row: n and 2n, each capped at the number of members.
 fn row_shape(class: ReplicationClass, members: usize) -> (usize, usize) {
     let n = usize::from(class.n());
     (n.min(members), (2 * n).min(members))
@@ -118,7 +118,7 @@ impl Layout {
     /// The same layout with a table for one more class, under another `(lineage, version)`. No owner of the other classes changes.
     ///
     /// # Errors
-    /// [`LayoutError::DuplicateClass`] when it has a class of that id, [`LayoutError::TooManyClasses`].
+    /// [`LayoutError::DuplicateClass`] if the class id exists, or [`LayoutError::TooManyClasses`] if the limit is reached.
     pub fn with_class(
         &self,
         class: ReplicationClass,
@@ -255,8 +255,7 @@ pub struct ReplicationClass {
 }
 
 impl ReplicationClass {
-    /// A class with `n` owners for each partition. A cluster with fewer than `n` members has that many owners
-    /// instead.
+    /// A class with `n` owners per partition. In a cluster with fewer than `n` members, every member is an owner.
     ///
     /// # Errors
     /// [`ValueError::Replicas`] when `n` is not from 1 to [`limits::MAX_REPLICAS`].

@@ -165,7 +165,7 @@ impl File for DiskFile {
 
     #[cfg(target_os = "linux")]
     fn read_no_further(&self) {
-        // Only advice.
+        // This is only a hint to the kernel, so a failure is ignored.
         let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Random);
     }
 

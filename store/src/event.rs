@@ -18,7 +18,7 @@ pub enum StoreEvent {
     Applied {
         /// The request's token.
         token: Token,
-        /// What the key holds now.
+        /// The key's version set after the write.
         set: EncodedSet,
         /// The version that an update minted; `None` for a merge, and for an update that was applied before.
         minted: Option<MintedDot>,
@@ -41,7 +41,7 @@ pub enum StoreEvent {
         /// The result may lack writes: the shard is being rebuilt, the record is in doubt, or this node also holds a hint for the key.
         refilling: bool,
     },
-    /// The answer to [`crate::StoreRequest::Digest`]: as [`StoreEvent::Read`], with the digest for the set.
+    /// The answer to [`crate::StoreRequest::Digest`]: like [`StoreEvent::Read`], but with a digest instead of the set.
     Digest {
         /// The request's token.
         token: Token,
@@ -56,7 +56,7 @@ pub enum StoreEvent {
     Inspected {
         /// The request's token.
         token: Token,
-        /// What is known. Boxed, because it is rare and large.
+        /// The key's storage state. Boxed, because it is rare and large.
         inspection: Box<Inspection>,
         /// The shard is being rebuilt, so an absent key does not count towards a quorum.
         refilling: bool,
@@ -136,7 +136,7 @@ pub enum StoreEvent {
         /// The page.
         result: Result<TombstonePage, ReadError>,
     },
-    /// A tombstone, or entries of a clock, are being removed; `Durable` follows.
+    /// A tombstone or vector clock entries are being removed. `Durable` follows, or `Refused` if there is no room for a removal marker.
     Reclaiming {
         /// The request's token.
         token: Token,
@@ -159,14 +159,14 @@ pub enum StoreEvent {
         /// Why.
         reason: StoreRefusal,
     },
-    /// A best-effort hint was dropped for its age, or because its bytes are damaged.
+    /// A best-effort hint was dropped because it expired or is corrupt.
     HintDropped {
         /// Its key.
         key: RecordKey,
     },
     /// An unreadable hint was read and is listed again.
     HintReadable {
-        /// The owners that it is for.
+        /// The hint's target owners.
         targets: Vec<NodeId>,
     },
     /// An append or a sync failed. The node must stop: no event follows, and requests are ignored.
@@ -182,7 +182,7 @@ pub enum StoreEvent {
         hints: Vec<(RecordKey, Vec<NodeId>)>,
         /// Whether more keys follow.
         more: bool,
-        /// Records of either space that are about to be written, and that no list shows yet.
+        /// Owned or hinted keys with a queued write, which no listing shows yet.
         awaited: Vec<RecordKey>,
     },
     /// Damage was found, and handled as the notice says.
@@ -255,7 +255,7 @@ pub enum StoreRefusal {
         /// When to try again.
         retry_after_ms: u32,
     },
-    /// The disk is full. Deletes and merges may still be taken.
+    /// The disk is full. Deletes and merges may still be accepted.
     #[error("the disk is full")]
     DiskFull,
     /// The index is at its memory limit, and a client's write would add a key.
@@ -267,7 +267,7 @@ pub enum StoreRefusal {
     /// A delete that replaces nothing.
     #[error("there is nothing to delete")]
     NothingToDelete,
-    /// The upload to end is not open in this record.
+    /// The upload to complete or abort is not open in this record.
     #[error("there is no such upload")]
     NoSuchUpload,
     /// The record's clock is too long for another upload.
@@ -308,7 +308,7 @@ pub enum PoisonReason {
 }
 
 impl PoisonReason {
-    /// Whether the disk was full. That stops only a closing store; an open store waits for space.
+    /// Whether the disk was full. Commits, index updates and checkpoints wait for space, unless the store is closing.
     pub fn is_no_space(&self) -> bool {
         match self {
             PoisonReason::Index(error) => *error == IndexError::NoSpace,

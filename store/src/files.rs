@@ -58,7 +58,7 @@ pub enum FileOperation {
     FreeBytes,
 }
 
-/// A failed file operation. A failed write or sync leaves the file in an unknown state: the store that made it stops.
+/// A failed file operation. A failed write or sync leaves the file in an unknown state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{operation:?} failed: {kind}")]
 pub struct FileError {
@@ -74,7 +74,7 @@ impl FileError {
         FileError { operation, kind }
     }
 
-    /// The error that the operating system's `error` stands for.
+    /// Converts an error of the operating system.
     pub fn from_io(operation: FileOperation, error: &io::Error) -> FileError {
         let kind = match error.kind() {
             io::ErrorKind::NotFound => FileErrorKind::NotFound,
@@ -222,7 +222,7 @@ pub trait File: Send + Sync + 'static {
     fn truncate(&self, len: u64) -> Result<(), FileError>;
 }
 
-/// How many zeros one preallocating write carries: large enough to stream, small enough not to matter in memory.
+/// The buffer of one preallocating write: large enough for sequential speed, yet negligible in memory.
 static ZEROS: [u8; 128 * 1024] = [0; 128 * 1024];
 
 /// Bytes of zeros per sync. This bounds the delay of a concurrent commit.

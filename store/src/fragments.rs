@@ -89,7 +89,7 @@ const UNSEALED: &str = ".unsealed";
 wire_struct! {
     /// A fragment's identity and the erasure coding of its part.
     pub struct FragmentHead {
-        /// The record of the value, as its owners hold it.
+        /// The key of the value's record on its owners.
         pub key: RecordKey,
         /// The upload that the part belongs to.
         pub upload: Actor,
@@ -129,8 +129,7 @@ wire_struct! {
 /// A job for a [`FragmentWorker`].
 #[derive(Clone, Debug)]
 pub enum FragmentJob {
-    /// Write the fragment of one piece, which need not be durable yet. Pieces come in any order; one that was written before changes
-    /// nothing.
+    /// Write the fragment of one piece, without guaranteeing durability. Pieces may come in any order, and duplicates are ignored.
     Write {
         /// The fragment's identity and coding, equal for all pieces.
         head: Arc<FragmentHead>,
@@ -143,7 +142,7 @@ pub enum FragmentJob {
         /// The fragment of the piece.
         bytes: Bytes,
     },
-    /// Make a fragment durable whose pieces are all written. Repeating it is harmless.
+    /// Make a fragment durable once all its pieces are written. This is idempotent.
     Seal {
         /// The fragment.
         name: FragmentName,
@@ -161,7 +160,7 @@ pub enum FragmentJob {
         /// The range must end at a cell boundary or at the end of the piece's fragment.
         length: u32,
     },
-    /// Read all that another worker needs to write the fragment of one piece.
+    /// Read the fragment of one piece, with the metadata that another worker needs to write it.
     Export {
         /// The fragment.
         name: FragmentName,
@@ -180,13 +179,13 @@ pub enum FragmentJob {
         /// The other upload.
         upload: Actor,
     },
-    /// Remove fragments, sealed or not. Those that are not there count as removed. A power cut may bring a sealed one back, and a piece
-    /// that is written later begins a new one.
+    /// Remove fragments, sealed or not; missing ones count as removed. A power cut may bring a sealed fragment back. A later write under
+    /// the same name starts a new fragment.
     Remove {
         /// The fragments.
         names: Vec<FragmentName>,
     },
-    /// Check all of one sealed fragment.
+    /// Verify all checksums of one sealed fragment.
     Scrub {
         /// The fragment.
         name: FragmentName,
@@ -217,7 +216,7 @@ pub enum FragmentDone {
     },
     /// The metadata of each fragment.
     Described(Vec<(FragmentName, Result<SealedFragment, FragmentError>)>),
-    /// The fragments under their new names, durably.
+    /// The fragments' new names, which are durable.
     Shared(Vec<FragmentName>),
     /// The fragments are gone.
     Removed,
@@ -240,7 +239,7 @@ pub enum FragmentError {
     /// There is no such fragment. It was never written, was removed, or was lost when something else failed: write it again.
     #[error("no such fragment")]
     Missing,
-    /// Pieces have not been written. Those that were are kept: write the others and seal again.
+    /// Some pieces are missing. The written ones are kept: write the rest and seal again.
     #[error("pieces of the fragment are missing")]
     Incomplete,
     /// The file is corrupt, and no bytes were returned. Remove it and reconstruct it from other nodes' fragments.
@@ -322,7 +321,7 @@ pub fn probe_fragments<F: Files>(files: &F, options: FragmentOptions) -> Result<
     written.and(worker::remove(files, PROBE).map_err(FragmentError::from))
 }
 
-/// The sealed fragments in a directory, in the order of their names. Removes the others. Call it before any worker begins.
+/// Lists a directory's sealed fragments in name order, and removes unsealed ones. Call it before starting any worker.
 ///
 /// # Errors
 /// The I/O error. Nothing that was sealed is lost, and it can be called again.

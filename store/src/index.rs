@@ -28,11 +28,11 @@ pub struct IndexEntry {
     pub state: EntryState,
     /// Live values; 0 for a tombstone or a marker.
     pub values: u16,
-    /// Bytes of all live values together, wherever they are; saturating.
+    /// Total size of the live values, including those stored as fragments; saturating.
     pub value_bytes: u64,
     /// Whether an upload of the key is open.
     pub has_uploads: bool,
-    /// When the last of the live values expires, in milliseconds since 1970; `None` if one never does, or there is none, or an upload is
+    /// When the last live value expires, in milliseconds since 1970. `None` if a value never expires, no value is live, or an upload is
     /// open.
     pub expires_at_ms: Option<u64>,
     /// Digest of the live versions: equal for replicas that would answer a read alike.
@@ -48,7 +48,7 @@ pub enum EntryState {
     Record,
     /// A removal marker: the key is gone. Segments up to `covers_through` may hold older records of it, which must not come back.
     Removed {
-        /// The highest segment that may hold what the marker covers.
+        /// The highest segment that may hold an older record of the key.
         covers_through: SegmentId,
     },
 }
@@ -81,7 +81,7 @@ impl IndexEntry {
         reach(self) > reach(other)
     }
 
-    /// Whether nothing of a record is live, as in a tombstone.
+    /// Whether the entry has neither live values nor open uploads, like a tombstone.
     pub fn holds_nothing(&self) -> bool {
         self.values == 0 && !self.has_uploads
     }
@@ -229,7 +229,7 @@ pub trait IndexOpener: Send + 'static {
     /// Opens the index, making an empty one when there is none.
     ///
     /// # Errors
-    /// Whatever is wrong with it. The caller then destroys it and opens again.
+    /// Any index error. The caller then destroys the index and opens it again.
     fn open(&mut self) -> Result<Self::Index, IndexError>;
 
     /// Bytes of the index on disk before it is opened, comparable with [`Index::size_on_disk`] at the last flush; `None` if
@@ -331,7 +331,7 @@ fn totals<'a>(versions: impl Iterator<Item = &'a Version>) -> (u16, u64) {
     })
 }
 
-/// When the last of the live versions expires; `None` if one never does, as an open upload, or there is none.
+/// When the last live version expires. `None` if there is no version, or if one never expires, such as an open upload.
 pub(crate) fn expiry(set: &VersionSet) -> Option<u64> {
     let expiries = set.versions().iter().map(|(_, version)| version.expires_at_ms);
     // A single version that never expires makes it `None`.

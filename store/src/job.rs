@@ -42,7 +42,7 @@ pub struct CommitJob {
     pub(crate) bytes: usize,
     /// A vector for the result, reused.
     pub(crate) locations: Vec<Location>,
-    /// The active segments were sealed before they were full.
+    /// Start new segments for this batch, because the active ones were sealed early.
     pub(crate) begins_segments: bool,
 }
 
@@ -85,7 +85,7 @@ pub(crate) enum Reading {
         range: RecordsRange,
         overlay: Vec<ContentsOverlay>,
     },
-    /// Values that had expired by then count as tombstones.
+    /// Values that expired by `expired_by_ms` count as tombstones.
     Tombstones {
         token: Token,
         range: TombstoneRange,
@@ -102,7 +102,7 @@ pub(crate) enum Reading {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Need {
     Record,
-    /// The digest of its set will do.
+    /// Only the digest of the record's version set.
     Digest,
 }
 
@@ -142,7 +142,7 @@ pub(crate) struct Scrubbed {
     pub(crate) next: ScrubNext,
     /// Bytes that are not a valid frame.
     pub(crate) damaged: u32,
-    /// Entries of the log that are missing from the index, which has nothing newer of their keys.
+    /// Log entries for which the index has neither that version nor a newer one.
     pub(crate) missing: Vec<Missing>,
     /// Entries that the index references and that cannot be read.
     pub(crate) unreadable: Vec<(RecordKey, Location)>,
@@ -169,7 +169,7 @@ pub(crate) struct Missing {
     pub(crate) key: RecordKey,
     pub(crate) sequence: u64,
     pub(crate) segment: SegmentId,
-    /// Of a removal marker.
+    /// For a removal marker: the highest segment that it covers.
     pub(crate) covers_through: Option<SegmentId>,
 }
 
@@ -200,7 +200,7 @@ pub(crate) struct Overlay {
     pub(crate) values: Option<(u16, u64)>,
     /// The key's open uploads.
     pub(crate) uploads: Vec<Upload>,
-    /// The record, if its digest is wanted. To hash it is the reader's work.
+    /// The record, if the scan wants digests. The reader computes the hash.
     pub(crate) undigested: Option<Arc<Record>>,
 }
 
@@ -213,7 +213,7 @@ pub(crate) enum Loaded {
         entry: IndexEntry,
         logged: Box<Logged>,
     },
-    /// A record that was not read.
+    /// The record's digest from the index. The record itself was not read.
     Digest(SetDigest),
     /// A removal marker, whose frame is not read.
     Removed {
@@ -244,7 +244,7 @@ pub(crate) enum Indexing {
         batch: u64,
         manifest: Box<Manifest>,
         trees: Box<SavedTrees>,
-        /// The places, in any order, that the manifest lists because the index does not reference them.
+        /// The locations of unindexed entries, unsorted, for the manifest to list.
         waiting: Vec<Location>,
     },
     /// Compute the Merkle trees of partitions, excluding the sorted keys in `waiting`.
@@ -312,7 +312,7 @@ pub(crate) struct CountedTree {
     pub(crate) tree: Tree,
 }
 
-/// The result of feeding the index.
+/// The result of an index update.
 #[derive(Debug)]
 pub(crate) struct Indexed {
     pub(crate) sum: EntrySum,
@@ -383,7 +383,7 @@ pub(crate) enum Finished {
         token: Token,
         result: Result<RecordsPage, ReadError>,
     },
-    /// With the earliest expiry of other values.
+    /// The result includes the earliest expiry among the values that are not listed.
     Tombstones {
         token: Token,
         range: TombstoneRange,
@@ -426,12 +426,12 @@ pub(crate) struct HintedKey {
     pub(crate) bytes: usize,
 }
 
-/// Progress in visiting the whole index.
+/// Progress of verifying the index's checksum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Verified {
     /// Entries visited by this job.
     pub(crate) entries: usize,
-    /// At the end: whether the entries add up.
+    /// Set by the last step: whether the entries match the sentinel.
     pub(crate) adds_up: Option<bool>,
 }
 
@@ -444,7 +444,7 @@ pub(crate) struct Reindexed {
     pub(crate) damaged: u32,
 }
 
-/// The sum of the index after a rebuild.
+/// The index's checksum and totals after a rebuild.
 #[derive(Clone, Debug)]
 pub(crate) struct Recounted {
     pub(crate) sum: EntrySum,

@@ -62,7 +62,7 @@ pub const TABLE_PINNED_MULTIPLE: usize = 2;
 /// A full table admits one in this many records that were used only once. Making room for a record costs as much as loading it.
 pub const NEWCOMERS_FOR_A_KEPT_ONE: usize = 8;
 
-/// Operations that wait for a record to be read from the disk.
+/// Maximum operations that wait for a record to be read from disk.
 pub const QUEUED_OPERATIONS: usize = 16 * 1024;
 
 /// Maximum outstanding read jobs: one running and one queued for each of two threads.
@@ -71,7 +71,7 @@ pub const READ_JOBS: usize = 4;
 /// Maximum read jobs that list keys. A listing takes milliseconds and should not delay cache misses.
 pub const LIST_JOBS: usize = 2;
 
-/// Keys of one read job. Enough to hide the hop between threads, few enough that a slow read delays few others.
+/// Maximum keys per read job: enough to amortise the hand-off between threads, few enough that a slow read delays few others.
 pub const LOADS_PER_JOB: usize = 64;
 
 /// Maximum entries of one index job. A checkpoint or a close waits for at most one job.
@@ -105,8 +105,8 @@ pub const CHECKPOINT_MS: u64 = 30_000;
 /// How long to wait for space before trying again, in milliseconds.
 pub const SPACE_RETRY_MS: u64 = 1_000;
 
-/// Spare segments that are reserved when the disk is full: one for compaction to move records into, and one for peers and deletes
-/// until that has freed something.
+/// Spare segments reserved for a full disk: one for compaction to move records into, and one for peer writes and deletes until compaction
+/// has freed space.
 pub const RESERVE_SEGMENTS: usize = 2;
 
 /// Segment files that are kept beyond the reserve: about as many as one checkpoint frees.
@@ -164,7 +164,7 @@ pub const UNREADABLE_REST_MS: u64 = 1_000;
 /// Maximum backoff for an unreadable hint, in milliseconds.
 pub const UNREADABLE_REST_LONGEST_MS: u64 = 60_000;
 
-/// Records that are digested in one job for a Merkle tree: a quarter of a millisecond of small ones.
+/// Records digested in one job for a Merkle tree. Small records take a quarter of a millisecond in total.
 pub const DIGESTS_AT_ONCE: usize = 256;
 
 /// Maximum record bytes in one digest job: about a millisecond on a reader thread.
@@ -229,10 +229,10 @@ pub const SCRUB_ENTRY_BYTES: u64 = 16;
 /// Maximum records that are corrupt or in doubt before the whole shard is rebuilt from the other replicas.
 pub const DOUBTED_RECORDS: usize = 4_096;
 
-/// Records of one page for an owner that lost its log.
+/// Maximum records in one page of a rebuild or of streaming.
 pub const RECORDS_KEYS: usize = 1_024;
 
-/// Bytes of such a page, which may hold one record more.
+/// The byte limit of a page of records. The page's last record may exceed it.
 pub const RECORDS_BYTES: usize = 512 * 1024;
 
 /// The retry delay suggested for a refused request, in milliseconds: about the time in which a full queue drains.
@@ -274,7 +274,7 @@ pub const FRAGMENT_PIECES: u32 = 128;
 /// Maximum cells in one piece's fragment: 8 MiB at 64 KiB per cell. Their checksums fit into one block.
 pub const FRAGMENT_CELLS: usize = 128;
 
-/// Unsealed fragments that one worker keeps open: more than it usually writes at a time, few beside [`OPEN_SEGMENTS`].
+/// Unsealed fragments that one worker keeps open: more than it usually writes at a time, but few compared with [`OPEN_SEGMENTS`].
 pub const OPEN_FRAGMENTS: usize = 64;
 
 /// Maximum unsynced bytes of a fragment. With more, sealing delays the log's syncs. With fewer, the frequent fragment syncs delay them.

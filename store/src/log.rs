@@ -197,7 +197,7 @@ pub(crate) struct Handle<F: Files> {
     is_used: AtomicBool,
 }
 
-/// The open segments, and the clock's hand.
+/// The open segments, and the hand of the CLOCK algorithm.
 struct Open<F: Files> {
     handles: BTreeMap<SegmentId, Arc<Handle<F>>>,
     hand: SegmentId,
@@ -210,7 +210,7 @@ impl<F: Files> Default for Open<F> {
 }
 
 impl<F: Files> Open<F> {
-    /// Closes the first segment from the hand on that was not used since the hand last passed it.
+    /// Closes the next segment that was not used since the CLOCK hand last passed it.
     fn close_one(&mut self) {
         for _ in 0..=2 * self.handles.len() {
             let next = self.handles.range(self.hand..).next().or(self.handles.iter().next());
@@ -481,7 +481,7 @@ impl BatchHeader {
 /// One entry of a batch.
 #[derive(Clone, Debug)]
 pub(crate) struct LogEntry {
-    /// Unique in the shard; the highest of a key is its newest. Compaction keeps it.
+    /// Unique in the shard. A key's newest entry has the highest sequence. Compaction preserves it.
     pub(crate) sequence: u64,
     pub(crate) body: EntryBody,
 }
@@ -521,7 +521,7 @@ pub(crate) enum Copies {
 }
 
 impl LogEntry {
-    /// The kind of segment that the index refers to.
+    /// The kind of segment that holds the copy that the index references.
     pub(crate) fn home(&self) -> SegmentKind {
         match &self.body {
             EntryBody::Record(record) if is_bulk(record) => SegmentKind::Bulk,

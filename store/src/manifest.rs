@@ -144,20 +144,20 @@ wire_struct! {
         pub(crate) segments: Vec<SegmentRecord>,
         /// When the last scrub ended, in milliseconds since 1970; 0 for never.
         pub(crate) scrubbed_at_ms: u64 = 0,
-        /// Entries of the index at the checkpoint, and the sum of their hashes. Both are 0 in old manifests.
+        /// The index's entry count and hash sum at the checkpoint. Both are 0 in old manifests.
         pub(crate) index_entries: u64 = 0,
         pub(crate) index_hash: u64 = 0,
-        /// Approximate bytes of the index on disk then. It may have grown since; if it is smaller, a part of it is gone.
+        /// Approximate size of the index on disk at the checkpoint. If it is smaller at startup, part of it may be lost.
         pub(crate) index_bytes: u64 = 0,
-        /// The index's [`Sentinel::batch`](crate::index::Sentinel::batch) then. An index with a lower one is outdated.
+        /// The index's [`Sentinel::batch`](crate::index::Sentinel::batch) at the checkpoint. An index with a lower one is outdated.
         pub(crate) index_batch: u64 = 0,
-        /// An estimate of the removal markers in the index. Where it is missing, any entry may be one.
+        /// The estimated number of removal markers in the index. If absent, all entries are assumed to be markers.
         pub(crate) markers: Option<u64> = None,
     }
 }
 
 wire_struct! {
-    /// What the manifest says of a segment.
+    /// A segment's entry in the manifest.
     pub(crate) struct SegmentRecord {
         pub(crate) id: SegmentId,
         /// Main or bulk.
@@ -197,7 +197,7 @@ impl Manifest {
         Ok(saved.into_iter().max_by_key(|manifest| manifest.version))
     }
 
-    /// Lists the frames at these places.
+    /// Records these locations of unindexed frames in their segments' `listed` fields.
     pub(crate) fn list(&mut self, mut places: Vec<Location>) {
         places.sort_unstable();
         let mut segments = self.segments.iter_mut();
@@ -228,7 +228,7 @@ impl SegmentRecord {
     }
 }
 
-/// A store's random name.
+/// A store's random id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StoreId(pub(crate) u128);
 
@@ -274,7 +274,7 @@ wire_struct! {
         pub(crate) key: u64,
         /// The batch of the checkpoint.
         pub(crate) batch: u64,
-        /// Partitions that are not listed hold no live key; otherwise they are unknown.
+        /// Whether unlisted partitions have no live keys. If false, their trees are unknown.
         pub(crate) others_are_empty: bool,
         /// The known trees.
         pub(crate) trees: Vec<SavedTree>,
@@ -320,20 +320,19 @@ impl SavedTrees {
         SavedTrees::saved(files).flatten().filter(fits).max_by_key(|saved| saved.version)
     }
 
-    /// The highest version of any trees that are there; 0 for none.
+    /// The highest version in either slot; 0 if neither is valid.
     pub(crate) fn highest_version<F: Files>(files: &F) -> u64 {
         SavedTrees::saved(files).flatten().map(|saved| saved.version).max().unwrap_or(0)
     }
 }
 
 impl SavedTree {
-    /// The tree as it is saved.
     pub(crate) fn new(of: Partition, tree: &Tree) -> SavedTree {
         let leaves: Vec<u8> = tree.leaves().iter().flat_map(|sum| sum.0.to_be_bytes()).collect();
         SavedTree { of, leaves: leaves.into() }
     }
 
-    /// The tree again; `None` when there are not sixteen leaves.
+    /// Decodes the tree; `None` unless it has exactly sixteen leaves.
     pub(crate) fn tree(&self) -> Option<Tree> {
         let (leaves, rest) = self.leaves.as_chunks::<16>();
         let leaves: [[u8; 16]; LEAVES] = leaves.try_into().ok()?;
@@ -447,7 +446,7 @@ mod tests {
         bytes
     }
 
-    /// Everything but the head of the array and the fields that were appended.
+    /// An encoded manifest without its array header and its appended fields.
     const FIRST_FIELDS: [u8; 40] = [
         1, 196, 16, 0, 0, 0, 56, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 5, 10, 12, 99, 194, 195,
         145, 151, 4, 1, 3, 12, 205, 3, 132, 205, 16, 0, 77,

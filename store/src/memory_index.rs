@@ -40,7 +40,7 @@ impl IndexDamage {
     ];
 }
 
-/// Flushed images that are kept to come back stale.
+/// How many flushed images are kept for `IndexDamage::Stale`.
 const IMAGES_KEPT: usize = 3;
 
 #[derive(Clone, Default, Debug)]
@@ -65,7 +65,7 @@ struct Disk {
     full: bool,
     /// A write found no space. All writes fail until the index is opened again, as with sled.
     stuck: bool,
-    /// It was opened again.
+    /// The index was reopened after a full disk and lost its unflushed changes.
     behind: bool,
     /// Calls until one fails.
     fail_after: Option<u64>,
@@ -75,14 +75,14 @@ struct Disk {
 #[derive(Clone, Debug)]
 pub struct IndexMoment(Disk);
 
-/// Where a [`MemoryIndex`] lives. Cloning it shares it.
+/// The simulated disk of a [`MemoryIndex`]. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk {
     disk: Arc<Mutex<Disk>>,
 }
 
 impl MemoryDisk {
-    /// An empty one.
+    /// An empty disk.
     pub fn new() -> MemoryDisk {
         MemoryDisk::default()
     }
@@ -242,7 +242,6 @@ impl Disk {
     }
 }
 
-/// The opener of a [`MemoryIndex`].
 impl IndexOpener for MemoryDisk {
     type Index = MemoryIndex;
 

@@ -39,9 +39,9 @@ pub struct ShardOptions {
     pub pace_ns: u64,
     /// Records that the backlog may hold before requests are refused.
     pub unindexed_records: usize,
-    /// Records that are digested in one job to answer for a Merkle tree.
+    /// Maximum records that one job digests for a Merkle tree request.
     pub digests_at_once: usize,
-    /// Records that are digested at most for one answer about several partitions while there are writes.
+    /// Maximum records digested for one multi-partition Merkle tree request under write load.
     pub digests_for_an_answer: usize,
     /// The secret of the Merkle trees, the same on all owners.
     pub leaf_key: LeafKey,
@@ -123,13 +123,13 @@ pub enum OptionsError {
     Shard {
         /// The number given.
         shard: u16,
-        /// How many there are.
+        /// The number of shards.
         shards: u16,
     },
-    /// The segment size.
+    /// The segment size is out of range.
     #[error("segments of {0} bytes: must be from {min} to {max}", min = limits::SEGMENT_BYTES_MIN, max = limits::SEGMENT_BYTES_MAX)]
     SegmentBytes(u32),
-    /// A queue without any room.
+    /// A queue or batch size is zero.
     #[error("{0} must be at least 1")]
     Zero(&'static str),
     /// Too few segments for compaction to move anything.

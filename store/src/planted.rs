@@ -16,11 +16,11 @@ pub enum Planted {
     UnreadableUntold,
     /// Bug 12: the digest that goes into a Merkle tree is not canonical, so that equal records differ.
     TreeNotCanonical,
-    /// Bug 13: a start trusts saved trees although the log holds more.
+    /// Bug 13: recovery trusts the saved trees although the log has later writes.
     TreeMissesCrash,
     /// Bug 14: the tree is not updated by a delete.
     TreeKeepsDeleted,
-    /// A variant of bug 55: a start that lost records keeps the saved trees, and the next one trusts them.
+    /// A variant of bug 55: a recovery that lost records keeps the saved trees, and the next recovery trusts them.
     TreeHidesLoss,
     /// Bug 38: a damaged record reads as if there had never been one.
     DamageIsAbsence,
@@ -32,7 +32,7 @@ pub enum Planted {
     CompactionTrustsIndex,
     /// A variant of bug 49: a checkpoint leaves one key of the backlog out of its list.
     CheckpointForgetsOne,
-    /// A variant of bug 49: a start with an overfull backlog loses one of its records.
+    /// A variant of bug 49: recovery loses a record when the backlog overflows.
     OverflowLosesOne,
     /// Bug 50: a rebuild ignores removal markers, so that removed records come back.
     RebuildResurrects,
@@ -48,11 +48,11 @@ pub enum Planted {
     AbortCoversFinish,
     /// Bug 88: an upload is completed even if it is not open.
     FinishBlind,
-    /// Bug 89: a write that replaces the latest ends the open uploads, too.
+    /// Bug 89: a write with `Replaces::Latest` also ends the open uploads.
     PutsCoverUploads,
-    /// Bug 115: a digest is asked of the index although the table has a newer version.
+    /// Bug 115: a digest is read from the index although the table has a newer version.
     DigestStale,
-    /// Bug 116: a start that leaves a rebuild to the shard makes a checkpoint of the empty index.
+    /// Bug 116: recovery checkpoints the empty index when it defers the index rebuild to the running shard.
     EmptyIndexTrusted,
 }
 

@@ -10,8 +10,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// The stream of one purpose. Streams of different purposes do not disturb each other: taking one number more here
-    /// changes nothing there.
+    /// The stream for one purpose. Streams are independent: drawing from one does not affect another.
     pub(crate) fn new(seed: u64, purpose: &str) -> Stream {
         let mut state = mix(seed ^ 0x6b76_6f72_756d_2d73);
         for byte in purpose.bytes() {

@@ -43,9 +43,9 @@ pub struct Opened<F: Files, I: Index> {
     pub reader: Reader<F, I>,
     /// Updates the index.
     pub indexer: Indexer<F, I>,
-    /// Makes and frees space.
+    /// Preallocates, compacts and frees segments.
     pub compactor: Compactor<F, I>,
-    /// What was found.
+    /// What recovery found and did.
     pub report: RecoveryReport,
 }
 
@@ -79,15 +79,15 @@ pub enum OpenError {
         "the log cannot be read: neither its manifest nor any of its {segments} segments has a readable store id"
     )]
     Unreadable {
-        /// Files of segments.
+        /// The number of segment files.
         segments: usize,
     },
     /// The directory is of another shard, or the number of shards was changed.
     #[error("the directory holds shard {shard} of {shards}, which is not the configured shard")]
     OtherShard {
-        /// Its number.
+        /// The shard number in the manifest.
         shard: u16,
-        /// How many there are.
+        /// The number of shards in the manifest.
         shards: u16,
     },
 }
@@ -109,7 +109,7 @@ pub enum IndexFate {
     Kept,
     /// It was created with the store.
     Created,
-    /// It was deleted, and is rebuilt, or will be before the shard takes requests.
+    /// It was deleted. It has been rebuilt, or will be before the shard accepts requests.
     Rebuilt(IndexFault),
 }
 
@@ -158,7 +158,7 @@ pub struct RecoveryReport {
     pub damaged_batches: u64,
     /// Segments that should exist and do not.
     pub missing_segments: u64,
-    /// Whether absent keys do not count towards a quorum now.
+    /// Whether the shard must be rebuilt from the other replicas. Until then, absent keys do not count towards a quorum.
     pub refilling: bool,
 }
 
@@ -355,12 +355,12 @@ impl Start {
         self.created || self.manifest.clean && self.missing == 0 && !unlisted
     }
 
-    /// The segments that there are.
+    /// The segments in the directory.
     fn existing(&self) -> BTreeSet<SegmentId> {
         self.listing.segments().map(|(id, _)| id).collect()
     }
 
-    /// Their bytes, as far as the manifest knows them.
+    /// The total size of the segments according to the manifest.
     fn log_bytes(&self) -> u64 {
         self.manifest.segments.iter().map(|segment| u64::from(segment.end)).sum()
     }
@@ -416,7 +416,7 @@ fn empty_manifest(store_id: u128, options: &ShardOptions) -> Manifest {
     }
 }
 
-/// The log during a start.
+/// The log's state during recovery.
 struct Log<F: Files> {
     committer: Committer<F>,
     segments: Segments,
@@ -458,8 +458,8 @@ impl<F: Files> Log<F> {
         }
     }
 
-    /// Makes the index durable, then the manifest that relies on it, and truncates the segments. Returns the batch of the
-    /// checkpoint: the last one, or the one before the start if the backlog is not empty.
+    /// Makes the index durable, then the manifest that relies on it, and truncates the segments. Returns the checkpoint's batch: the last
+    /// batch if the backlog is empty, otherwise that of the previous checkpoint.
     fn save<I: Index>(
         &mut self,
         handles: &Handles<F>,

@@ -56,8 +56,8 @@ pub enum StoreRequest {
         /// Which record.
         key: RecordKey,
     },
-    /// Get the digest of a record: answered by `Digest`, or by `Refused`. The record is not read if the index knows it, so its damage may
-    /// go unnoticed.
+    /// Get the digest of a record: answered by `Digest`, or by `Refused`. The record is not read if the index has the digest, so corruption
+    /// may go unnoticed.
     Digest {
         /// Echoed in the event.
         token: Token,
@@ -105,7 +105,7 @@ pub enum StoreRequest {
     Records {
         /// Echoed in the event.
         token: Token,
-        /// Which.
+        /// Which records.
         range: RecordsRange,
     },
     /// End a rebuild: all records of the other replicas were merged since this run began. Absent keys count towards quorums again, unless
@@ -123,7 +123,7 @@ pub enum StoreRequest {
         /// Which keys.
         range: ContentsRange,
     },
-    /// Remove a record of a dropped partition without a tombstone: answered by `Durable` once the removal marker is, or by
+    /// Remove a record of a dropped partition without a tombstone: answered by `Durable` once the removal marker is synced, or by
     /// `Refused`.
     Remove {
         /// Echoed in the event.
@@ -138,8 +138,8 @@ pub enum StoreRequest {
         /// Which ones.
         range: TombstoneRange,
     },
-    /// Remove a tombstone or clock entries that no owner needs any more, if the record has not changed: answered by `Durable`, or
-    /// by `Refused`, as [`Changed`](crate::StoreRefusal::Changed) if it has.
+    /// Remove a tombstone or clock entries that no owner needs any more: answered by `Durable`, or by `Refused`. If the record has changed,
+    /// the reason is [`Changed`](crate::StoreRefusal::Changed).
     Reclaim {
         /// Echoed in the event.
         token: Token,
@@ -166,8 +166,8 @@ pub enum StoreRequest {
         /// Maximum keys to return.
         limit: usize,
     },
-    /// Remove a record that its owners have stored durably, if it has not changed: answered by `Durable`, or by `Refused`, as
-    /// [`Changed`](crate::StoreRefusal::Changed) if it has.
+    /// Remove a record that its owners have stored durably: answered by `Durable`, or by `Refused`. If the record has changed, the reason
+    /// is [`Changed`](crate::StoreRefusal::Changed).
     Release {
         /// Echoed in the event.
         token: Token,
@@ -176,7 +176,7 @@ pub enum StoreRequest {
         /// The digest of the set that the owners stored.
         digest: SetDigest,
     },
-    /// Wait for everything that was applied so far: answered by `Durable`, or by `Refused`.
+    /// Wait until all writes applied so far are synced: answered by `Durable`, or by `Refused`.
     Sync {
         /// Echoed in the event.
         token: Token,
@@ -234,7 +234,7 @@ impl StoreRequest {
 /// The part of a record that no owner needs any more.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Obsolete {
-    /// This tombstone.
+    /// The whole record, a tombstone with this digest.
     Tombstone(SetDigest),
     /// These entries of its clock.
     Entries(Vec<Dot>),
@@ -266,12 +266,12 @@ pub enum StoreWrite {
     },
     /// A version set from another node, sent by replication, repair, hinted handoff or anti-entropy.
     Merge {
-        /// What the other node holds.
+        /// The other node's version set.
         set: EncodedSet,
     },
     /// Corruption repair: the merged records of all other replicas. Afterwards the record is no longer in doubt.
     Heal {
-        /// The merge.
+        /// The merged version set.
         set: EncodedSet,
     },
 }
@@ -317,7 +317,7 @@ pub struct ScanRange {
     pub after: Option<Key>,
     /// Maximum keys to return, up to [`crate::limits::SCAN_KEYS`].
     pub limit: u32,
-    /// Which of them.
+    /// The filter on keys.
     pub wanted: Wanted,
     /// Only siblings that have not expired count. Their records are read, because the index knows only the last expiry.
     pub unexpired_only: bool,
@@ -365,7 +365,7 @@ pub struct ScannedKey {
     pub digest: Option<u128>,
 }
 
-/// Keys of a partition that are held as an owner, by hash.
+/// A hash range of a partition's owned keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ContentsRange {
     /// The replication class.
@@ -376,7 +376,7 @@ pub struct ContentsRange {
     pub leaves: Leaves,
     /// Only keys whose hash is at least this.
     pub from: KeyHash,
-    /// And at most this.
+    /// Only keys whose hash is at most this.
     pub through: KeyHash,
     /// Maximum keys to return, up to [`crate::limits::CONTENTS_KEYS`].
     pub limit: u32,
@@ -398,14 +398,14 @@ pub struct ContentsKey {
     pub hash: KeyHash,
     /// The record's key.
     pub key: RecordKey,
-    /// Tells its live versions apart from others; `None` when nothing is live.
+    /// A keyed fingerprint of the key's live versions; `None` if it has none.
     pub tag: Option<u64>,
 }
 
 /// A bucket and a key in it.
 pub type Named = (BucketName, Key);
 
-/// Records of a partition that are held as an owner, in index order.
+/// A range of a partition's owned records, in index order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordsRange {
     /// The replication class.
@@ -418,7 +418,7 @@ pub struct RecordsRange {
     pub through: Option<Named>,
 }
 
-/// A page of records: [`crate::limits::RECORDS_KEYS`] at most, and one more than fit into [`crate::limits::RECORDS_BYTES`].
+/// A page of at most [`crate::limits::RECORDS_KEYS`] records. It ends with the record that reaches [`crate::limits::RECORDS_BYTES`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecordsPage {
     /// In index order.
@@ -429,7 +429,7 @@ pub struct RecordsPage {
     pub damaged: Vec<RecordKey>,
 }
 
-/// Tombstones of a partition that are held as an owner, by hash.
+/// A hash range of a partition's owned tombstones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TombstoneRange {
     /// The replication class.

@@ -155,7 +155,7 @@ impl Shard {
                 hints.find([HintedKey { key: entry.key.clone(), bytes: record_bytes(record) }]);
             }
         }
-        // The table has newer versions.
+        // Skip hints that are in the table, whose versions are newer than the index's.
         hints.find(hinted.into_iter().filter(|found| table.find(&found.key).is_none()));
         let is_fed = unindexed.is_empty();
         let checks_sums = recovered.clean && options.scrub_every_ms > 0;
@@ -387,7 +387,7 @@ impl Shard {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Lets time pass: deadlines may have been reached.
+    /// Advances the time and runs the work that is due.
     pub fn tick(&mut self, now: Now) {
         self.now = now;
         self.advance();
@@ -403,7 +403,7 @@ impl Shard {
         }
     }
 
-    /// This run. Marks of other runs are not trusted. A new run begins when damage is found.
+    /// The current run. Marks of other runs are not trusted. A new run begins when unknown records may have been lost.
     pub fn run(&self) -> Run {
         self.run
     }
@@ -559,8 +559,7 @@ pub struct ShardStats {
     pub trees_unknown: usize,
     /// Partitions whose Merkle trees were recomputed.
     pub trees_counted: u64,
-    /// Records whose digests were computed to answer for a Merkle tree. All other digests are computed by the indexer, once for several
-    /// writes.
+    /// Records digested for Merkle tree requests. The indexer computes all other digests, often once for several writes.
     pub trees_digested: u64,
     /// The disk has no room for another spare.
     pub disk_full: bool,
@@ -584,7 +583,7 @@ pub struct ShardStats {
     pub hints: HintStats,
     /// The index is being rebuilt, or about to be.
     pub rebuilding: bool,
-    /// Progress of the rebuild.
+    /// Progress of the index rebuild.
     pub rebuild: RebuildProgress,
     /// A write or sync failed: the shard has stopped.
     pub poisoned: bool,

@@ -62,7 +62,7 @@ struct State {
     bytes_written: u64,
 }
 
-/// The disk at one moment, with everything that is open.
+/// A snapshot of the disk, including the state of open files.
 #[derive(Clone, Debug)]
 pub struct FilesMoment(State);
 
@@ -136,13 +136,13 @@ impl SimFiles {
         *self.lock() = moment.0.clone();
     }
 
-    /// Makes the n-th operation from now (0 is the next one) meet `fault`, once.
+    /// Injects `fault` once, into the n-th operation from now (0 is the next one).
     pub fn fail_nth(&self, n: u64, fault: Fault) {
         let mut state = self.lock();
         state.fault = Some((state.operations + n, fault));
     }
 
-    /// Whether a fault set by [`SimFiles::fail_nth`] has not been met yet.
+    /// Whether a fault set by [`SimFiles::fail_nth`] has not fired yet.
     pub fn fault_is_pending(&self) -> bool {
         self.lock().fault.is_some()
     }
@@ -172,7 +172,7 @@ impl SimFiles {
         self.lock().disk.flip(&self.path(name), offset, mask)
     }
 
-    /// Starts recording every change of this disk from its present synced state on.
+    /// Starts recording every change and sync of this disk.
     pub fn start_recording(&self) -> Recording {
         let mut state = self.lock();
         state.recording = Some(Vec::new());
@@ -205,7 +205,7 @@ impl SimFiles {
         let number = state.operations;
         state.operations += 1;
         let fault = state.fault.take_if(|(at, _)| *at <= number).map(|(_, fault)| fault);
-        // A sync that meets this fault does not fail.
+        // `FlipRead` affects only reads. In particular, it must not fail a sync.
         let fault =
             fault.filter(|fault| *fault != Fault::FlipRead || operation == FileOperation::Read);
         let failed = match fault {
@@ -366,7 +366,7 @@ pub struct SimFile {
 }
 
 impl File for SimFile {
-    /// Every other record is in memory.
+    /// Simulates the page cache: reads at even offsets are hits.
     fn read_at_once(&self, offset: u64, buffer: &mut [u8]) -> bool {
         offset.is_multiple_of(2) && self.read_at(offset, buffer) == Ok(buffer.len())
     }
@@ -520,7 +520,7 @@ impl Disk {
 
     pub(super) fn change_names(&mut self, change: NameChange) {
         if let NameChange::Create { file, .. } = &change {
-            // A second name is made for a file that is there.
+            // For a hard link, the file already exists.
             self.bodies.entry(*file).or_default();
         }
         apply_names(&mut self.names.live, &change);
@@ -538,7 +538,7 @@ impl Disk {
             return false;
         };
         let offset = offset as usize;
-        // Unsynced changes cover the synced byte, so they are applied first and both bytes are flipped.
+        // Flip the byte in the visible contents, and also in the synced contents if they extend that far.
         if body.live.get(offset).is_none() {
             return false;
         }

@@ -62,7 +62,7 @@ impl IndexOpener for SledOpener {
     }
 }
 
-/// What only the writer uses.
+/// The persistent side of the index, which lookups never touch.
 #[derive(Debug)]
 struct Disk {
     /// `None` if it could not be opened again.
@@ -75,7 +75,7 @@ struct Disk {
 impl Disk {
     fn open(home: &Home) -> Result<(Disk, Pages), IndexError> {
         let database = home.open()?;
-        // First, because it tells another release's index from a damaged one.
+        // Read the sentinel first, because it distinguishes another release's index from a corrupt one.
         database.get(SENTINEL_KEY, decode_sentinel)?;
         let (mut journal, mut pages) = (Journal::default(), Pages::new());
         database.visit(SENTINEL_KEY, |key, value| journal.load(&mut pages, key, value))?;
@@ -135,7 +135,7 @@ impl SledIndex {
             return IndexError::NoSpace;
         }
         self.is_behind.store(true, Ordering::Release);
-        // The old one holds the lock of the file, and there may be no memory for two sets of pages.
+        // Drop the old database first: it holds the file lock, and two sets of pages may not fit in memory.
         (disk.database, *self.pages_mut()) = (None, Pages::new());
         match Disk::open(&self.home) {
             Ok(opened) => {
@@ -186,7 +186,7 @@ impl Index for SledIndex {
     ) -> Result<(), IndexError> {
         let mut next = Some(Bound::from(start));
         while let Some(from) = next {
-            // A copy, so that no batch waits for the visitor.
+            // Copy the page, so that the visitor does not block batches.
             let pages = self.pages()?;
             let page = pages.page_of(&from).clone();
             next = pages.bound_above(&from);

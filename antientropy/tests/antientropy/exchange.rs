@@ -1,6 +1,6 @@
 //! Anti-entropy between two replicas modelled as maps: its cost, and that exactly the differing keys are repaired.
 //!
-//! Random cases print the smallest failure found and how proptest repeats it.
+//! A failing property test prints its minimal case and how to reproduce it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn secret() -> LeafKey {
     LeafKey::new([3; 32])
 }
 
-/// One owner: what each partition holds, and its trees.
+/// A model replica: its records and Merkle trees.
 #[derive(Clone)]
 struct Owner {
     partitions: PartitionCount,
@@ -131,13 +131,12 @@ impl Owner {
     }
 }
 
-/// What an exchange came to.
 #[derive(Debug, Default)]
 struct Cost {
     bytes: usize,
     questions: usize,
     repaired: Vec<RecordKey>,
-    /// Records that travelled and changed nothing where they came to.
+    /// Records that were sent but changed nothing at the receiver.
     in_vain: usize,
 }
 

@@ -1,6 +1,6 @@
 //! Checks Merkle trees against a simple model: a map from keys to digests.
 //!
-//! Random cases print the smallest failure found and how proptest repeats it.
+//! A failing property test prints its minimal case and how to reproduce it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use proptest::prelude::{Strategy, prop_assert_eq, prop_assert_ne, proptest};
 
 const CLASS: ClassId = ClassId(0);
 
-/// What a partition holds.
+/// The live keys of a partition, with their digests.
 type Contents = BTreeMap<KeyHash, Digest>;
 
 fn secret() -> LeafKey {

@@ -1,6 +1,6 @@
 //! Rebuild walks between two replicas modelled as maps: from any initial state, the initiator ends up with all of the peer's records.
 //!
-//! Random cases print the smallest failure found and how proptest repeats it.
+//! A failing property test prints its minimal case and how to reproduce it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -119,7 +119,7 @@ proptest! {
             prop_assert!(held.clock().descends(set.clock()), "tombstones, too");
             prop_assert_eq!(held, &held.merge(set));
         }
-        // What this one holds beyond that travels again, and changes nothing.
+        // A second walk resends the records that are newer at the initiator, and must change nothing.
         let before = one.clone();
         walk(&mut one, &other, 0);
         prop_assert_eq!(one, before);

@@ -26,8 +26,8 @@ impl FactKind {
     /// The revocation of an access token, under the token's name. It is a separate fact and is never removed, so no earlier or later write
     /// to the token can undo it.
     pub const REVOCATION: FactKind = FactKind(6);
-    /// A store that a member has or had; the name is the member's node id and the store's number, 16 bytes each, the body the numbers
-    /// of the member's other stores that it has replaced.
+    /// A member's current or former store. The name is the member's node id and the store's number, 16 bytes each. The body lists the
+    /// numbers of the stores that this one replaced.
     pub const STORE: FactKind = FactKind(7);
     /// Records that this node has an epoch file. Name and body are empty. It is stored only locally and never sent.
     pub const KEPT: FactKind = FactKind(8);
@@ -41,7 +41,7 @@ impl FactKind {
 pub struct FactKey {
     /// The kind of thing that it describes.
     pub kind: FactKind,
-    /// Which one of them, at most [`limits::MAX_NAME_BYTES`] bytes.
+    /// The name within its kind, at most [`limits::MAX_NAME_BYTES`] bytes.
     pub name: Bytes,
 }
 
@@ -167,9 +167,9 @@ kvorum_protocol::wire_newtype!(FactDigest);
 /// One state of one fact.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fact {
-    /// What it is about.
+    /// The fact's kind and name.
     pub key: FactKey,
-    /// When it was written.
+    /// The logical time of the write.
     pub version: FactVersion,
     /// Its content, at most [`limits::MAX_BODY_BYTES`]. Opaque here.
     pub body: Bytes,
@@ -190,7 +190,7 @@ impl Fact {
         (self.version, &self.body, &self.surplus) > (other.version, &other.body, &other.surplus)
     }
 
-    /// The digest by which two nodes compare what they hold.
+    /// The digest by which two nodes compare their states of this fact.
     pub fn digest(&self) -> FactDigest {
         let mut encoded = Vec::with_capacity(self.body.len() + 64);
         self.write(&mut Writer::new(&mut encoded));

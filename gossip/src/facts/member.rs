@@ -33,7 +33,7 @@ impl NodeAddresses {
 pub struct MemberFact {
     /// The node.
     pub id: NodeId,
-    /// Its name for people, like `n1`.
+    /// Its human-readable name, such as `n1`.
     pub name: String,
     /// Where it is reached.
     pub addresses: NodeAddresses,
@@ -65,7 +65,7 @@ impl MemberFact {
         MemberFact { surplus: other.surplus.clone(), ..self }
     }
 
-    /// The part that placement reads.
+    /// The fields that the layout planner needs.
     pub fn placement(&self) -> Member {
         Member { id: self.id, zone: self.zone.clone(), weight: self.weight }
     }

@@ -37,7 +37,7 @@ pub enum FactsOutput {
     },
     /// Spread this through [`crate::membership::Membership::announce_fact`].
     Announce(FactSummary),
-    /// A fact of a peer did not fit: [`limits::MAX_FACTS`] are held. Nothing changed.
+    /// A new fact was rejected because the node already has [`limits::MAX_FACTS`]. Nothing changed.
     Full,
 }
 
@@ -105,14 +105,14 @@ impl Facts {
         self.peers.remove(&peer);
     }
 
-    /// A peer has announced a state.
+    /// Handles a peer's announcement, and pulls the fact if this node lacks that state.
     pub fn heard(&mut self, from: NodeId, news: &FactSummary) {
         if self.peers.contains(&from) && self.set.lacks(news) {
             self.send(from, FactsMessage::Pull { keys: vec![news.key.clone()] });
         }
     }
 
-    /// A message of a peer.
+    /// Handles a peer's message.
     pub fn handle(&mut self, from: NodeId, message: FactsMessage) {
         match message {
             FactsMessage::Digest { digest: theirs } => {
@@ -173,7 +173,7 @@ impl Facts {
         self.send_bodies(from, push);
     }
 
-    /// Merges one fact. Returns whether this node now holds that state.
+    /// Merges one fact. Returns whether the local state changed.
     fn take(&mut self, fact: Fact) -> bool {
         let key = fact.key.clone();
         // Facts that every node derives by itself need no announcement.

@@ -19,7 +19,7 @@ pub enum Merged {
     Changed,
     /// The local state is the same or newer; nothing changed.
     Unchanged,
-    /// It would be one more than [`limits::MAX_FACTS`]; nothing changed.
+    /// The fact is new, but the set already has [`limits::MAX_FACTS`]; nothing changed.
     Full,
 }
 
@@ -89,7 +89,7 @@ impl FactSet {
         self.facts.is_empty()
     }
 
-    /// One digest over all facts: equal exactly when two nodes hold the same.
+    /// One digest over all facts: equal exactly when two nodes have the same facts.
     pub fn digest(&self) -> FactDigest {
         let mut hasher = blake3::Hasher::new();
         for held in self.facts.values() {
@@ -98,7 +98,7 @@ impl FactSet {
         FactDigest(*hasher.finalize().as_bytes())
     }
 
-    /// Version and digest of each fact, for a peer whose digest over all differs.
+    /// The version and digest of each fact, for a peer whose overall digest differs.
     pub fn summaries(&self) -> Vec<FactSummary> {
         self.facts.values().map(Held::summary).collect()
     }
@@ -108,7 +108,7 @@ impl FactSet {
         self.facts.get(key).map(Held::summary)
     }
 
-    /// Whether this state of a peer is one that this node lacks.
+    /// Whether a peer's state of a fact may beat the local one.
     pub(crate) fn lacks(&self, theirs: &FactSummary) -> bool {
         match self.facts.get(&theirs.key) {
             None => true,

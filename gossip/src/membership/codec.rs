@@ -255,7 +255,7 @@ pub(crate) struct Announcement {
     pub(crate) summary: FactSummary,
 }
 
-/// Decides which announcements to spread: only those that are newer than all before.
+/// Decides which announcements to gossip: only those with the newest version seen of their fact.
 pub(crate) struct NewsHandler {
     newest: BTreeMap<FactKey, FactVersion>,
     received: SyncSender<Announcement>,

@@ -31,7 +31,7 @@ struct Network {
     under_way: BTreeMap<(u64, u64), (NodeId, NodeId, Bytes)>,
     sent: u64,
     cut: BTreeSet<(NodeId, NodeId)>,
-    /// A node that stands still, and what came for it meanwhile.
+    /// A paused node, and the datagrams that arrived for it meanwhile.
     paused: Option<NodeId>,
     unread: Vec<(NodeId, NodeId, Bytes)>,
     /// How many of each node's first datagrams are lost.
@@ -85,7 +85,7 @@ impl Network {
         self.paused = Some(NodeId(node));
     }
 
-    /// Timers that are due are seen before what waits to be read.
+    /// Resumes the paused node. Its due timers fire before it reads the queued datagrams.
     fn resume(&mut self) {
         let woken = self.paused.take().expect("it was paused");
         self.nodes.get_mut(&woken).unwrap().tick(self.now);
@@ -221,7 +221,7 @@ fn bug_29_a_node_cut_off_until_its_view_is_empty_returns_without_help() {
         let views = network.views();
         views[&NodeId(3)].is_empty() && views.iter().all(|(_, view)| !view.contains(&NodeId(3)))
     });
-    // Long enough for everybody to stop talking about it.
+    // Long enough for all gossip about the node to die down.
     network.run(900);
     network.heal();
     let took = network.run_until(60, Network::everybody_knows_everybody);
@@ -451,7 +451,7 @@ fn second() -> Membership {
     Membership::new(MembershipOptions { me: NodeId(2), address: address(2), renewal: 1, seeds }, 2)
 }
 
-/// What node 1 says to node 2 while three nodes meet, a fact is announced, and the third one is lost.
+/// The datagrams from node 1 to node 2 while three nodes join, a fact is announced, and node 3 is isolated.
 fn datagrams() -> BTreeSet<Bytes> {
     let (mut network, mut said) = (Network::new(3), BTreeSet::new());
     let mut facts = Facts::new(NodeId(1), FactSet::default());
@@ -470,7 +470,7 @@ fn datagrams() -> BTreeSet<Bytes> {
 #[test]
 fn fuzz_datagrams() {
     let (samples, listener) = (datagrams(), RefCell::new(second()));
-    // A new machine has the room for its news from the start.
+    // The memory limit allows for the announcement queue, which each new state machine preallocates.
     Target::new(&samples).rounds(300).memory(1 << 20).run(|input| {
         let mut machine = second();
         machine.datagram(0, NodeId(1), samples.first().unwrap()).unwrap();

@@ -36,7 +36,7 @@ struct TableBody {
     cells: Vec<u8>,
 }
 
-/// The name that follows from the contents.
+/// Computes a layout's name by hashing its contents.
 pub(super) fn name_of(
     (lineage, version): (u64, u64),
     partitions: PartitionCount,
@@ -100,7 +100,7 @@ impl TryFrom<Body> for Layout {
     }
 }
 
-/// The limits on members and classes, for a planned layout as for a received one.
+/// Checks the limits on members and classes, for both planned and received layouts.
 pub(super) fn check_sizes(members: usize, classes: usize) -> Result<(), LayoutError> {
     match (members, classes) {
         (0, _) => Err(LayoutError::NoMembers),

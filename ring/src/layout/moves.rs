@@ -20,8 +20,8 @@ use super::spread::{HOLE, Spread};
 /// Candidate slots to compare before a node gives one up. More would rarely find a better one, and would slow the doubling of a cluster.
 const ENOUGH_PLACES: usize = 8;
 
-/// Owner rows in which each member owns exactly its target. `kept` holds each partition's previous owners that are
-/// members still; `targets` sum up to `owners` for each partition.
+/// Returns owner rows in which each member owns exactly its target. `kept` lists each partition's previous owners that are still members.
+/// `targets` must sum to `owners` times the number of partitions.
 pub(super) fn rebalance(
     kept: &[Vec<u16>],
     targets: Vec<u32>,
@@ -206,7 +206,7 @@ struct Place {
     position: usize,
 }
 
-/// Rows of equal width, all holes at first.
+/// The owner table under construction. All slots start empty (`HOLE`).
 struct Rows {
     width: usize,
     cells: Vec<u16>,
@@ -259,7 +259,7 @@ impl Rows {
         Place { partition: cell / self.width, position: cell % self.width }
     }
 
-    /// How many members of a place's row `coming` does not share a row with so far.
+    /// How many new neighbours `coming` would gain by taking this slot.
     fn new_neighbours(&self, place: Place, coming: u16) -> usize {
         let from = usize::from(coming) * self.members();
         let beside = self.row(place.partition).iter().enumerate();

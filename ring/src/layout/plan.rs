@@ -112,8 +112,8 @@ fn plan_table(
     table
 }
 
-/// The previous owners of each partition that are members still, as indexes into `members`; a first owner that left
-/// leaves its place to the second. `None` when the class is new.
+/// Each partition's previous owners that are still members, as indexes into `members`. Their order is kept, so the second owner succeeds a
+/// departed leader. `None` if the class is new.
 fn kept_owners(
     previous: &Layout,
     class: ReplicationClass,
@@ -127,8 +127,8 @@ fn kept_owners(
     Some(previous.partitions.partitions().map(row).collect())
 }
 
-/// A non-negative fraction. Numerators stay below 2^40 and denominators below 2^20 (see `limits`), so the products of
-/// one of each that comparisons need fit 64 bits.
+/// A non-negative fraction. Numerators stay below 2^40 and denominators below 2^20 (see `limits`), so cross-multiplying for a comparison
+/// fits 64 bits.
 #[derive(Clone, Copy, Debug)]
 struct Fraction {
     numerator: u64,
@@ -170,8 +170,8 @@ struct Level {
 }
 
 impl Level {
-    /// The level at which nodes of these weights, in descending order, hold `volume` together. Never more than all of
-    /// them can hold.
+    /// The level at which nodes with these weights (in descending order) hold `volume` in total. `volume` must not exceed their combined
+    /// caps.
     fn holding(volume: u64, weights: &[u64], cap: u64) -> Level {
         let mut rest = Fraction { numerator: volume, denominator: weights.iter().sum() };
         for weight in weights {
@@ -305,7 +305,7 @@ fn round(group: &[usize], shares: &[Fraction], held: &[u64], total: u64) -> Vec<
     rounded
 }
 
-/// Owner rows, one after the other. `targets` sum up to `partitions * owners` and obey the bounds of `spread`.
+/// The concatenated owner rows of a class's first table. `targets` sum to `partitions * owners` and obey the bounds of `spread`.
 fn first_rows(targets: &[u32], spread: &Spread, partitions: usize, owners: usize) -> Vec<u16> {
     let mut rows = wrap_around(targets, spread, partitions, owners);
     exchange(&mut rows, spread, owners, partitions / 2, 0);
@@ -426,8 +426,8 @@ impl<'a> Election<'a> {
         self.led[usize::from(leader)].push(partition);
     }
 
-    /// Appoints the owner that leads the smallest part of its partitions. If all owners lead enough, one of them passes another partition
-    /// on, along the shortest chain that ends at a node with room.
+    /// Appoints the owner that leads the smallest fraction of its partitions. If all owners are at their limit, one of them passes on the
+    /// lead of another partition, along the shortest chain to a node below its limit.
     fn elect(&mut self, partition: usize) {
         let part = |member: u16| (self.leads(member), self.owned[usize::from(member)]);
         let eligible = self.row(partition).iter().copied().filter(|member| self.has_room(*member));
@@ -525,8 +525,8 @@ fn copies_by_zone(row: &[u16], spread: &Spread) -> Vec<u8> {
     copies
 }
 
-/// An exponentially distributed cost whose mean is inverse to the member's weight, from the low bits of the node's id
-/// and the partition. Integers only; lower is preferred.
+/// The rendezvous cost of a member for a partition: exponentially distributed, with a mean inverse to the member's weight. It is derived
+/// from the node id and the partition, using only integers. Lower is preferred.
 fn cost(member: &Member, partition: PartitionId) -> u64 {
     let id = (member.id.0 >> 64) as u64 ^ (member.id.0 as u64).rotate_left(32);
     let draw = mix(mix(id) ^ u64::from(partition.0));
@@ -541,10 +541,10 @@ fn mix(mut value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// `-log2((draw + 1) / 2^64)` in units of 2^-32, within one percent of a bit. Below 2^39.
+/// `-log2(draw / 2^64)` in units of 2^-32, accurate to 0.01. A draw of 0 counts as 1. The result is below 2^39.
 ///
-/// The fraction of the logarithm of `1 + m` is `m + 0.34 m (1 - m)`, nearly. Good enough: an error moves a choice in
-/// a hundred, the same one on every machine.
+/// It approximates `log2(1 + m)` by `m + 0.34 m (1 - m)`. The error changes about one choice in a hundred, and does so identically on every
+/// machine.
 fn negative_log2(draw: u64) -> u64 {
     const ONE: u64 = 1 << 32;
     let draw = draw.max(1);

@@ -18,7 +18,7 @@ pub(super) struct Spread {
     base: Vec<usize>,
     /// Whether a zone has a node left for one copy above its base.
     takes_extra: Vec<bool>,
-    /// Copies of a row above the bases.
+    /// The number of replicas per row beyond the zones' bases.
     extras: usize,
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Spread {
 pub(super) const HOLE: u16 = u16::MAX;
 
 impl Spread {
-    /// The rule for rows of `owners` owners, at most as many as members.
+    /// The rule for rows of `owners` owners. `owners` must not exceed the number of members.
     pub(super) fn new(members: &[Member], owners: usize) -> Spread {
         let mut zones: Vec<&Zone> = members.iter().map(|member| &member.zone).collect();
         zones.sort();
@@ -77,7 +77,7 @@ impl Spread {
         if beside < least {
             return true;
         }
-        // An extra is a copy that has as many copies of its zone before it as the zone's base.
+        // A replica is an extra if the earlier cells of the row already fill its zone's base.
         let is_extra = |(at, cell): &(usize, &u16)| {
             let zone = self.zone_of(**cell);
             let before =

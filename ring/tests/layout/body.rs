@@ -43,8 +43,8 @@ fn a_changed_body_has_another_name_or_is_refused() {
 
 #[test]
 fn the_name_of_a_layout_never_changes_from_release_to_release() {
-    // Pinned: nodes of different releases must compute the same table and the same name. A planner that is meant to
-    // differ changes this line, and rolls out between two layout commits.
+    // Pinned: nodes of different releases must compute the same table and name. A deliberate change to the planner must update this value,
+    // and be rolled out between two layout commits.
     assert_eq!(Layout::plan(five_nodes(), None).unwrap().name().to_string(), "1.1-7ac85a6f");
 }
 

@@ -43,7 +43,7 @@ pub(crate) fn check(layout: &Layout, n: u8) {
     check_leaders(layout);
 }
 
-/// Distinct nodes, as many owners and fallbacks as there can be, copies spread over zones as evenly as can be.
+/// Checks that each row has distinct nodes, as many owners and fallbacks as possible, and the most even zone spread.
 fn check_rows(layout: &Layout, n: usize) {
     let members = layout.members();
     let mut sizes: BTreeMap<&Zone, usize> = BTreeMap::new();
@@ -82,7 +82,7 @@ fn check_balance(layout: &Layout, n: usize) {
     }
 }
 
-/// A node leads one in n of the rows it owns, rounded up at most.
+/// Each node leads at most one in n of the rows that it owns, rounded up.
 fn check_leaders(layout: &Layout) {
     let owned = owned(layout);
     let mut leads: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -99,8 +99,8 @@ fn check_leaders(layout: &Layout) {
     }
 }
 
-/// The fair shares as real numbers: the weights' proportion under a common level, with each zone's level raised or
-/// lowered to its bounds, found by bisection. Slow and plain.
+/// Computes the fair shares as real numbers, by bisection. Shares are proportional to weight at a common water level, and each zone's total
+/// is clamped to its bounds. This is slow but simple.
 fn fair_shares(layout: &Layout, n: usize) -> BTreeMap<NodeId, f64> {
     let cap = f64::from(layout.partitions().get());
     let mut zones: BTreeMap<&Zone, Vec<&Member>> = BTreeMap::new();

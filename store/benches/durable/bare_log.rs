@@ -18,7 +18,7 @@ pub(crate) struct BareLog {
 }
 
 impl BareLog {
-    /// A new one, whose batches have so many records.
+    /// Creates a log with `records` records per batch.
     pub(crate) fn new(path: &Path, records: usize) -> BareLog {
         let file =
             OpenOptions::new().write(true).create_new(true).open(path).expect("a file can be made");

@@ -19,7 +19,6 @@ pub(crate) struct Cpu {
 }
 
 impl Cpu {
-    /// As it is now.
     pub(crate) fn now() -> Cpu {
         let mut used = BTreeMap::new();
         let main = std::process::id().to_string();

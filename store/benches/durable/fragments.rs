@@ -23,7 +23,7 @@ use crate::bare_log::BareLog;
 
 const CODING: Coding = Coding { data: 4, parity: 2, piece_bytes: PIECE_BYTES };
 const WORKERS: u64 = 2;
-/// Parts that each worker has under way.
+/// Parts that each worker writes concurrently.
 const AT_ONCE: u64 = 4;
 /// Records of one batch of the log.
 const RECORDS: usize = 16;
@@ -36,7 +36,7 @@ const WAYS: [(&str, u64); 3] = [
     ("synced every MiB", 1 << 20),
 ];
 
-/// What was seen in all rounds of one way.
+/// The measurements of one sync policy over all rounds.
 #[derive(Default)]
 struct Seen {
     written: u64,
@@ -57,7 +57,7 @@ impl Seen {
     }
 }
 
-/// Measures and prints a line for each way.
+/// Measures each sync policy and prints a line for it.
 pub(crate) fn measure(root: &Path, seconds: u64) {
     println!(
         "{:<41} {:>9} {:>7} {:>7} {:>7}",
@@ -119,7 +119,7 @@ fn write_beside(
     seen.seconds += begin.elapsed().as_secs_f64();
 }
 
-/// Stores a fragment of each of a few parts, all at once, and says how many bytes that were.
+/// Stores one fragment each of a few parts, interleaved. Returns their names and total bytes.
 fn store(
     worker: &mut FragmentWorker<DiskFiles>,
     number: u64,

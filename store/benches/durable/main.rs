@@ -51,7 +51,7 @@ fn settings() -> Settings {
             "--seconds" => settings.seconds = number().unwrap_or(settings.seconds),
             "--keys" => settings.keys = number().unwrap_or(settings.keys),
             "--only" => settings.only = words.next(),
-            // Cargo's own.
+            // Ignore the arguments that Cargo adds.
             _ => {}
         }
     }
@@ -113,7 +113,7 @@ fn reopening(root: &Path, settings: &Settings) {
     shard.close();
 
     let mut shard = open_timed(&directory, &format!("reopening {keys} keys after a clean stop"));
-    // About the most that is ever left to be replayed.
+    // Close to the longest possible replay.
     workload::write_exactly(&mut shard, WRITERS, Keys::Overwritten(200_000), UNREPLAYED);
     println!("killed with a backlog of {}", shard.shard.stats().index_backlog);
     shard.abandon();
@@ -126,7 +126,7 @@ fn reopening(root: &Path, settings: &Settings) {
     }
 }
 
-/// Opens a shard and returns the wall-clock and processor time that this took.
+/// Opens a shard and prints the wall-clock and CPU time that this took.
 fn open_timed(directory: &Path, what: &str) -> Running {
     let (begin, before) = (Instant::now(), Cpu::now());
     let shard = Running::open(directory);

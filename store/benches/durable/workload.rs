@@ -18,11 +18,11 @@ const VALUE_BYTES: usize = 256;
 pub(crate) enum Keys {
     /// A new key each time.
     New,
-    /// A random one of so many keys.
+    /// A random key from a key space of this size.
     Overwritten(u64),
 }
 
-/// How often a run looks at the backlog.
+/// Backlog samples per run.
 const MOMENTS: u32 = 6;
 
 /// The measurements of a run.

@@ -103,7 +103,7 @@ fn scans_ascend_from_their_start<O: IndexOpener>(mut opener: O) {
     assert_eq!(seen, 5, "a scan stops when the visitor says so");
 }
 
-/// A model of the index, and batches of random changes to it.
+/// Returns a batch of random changes, and applies them to `model` and `sum`.
 fn random_changes(
     stream: &mut Stream,
     model: &mut BTreeMap<IndexKey, u64>,

@@ -78,7 +78,7 @@ impl<F: File> Checked<F> {
         Checked { file, key: blake3::derive_key("kvorum store 1: fragments", &material) }
     }
 
-    /// The checksum of bytes at a place of the file.
+    /// The checksum of `bytes` at file offset `place`.
     fn checksum(&self, place: u64, bytes: &[u8]) -> [u8; 16] {
         let mut hasher = blake3::Hasher::new_keyed(&self.key);
         let hash = hasher.update(bytes).update(&place.to_le_bytes()).finalize();

@@ -20,7 +20,7 @@ use crate::sim_files::SimFiles;
 
 const CODING: Coding = Coding { data: 2, parity: 1, piece_bytes: 100 };
 
-/// Of the part, which is one piece.
+/// The length of the part, which has one piece.
 const LENGTH: u32 = 60;
 
 fn head() -> FragmentHead {
@@ -55,7 +55,7 @@ fn worker(files: &SimFiles) -> FragmentWorker<SimFiles> {
     FragmentWorker::new(Arc::new(files.clone()), options)
 }
 
-/// An input is the number of a block and what it is to hold: the head or the piece's head, before or after sealing, or the trailer.
+/// An input is a block number and that block's contents. It replaces the head or piece header (before or after sealing), or the trailer.
 #[test]
 fn fuzz_fragment_blocks() {
     let (name, bytes, sealed) = (head().name(), Bytes::from(vec![5; 30]), SimFiles::new());
@@ -83,7 +83,7 @@ fn fuzz_fragment_blocks() {
         let Raw(held) = open(files, file).read_block(*place, *size).unwrap().unwrap();
         [&[number], &held[..]].concat()
     });
-    // A head may name any length up to that of the longest fragment, and so much is read.
+    // A head may claim up to the maximum fragment length, and a read allocates that much.
     Target::new(samples).rounds(300).memory(2 * FRAGMENT_CELLS * CELL_BYTES).run(|input| {
         let (number, held) = input.split_first().filter(|(_, held)| held.len() < 4_000)?;
         let (files, file, place, size) = blocks.get(usize::from(*number))?;

@@ -65,7 +65,7 @@ impl<F: Files> Sealed<F> {
         is_sound.then_some(bytes).ok_or(FragmentError::Damaged)
     }
 
-    /// The fragment of one piece, with all that it was written with.
+    /// Reads the fragment of one piece, with the metadata needed to write it elsewhere.
     pub(super) fn export(self, piece: u32) -> Result<FragmentDone, FragmentError> {
         let bytes = self.read(piece, 0, self.fragment_length(piece).unwrap_or_default())?;
         let piece_hash = *self.pieces.get(piece as usize).ok_or(FragmentError::Damaged)?;

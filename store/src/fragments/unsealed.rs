@@ -17,9 +17,8 @@ use crate::limits;
 /// One piece, of which a fragment is written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Piece {
-    /// Its place in the part.
+    /// The piece's position in its part.
     pub(super) number: u32,
-    /// Its bytes.
     pub(super) length: u32,
     pub(super) hash: ContentHash,
 }
@@ -29,7 +28,7 @@ pub(super) struct Unsealed<F: Files> {
     file: Checked<F::File>,
     pub(super) head: Arc<FragmentHead>,
     unsynced_bytes: u64,
-    /// The worker's job that used it last.
+    /// The worker's use counter at the last access, for LRU eviction.
     pub(super) used: u64,
 }
 
@@ -41,7 +40,7 @@ impl<F: Files> Unsealed<F> {
         Ok(Unsealed { file, head, unsynced_bytes: 0, used: 0 })
     }
 
-    /// Opens one that was closed before it was sealed; `None` when there is none.
+    /// Reopens an unsealed fragment; `None` if its file does not exist.
     pub(super) fn open(
         files: &F,
         name: &FragmentName,
@@ -58,7 +57,7 @@ impl<F: Files> Unsealed<F> {
     /// Whether this piece was written before.
     ///
     /// # Errors
-    /// `Mismatch` when another one was written in its place.
+    /// `Mismatch` if a different piece was written at its position.
     pub(super) fn has(&self, piece: Piece) -> Result<bool, FragmentError> {
         match self.file.read_piece_head(&self.head.coding, piece.number)? {
             None => Ok(false),
@@ -71,7 +70,7 @@ impl<F: Files> Unsealed<F> {
         }
     }
 
-    /// Writes the fragment of a piece, and syncs when more than `unsynced_bytes` wait for it.
+    /// Writes the fragment of a piece, then syncs if more than `unsynced_bytes` are unsynced.
     pub(super) fn write(
         &mut self,
         Piece { number, length, hash }: Piece,

@@ -20,9 +20,9 @@ use crate::limits;
 pub struct FragmentWorker<F: Files> {
     files: Arc<F>,
     options: FragmentOptions,
-    /// The fragments that were written to last. Others are opened again.
+    /// An LRU cache of open unsealed fragments. Others are reopened on demand.
     open: BTreeMap<FragmentName, Unsealed<F>>,
-    /// Jobs so far that used one of them.
+    /// Counts accesses to `open`, to order them for eviction.
     used: u64,
     /// Failed files that could not be removed. They block all writes, because their next sync would succeed without saving anything.
     failed_files: Vec<String>,
@@ -203,7 +203,7 @@ impl<F: Files> FragmentWorker<F> {
         Ok(())
     }
 
-    /// If it fails, it removes the links that it made: the holder would never learn of them.
+    /// Hard-links fragments into `upload`. On failure it removes the new links, because the holder would never learn of them.
     fn share(
         &self,
         names: &[FragmentName],
@@ -231,7 +231,7 @@ impl<F: Files> FragmentWorker<F> {
         Ok(shared)
     }
 
-    /// Removes all that it can.
+    /// Continues after a failure, and returns the first error.
     fn remove(&mut self, names: &[FragmentName]) -> Result<(), FragmentError> {
         let mut removed = Ok(());
         for name in names {
@@ -245,7 +245,7 @@ impl<F: Files> FragmentWorker<F> {
 }
 
 impl Piece {
-    /// Whether these bytes can be a fragment of it.
+    /// Whether the piece and the length of its fragment `bytes` are valid for the coding.
     fn fits(&self, coding: &Coding, bytes: &Bytes) -> bool {
         self.number < limits::FRAGMENT_PIECES
             && (1..=coding.piece_bytes).contains(&self.length)

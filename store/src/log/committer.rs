@@ -44,7 +44,7 @@ pub(crate) struct Written {
     pub(crate) batch: u64,
     /// The highest segment that existed when the batch was written. Its removal markers cover the segments up to this one.
     pub(crate) newest_segment: SegmentId,
-    /// The location of each entry, in the batch's order; of a marker that of its main copy.
+    /// The location of each entry, in batch order. For a marker with two copies, that of the main copy.
     pub(crate) locations: Vec<Location>,
     /// The segments that were written to, in order of their ids.
     pub(crate) extents: Vec<SegmentExtent>,
@@ -165,8 +165,7 @@ impl<F: Files> Committer<F> {
         })
     }
 
-    /// Writes the whole batch. A repeated attempt writes to the same places, because they follow from the entries and from the last
-    /// batch.
+    /// Writes the whole batch. A retry writes to the same offsets, because they depend only on the entries and the previous batch.
     fn write(
         &mut self,
         entries: &[LogEntry],
@@ -373,7 +372,7 @@ impl<F: Files> Committer<F> {
         Ok(())
     }
 
-    /// The whole batch is synced, so the next one goes after it.
+    /// Advances the segment's end past the batch. Call it only once the whole batch is synced.
     fn end_part(&mut self, kind: SegmentKind, written: &mut Written) {
         let Active { extent, buffer, .. } = self.active(kind);
         extent.end += buffer.len() as u32;
@@ -383,7 +382,7 @@ impl<F: Files> Committer<F> {
     }
 }
 
-/// The most bytes that the entries take in the main and in the bulk segment.
+/// Upper bounds for the entries' bytes in the main and in the bulk segment.
 fn sizes(entries: &[LogEntry]) -> [usize; 2] {
     let mut sizes = [0; 2];
     for entry in entries {

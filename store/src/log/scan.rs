@@ -37,7 +37,7 @@ pub(crate) struct Scan<'a> {
     position: usize,
 }
 
-/// Preallocated space is skipped in steps of so many zeros.
+/// The scan skips preallocated space in blocks of this size.
 const ZEROS: [u8; 4096] = [0; 4096];
 
 impl<'a> Scan<'a> {
@@ -50,7 +50,7 @@ impl<'a> Scan<'a> {
         parse_frame(self.bytes.get(position..)?, self.key, self.base + position as u32)
     }
 
-    /// The next step. After [`Step::End`] it stays there.
+    /// Advances the scan. At the end, it keeps returning [`Step::End`].
     pub(crate) fn step(&mut self) -> Step<'a> {
         if let Some(frame) = self.at(self.position) {
             self.position += frame.length() as usize;
@@ -304,7 +304,7 @@ mod tests {
         [vec![FrameKind::Batch.to_byte(); 1 + BatchHeader::PAYLOAD_BYTES], hint, removal]
     }
 
-    /// The changed frame stands between two sound ones. A segment counts as accepted when all three are read.
+    /// The fuzzed frame is placed between two valid ones. An input counts as accepted if all three are read.
     #[test]
     fn fuzz_segments() {
         let (key, payloads) = (SegmentKey::new(9, SegmentId(1)), payloads());

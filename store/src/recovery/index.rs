@@ -22,7 +22,7 @@ use crate::shard::table::Placed;
 use crate::workers::count;
 use crate::workers::indexer::Reindex;
 
-/// The index and the backlog, which together name everything in the log.
+/// The index and the backlog, which together locate every live entry of the log.
 pub(super) struct OpenedIndex<I> {
     pub(super) index: I,
     pub(super) waiting: Waiting,
@@ -144,7 +144,7 @@ fn use_index<F: Files, O: IndexOpener>(
 /// Bytes of frames that the index references, by segment.
 type Live = Vec<(SegmentId, u64)>;
 
-/// Reads what the log holds beyond the checkpoint, and leaves in the backlog what the index does not reference.
+/// Replays the log after the checkpoint. Entries that the index lacks stay in the backlog.
 fn replay<F: Files, I: Index>(
     index: &I,
     sentinel: Sentinel,
@@ -172,8 +172,8 @@ fn replay<F: Files, I: Index>(
     Ok((sentinel, live, tail))
 }
 
-/// Whether the index agrees with the manifest, if nothing was written since. Its sentinel is compared, and if its files have shrunk
-/// all entries are added up.
+/// Whether the index matches the manifest after a clean shutdown. This compares the sentinel, and also verifies all entries if the index's
+/// files have shrunk.
 fn is_as_left<I: Index>(
     index: &I,
     sentinel: &Sentinel,
@@ -274,7 +274,7 @@ impl<I: Index> OpenedIndex<I> {
     }
 }
 
-/// Notes the new places of entries that were written again, in the backlog or else in the index.
+/// Records the new locations of rewritten entries: in the backlog if it has the key, otherwise in the index.
 pub(super) fn relocate<I: Index>(
     opened: &mut OpenedIndex<I>,
     entries: &[Unproven],

@@ -33,7 +33,7 @@ impl From<FileError> for ReplayError {
     }
 }
 
-/// A batch that the manifest does not know.
+/// The main and bulk parts found of a batch that is newer than the manifest.
 #[derive(Clone, Copy, Default, Debug)]
 struct Seen {
     main: Option<Part>,
@@ -67,7 +67,7 @@ pub(super) struct Tail {
     recent: Vec<Recent>,
     /// The segments that were read, up to their proven ends.
     ends: BTreeMap<SegmentId, SegmentExtent>,
-    /// Those of them that may have been written to after the manifest.
+    /// The segments in `ends` that may have been written to after the manifest.
     open_ended: BTreeSet<SegmentId>,
 }
 
@@ -236,7 +236,7 @@ impl Tail {
         Some(*number)
     }
 
-    /// The last batch of each run, by the first batch of the run.
+    /// Maps the first batch of each run to its last batch.
     fn runs(&self) -> BTreeMap<u64, u64> {
         let mut runs: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, seen) in &self.batches {

@@ -32,8 +32,8 @@ pub(super) struct Waiting {
 type Sorted = Vec<(Box<[u8]>, Slot)>;
 
 impl Waiting {
-    /// An empty backlog with room for what the shard's backlog held when the process died, and for what was indexed since the
-    /// checkpoint. A running shard begins to feed at an eighth above the table's budget, and refuses writes at twice the budget.
+    /// An empty backlog, sized for the backlog at the crash plus the records indexed since the checkpoint. A running shard starts indexing
+    /// at an eighth above the table's budget, and refuses writes at twice the budget.
     pub(super) fn new(options: &ShardOptions, seed: u64) -> Waiting {
         Waiting {
             table: Table::new(options.table_bytes, Seeded::from_seed(seed)),
@@ -53,7 +53,7 @@ impl Waiting {
         self.table.len()
     }
 
-    /// Keys that the index does not know.
+    /// The number of backlog keys without an index entry.
     pub(super) fn unknown(&self) -> u64 {
         let unknown = |slot: &Slot| self.table.entry(*slot).indexed.is_none();
         self.table.occupied().filter(unknown).count() as u64
@@ -94,7 +94,7 @@ impl Waiting {
         self.table.len() > self.most_keys || self.table.bytes() > self.most_bytes
     }
 
-    /// Makes room: removes keys whose newest version is indexed. If that frees less than a quarter, all others are indexed.
+    /// Drops keys whose newest version is indexed. If the backlog is still over three quarters full, indexes all remaining keys.
     pub(super) fn relieve<I: Index>(
         &mut self,
         index: &I,
@@ -155,7 +155,7 @@ impl Waiting {
         self.table.find(key).and_then(|slot| self.table.entry(slot).placed())
     }
 
-    /// An entry was written again. Returns false when its key is not in the backlog.
+    /// Records the new location of a rewritten entry. Returns false if its key is not in the backlog.
     pub(super) fn relocate(
         &mut self,
         key: &RecordKey,

@@ -40,7 +40,7 @@ pub(crate) struct Backlog {
     unknown: usize,
     /// The estimated index memory of those keys.
     unknown_bytes: u64,
-    /// The region in which the sweep is; `None` at its beginning.
+    /// The sweep's current region; `None` before the first one.
     cursor: Option<Region>,
     /// Keys of that region that the sweep has yet to look at.
     rest: Vec<Slot>,
@@ -76,7 +76,7 @@ impl Backlog {
         self.fed(&entry.key, true, entry.indexed.is_some());
     }
 
-    /// Removes a key whose newest version is indexed, or that is forgotten.
+    /// Removes a key once its newest version is indexed or its index entry is deleted.
     pub(crate) fn settle(&mut self, table: &mut Table, slot: Slot) {
         let entry = table.entry_mut(slot);
         let Some(place) = entry.noted.take() else { return };
@@ -97,7 +97,7 @@ impl Backlog {
         }
     }
 
-    /// A backlog key was indexed. The update may have removed its index entry even though the key was rewritten meanwhile.
+    /// Updates `unknown` when a key gains or loses its index entry. It can lose the entry even though it was rewritten meanwhile.
     pub(crate) fn fed(&mut self, key: &RecordKey, knew: bool, knows: bool) {
         let bytes = limits::KEY_BYTES.max(key.key.as_bytes().len() as u64);
         match (knew, knows) {

@@ -49,7 +49,7 @@ impl Shard {
         self.doubts.keys.contains(key)
     }
 
-    /// A record that the index references has an invalid frame.
+    /// Handles an indexed record whose frame is corrupt.
     pub(super) fn record_is_damaged(&mut self, key: &RecordKey, at: Location) {
         let Location { segment, offset, .. } = at;
         let is_new = !self.doubts.keys.contains(key);
@@ -58,7 +58,7 @@ impl Shard {
         if key.space == Space::Owned && (has_room || !is_new) {
             self.doubts.keys.insert(key.clone());
         } else {
-            // No other replica has the hint, so it cannot be repaired.
+            // The record cannot be repaired individually: it is a hint, which no other replica has, or too many are in doubt.
             self.begin_new_run();
         }
         let notice = DamageNotice::Record { key: key.clone(), segment, offset };
@@ -119,7 +119,7 @@ impl Shard {
         self.doubts.healed += u64::from(self.doubts.keys.remove(key));
     }
 
-    /// A damaged record is written again from memory.
+    /// Counts a corrupt record that is rewritten from memory as both damaged and repaired.
     pub(super) fn is_saved(&mut self) {
         self.doubts.damaged += 1;
         self.doubts.healed += 1;
@@ -159,7 +159,7 @@ impl Shard {
         self.advance();
     }
 
-    /// The end becomes durable with the next checkpoint. A restart before that repeats the rebuild.
+    /// Ends the rebuild once its writes are synced. A restart before the next checkpoint repeats the rebuild.
     pub(super) fn advance_refilling(&mut self) {
         let synced = self.commits.synced;
         let Some(Ending { token, run, .. }) = self.ending.take_if(|end| end.sequence <= synced)
@@ -180,7 +180,7 @@ impl Shard {
 pub struct RebuildProgress {
     /// Bytes of the log that were read.
     pub done_bytes: u64,
-    /// All of them; 0 when no rebuild is running.
+    /// Bytes of the whole log; 0 when no rebuild is running.
     pub total_bytes: u64,
     /// Time since the rebuild began, in milliseconds.
     pub took_ms: u64,
@@ -267,7 +267,7 @@ impl Shard {
         Some(segment.map_or(Indexing::Recount, |segment| Indexing::Reindex { segment, existing }))
     }
 
-    /// A segment was read.
+    /// Handles the result of reindexing one segment.
     pub(super) fn reindexed(&mut self, result: Result<Reindexed, RebuildError>) {
         self.feed.busy = false;
         match (result, &mut self.rebuilding) {
@@ -283,7 +283,7 @@ impl Shard {
         }
     }
 
-    /// The index references everything that the log holds.
+    /// Completes an index rebuild: the index now covers the whole log.
     pub(super) fn recounted(&mut self, result: Result<Recounted, IndexError>) {
         self.feed.busy = false;
         let recounted = match result {

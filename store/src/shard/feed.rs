@@ -38,7 +38,7 @@ struct Sweep {
     began_ns: u64,
     /// The time over which it is spread; 0 for none.
     spread_ns: u64,
-    /// Keys in the backlog when it began, at least one, and keys that were looked at since.
+    /// The backlog's size when the sweep began (at least 1), and the number of keys visited since.
     keys: u64,
     seen: u64,
 }
@@ -63,7 +63,7 @@ pub(crate) struct Feed {
     sweep: Option<Sweep>,
     /// The slots of one-off keys, oldest first. A sweep may have indexed them already, and the slots may have been reused.
     one_off_keys: VecDeque<Slot>,
-    /// The highest synced sequence when the feed was last at the first key.
+    /// The highest synced sequence when the current pass over the backlog began.
     began_at: u64,
     /// Every removal marker up to this sequence is indexed.
     pub(super) markers_fed_through: u64,
@@ -118,7 +118,7 @@ impl Shard {
             Rebuilding::No if self.feed.is_backing_off(self.now) => {
                 self.count_job().or_else(|| self.scrub_index_job())?
             }
-            // A checkpoint goes first, because the feed of a busy shard never runs out of work.
+            // A checkpoint goes first, because a busy shard never runs out of index updates.
             Rebuilding::No => self
                 .checkpoint_job()
                 .or_else(|| if self.counts_next() { self.count_job() } else { None })
@@ -164,7 +164,7 @@ impl Shard {
     }
 
     fn feed_job(&mut self) -> Option<Indexing> {
-        // A second round, because the keys in front of the current position may be the only ones left.
+        // Wrap around once, because the only keys left may be before the cursor.
         let mut rounds = if self.feeds_all() { 2 } else { 1 };
         while rounds > 0 {
             let feeds_all = self.feeds_all();
@@ -231,7 +231,7 @@ impl Shard {
         (changes, false)
     }
 
-    /// The last key was looked at. Everything collected will be in the index before the indexer's next job.
+    /// Ends a pass over the backlog. All collected changes will be in the index before the indexer's next job.
     fn end_sweep(&mut self) {
         let synced = self.commits.synced;
         self.feed.markers_fed_through = std::mem::replace(&mut self.feed.began_at, synced);
@@ -245,7 +245,7 @@ impl Shard {
     /// table serves the backlog while it has room.
     fn index_refused(&mut self, error: IndexError) {
         match error {
-            // A closing shard does not wait for space: the next startup finds in the log what the index lacks.
+            // A closing shard does not wait for space: the next startup replays the unindexed records from the log.
             IndexError::NoSpace if self.life == Life::Open => {
                 self.feed.in_flight.clear();
                 self.unindexed.restart();
@@ -267,7 +267,7 @@ impl Shard {
         self.feed.full_until = Some(self.now.after_ms(limits::SPACE_RETRY_MS));
     }
 
-    /// When the feed tries again.
+    /// When to retry index updates after a full disk.
     pub(super) fn feed_deadline(&self) -> Option<u64> {
         self.feed.full_until.filter(|until| !self.feed.busy && *until > self.now.mono_ns)
     }
@@ -333,7 +333,7 @@ fn change_of(entry: &Entry) -> (IndexChange, Option<Placed>) {
 #[cfg(feature = "planted")]
 const FORGOTTEN: usize = 40;
 
-/// The checkpoint that the indexer makes.
+/// A checkpoint in progress.
 #[derive(Clone, Debug)]
 struct Flushing {
     batch: u64,
@@ -398,7 +398,7 @@ impl Checkpointing {
 }
 
 impl Shard {
-    /// When time makes a checkpoint, or the sweep before it, due.
+    /// When the next timed checkpoint, retry or sweep step is due.
     pub(super) fn checkpoint_deadline(&self) -> Option<u64> {
         if self.feed.busy || self.feed.is_backing_off(self.now) || self.is_rebuilding() {
             return None;
@@ -496,7 +496,7 @@ impl Shard {
     /// The locations of all synced versions that the index does not reference.
     pub(super) fn backlog_places(&self) -> Vec<Location> {
         let entries = self.unindexed.slots().map(|slot| self.table.entry(slot));
-        // A marker that is to be forgotten need not be found again.
+        // Recovery does not need obsolete markers, which are about to leave the index.
         let listed =
             entries.filter(|entry| entry.feeds_index() && !matches!(entry.body, Body::Gone));
         let places = listed.filter_map(|entry| Some(entry.placed()?.location));
@@ -583,7 +583,7 @@ mod tests {
 
     #[test]
     fn a_key_that_is_written_while_the_index_forgets_its_marker_is_counted_once() {
-        // One record may wait, so each is fed at once.
+        // With so small a backlog, each record is indexed immediately.
         let options = ShardOptions { unindexed_records: 2, ..ShardOptions::small() };
         let mut opened = open(Arc::new(SimFiles::new()), MemoryDisk::new(), options, 1).unwrap();
         opened.shard.submit(Now::default(), put(1));

@@ -70,7 +70,7 @@ pub struct TargetHints {
     pub target: NodeId,
     /// Keys.
     pub keys: usize,
-    /// Their bytes in the log and in memory, about.
+    /// Their approximate size in the log and in memory.
     pub bytes: usize,
     /// Known quorum hints, which must not be dropped.
     pub bearing: usize,
@@ -269,7 +269,7 @@ impl Shard {
         self.hints.find(keys);
     }
 
-    /// An unread or unreadable hint was looked up.
+    /// Handles the background load of an unread or unreadable hint.
     pub(super) fn learn_hint(&mut self, slot: Option<Slot>, key: &RecordKey) {
         self.hints.end_reading(1);
         if let None | Some(Hinted::Listed(_)) = self.hints.keys.get(key) {
@@ -306,7 +306,7 @@ impl Shard {
         self.hints.known(key).is_some_and(|known| known.spare) && !self.lacks_room_for_marker()
     }
 
-    /// Ends the hint of a record whose bytes are damaged.
+    /// Discards a corrupt hint.
     pub(super) fn give_up_hint(&mut self, slot: Slot, key: &RecordKey) {
         self.hints.damaged += 1;
         self.remove(None, Some(slot), key);
@@ -339,7 +339,7 @@ impl Shard {
     }
 }
 
-/// What is known of a hint whose record was read or written in this run.
+/// The metadata of a hint whose record was read or written in this run.
 #[derive(Clone, Debug)]
 pub(super) struct Known {
     targets: Box<[NodeId]>,
@@ -360,9 +360,9 @@ pub(super) enum Hinted {
 /// A hint whose record could not be read.
 #[derive(Clone, Debug)]
 pub(super) struct Unreadable {
-    /// What is known from earlier reads of this run.
+    /// The metadata from before the failure, if any.
     known: Option<Known>,
-    /// Its bytes, if nothing is known.
+    /// The hint's size, if `known` is `None`.
     bytes: usize,
     /// The time of the next retry, and the next backoff.
     due_ns: u64,
@@ -388,7 +388,7 @@ pub(crate) struct Hints {
     unread: BTreeSet<RecordKey>,
     /// Unreadable keys by when they are tried again.
     due: BTreeSet<(u64, RecordKey)>,
-    /// The unread key that was read last, until a round is over.
+    /// The last unread key requested in the current round of background reads.
     pub(super) cursor: Option<RecordKey>,
     /// Keys that are being read in the background.
     reading: usize,
@@ -415,7 +415,7 @@ impl Hints {
         }
     }
 
-    /// Forgets every key that is not among these, and returns how many there were.
+    /// Removes every key that is not in `found`, and returns the number removed.
     fn retain_only(&mut self, found: &[HintedKey]) -> usize {
         let found: BTreeSet<&RecordKey> = found.iter().map(|found| &found.key).collect();
         let is_lost = |key: &&RecordKey| !found.contains(key);
@@ -424,7 +424,7 @@ impl Hints {
         lost.len()
     }
 
-    /// A hinted record was written, or read for the first time.
+    /// Lists a hint after it was written or first read.
     pub(super) fn note(&mut self, record: &Record, now_ns: u64) {
         let key = &record.key;
         let since_ns = self.known(key).map_or(now_ns, |known| known.since_ns);
@@ -546,7 +546,6 @@ impl Hints {
         (keys, more)
     }
 
-    /// What is known of a key from this run, if anything.
     fn known(&self, key: &RecordKey) -> Option<&Known> {
         match self.keys.get(key)? {
             Hinted::Listed(known) => Some(known),

@@ -10,14 +10,14 @@ use crate::event::StoreEvent;
 use crate::log::Location;
 use crate::request::Token;
 
-/// What a shard knows of a key.
+/// The storage state of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Inspection {
     /// Whether the record is held as an owner or as a hint.
     pub space: Space,
     /// What the key holds.
     pub found: Inspected,
-    /// The sequence of the newest version, or of the removal marker; none of an unknown key.
+    /// The sequence of the newest version or removal marker; `None` for an absent key.
     pub sequence: Option<u64>,
     /// Whether the newest version is synced.
     pub is_synced: bool,
@@ -45,7 +45,7 @@ pub enum Inspected {
 }
 
 impl Shard {
-    /// Answers with what is known of a key, which is in the table or known to be absent.
+    /// Replies with a key's storage state. The key must be in the table or known to be absent.
     pub(super) fn inspect(
         &mut self,
         token: Token,

@@ -7,7 +7,7 @@ use crate::job::{Overlay, ReadJob, Reading};
 use crate::limits;
 use crate::request::{ContentsRange, RecordsRange, ScanRange, TombstoneRange};
 
-/// A list that waits for a reader.
+/// A listing request that waits for a reader.
 #[derive(Clone, Debug)]
 pub(super) enum Listing {
     Scan(ScanRange),

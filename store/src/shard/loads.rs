@@ -31,7 +31,7 @@ pub(crate) enum Operation {
     Rewrite { location: Location },
     /// List a hint of which only the key is known.
     LearnHint,
-    /// Drop a best-effort hint, or under a planted bug any.
+    /// Drop a best-effort hint. Only a planted bug also drops quorum hints.
     DropHint { even_quorum_hint: bool },
 }
 
@@ -74,14 +74,14 @@ pub(crate) struct Loads {
     keys: KeyMap<Queue>,
     /// Keys that no job reads yet, in order.
     wanted: VecDeque<RecordKey>,
-    /// The number of the next job. A record that a lower one read may be outdated.
+    /// The number of the next job. Jobs with lower numbers may have read outdated locations.
     pub(super) next_job: u64,
     /// Jobs in flight.
     pub(super) jobs: BTreeSet<u64>,
     /// Operations that wait, and the bytes that they will write.
     pub(super) queued: usize,
     pub(super) queued_bytes: usize,
-    /// Those of them that write hints.
+    /// The number of queued operations that write hints.
     pub(super) hints: usize,
 }
 
@@ -149,7 +149,7 @@ impl Loads {
         match self.keys.get_mut(&key) {
             Some(waiting) => waiting.operations.push_back(operation),
             None => {
-                // The key outlives the frame that it came in.
+                // Copy the key, so that it does not keep the received frame in memory.
                 let key = key.detached();
                 self.wanted.push_back(key.clone());
                 self.keys.insert(key, Queue { job: None, operations: VecDeque::from([operation]) });
@@ -157,7 +157,7 @@ impl Loads {
         }
     }
 
-    /// Takes the operations that wait for a key: if this job read it, or without a job in any case.
+    /// Takes a key's queued operations. If `job` is given, takes them only if that job loads the key.
     pub(crate) fn take(&mut self, key: &RecordKey, job: Option<u64>) -> VecDeque<Operation> {
         let mine = self.keys.get(key).is_some_and(|waiting| job.is_none() || waiting.job == job);
         let operations = match mine {
@@ -190,7 +190,7 @@ fn damaged(key: &RecordKey, entry: &IndexEntry) -> Entry {
 }
 
 impl Shard {
-    /// Does an operation now if the table has the key, else when it was read.
+    /// Performs an operation now if the table has the key, otherwise once the key is loaded.
     pub(super) fn operate(&mut self, key: RecordKey, operation: Operation) {
         match self.table.find(&key) {
             Some(slot) => self.perform(Some(slot), &key, operation),
@@ -210,7 +210,7 @@ impl Shard {
         if self.answer_uncached(&request, &loaded) {
             return;
         }
-        // An entry outlives the frame that its key came in.
+        // Copy the key, so that the table entry does not keep the received frame in memory.
         let key = if matches!(loaded, Loaded::Absent) { key.clone() } else { key.detached() };
         let operation = Operation::Serve(request);
         match self.take_in(&key, loaded) {
@@ -272,7 +272,7 @@ impl Shard {
         }
     }
 
-    /// Puts what was read into the table. Absent keys and records that may be readable later are not put in.
+    /// Inserts the result of a load into the table, except for absent keys and temporarily unreadable records.
     fn take_in(&mut self, key: &RecordKey, loaded: Loaded) -> Result<(), Unserved> {
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::DigestStale)
@@ -386,7 +386,7 @@ impl Shard {
         self.refuse_all(others);
     }
 
-    /// Refuses all operations that wait for a read.
+    /// Refuses the queued operations whose keys no reader is loading yet.
     pub(super) fn refuse_queued(&mut self) {
         let wanted = std::mem::take(&mut self.loads.wanted);
         for key in wanted {
@@ -434,7 +434,7 @@ impl Shard {
         self.events.push_back(StoreEvent::Read { token, result, synced, refilling });
     }
 
-    /// Answers with its digest.
+    /// Answers with the digest of the newest version, synced or not.
     pub(super) fn digest(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
         let (synced, refilling) = self.standing(slot, key);
         let result = self.newest(slot).map(|set| set.map(EncodedSet::digest));

@@ -25,7 +25,7 @@ impl Purge {
         Purge { markers, running: None }
     }
 
-    /// The estimate for the manifest. A restart begins a purge again.
+    /// The marker estimate for the manifest. It includes the running purge's markers, because a restart repeats the purge.
     pub(super) fn markers(&self) -> u64 {
         self.markers + self.running.map_or(0, |(_, markers)| markers)
     }
@@ -34,7 +34,7 @@ impl Purge {
         self.markers += 1;
     }
 
-    /// A marker is replaced or dropped. During a purge it is taken for one that the purge has counted.
+    /// Counts a marker as replaced or dropped. During a purge, it is deducted from the purge's count.
     pub(super) fn remove_marker(&mut self) {
         let markers = self.running.as_mut().map_or(&mut self.markers, |(_, markers)| markers);
         *markers = markers.saturating_sub(1);

@@ -59,9 +59,9 @@ pub enum ScrubPhase {
 pub struct ScrubProgress {
     /// The current step.
     pub phase: ScrubPhase,
-    /// Bytes that this pass has read, or the last one.
+    /// Bytes read by the current pass, or else by the last one.
     pub done_bytes: u64,
-    /// Bytes that it has to read, about: live ones twice, dead ones once.
+    /// Approximate bytes to read in the pass. Live frames count twice, dead ones once.
     pub total_bytes: u64,
     /// Time since this pass began, in milliseconds.
     pub took_ms: u64,
@@ -104,15 +104,14 @@ pub(crate) struct Scrub {
     next_ns: u64,
     /// A pass was requested.
     demanded: bool,
-    /// Only the sums are checked, after a clean start.
+    /// This pass verifies only the index's checksum, because it follows a clean shutdown.
     only_sums: bool,
     began_ns: u64,
     progress: ScrubProgress,
 }
 
 impl Scrub {
-    /// No pass under way. `ended_at_ms` is when the last one ended; with `checks_sums` the first one begins at once, with the sums
-    /// only.
+    /// `ended_at_ms` is when the last pass ended. With `checks_sums`, a pass that verifies only the index's checksum starts at once.
     pub(crate) fn new(ended_at_ms: u64, checks_sums: bool) -> Scrub {
         Scrub {
             place: if checks_sums { Place::Sums { begun: false } } else { Place::Idle },
@@ -231,7 +230,7 @@ impl Shard {
         self.may_scrub() && self.scrub.next_ns <= self.now.mono_ns
     }
 
-    /// The next step, if it is a reader's.
+    /// The next scrub step, if it runs on a reader.
     pub(super) fn scrub_job(&mut self) -> Option<ReadJob> {
         if !self.is_scrub_due() {
             return None;
@@ -264,7 +263,7 @@ impl Shard {
         Some(ReadJob(Reading::Scrub(step)))
     }
 
-    /// The next step, if it is the indexer's.
+    /// The next scrub step, if it runs on the indexer.
     pub(super) fn scrub_index_job(&mut self) -> Option<Indexing> {
         if !self.is_scrub_due() {
             return None;
@@ -402,11 +401,11 @@ impl Shard {
         found.is_some_and(|segment| !matches!(segment.state, State::Retiring { .. }))
     }
 
-    /// A scrub found an entry in the log that the index lacked. The key was looked up again since.
+    /// Rechecks, after a fresh lookup, a log entry that a scrub found missing from the index.
     pub(in crate::shard) fn confirm(&mut self, slot: Option<Slot>, missing: &Missing) {
         let Missing { sequence, segment, covers_through, .. } = missing;
         let is_known = slot.is_some_and(|slot| self.table.entry(slot).sequence >= *sequence);
-        // The index has rightly forgotten a marker that covers nothing any more.
+        // A marker that no longer covers any segment was dropped from the index on purpose.
         let is_spent =
             covers_through.is_some_and(|through| !self.segments.any_through(through, *segment));
         if !is_known && !is_spent && self.exists(*segment) {
@@ -415,8 +414,8 @@ impl Shard {
         }
     }
 
-    /// A scrub could not read an entry that the index references. The key was looked up again since: if the table has the record it is
-    /// written again, and if not, the lookup has reported it.
+    /// Handles an indexed entry that a scrub could not read. If the table has the record, it is rewritten to the log. Otherwise the key's
+    /// load has already reported the corruption.
     pub(in crate::shard) fn rewrite_unreadable(
         &mut self,
         slot: Option<Slot>,

@@ -38,9 +38,9 @@ use crate::request::StoreWrite;
 pub(crate) enum State {
     /// The committer appends to it.
     Active,
-    /// It is full.
+    /// Nothing more is appended to it.
     Sealed,
-    /// It is full, and compaction could not read it. It stays until the next startup.
+    /// It is sealed, and compaction could not read it. It stays until the next startup.
     Unreadable,
     /// Compaction has moved all live entries. The file can be freed after a checkpoint covers this sequence. An unreadable frame that is
     /// still referenced keeps the file until its record is repaired.
@@ -55,7 +55,7 @@ pub(crate) struct Segment {
     /// Bytes of live frames: those that hold the newest synced version of their key.
     pub(crate) live: u64,
     pub(crate) state: State,
-    /// Removal markers, with their sequences, that cover nothing besides this segment. The index forgets them when it is gone.
+    /// Removal markers, with their sequences, that cover only this segment. They leave the index once it is freed.
     pub(crate) spent_markers: Vec<(RecordKey, u64)>,
     /// Bytes of their frames, which count as live until then.
     pub(crate) spent_bytes: u64,
@@ -78,7 +78,7 @@ pub(crate) struct Segments {
 }
 
 impl Segments {
-    /// The segments that recovery found, all of them full.
+    /// The segments that recovery found, all sealed.
     pub(crate) fn recovered(extents: Vec<SegmentExtent>, next: SegmentId) -> Segments {
         let sealed = |extent: SegmentExtent| {
             let segment = Segment {
@@ -105,7 +105,7 @@ impl Segments {
         }
     }
 
-    /// Takes in the segments that a commit wrote to. A new one seals the active one of its kind.
+    /// Records the segments that a commit wrote to. A new segment seals the active one of its kind.
     pub(crate) fn extend(&mut self, extents: &[SegmentExtent]) {
         for extent in extents {
             if let Some(known) = self.segments.get_mut(&extent.id) {
@@ -169,7 +169,7 @@ impl Segments {
         self.segments.remove(&id)
     }
 
-    /// Compaction of a segment begins again, and counts its spent markers again.
+    /// Resets a segment's obsolete markers, because a restarted compaction counts them again.
     pub(crate) fn forget_spent(&mut self, id: SegmentId) {
         if let Some(segment) = self.segments.get_mut(&id) {
             segment.spent_markers.clear();
@@ -196,7 +196,7 @@ impl Segments {
         self.segments.range(..=covers_through).any(|(id, _)| *id != but)
     }
 
-    /// All segments with their ends, main ones first, without those whose files may go at any moment.
+    /// All segments with their end offsets, main segments first. Omits retiring ones, whose files may be freed at any moment.
     pub(crate) fn main_first(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
         let stays = |segment: &&Segment| !matches!(segment.state, State::Retiring { .. });
         let all = self.segments.values().filter(stays).map(|segment| segment.extent);
@@ -266,12 +266,12 @@ impl Segments {
     }
 }
 
-/// The spare files, and what is known of the disk.
+/// The spare files and the state of the disk's free space.
 #[derive(Clone, Debug)]
 pub(crate) struct Space {
     pub(super) spares: Vec<u32>,
     next_spare: u32,
-    /// The disk gave no room for another spare.
+    /// The disk had no room for another spare.
     pub(super) full: bool,
     /// A write to a preallocated file ran out of space, so preallocation reserves nothing on this file system.
     holds_nothing: bool,
@@ -375,8 +375,8 @@ impl Shard {
         }
     }
 
-    /// Whether peers and deletes have no room for a set of the given size. A merge asks again for the merged set, which may be larger and
-    /// belong to the other kind of segment.
+    /// Whether a peer write or delete has no room for a set of this size. A merge checks again with the merged set, which may be larger and
+    /// belong in the other kind of segment.
     pub(super) fn lacks_room_for_set(&self, bytes: usize) -> bool {
         let is_large = bytes > limits::BULK_RECORD_BYTES;
         self.lacks_room(if is_large { SegmentKind::Bulk } else { SegmentKind::Main }, bytes)
@@ -487,7 +487,7 @@ pub(crate) struct Compaction {
     pub(super) moved: u64,
 }
 
-/// What becomes of an entry of the segment.
+/// Compaction's decision about one entry.
 enum Verdict {
     /// A newer version exists, or another copy is the referenced one.
     Dead,
@@ -583,7 +583,7 @@ impl Shard {
         Some((kind, live + batches * BatchHeader::FRAME_BYTES))
     }
 
-    /// All live entries of a segment are synced elsewhere.
+    /// Marks a segment as emptied, once all its live entries are synced elsewhere.
     fn empty(&mut self, segment: SegmentId) {
         self.compaction.victim = None;
         let after = self.commits.newest;
@@ -605,7 +605,7 @@ impl Shard {
         self.compaction.pinned_from = None;
         let Some(victim) = self.compaction.victim else { return };
         if self.life != Life::Open {
-            // Nothing may be written after a clean manifest, which may be on its way.
+            // Nothing may be written after a clean manifest, and the closing shard may be saving one.
             return self.compaction.victim = None;
         }
         let step = match result {
@@ -633,7 +633,7 @@ impl Shard {
         }
     }
 
-    /// Decides about one entry. False when the index turned out to be damaged.
+    /// Moves or drops one entry. Returns false if the index turns out to be corrupt.
     fn consider(&mut self, victim: Victim, candidate: Candidate) -> bool {
         let key = candidate.logged.key().clone();
         if let Logged::Removal { covers_through, .. } = candidate.logged {
@@ -653,7 +653,7 @@ impl Shard {
         }
     }
 
-    /// Compaction could read a record that an earlier read could not.
+    /// Restores a record that an earlier load could not read, from the copy that compaction read.
     fn restore_record(&mut self, slot: Slot, candidate: &Candidate) {
         let Logged::Record(record) = &candidate.logged else { return };
         self.hint_is_readable(record);
@@ -755,8 +755,8 @@ impl Shard {
         true
     }
 
-    /// Decides about a marker. It is needed as long as another segment may hold what it covers. The index references one of its two copies;
-    /// the other one moves without the table.
+    /// Moves or drops a marker. It is needed while another segment may hold an older record of its key. The index references one of its two
+    /// copies; the other copy is moved without a table entry.
     fn consider_marker(
         &mut self,
         victim: Victim,

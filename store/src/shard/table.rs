@@ -24,9 +24,9 @@ pub(crate) struct Slot(u32);
 pub(crate) enum Body {
     /// A record, perhaps a tombstone.
     Record(Arc<Record>),
-    /// A removal marker; `None` while it waits for its sync.
+    /// A removal marker. `covers_through` is `None` until it is synced.
     Removed { covers_through: Option<SegmentId> },
-    /// A marker that covers nothing any more, and that the index is to forget.
+    /// An obsolete marker that has yet to be removed from the index.
     Gone,
     /// A corrupt record. It counts as missing until the next merge replaces it.
     Damaged,
@@ -55,12 +55,11 @@ pub(crate) struct Synced {
     pub(crate) body: Body,
 }
 
-/// What the table knows of a key.
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) key: RecordKey,
     pub(crate) body: Body,
-    /// Of the newest version.
+    /// The sequence of the newest version.
     pub(crate) sequence: u64,
     /// The newest synced version, if any.
     pub(crate) synced: Option<Synced>,
@@ -72,18 +71,18 @@ pub(crate) struct Entry {
     pub(crate) noted: Option<u32>,
     /// The last job that indexed it; 0 if it was loaded through the index.
     pub(crate) fed_by: u64,
-    /// The digest of its live versions that its Merkle tree holds; 0 for none.
+    /// The digest of live versions that the key currently contributes to its Merkle tree; 0 for none.
     pub(crate) tree_digest: u128,
     /// The dirty flag: the Merkle tree has an older digest.
     pub(crate) has_changed: bool,
-    /// Of the key, set by the table.
+    /// The key's hash, set on insertion.
     hash: u64,
     bytes: usize,
     used: bool,
 }
 
 impl Entry {
-    /// An entry that was read through the index, which has this digest of its live versions.
+    /// An entry loaded through the index. `digest` is the indexed digest of its live versions.
     pub(crate) fn loaded(key: RecordKey, body: Body, placed: Placed, digest: u128) -> Entry {
         let sequence = placed.sequence;
         let synced = Synced { placed, body: body.clone() };
@@ -235,14 +234,14 @@ impl Hasher for SeededHasher {
     }
 }
 
-/// A map of keys with a fixed hasher. It is never iterated, so its order shows nowhere.
+/// A map of keys with a seeded hasher. Its iteration order must not affect any result.
 #[expect(
     clippy::disallowed_types,
     reason = "looked up for every request, never iterated, and its hasher is seeded"
 )]
 pub(crate) type KeyMap<V> = std::collections::HashMap<RecordKey, V, Seeded>;
 
-/// Slots that one call of [`Table::shrink`] looks at, at most: more than a batch brings in.
+/// Maximum slots that one call of [`Table::shrink`] visits: more than a typical batch adds.
 const SHRINK_STEPS: usize = 4_096;
 
 /// The table. Its map holds slot numbers only and stays small, so a lookup touches little memory besides the entry.
@@ -293,7 +292,7 @@ impl Table {
         })
     }
 
-    /// The entry of a slot, to change. Its body changes through [`Table::set_body`].
+    /// Mutable access to an entry. Change its body only through [`Table::set_body`].
     pub(crate) fn entry_mut(&mut self, slot: Slot) -> &mut Entry {
         self.slots[slot.0 as usize].as_mut().expect("a slot is used only while its entry stays")
     }
@@ -466,7 +465,7 @@ mod tests {
         }
     }
 
-    /// Stops in the middle of a key of sixteen bytes.
+    /// A hasher that reveals its state after the first half of a sixteen-byte key.
     struct Halfway(SeededHasher);
 
     impl Hasher for Halfway {

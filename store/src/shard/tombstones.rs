@@ -21,13 +21,12 @@ use crate::log::EntryBody;
 use crate::manifest::Partition;
 use crate::request::{Obsolete, Token, TombstonePage, TombstoneRange};
 
-/// What is known of the tombstones of partitions.
+/// Cached results of tombstone listings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tombstones {
     /// Partitions without tombstones, with the wall-clock time at which expiry invalidates that result.
     pub(super) none: BTreeMap<Partition, u64>,
-    /// Partitions that are being listed from their beginning and in which no tombstone was written since, with the earliest expiry
-    /// that was written.
+    /// Partitions whose first page is being listed, with the earliest expiry written meanwhile. Writing a tombstone removes the entry.
     pub(super) looked_at: BTreeMap<Partition, u64>,
     /// Records with too many obsolete vector clock entries, among those written since the shard was opened.
     pub(super) overgrown: BTreeSet<RecordKey>,
@@ -38,7 +37,7 @@ fn place(range: &TombstoneRange) -> Partition {
 }
 
 impl Shard {
-    /// Overgrown records of a partition. They are listed with the first page.
+    /// A partition's records with oversized vector clocks. They are listed with the first page.
     fn overgrown(&self, range: &TombstoneRange) -> Vec<RecordKey> {
         let is_here =
             |key: &&RecordKey| (key.class, key.partition) == (range.class, range.partition);
@@ -93,7 +92,7 @@ impl Shard {
             && let Some(written_ms) = self.tombstones.looked_at.remove(&place(range))
             && let Some(until_ms) = until_ms
         {
-            // Uses the same clock as expiry.
+            // Cache the result for at least `expired_ms`, so that constant expiry does not cause constant rescans.
             let now_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
             let soonest_ms = now_ms.saturating_add(range.expired_ms);
             let until_ms = until_ms.min(written_ms).max(soonest_ms);

@@ -50,7 +50,7 @@ enum Knowledge {
 pub(crate) struct Trees {
     key: LeafKey,
     partitions: BTreeMap<Partition, Knowledge>,
-    /// Partitions that are not listed are empty; otherwise they are unknown.
+    /// Whether unlisted partitions are empty. If false, their trees are unknown.
     others_are_empty: bool,
     /// Requests for roots and leaves.
     pub(super) questions: Questions,
@@ -95,7 +95,7 @@ impl Trees {
         }
     }
 
-    /// Trees of which nothing is known. The next ones that are saved get a higher version than this.
+    /// Marks all trees as unknown. The next save gets a version above `version`.
     pub(crate) fn unknown(options: &ShardOptions, version: u64) -> Trees {
         Trees { version, others_are_empty: false, ..Trees::empty(options) }
     }
@@ -130,7 +130,7 @@ impl Trees {
         *self = Trees { counted, questions, ..Trees::unknown(options, version) };
     }
 
-    /// Reads something from the tree of a partition; `None` while it is unknown.
+    /// Applies `wanted` to a partition's tree; `None` while the tree is unknown.
     fn of_tree<T: Default>(&self, of: Partition, wanted: impl FnOnce(&Tree) -> T) -> Option<T> {
         match self.partitions.get(&of) {
             Some(Knowledge::Known(tree)) => Some(wanted(tree)),
@@ -162,8 +162,8 @@ impl Trees {
         }
     }
 
-    /// Updates the tree of an entry with the digest of one of its versions, 0 for nothing live. The entry stays marked unless that
-    /// is its newest version.
+    /// Updates an entry's tree with the digest of version `sequence` (0 if nothing is live). The entry stays dirty unless that is its
+    /// newest version.
     fn update(&mut self, entry: &mut Entry, sequence: u64, digest: u128) {
         if !entry.has_changed {
             // The tree has this version or a newer one already.
@@ -186,7 +186,7 @@ impl Trees {
 }
 
 impl Shard {
-    /// The indexer has computed the digest of a version.
+    /// Updates a key's tree with a digest that the indexer computed.
     pub(super) fn update_tree(&mut self, slot: Slot, sequence: u64, digest: u128) {
         self.trees.update(self.table.entry_mut(slot), sequence, digest);
     }
@@ -235,7 +235,7 @@ impl Shard {
         Some(Indexing::Count { by: self.trees.key, partitions, waiting })
     }
 
-    /// The tree of a partition's keys that are in the backlog, and their index keys.
+    /// Returns the tree of a partition's backlog keys, and appends their index keys to `waiting`.
     fn count_waiting(&self, of: Partition, waiting: &mut Vec<IndexKey>) -> Tree {
         let region = Region::new(Space::Owned, of.class, of.partition);
         let mut tree = Tree::default();
@@ -253,7 +253,7 @@ impl Shard {
         self.trees.is_next
     }
 
-    /// The feed had its turn.
+    /// Gives tree computation the next turn, after an index update.
     pub(super) fn count_may_follow(&mut self) {
         self.trees.is_next = true;
     }
@@ -284,7 +284,7 @@ impl Shard {
         }
     }
 
-    /// The index was rebuilt.
+    /// Invalidates all trees after an index rebuild.
     pub(super) fn forget_trees(&mut self) {
         self.trees.forget(&self.options);
     }
@@ -317,7 +317,7 @@ impl Shard {
         Box::new(saved)
     }
 
-    /// Partitions that hold something and whose trees are not known.
+    /// The number of tracked partitions whose trees are unknown or being computed.
     pub(super) fn trees_unknown(&self) -> usize {
         let is_unknown = |knowledge: &&Knowledge| !matches!(knowledge, Knowledge::Known(_));
         self.trees.partitions.values().filter(is_unknown).count()
@@ -337,7 +337,7 @@ struct Question {
     wants: Wants,
     class: ClassId,
     partitions: Vec<PartitionId>,
-    /// Partitions whose entries were looked at.
+    /// How many of `partitions` were checked for dirty entries so far.
     looked_at: usize,
 }
 
@@ -399,10 +399,10 @@ impl Shard {
         is_any
     }
 
-    /// Whether so many entries may have to be digested that other requests would suffer.
+    /// Whether the request may need so many digests that it would delay other requests.
     fn are_too_many(&self, question: &Question) -> bool {
         let most = self.options.digests_for_an_answer;
-        // Leaves are always answered, however long that takes.
+        // A request for a single partition is always answered, however long that takes.
         let is_one = question.partitions.len() == 1;
         if is_one || self.unindexed.len() <= most || self.commits.is_idle() {
             return false;
@@ -456,7 +456,7 @@ impl Shard {
     fn has_stale_entry(&mut self) -> bool {
         loop {
             while let Some(slot) = self.trees.questions.rest.last() {
-                // The slot may hold another key by now, whose entry may be marked as well.
+                // The slot may hold another key by now, which may be dirty as well.
                 match self.table.get_mut(*slot).filter(|entry| entry.has_changed) {
                     Some(entry) if entry.body.record().is_some() => return true,
                     Some(entry) => {
@@ -640,7 +640,7 @@ mod tests {
             true
         }
 
-        /// Scrubs everything, and writes all the time if wanted.
+        /// Runs a full scrub, with concurrent writes if `writes` is set.
         fn scrub(&mut self, writes: bool) {
             let passes = self.opened.shard.scrub_progress().passes;
             let token = Token(1 << 40);

@@ -128,7 +128,7 @@ impl Shard {
 const OVERLOADED: StoreRefusal =
     StoreRefusal::Overloaded { retry_after_ms: limits::RETRY_AFTER_MS };
 
-/// What a write makes of a record.
+/// The result of applying a write to a record.
 struct Applied {
     set: EncodedSet,
     mark: Option<Mark>,
@@ -188,7 +188,7 @@ impl Shard {
         if changed || widens {
             let key = match slot {
                 Some(slot) => self.table.entry(slot).key.clone(),
-                // It outlives the frame that it came in.
+                // Copy the key, so that it does not keep the received frame in memory.
                 None => key.detached(),
             };
             if in_doubt && current.is_none() {
@@ -339,7 +339,7 @@ impl Shard {
         token.into_iter().for_each(|token| self.await_sync(token, slot));
     }
 
-    /// Removes a record if it is still what its owners hold.
+    /// Removes a record if it still matches the digest that its owners stored.
     pub(super) fn release(
         &mut self,
         token: Token,
@@ -449,7 +449,7 @@ fn makes_key(write: &StoreWrite) -> bool {
     matches!(write, StoreWrite::Update { change, .. } if change.end_dot().is_none() && *change != Change::Delete)
 }
 
-/// The owners that a record is held for with this hint.
+/// The union of the record's and the hint's target owners.
 fn hinted_for(record: Option<&Record>, hint: &Hint) -> Vec<NodeId> {
     let mut targets = record.map_or(Vec::new(), |record| record.hinted_for.clone());
     let held = targets.len();
@@ -536,7 +536,7 @@ struct InFlight {
     locations: Vec<Location>,
 }
 
-/// The batch in flight, and what gathers for the next one.
+/// The batch in flight, and the entries queued for the next one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Commits {
     /// The highest sequence given out.
@@ -567,7 +567,7 @@ pub(crate) struct Commits {
 }
 
 impl Commits {
-    /// After a start, which synced everything up to these.
+    /// The state after recovery, which synced everything up to this sequence and batch.
     pub(super) fn new(newest: u64, last_batch: u64) -> Commits {
         Commits { newest, synced: newest, last_batch, ..Commits::default() }
     }
@@ -620,8 +620,8 @@ impl Shard {
         let mut batch = std::mem::take(&mut self.commits.in_flight);
         let mut entries = std::mem::take(&mut batch.entries);
         let mut bytes = 0;
-        // Moves first, because a marker of this batch must cover what is moved in it. They get a quarter of the batch, so that
-        // neither side starves the other.
+        // Moves go first, because a marker must cover the records moved in its own batch. They get a quarter of the batch, so that neither
+        // moves nor new writes starve.
         while let Some(moved) = self.commits.moves.pop_front() {
             if self.is_still_newest(&moved) {
                 bytes += moved.entry.size_bound();
@@ -682,7 +682,7 @@ impl Shard {
         self.commits.unwritten.as_ref().map(|(_, at)| *at)
     }
 
-    /// Whether a moved entry is still the newest of its key, and where compaction read it.
+    /// Whether a moved entry is still its key's newest version, and still at the location where compaction read it.
     fn is_still_newest(&mut self, moved: &Move) -> bool {
         let Some(slot) = moved.slot else { return !self.is_overtaken(&moved.entry) };
         let entry = self.table.entry_mut(slot);
@@ -748,7 +748,7 @@ impl Shard {
         }
     }
 
-    /// A version is synced at a place of the log, and the synced version before it is dead.
+    /// Records the location of a synced version, and counts the previous synced version as dead.
     fn place(&mut self, slot: Slot, placed: Placed, body: Body) {
         let entry = self.table.entry_mut(slot);
         if entry.sequence == placed.sequence && matches!(body, Body::Removed { .. }) {

@@ -66,7 +66,7 @@ impl Home {
     /// Waits until an earlier sled of this process has released its file. Its last threads do so some time after it was dropped,
     /// and sled does not wait. (The log's lock keeps other processes out.)
     fn await_lock(&self) {
-        // Without a file or a lock, sled reports the error.
+        // If the file cannot be opened or locked, sled reports any error itself.
         if let Ok(data) = File::open(self.directory.join(DATA_FILE)) {
             let _ = data.lock();
         }
@@ -93,7 +93,7 @@ impl Home {
         fs::metadata(self.directory.join(DATA_FILE)).ok().map(|data| data.len())
     }
 
-    /// Removes all of it.
+    /// Deletes the index durably.
     pub(super) fn destroy(&self) -> Result<(), IndexError> {
         match remove_sleds_files(&self.directory) {
             // The removal must be durable: an old index that came back after a crash would have a valid old sentinel.
@@ -120,7 +120,7 @@ fn remove_sleds_files(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Bytes that must fit on the disk before an index without space is opened again: some of sled's segments.
+/// Free bytes required before an index that ran out of space is reopened: several sled segments.
 const PROBE_BYTES: usize = 8 * 1024 * 1024;
 
 static ZEROS: [u8; 64 * 1024] = [0; 64 * 1024];
@@ -135,7 +135,7 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// What `read` makes of the value of a key.
+    /// Looks up a key and decodes its value with `read`.
     pub(super) fn get<T>(
         &self,
         key: &[u8],
@@ -159,7 +159,7 @@ impl Database {
         Ok(())
     }
 
-    /// Writes all of this or nothing.
+    /// Applies the writes atomically.
     pub(super) fn write(&self, writes: Vec<Write>) -> Result<(), IndexError> {
         let mut batch = sled::Batch::default();
         for (key, value) in writes {
@@ -209,8 +209,8 @@ impl Database {
     }
 }
 
-/// Runs a call of sled; a panic counts as damage. The call borrows nothing of ours mutably, and sled's state is given up after an
-/// error.
+/// Calls sled, treating a panic as corruption. This is unwind safe: the call mutably borrows none of our state, and sled's state is
+/// discarded after an error.
 fn guarded<T>(call: impl FnOnce() -> sled::Result<T>) -> Result<T, IndexError> {
     match panic::catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => result.map_err(|error| sled_error(&error)),

@@ -9,11 +9,11 @@ use crate::log::{Location, SegmentId, put_varint, take_varint};
 const VERSION: u8 = 4;
 /// Set in an entry's first byte for a removal marker.
 const REMOVED: u8 = 1;
-/// Set there if all values expire.
+/// Flag: all values expire.
 const EXPIRES: u8 = 2;
-/// Set there if an upload is open.
+/// Flag: an upload is open.
 const UPLOADS: u8 = 4;
-/// Set there if the digest of the whole set follows that of the live versions.
+/// Flag: the digest of the whole set follows that of the live versions.
 const WHOLE: u8 = 8;
 
 /// Bytes of an encoded sentinel.

@@ -12,8 +12,7 @@
 //! | key | value |
 //! |---|---|
 //! | [`PAGE`], bound | the page |
-//! | [`ENTRY`], number as 8 bytes | where the round stood: its number and a bound; then the changes, as a page in which removals are empty
-//! |
+//! | [`ENTRY`], number as 8 bytes | the cursor's round and bound, then the changes as a page in which an empty value is a removal |
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -25,11 +24,11 @@ use crate::index::IndexError;
 use crate::limits::{JOURNAL_ENTRY_BYTES_LEAST, SAVED_FOR_A_BYTE};
 use crate::log::{put_varint, take_varint};
 
-/// The first bytes of keys on the disk.
+/// Key prefixes in sled.
 const PAGE: u8 = 0x10;
 const ENTRY: u8 = 0x11;
 
-/// A key on the disk with its value, or with none to remove it.
+/// A sled key and its new value; `None` removes the key.
 pub(super) type Write = (Vec<u8>, Option<Vec<u8>>);
 
 /// The position of the checkpoint cursor. Later positions compare greater.
@@ -147,7 +146,7 @@ impl Journal {
     }
 }
 
-/// Makes the changes of an entry in memory.
+/// Applies a journal entry's changes to the pages in memory.
 pub(super) fn play(changes: &Page, pages: &mut Pages) {
     let ControlFlow::<std::convert::Infallible>::Continue(()) = changes.visit(&[], |key, value| {
         pages.set(key, value);

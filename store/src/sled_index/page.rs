@@ -24,12 +24,12 @@ pub(super) struct Page {
 struct Item<'a> {
     shared: usize,
     rest: &'a [u8],
-    /// Of its value.
+    /// The length of the item's value.
     length: usize,
 }
 
 impl<'a> Item<'a> {
-    /// Takes an item off the front; `None` if there is none, or no whole one.
+    /// Parses the next item; `None` if it is missing or truncated.
     fn take(bytes: &mut &'a [u8]) -> Option<Item<'a>> {
         let (shared, rest) = (take_varint(bytes)? as usize, take_varint(bytes)? as usize);
         let length = usize::from(*bytes.split_off_first()?);
@@ -44,16 +44,16 @@ impl<'a> Item<'a> {
     }
 }
 
-/// Where a key is, or belongs.
+/// The position of a key in a page, or its insertion point.
 struct Place<'a> {
-    /// Of the first item that is not below the key; empty at the page's end.
+    /// The byte range of the first item at or above the key; empty at the page's end.
     bytes: Range<usize>,
     /// That item, and the length of the prefix that the key has in common with it.
     item: Option<(Item<'a>, usize)>,
     is_found: bool,
-    /// Of the key's value; empty if it has none.
+    /// The byte range of the key's value; empty if the key is absent.
     value: Range<usize>,
-    /// The length of the prefix that it has in common with the item before.
+    /// The length of the prefix that the key shares with the previous item.
     shared: usize,
 }
 
@@ -62,7 +62,7 @@ fn common(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
-/// Like [`Vec::splice`], which would double the capacity and never shrink it.
+/// Like [`Vec::splice`], but grows the capacity in small steps and also shrinks it.
 fn replace(bytes: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
     let (before, after) = (bytes.len(), bytes.len() - old.len() + new.len());
     if after > bytes.capacity() {
@@ -80,7 +80,7 @@ fn replace(bytes: &mut Vec<u8>, old: Range<usize>, new: &[u8]) {
 }
 
 impl Page {
-    /// The page of these keys, which ascend.
+    /// Builds a page from pairs in ascending key order.
     pub(super) fn of<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         pairs: impl IntoIterator<Item = (K, V)>,
     ) -> Page {
@@ -113,7 +113,7 @@ impl Page {
         (lengths == values.len()).then(|| Page { items: items.to_vec(), values: values.to_vec() })
     }
 
-    /// Appends its bytes on the disk.
+    /// Appends the page's on-disk encoding to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.reserve(self.len() + 4);
         put_varint(out, self.items.len() as u64);
@@ -126,7 +126,6 @@ impl Page {
         self.items.len() + self.values.len()
     }
 
-    /// Bytes of memory that it has taken.
     pub(super) fn capacity(&self) -> usize {
         self.items.capacity() + self.values.capacity()
     }
@@ -145,7 +144,7 @@ impl Page {
                 };
             };
             let (alike, order) = match item.shared.cmp(&shared) {
-                // It differs from the key where the one before does.
+                // This item differs from the key at the same byte as the previous item.
                 Ordering::Greater => (shared, Ordering::Less),
                 Ordering::Less => (item.shared, Ordering::Greater),
                 Ordering::Equal => {
@@ -201,7 +200,7 @@ impl Page {
         mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
     ) -> ControlFlow<B> {
         let Place { bytes, value, .. } = self.find(start);
-        // The first of them shares no more with the one before it than with `start`.
+        // The first item's shared prefix is also a prefix of `start`, so its key can be rebuilt from `start`.
         let (mut left, mut key, mut at) = (&self.items[bytes.start..], start.to_vec(), value.start);
         while let Some(Item { shared, rest, length }) = Item::take(&mut left) {
             key.truncate(shared);

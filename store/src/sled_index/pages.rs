@@ -26,9 +26,9 @@ struct Kept {
 
 #[derive(Debug)]
 pub(super) struct Pages {
-    /// Of the groups, ascending.
+    /// The number of each group, ascending.
     numbers: Vec<u64>,
-    /// None is empty.
+    /// No group is empty.
     groups: Vec<Vec<Kept>>,
     /// The memory of all pages.
     bytes: usize,
@@ -48,7 +48,7 @@ impl Pages {
         Pages { numbers, groups, bytes: PAGE_OVERHEAD_BYTES, room: Vec::new() }
     }
 
-    /// The last page whose bound is below a key, or `or_at` it: its group, and its place there.
+    /// The group and position of the last page whose bound is below `key`, or equal to it if `or_at` is set.
     fn last_below(&self, key: &[u8], or_at: bool) -> (usize, usize) {
         let number = number_of(key);
         let is_below =
@@ -60,7 +60,7 @@ impl Pages {
         }
     }
 
-    /// Adds a page after the one that has held its keys.
+    /// Inserts a page after the page that covered its keys until now.
     fn insert(&mut self, kept: Kept) {
         self.bytes += kept.page.capacity() + PAGE_OVERHEAD_BYTES;
         let ((group, at), number) = (self.last_below(&kept.bound, true), number_of(&kept.bound));
@@ -87,7 +87,7 @@ impl Pages {
         }
     }
 
-    /// Adds a page that was saved, after all others. The one before it may have been saved before the two were split.
+    /// Appends a saved page. Truncates the previous page at `bound`, because it may have been saved before the two were split.
     pub(super) fn push_saved(&mut self, bound: &[u8], page: Page) {
         let saved = Kept { bound: bound.into(), page, is_saved: true };
         if bound.is_empty() {
@@ -97,18 +97,18 @@ impl Pages {
         self.insert(saved);
     }
 
-    /// Approximate bytes of memory that all of it takes.
+    /// Approximate memory of all pages, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The page that holds a key, if any does.
+    /// The page whose range covers `key`.
     pub(super) fn page_of(&self, key: &[u8]) -> &Page {
         let (group, at) = self.last_below(key, true);
         &self.groups[group][at].page
     }
 
-    /// The bound of the page after that one.
+    /// The bound of the page after the one that covers `key`.
     pub(super) fn bound_above(&self, key: &[u8]) -> Option<Bound> {
         let (group, at) = self.last_below(key, true);
         let above = self.groups[group].get(at + 1).or_else(|| self.groups.get(group + 1)?.first());

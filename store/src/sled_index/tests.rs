@@ -132,7 +132,7 @@ fn the_index_is_destroyed_to_its_last_file_and_what_is_not_its_own_stays() {
     let root = TempDir::new().unwrap();
     let directory = root.path().join("index");
     filled(&directory);
-    // As on a file system of its own.
+    // Simulates a directory that is a mount point.
     fs::create_dir(directory.join("lost+found")).unwrap();
     fs::write(directory.join("probe"), b"left behind").unwrap();
     let mut opener = SledOpener::new(&directory, CACHE_BYTES);
@@ -235,7 +235,7 @@ fn cut_surplus_and_unknown_bytes_are_damage_and_never_a_panic() {
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Keys of few letters, so that many are prefixes of each other, and now and then one that fills half a page.
+/// A key over a small alphabet, so that many keys are prefixes of each other. Some keys fill half a page.
 fn any_key(stream: &mut Stream) -> Vec<u8> {
     let mut key: Vec<u8> =
         (0..=stream.below(7)).map(|_| [0, 1, 255][stream.below(3) as usize]).collect();
@@ -280,7 +280,7 @@ fn start(disk: &Map) -> Result<(Journal, Pages), IndexError> {
     Ok((journal, pages))
 }
 
-/// Pages in memory, the disk under them, and what both should hold.
+/// The pages in memory, their persisted form, and a model of the expected contents.
 struct Life {
     journal: Journal,
     pages: Pages,
@@ -404,7 +404,7 @@ fn few_changes(value: &[u8]) -> Map {
     ["a", "ab", "abc", "abd", "b"].map(|key| (key.into(), value.to_vec())).into()
 }
 
-/// Pages that were read hold each key once, find it, and take changes as a sorted map does.
+/// Checks that loaded pages are sorted without duplicates, and handle lookups and changes like a sorted map.
 fn behave_as_a_map(journal: Journal, pages: Pages) {
     let all = contents(&pages, &[]);
     assert!(all.is_sorted_by(|left, right| left.0 < right.0), "{all:?}");
@@ -428,7 +428,7 @@ fn fuzz_index_pages() {
     });
 }
 
-/// An input is one pair of the database, which takes its place among sound ones: the key's length, the key, the value.
+/// An input is one sled pair (key length, key, value), which is inserted among valid pairs.
 #[test]
 fn fuzz_index_journals() {
     let mut life = Life::new();

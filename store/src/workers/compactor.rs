@@ -57,7 +57,7 @@ impl<F: Files, I: Index> Compactor<F, I> {
         Ok(step)
     }
 
-    /// Skips what a higher sequence in the index proves dead. The shard decides about the rest.
+    /// Skips an entry if the index has a higher sequence for its key. The shard decides about the rest.
     fn consider(&self, found: Found, step: &mut CompactionStep) -> Result<(), IndexError> {
         let index = self.index.get(&found.logged.key().to_index_bytes())?;
         if index.is_none_or(|entry| entry.sequence <= found.sequence) {
@@ -84,7 +84,7 @@ impl<F: Files, I: Index> Compactor<F, I> {
         made
     }
 
-    /// Removes a segment's file or makes it a spare. Returns whether it is one.
+    /// Removes a segment's file or recycles it as a spare. Returns whether it was recycled.
     fn retire(
         &self,
         segment: SegmentId,

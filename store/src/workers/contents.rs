@@ -60,7 +60,7 @@ pub(crate) fn visit<I: Index>(
     })
 }
 
-/// The lowest keys of a range by hash, one more than wanted at most.
+/// Collects the keys with the lowest hashes in a range, at most `limit + 1`.
 struct Lowest {
     range: ContentsRange,
     keys: BTreeMap<KeyHash, (Box<[u8]>, Option<Digest>)>,
@@ -111,8 +111,8 @@ pub(crate) fn page<I: Index>(
     Ok(ContentsPage { keys, more })
 }
 
-/// A page of a partition's tombstones, including keys whose values had expired by then, and the earliest expiry of the other
-/// values; `u64::MAX` for never. `overlay`, ascending by index key, takes precedence over the index.
+/// A page of a partition's tombstones, including keys that expired by `expired_by_ms`. Also returns the earliest expiry of the other keys,
+/// `u64::MAX` for never. `overlay`, ascending by index key, takes precedence over the index.
 pub(crate) fn tombstones<I: Index>(
     index: &I,
     range: &TombstoneRange,
@@ -121,7 +121,7 @@ pub(crate) fn tombstones<I: Index>(
 ) -> Result<(TombstonePage, u64), IndexError> {
     let TombstoneRange { class, partition, from, limit, .. } = *range;
     let mut next_expiry_ms = u64::MAX;
-    // One more than wanted tells whether there is another page.
+    // One extra key shows whether there is another page.
     let mut lowest: BTreeMap<KeyHash, Box<[u8]>> = BTreeMap::new();
     let mut add = |key: &[u8]| {
         let Some(hash) = hash_of(key).filter(|hash| *hash >= from) else { return };
@@ -155,7 +155,7 @@ pub(crate) fn tombstones<I: Index>(
     Ok((TombstonePage { keys, next }, next_expiry_ms))
 }
 
-/// Index keys, with those records that the table has.
+/// Index keys, each with its record if the overlay supplied it.
 type Keys = BTreeMap<IndexKey, Option<Arc<Record>>>;
 
 /// The index keys that bound a range: exclusive below, inclusive above.
@@ -168,7 +168,7 @@ fn bounds(range: &RecordsRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
 }
 
 impl<F: Files, I: Index> Reader<F, I> {
-    /// A page of records. `overlay` takes precedence over the index. Damaged records count as missing.
+    /// A page of records. `overlay` takes precedence over the index. Keys of corrupt records are listed separately.
     pub(super) fn records(
         &self,
         range: &RecordsRange,

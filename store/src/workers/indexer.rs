@@ -105,7 +105,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         }
         named.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
         if let Err(error) = self.index.apply(&self.batch) {
-            // The refused changes come again, so the entries visited so far will change.
+            // Restart verification, because its running sum already includes the rejected changes.
             self.verifying = None;
             digests.truncate(told);
             return Err(error);
@@ -169,7 +169,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         Ok(trees)
     }
 
-    /// Repairs the index in place, because readers have it open: entries of a segment that it lacks are added.
+    /// Adds a segment's entries that the index lacks. It repairs the index in place, because readers have it open.
     fn reindex(
         &mut self,
         (id, kind, end): (SegmentId, SegmentKind, u32),
@@ -268,7 +268,7 @@ fn index_entry(found: &Found) -> IndexEntry {
 #[derive(Debug)]
 pub(crate) struct Reindex<'a, I> {
     index: &'a I,
-    /// The segments that exist. Entries that name another one are replaced.
+    /// The existing segments. Index entries that point into any other segment are replaced.
     existing: &'a BTreeSet<SegmentId>,
     sentinel: Sentinel,
     newest: BTreeMap<IndexKey, IndexEntry>,
@@ -277,7 +277,7 @@ pub(crate) struct Reindex<'a, I> {
     is_empty: bool,
 }
 
-/// Whether an index entry is kept although the log has this sequence: it is newer, or the same and in a segment that exists.
+/// Whether an index entry wins over a log entry with this sequence: it is newer, or equally new and in an existing segment.
 pub(crate) fn stands(existing: &BTreeSet<SegmentId>, old: &IndexEntry, sequence: u64) -> bool {
     old.sequence > sequence || old.sequence == sequence && existing.contains(&old.location.segment)
 }
@@ -320,7 +320,7 @@ impl<'a, I: Index> Reindex<'a, I> {
         self.sentinel
     }
 
-    /// Applies what was gathered.
+    /// Applies the buffered entries that the index lacks or describes wrongly.
     pub(crate) fn flush(&mut self) -> Result<(), IndexError> {
         let mut changes = Vec::new();
         for (key, new) in std::mem::take(&mut self.newest) {
@@ -371,7 +371,7 @@ pub(super) struct Verifying {
 }
 
 impl Verifying {
-    /// The index references another sequence for a key.
+    /// Adjusts the sum for an index update, if the scan has already passed the key.
     pub(super) fn change(&mut self, key: &[u8], old: Option<u64>, new: Option<u64>) {
         if self.cursor.as_deref().is_none_or(|cursor| key > cursor) {
             return;
@@ -380,7 +380,7 @@ impl Verifying {
         new.inspect(|new| self.sum.add(key, *new));
     }
 
-    /// Visits the next entries and returns their number, which is lower only at the end.
+    /// Visits up to `most` entries and returns their number. Fewer than `most` means that the scan is complete.
     pub(super) fn visit<I: Index>(&mut self, index: &I, most: usize) -> Result<usize, IndexError> {
         let start = self.cursor.clone();
         let start = start.as_deref().unwrap_or_default();
@@ -455,7 +455,7 @@ mod tests {
                 if found < 4 {
                     break;
                 }
-                // Keys behind and before the position of the visit: new, changed and removed ones.
+                // Insert, change and remove keys on both sides of the cursor.
                 let changes = [
                     ((round, 0), None, Some(100)),
                     ((round * 3 + 12, 2), Some(u64::from(round) + 4), Some(200)),

@@ -144,7 +144,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         Ok(self.finish(range, page))
     }
 
-    /// Counts the values that a reader sees of each key, and makes the page.
+    /// Builds the result page, reading the records whose index entries do not show their expired values or uploads.
     fn finish(&self, range: &ScanRange, page: Page) -> ScanPage {
         let (wall_ms, rollup) = (page.wall_ms, page.rollup.clone());
         let Lowest { keys, mut more, mut through } = page.finish(range.limit as usize);
@@ -158,7 +158,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 bytes += entry.location.length as usize;
                 let (space, class, bucket) = (range.space, range.class, range.bucket.clone());
                 let record = RecordKey { space, class, partition, bucket, key: key.clone() };
-                // An unreadable record is counted as the index has it. Reads will report the damage.
+                // For an unreadable record, keep the index's counts. A later read reports the corruption.
                 if let Ok(Logged::Record(record)) = self.read(&record, &entry) {
                     counted.values = summary_at(&record.set, wall_ms);
                     counted.uploads = record.set.uploads().collect();
@@ -266,7 +266,7 @@ fn named<F: Files>(
 pub(super) enum Unread {
     /// The file could not be opened or read, which says nothing about the record.
     File,
-    /// The bytes are not the record's.
+    /// The frame is invalid, or belongs to another key or sequence.
     Frame,
 }
 
@@ -280,7 +280,7 @@ struct Counted {
 }
 
 impl Counted {
-    /// Whether a scan is for this key, as far as is known.
+    /// Whether the key matches the scan's filter. Before its record is read, this may be a false positive.
     fn is_wanted(&self, wanted: Wanted) -> bool {
         match wanted {
             Wanted::Keys => true,
@@ -300,18 +300,18 @@ struct Lowest {
     through: Option<Key>,
 }
 
-/// The lowest keys so far, never more than wanted.
+/// Collects the lowest matching keys across partitions, up to a limit.
 struct Page {
     keys: BTreeMap<Key, Counted>,
     wanted: Wanted,
     rollup: Rollup,
     /// Whether tombstones are left out.
     live_only: bool,
-    /// One more than the page may have.
+    /// The page limit plus one, which shows whether more keys follow.
     most: usize,
-    /// Values that have expired by then are not counted.
+    /// Values that have expired by this time are not counted.
     wall_ms: u64,
-    /// Keys that are looked at in each partition.
+    /// Maximum keys to examine per partition.
     looks_at: usize,
     /// Some partition was looked at only up to this key, so the page ends here.
     bound: Option<Key>,
@@ -330,7 +330,7 @@ impl Page {
         Page { keys, wanted: range.wanted, rollup, live_only, most, wall_ms, looks_at, bound: None }
     }
 
-    /// Whether to stop scanning a partition at this key, its `looked`th: another partition stopped earlier, or the budget is used up.
+    /// Whether to stop at this key because it is past `bound`. Sets `bound` when `looked` reaches the partition's budget.
     fn looks_no_further(&mut self, looked: usize, key: impl FnOnce() -> Option<Key>) -> bool {
         if self.looks_at == usize::MAX {
             return false;
@@ -376,12 +376,12 @@ impl Page {
 
 /// The bounds of a partition's keys in the index.
 struct Bounds {
-    /// The prefix of all keys, and the length of its part in front of the client's key.
+    /// The prefix of all matching index keys, and the offset at which the client's key begins.
     prefix: Vec<u8>,
     head: usize,
     /// The first index key that is looked at.
     start: Vec<u8>,
-    /// The start is the last key of the page before, which is skipped.
+    /// Whether `start` is the previous page's last key, which must be skipped.
     starts_behind: bool,
 }
 

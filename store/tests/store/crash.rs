@@ -58,7 +58,7 @@ impl Recorded {
     }
 }
 
-/// The kinds of index damage rotate, so that each meets every kind of moment.
+/// Rotates through the kinds of index damage, so that each is combined with every kind of crash point.
 fn damage(turn: usize) -> IndexDamage {
     IndexDamage::ALL[turn % IndexDamage::ALL.len()]
 }

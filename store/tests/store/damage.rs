@@ -123,7 +123,7 @@ fn recovery_reports_a_record_in_doubt_and_an_unanswered_report_is_repeated() {
     store.settle();
     let doubt = DamageNotice::Doubt { key: key("k0") };
     assert!(store.damage.contains(&doubt), "somebody holds something of it now");
-    // The power fails before a checkpoint, so the start reads the record into memory.
+    // The power fails before a checkpoint, so recovery replays the record into the table.
     let files = files.crash(1);
     disk.crash(IndexDamage::None, 1);
     let mut store = Store::open(&files, &disk, options(), 3).unwrap();
@@ -253,7 +253,7 @@ fn an_index_that_loses_entries_while_open_is_rebuilt_before_anything_is_dropped(
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 2).unwrap();
     let run = store.opened.shard.run();
     assert!(disk.lose_entries(3) > 0);
-    // Half of their segment is overwritten, so that it is compacted.
+    // Overwrite half of the keys, so that their segment is compacted.
     for number in (1..30).step_by(2) {
         store.put(&format!("k{number}"), &format!("value {number}"));
         store.settle();

@@ -75,7 +75,7 @@ fn known_corruption_and_the_resulting_doubt_are_reported_across_restarts() {
     store.submit(|token| StoreRequest::Read { token, key: key("k0") });
     store.settle();
     for number in 0..60 {
-        // They push it out of the table.
+        // These writes evict `k0` from the table.
         store.put(&format!("other{number}"), "value");
         store.pass_ms(100);
     }
@@ -148,7 +148,7 @@ fn without_memory_clients_get_no_new_keys_and_everything_else_continues() {
 
 #[test]
 fn removed_keys_free_their_memory_also_across_a_restart_and_among_live_ones() {
-    // With the settings of production nothing else would compact so small a log.
+    // As in production, only a purge compacts so small a log.
     let options = ShardOptions {
         index_limit_bytes: 200 * KEY_BYTES,
         segment_bytes: 16 << 10,

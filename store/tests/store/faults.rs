@@ -196,7 +196,7 @@ fn a_start_that_fails_leaves_nothing_in_the_index_that_the_log_may_lose() {
     assert!(twice > 50, "{twice} starts failed");
 }
 
-/// Only the index knows what the log has lost.
+/// The index is the only evidence that the log has lost records.
 #[test]
 fn a_start_that_is_broken_off_hides_no_loss_from_the_next_one() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());

@@ -15,7 +15,7 @@ use kvorum_store::{
 
 use crate::support::fragments::{Holder, NARROW, Part, SMALL};
 
-/// Often synced, and synced only when it is closed or sealed.
+/// Two sync policies: frequent syncs, and syncs only when a file is closed or sealed.
 const WAYS: [FragmentOptions; 2] =
     [NARROW, FragmentOptions { kept_free_bytes: 0, unsynced_bytes: u64::MAX, open_files: 2 }];
 
@@ -27,7 +27,7 @@ fn parts() -> [Part; 3] {
 struct Run {
     recording: Recording,
     parts: [Part; 3],
-    /// Between which recorded operations each part must be there.
+    /// For each part, the range of recorded operations during which it must survive a crash.
     held: Vec<(Part, RangeInclusive<usize>)>,
 }
 
@@ -133,7 +133,7 @@ fn any_failing_operation_loses_one_fragment_at_most_and_never_a_sealed_one() {
                 let case = format!("{options:?}, {fault:?} in operation {n}");
                 let (files, parts) = (SimFiles::new(), parts());
                 let mut holder = Holder::start(files.clone(), options);
-                // All are in progress at once, and the fault meets any of them.
+                // All parts are in progress at once, so the fault can hit any of them.
                 files.fail_nth(n, fault);
                 parts.iter().for_each(|part| drop(holder.run(part.write(0))));
                 failures += store_patiently(&mut holder, &parts, &case);

@@ -167,7 +167,7 @@ fn sealed(part: &Part) -> (SimFiles, Holder) {
     (files, holder)
 }
 
-/// No answer has a wrong byte, and a scrub finds the damage.
+/// Checks that no read returns corrupt bytes, and that a scrub finds the corruption.
 fn check_damaged(holder: &mut Holder, part: &Part, case: &str) {
     assert_eq!(holder.scrub(part), DAMAGED, "{case}");
     let described = holder.describe(part);

@@ -33,7 +33,7 @@ fn hint(
     store.submit(|token| StoreRequest::Write { token, key, hint, write })
 }
 
-/// A write that is coordinated here for owners that are away.
+/// Writes a quorum hint that this node coordinates for unreachable owners.
 fn mint(store: &mut Store, name: &str, targets: &[NodeId], text: &str, operation: u128) -> Token {
     hint(store, name, targets, false, update(Replaces::Latest, value(text), operation))
 }
@@ -439,9 +439,9 @@ fn a_store_that_closes_does_not_ask_to_be_called_for_hints_that_it_will_not_drop
 /// A hinted key in a random run.
 #[derive(Clone, Default)]
 struct Course {
-    /// The last request that was reported durable: the disk's operations by then, and whether a hint was left.
+    /// For each request reported durable: the disk's operation count at that time, and whether the request leaves a hint.
     durable: Vec<(usize, bool)>,
-    /// Requests that may be durable without a report.
+    /// All submitted requests. They may be durable before that is reported.
     begun: Vec<(usize, Token, bool)>,
 }
 

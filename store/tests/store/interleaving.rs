@@ -18,7 +18,7 @@ struct Scattered {
     jobs: Vec<Job>,
     done: Vec<Done>,
     rng: Rng,
-    /// The index fails one read job in so many.
+    /// The index fails during one in this many read jobs.
     failing: Option<(MemoryDisk, u64)>,
     /// The requests for each key, in order: writes with their values, and reads.
     asked: BTreeMap<String, Vec<(Token, Asked)>>,
@@ -37,7 +37,7 @@ impl Scattered {
         Scattered { store, jobs, done, rng: Rng(seed), failing: None, asked }
     }
 
-    /// One random step: a request, a job that is handed out, run or returned, or time.
+    /// One random step: submits a request, dispatches, runs or completes a job, or advances the time.
     fn step(&mut self, round: usize) {
         match self.rng.below(12) {
             0 | 1 => self.ask(round),
@@ -52,7 +52,7 @@ impl Scattered {
                 }
                 self.done.push(self.store.work(job));
                 if let Some((disk, _)) = &self.failing {
-                    // The index is not asked for a key that it cannot hold.
+                    // Disarm the fault, in case the job did not call the index.
                     disk.fail_none();
                 }
             }
@@ -154,7 +154,7 @@ fn no_interleaving_of_the_workers_brings_an_overwritten_record_back() {
         let damage = &scattered.store.damage;
         assert!(damage.is_empty(), "seed {seed}: {damage:?}");
         moved += scattered.store.opened.shard.stats().moved;
-        // A crash leaves the same.
+        // The same values must survive a crash.
         let last = scattered.last_read();
         drop(scattered);
         disk.crash(IndexDamage::ALL[seed as usize % IndexDamage::ALL.len()], seed);

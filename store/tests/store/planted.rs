@@ -64,7 +64,7 @@ fn lose_entries_and_compact(planted: Option<Planted>, seed: u64) -> Result<(), S
     let mut store = Store::open(&files, &disk, options(planted), seed + 1)
         .map_err(|error| error.to_string())?;
     assert!(disk.lose_entries(seed) > 0);
-    // Half of their segment is overwritten.
+    // Overwrite half of the keys, so that their segment is compacted.
     for number in (1..30).step_by(2) {
         store.put(&format!("kept{number}"), &format!("{number}"));
         store.settle();

@@ -12,7 +12,7 @@ use kvorum_store::{
 use crate::support::history::{History, Mix, Rng};
 use crate::support::{Store, bucket};
 
-/// Makes no checkpoint by itself, has room for everything, and feeds in small portions.
+/// Options with no size-triggered checkpoints, room for all records, and small index jobs.
 fn patient() -> ShardOptions {
     ShardOptions {
         checkpoint_bytes: 1 << 40,
@@ -184,7 +184,7 @@ fn a_kill_at_any_moment_of_the_feeding_loses_nothing() {
     }
 }
 
-/// Has a checkpoint made at once.
+/// Forces an immediate checkpoint.
 fn checkpoint(store: &mut Store) {
     let run = store.opened.shard.run();
     store.submit(|token| StoreRequest::EndRefilling { token, run });
@@ -205,7 +205,7 @@ fn what_a_checkpoint_lists_is_all_that_a_start_reads() {
     store.put("k00", "new");
     store.settle();
     checkpoint(&mut store);
-    // After it the index is fed the markers and nothing else.
+    // After the checkpoint, only the removal markers are indexed.
     assert_eq!((store.opened.shard.stats().index_backlog, disk.entries()), (20, 40));
     files = kill(store, files, &disk);
     for life in 0..3 {

@@ -133,7 +133,7 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
         }
         // A small store admits few writes at once.
         store.settle();
-        // Part of it is in the index.
+        // Index the keys so far, so that the scan covers both index and backlog.
         if number == 200 {
             store.pass_ms(60_000);
         }
@@ -141,7 +141,7 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
     store.settle();
     let refused = store.outcomes.values().filter(|outcome| outcome.refused.is_some());
     assert_eq!(refused.count(), 0, "every write was taken");
-    // So many partitions that each is looked at for a few keys only. Four hold something.
+    // With this many partitions, a page examines only a few keys of each. Only four partitions have keys.
     let partitions: Vec<u32> = (0..65_536).collect();
     let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
     loop {
@@ -166,7 +166,7 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
     assert!((9..60).contains(&pages), "{pages}");
 }
 
-/// Part of it is in the index, which knows only the last expiry of a key.
+/// Some keys are indexed, and the index stores only a key's latest expiry.
 #[test]
 fn siblings_that_have_expired_are_none_any_more() {
     let mut store =

@@ -24,7 +24,7 @@ fn scrub(store: &mut Store) -> u64 {
     panic!("it does not end: {:?}", store.opened.shard.scrub_progress());
 }
 
-/// A store of so many keys that was closed and opened again, so that none is in the table.
+/// A reopened store with `keys` keys, none of which is in the table.
 fn reopened(keys: usize) -> (SimFiles, MemoryDisk, Store) {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();

@@ -95,7 +95,7 @@ fn a_merge_that_knows_more_of_my_actor_ends_it() {
     let first = store.put("a", "1");
     store.settle();
     let dot = store.outcome(first).minted.unwrap().dot;
-    // A peer has an event of this store's actor that the store has lost.
+    // A peer has a write by this store's actor that the store has lost.
     let mut other =
         Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
     other.put("a", "1");
@@ -230,7 +230,7 @@ fn a_large_record_goes_to_a_segment_of_its_own_kind() {
     assert_eq!(store.get("small"), ["s"]);
 }
 
-/// Makes no checkpoint by itself and has room for everything.
+/// Options with no size-triggered checkpoints and room for all records.
 fn patient() -> ShardOptions {
     let never = 1 << 40;
     let options =
@@ -284,7 +284,7 @@ fn a_large_batch_is_followed_by_a_commit_delay_with_a_deadline() {
         ShardOptions { paced_entries: 4, pace_ns: 1_000_000, pending_bytes: 1 << 20, ..patient() };
     let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
     for _ in 0..3 {
-        // The keys are new, so the first writes wait for the index.
+        // Bring the key into the table first, so that the next write does not wait for a load.
         store.put("k0", "v");
         store.settle();
         assert_eq!(next_batch(&mut store, 1), Some(1), "a lone writer waits for nobody");
@@ -318,7 +318,7 @@ fn a_large_batch_is_followed_by_a_commit_delay_with_a_deadline() {
     assert!(store.closed, "closing does not wait");
 }
 
-/// An idle shard that spreads the feeding of forty keys over a second.
+/// An idle shard that spreads the indexing of forty keys over a second.
 fn spreading() -> Store {
     let options = ShardOptions { spread_ms: 1_000, index_batch: 16, ..patient() };
     let mut store = Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap();
@@ -435,7 +435,7 @@ fn a_context_that_knows_more_of_the_own_actor_begins_a_fresh_one() {
     store.settle();
     let set = store.get_set("a").unwrap();
     let own = set.versions()[0].0;
-    // As if this store had written and lost a record: the counter is ahead of it.
+    // A context ahead of the actor's counter looks as if this store had lost one of its own writes.
     for (known, is_fresh) in [(own.counter, false), (own.counter + 5, true)] {
         let context = Replaces::Context { context: Clock::of([(own.actor, known)]) };
         store.apply("a", update(context, value("next"), u128::from(known) + 100));

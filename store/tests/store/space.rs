@@ -499,7 +499,7 @@ fn a_full_disk_is_not_asked_again_and_again_while_the_compactor_is_at_work() {
                 held += 1;
                 store.now.mono_ns += 2_000_000_000;
                 store.opened.shard.tick(store.now);
-                // Everything due is handed out. Then nothing is due before a later moment.
+                // Once all due jobs are dispatched, the next deadline must be in the future.
                 let due: Vec<Job> = std::iter::from_fn(|| store.poll_job()).collect();
                 let next = store.opened.shard.next_deadline();
                 assert!(next.is_none_or(|at| at > store.now.mono_ns), "round {round}: {next:?}");

@@ -22,7 +22,7 @@ use kvorum_store::{
     Token, open,
 };
 
-/// Hints with their owners, whether there are more, and what is about to be written.
+/// Hints with their target owners, whether more follow, and the keys with queued writes.
 pub(crate) type AllHints = (Vec<(RecordKey, Vec<kvorum_ring::NodeId>)>, bool, Vec<RecordKey>);
 
 /// The events of a request.
@@ -35,7 +35,7 @@ pub(crate) struct Outcome {
     pub(crate) read: Option<Result<Option<EncodedSet>, ReadError>>,
     pub(crate) digest: Option<Result<Option<SetDigest>, ReadError>>,
     pub(crate) inspection: Option<kvorum_store::Inspection>,
-    /// Whether an absence does not count.
+    /// Whether the result may lack writes.
     pub(crate) refilling: bool,
     pub(crate) scanned: Option<Result<kvorum_store::ScanPage, ReadError>>,
     pub(crate) roots: Option<Option<Vec<Sum>>>,
@@ -63,12 +63,12 @@ pub(crate) struct Store {
     pub(crate) closed: bool,
     /// Hints that were dropped.
     pub(crate) dropped: Vec<RecordKey>,
-    /// Owners that unreadable hints were read for.
+    /// The target owners of hints that became readable again.
     pub(crate) readable: Vec<NodeId>,
     /// The run that began with the last loss.
     pub(crate) refilling: Option<Run>,
     pub(crate) now: Now,
-    /// Loads are tried at once first, as a node's driver does.
+    /// Whether cache misses are first tried inline, as in a real node.
     pub(crate) at_once: bool,
     next_token: u64,
     /// Keeps the operation ids of different openings apart.
@@ -279,7 +279,6 @@ impl Store {
         self.settle();
     }
 
-    /// Closes properly.
     pub(crate) fn close(&mut self) {
         self.opened.shard.begin_close(self.now);
         self.collect();

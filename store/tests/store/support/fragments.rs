@@ -30,7 +30,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// A part of the given size. Its number decides on its names, its content and the fragment.
+    /// A part of the given size. `number` determines its id, its contents and the fragment index.
     pub(crate) fn new(number: u32, coding: Coding, length: u32) -> Part {
         let mut rng = Rng(u64::from(number) + 1);
         let bytes: Vec<u8> = (0..length).map(|_| rng.below(256) as u8).collect();
@@ -76,7 +76,7 @@ impl Part {
         FragmentJob::Seal { name: self.name(), length: self.length }
     }
 
-    /// All of the fragment of a piece.
+    /// A job that reads the whole fragment of a piece.
     pub(crate) fn read(&self, piece: u32) -> FragmentJob {
         let length = self.fragment(piece).len() as u32;
         FragmentJob::Read { name: self.name(), piece, offset: 0, length }
@@ -92,7 +92,7 @@ impl Part {
 /// A node that holds fragments.
 pub(crate) struct Holder<F: Files = SimFiles> {
     pub(crate) worker: FragmentWorker<F>,
-    /// What it found when it started.
+    /// The sealed fragments found at startup.
     pub(crate) found: Vec<FragmentName>,
 }
 
@@ -134,7 +134,7 @@ impl<F: Files> Holder<F> {
         }
     }
 
-    /// What is wrong with a fragment that must be whole.
+    /// Checks that the part's fragment is complete and intact.
     pub(crate) fn check(&mut self, part: &Part) -> Result<(), String> {
         let sealed = self.describe(part);
         if sealed != Ok(part.sealed()) {

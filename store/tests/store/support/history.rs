@@ -1,4 +1,4 @@
-//! A random workload, when its writes were acknowledged, and the states that a crash may leave.
+//! Runs a random workload, records when each write was acknowledged, and checks the states that a crash leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ struct State {
     /// `None` for a removal.
     set: Option<EncodedSet>,
     is_removal: bool,
-    /// Recorded operations of the disk when it was submitted, when it was applied, and when it was durable.
+    /// The disk's operation count when the write was submitted, applied and reported durable.
     submitted: usize,
     applied: Option<usize>,
     durable: Option<usize>,
@@ -55,7 +55,7 @@ pub(crate) struct Mix {
 /// A workload and its observations.
 pub(crate) struct History {
     keys: BTreeMap<String, Vec<State>>,
-    /// The index after each job, with the recorded operations of the disk by then.
+    /// A snapshot of the index after each job, with the disk's operation count at that time.
     indexes: Vec<(usize, MemoryDisk)>,
     dots: BTreeSet<(String, Dot)>,
     pub(crate) actors: BTreeSet<Actor>,
@@ -77,7 +77,7 @@ impl History {
         self.keys.keys().cloned().collect()
     }
 
-    /// A version set that a peer minted on top of one that it has from here.
+    /// Simulates a peer's write on top of a random earlier state of the key.
     fn foreign(&mut self, rng: &mut Rng, name: &str) -> EncodedSet {
         let known: Vec<&EncodedSet> = self
             .keys

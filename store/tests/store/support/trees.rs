@@ -33,7 +33,7 @@ pub(crate) fn whole(partition: u32) -> ContentsRange {
 }
 
 impl Store {
-    /// The tree of a partition, counted first if it is not known.
+    /// The tree of a partition, recomputed first if it is unknown.
     pub(crate) fn tree(&mut self, partition: u32) -> Tree {
         for _ in 0..100 {
             let partition = PartitionId(partition);
@@ -99,7 +99,7 @@ pub(crate) fn live_and_die(options: &ShardOptions, seed: u64) -> Result<(), Stri
             store.check_trees().map_err(|what| format!("seed {seed}, life {life}: {what}"))
         };
         if rng.below(2) == 0 {
-            // The trees are known from the beginning, so that they are updated and not counted at the end.
+            // Make the trees known now, so that the workload updates them incrementally.
             check(&mut store)?;
         }
         let mix = Mix { keys: 12, steps: 80, removals: 6, bulk: 20 };
@@ -121,7 +121,7 @@ pub(crate) fn live_and_die(options: &ShardOptions, seed: u64) -> Result<(), Stri
     Ok(())
 }
 
-/// A closed store loses its log. One start notices that, and the next one could not.
+/// A closed store loses its log. Only the first recovery can detect that, yet the trees must be right after the second.
 pub(crate) fn lose_the_log(options: &ShardOptions) -> Result<(), String> {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let open = |files: &SimFiles, seed| {
