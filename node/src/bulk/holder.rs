@@ -425,7 +425,8 @@ impl Holder {
     /// When the next expiry or scrub is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
         let expiries = self.unsealed.values().map(|unsealed| self.expiry_ns(unsealed, options));
-        expiries.chain(self.scrub.next_ns().filter(|_| !self.held.is_empty())).min()
+        let scrubs = options.scrub_bytes_per_s > 0 && !self.held.is_empty();
+        expiries.chain(self.scrub.next_ns().filter(|_| scrubs)).min()
     }
 
     /// Drops expired unsealed fragments, and returns the next scrub job if one is due.

@@ -490,6 +490,17 @@ fn uploads_continue_with_two_of_six_nodes_down_and_bear_the_loss_of_a_third() {
 }
 
 #[test]
+fn a_disabled_scrub_leaves_no_deadline_in_the_past() {
+    let mut nodes = Nodes::new(1);
+    let options = BulkOptions { scrub_bytes_per_s: 0, ..options() };
+    nodes.nodes[0].machine = Bulk::new(node_id(0), options, 1, Arc::clone(&nodes.view), Vec::new());
+    nodes.store(0, &value(PIECE)).unwrap();
+    let machine = &mut nodes.nodes[0].machine;
+    machine.handle(nodes.now, BulkInput::Tick);
+    assert!(machine.next_deadline().is_none_or(|due_ns| due_ns > nodes.now.mono_ns));
+}
+
+#[test]
 fn a_holder_that_dies_or_says_nothing_holds_up_neither_writing_nor_reading() {
     let bytes = value(3 * PIECE);
     for is_silent in [true, false] {
