@@ -138,3 +138,18 @@ fn siblings_are_listed_shown_and_resolved_and_nothing_is_chosen_unasked() {
     assert_eq!(dev.kv(&["get", "calm"]).expect(0).text(), "v");
     dev.stop();
 }
+
+#[test]
+fn a_picked_sibling_does_not_get_the_time_to_live_of_its_bucket() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    dev.kv(&["bucket", "create", "brief", "--ttl", "1h"]).expect(0);
+    let kv = |arguments: &[&str]| dev.kv(&[arguments, &["--bucket", "brief"]].concat()).expect(0);
+    for value in ["one", "other"] {
+        kv(&["put", "key", value, "--sibling", "--ttl", "never"]);
+    }
+    kv(&["conflicts", "resolve", "key", "--newest"]);
+    assert!(!kv(&["export"]).text().contains("expires_at_ms"));
+    kv(&["put", "key", "new"]);
+    assert!(kv(&["export"]).text().contains("expires_at_ms"));
+}

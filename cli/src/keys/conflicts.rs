@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -406,10 +407,13 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
     let key = &options.key.key;
     let description = chosen.and_then(|chosen| chosen.about.description.clone());
     let request = put::store(&bucket, key, content, bytes, output).context(context);
-    let mut request = request.about(About { written_ms: None, description });
-    if let Some(at_ms) = chosen.and_then(|chosen| chosen.expires_at_ms) {
-        request = request.expires_at_ms(at_ms);
-    }
+    let request = request.about(About { written_ms: None, description });
+    let request = match chosen.map(|chosen| chosen.expires_at_ms) {
+        Some(Some(at_ms)) => request.expires_at_ms(at_ms),
+        // A value that never expires must not get the bucket's time to live.
+        Some(None) => request.ttl(Duration::ZERO),
+        None => request,
+    };
     let reply = session.send(request.with(&options.write)).await;
     let source = match &resolution {
         Resolution::Value(source) => Some(source),
