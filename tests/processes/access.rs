@@ -212,6 +212,7 @@ fn a_token_grants_its_rights_until_it_is_revoked() {
     run(Some(&token), &["put", "greeting", "hello"]).expect(0);
     assert_eq!(run(Some(&token), &["get", "greeting"]).expect(0).text(), "hello");
     run(Some(&token), &["status"]).expect(0);
+    run(Some(&token), &["hints", "drain"]).expect(5);
 
     // The token also works from a file, and over each transport.
     let file = home.join("shop.token");

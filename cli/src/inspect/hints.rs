@@ -105,6 +105,11 @@ async fn drain(options: &NodeArguments, wait: Duration, output: Output) -> Outco
     let nodes = wanted(&client, options.node.as_deref()).await?;
     let end = Instant::now() + wait;
     let mut told = ask(&client, &nodes, Some(false)).await;
+    match code_of_replies(&told, "deliver hints", &client.topology()) {
+        // Waiting does not help against a refusal.
+        Err(failure) if failure.code() == ExitCode::Refused => return Err(failure),
+        _ => {}
+    }
     let first = keys(&told);
     let step = Step::begin(output, "deliver hints", first);
     let mut done = 0;
