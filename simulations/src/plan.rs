@@ -512,6 +512,7 @@ impl Plan {
                         && operation.after().is_none_or(|key| key < topology.keys)
                 }
                 Action::Fault(Fault::OwnersAway { key, .. }) => *key < topology.keys,
+                Action::Fault(Fault::Rot { key, .. }) if *key >= topology.keys => false,
                 Action::Fault(fault) => fault.nodes().iter().all(|node| *node < topology.nodes),
                 Action::Operator(operator) => {
                     operator.nodes().iter().all(|node| *node < topology.nodes)

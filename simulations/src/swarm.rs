@@ -165,13 +165,14 @@ impl Swarm {
         let mut violations = found.violations.clone();
         violations.sort_by_key(|(seed, _)| *seed);
         let first = match violations.first() {
-            Some((seed, _)) => {
+            Some((seed, violation)) => {
                 let planted = self.options.planted.clone();
-                Some(Box::new(run(&RunOptions {
-                    source: Source::Seed(*seed),
-                    planted,
-                    trace: false,
-                })?))
+                let mut report =
+                    run(&RunOptions { source: Source::Seed(*seed), planted, trace: false })?;
+                // A single replay cannot show a violation of determinism.
+                report.violation.get_or_insert_with(|| violation.clone());
+                report.class.get_or_insert(violation.property.class());
+                Some(Box::new(report))
             }
             None => None,
         };

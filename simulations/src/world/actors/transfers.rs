@@ -102,7 +102,7 @@ impl Transfer {
     fn new(operation: Operation, replaces: Replaces<Context>, value: Bytes) -> Self {
         Self {
             node: operation.node,
-            tries: TRIES + operation.retries,
+            tries: TRIES.saturating_add(operation.retries),
             operation,
             replaces,
             step: Step::Over,
