@@ -92,8 +92,8 @@ fn bug_41_a_store_opens_whatever_happened_to_its_index() {
             files.filter(is_meant).for_each(|path| spoil(&path, damage));
             let dev = Dev::reopen(home.path(), None);
             all_are_read(&dev, &format!("{which} was {what}"));
-            // The node must also start again after `kv dev` is killed.
-            dev.kill();
+            // The node must also start again after a crash.
+            dev.crash();
             let dev = Dev::reopen(home.path(), None);
             all_are_read(&dev, &format!("killed after {which} was {what}"));
             dev.stop();

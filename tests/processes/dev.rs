@@ -148,6 +148,12 @@ impl Dev {
         assert!(status.success(), "kv dev ended with {status}");
     }
 
+    /// SIGKILLs every node, and then `kv dev`.
+    pub(crate) fn crash(self) {
+        (0..self.node_pids().len()).for_each(|position| self.kill_node(position));
+        self.kill();
+    }
+
     /// SIGKILLs `kv dev` and waits for the nodes to exit. They are not killed: they stop because their standard input closes.
     pub(crate) fn kill(mut self) {
         let nodes = self.node_pids();

@@ -28,7 +28,7 @@ fn a_kept_directory_is_opened_again_with_everything_in_it() {
     assert_eq!(dev.endpoints(), endpoints, "the ports are the cluster's own");
     assert_eq!(dev.kv(&["get", "before"]).expect(0).text(), "a clean stop");
     dev.kv(&["put", "before", "everything was killed"]).expect(0);
-    dev.kill();
+    dev.crash();
 
     let dev = Dev::reopen(home.path(), None);
     assert_eq!(dev.kv(&["get", "before"]).expect(0).text(), "everything was killed");

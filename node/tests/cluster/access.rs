@@ -99,7 +99,7 @@ fn a_token_made_on_one_node_holds_on_all_and_revoked_on_one_it_holds_nowhere_not
     for node in &cluster.nodes {
         eventually("the revocation, in a greeting", || match bearer(node, &token()) {
             Ok(_) => None,
-            Err(refused) => Some(refused == RequestError::Unauthenticated { reason }),
+            Err(refused) => (refused == RequestError::Unauthenticated { reason }).then_some(()),
         });
         assert_eq!(values(&node.client().get("greeting")), [b"hello"], "nothing was applied");
     }

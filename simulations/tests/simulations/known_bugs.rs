@@ -393,7 +393,13 @@ fn missed_by_one_owner() -> Plan {
         (0..4).map(|id| (10 + u64::from(id), put(id + 1, 0, two(id), ContextChoice::Latest)));
     let meanwhile =
         (0..4).map(|id| (600 + u64::from(id), put(id + 5, 0, two(id), ContextChoice::Latest)));
-    let cut = [(500, Action::Fault(isolate)), (700, operation(9, 0, 0, delete))];
+    let other =
+        OperationKind::Put { key: 1, replaces: ContextChoice::Latest, size: 64, ttl_ms: None };
+    let cut = [
+        (20, operation(10, 0, 0, other)),
+        (500, Action::Fault(isolate)),
+        (700, operation(9, 0, 0, delete)),
+    ];
     let mut events: Vec<(u64, Action)> = before.chain(meanwhile).chain(cut).collect();
     events.sort_by_key(|(at_ms, _)| *at_ms);
     script(quiet(2, 1), events)
