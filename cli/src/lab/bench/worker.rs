@@ -455,6 +455,7 @@ pub(crate) struct Pace {
     bound: Bound,
     /// Started operations that count towards the bound.
     counted: AtomicU64,
+    is_stopped: AtomicBool,
     open: Option<OpenLoop>,
 }
 
@@ -473,7 +474,7 @@ struct OpenLoop {
 impl Pace {
     /// A closed loop.
     pub(crate) fn closed(begin: Instant, bound: Bound) -> Pace {
-        Pace { begin, bound, counted: AtomicU64::new(0), open: None }
+        Pace { begin, bound, counted: AtomicU64::new(0), is_stopped: false.into(), open: None }
     }
 
     /// An open loop of `rate` operations a second, released every `tick`.
@@ -495,12 +496,19 @@ impl Pace {
         };
         let begun = AtomicU64::new(0);
         let open = OpenLoop { rate, last, due, begun, over, clock: Some(clock) };
-        Pace { begin, bound, counted: AtomicU64::new(0), open: Some(open) }
+        Pace {
+            begin,
+            bound,
+            counted: AtomicU64::new(0),
+            is_stopped: false.into(),
+            open: Some(open),
+        }
     }
 
     /// Waits until the next operation is due and returns its scheduled time, or `None` at the end.
     pub(crate) async fn next(&self) -> Option<Instant> {
         let due = match &self.open {
+            None if self.is_stopped.load(Ordering::Relaxed) => return None,
             None => Instant::now(),
             Some(open) => open.next(self.begin).await?,
         };
@@ -527,8 +535,9 @@ impl Pace {
         self.counted.load(Ordering::Relaxed).min(self.count())
     }
 
-    /// Stops an open loop and returns how many scheduled operations never started. Does nothing to a closed loop.
+    /// Stops the loop and returns how many scheduled operations never started.
     pub(crate) fn stop(&self) -> u64 {
+        self.is_stopped.store(true, Ordering::Relaxed);
         let Some(open) = &self.open else { return 0 };
         open.over.store(true, Ordering::Relaxed);
         open.last.saturating_sub(open.begun.load(Ordering::Relaxed))
@@ -635,6 +644,8 @@ mod tests {
         let pace = Pace::open(begin, bound, 1_000, COARSE);
         assert!(pace.next().await.is_some());
         assert_eq!(pace.stop(), 99);
+        let closed = Pace::closed(begin, bound);
+        assert_eq!((closed.stop(), closed.next().await), (0, None));
         assert!(pace.next().await.is_none());
     }
 
