@@ -12,6 +12,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_node::epoch::Epoch;
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_ring::Layout;
 
 use crate::bits::Bits;
@@ -30,8 +31,8 @@ pub(crate) struct FaultBudget {
     pub(crate) is_forced: bool,
     /// The last wiped node, and the highest epoch at the time of the wipe.
     wiped: Option<(u16, u64)>,
-    /// Nodes that were wiped after they had finished streaming, with the epoch. The switch may still be proposed on their earlier report.
-    wiped_after_copy: BTreeSet<(u16, u64)>,
+    /// Nodes that have reported a finished copy, with the epoch. Their disk may not show that yet, or may have been wiped since.
+    reported_done: BTreeSet<(u16, u64)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -55,7 +56,7 @@ impl World {
         let epoch = self.epochs.highest();
         self.budget.wiped = Some((number, epoch.number));
         if self.has_copied(number, epoch) {
-            self.budget.wiped_after_copy.insert((number, epoch.number));
+            self.budget.reported_done.insert((number, epoch.number));
         }
         match (epoch.target(), epoch.former()) {
             (Some(_), _) => self.reached.mark(Rare::WipedWhileCopying),
@@ -144,11 +145,18 @@ impl World {
             && (0..self.plan.topology.keys).all(|key| self.keeps_copies(number, key))
     }
 
+    /// Records an outgoing report of a finished copy.
+    pub(crate) fn note_progress(&mut self, number: u16, frame: &PeerFrame) {
+        if matches!(&frame.message, PeerMessage::Duty { duty, .. } if duty.done) {
+            self.budget.reported_done.insert((number, frame.epoch));
+        }
+    }
+
     /// Whether this node has reported its streaming as done, so that the layout switch no longer waits for it.
     fn has_copied(&self, number: u16, epoch: &Epoch) -> bool {
         let kept = self.nodes[usize::from(number)].kept.as_ref();
         kept.is_some_and(|it| it.done == Some(epoch.since))
-            || self.budget.wiped_after_copy.contains(&(number, epoch.number))
+            || self.budget.reported_done.contains(&(number, epoch.number))
     }
 
     fn keeps_voters(&self, epoch: &Epoch, victim: u16, failure: Failure) -> bool {

@@ -701,11 +701,18 @@ impl World {
         if !self.plan.index_loss {
             return self.cut_all_power();
         }
-        for (node, number) in self.nodes.iter().zip(0..) {
+        // A store that refused to remove a tombstone may hold its last copy.
+        let has_last_copy = |number: u16| {
+            self.removed.iter().any(|(_, key)| {
+                let left = self.owners[usize::from(*key)].iter();
+                left.filter(|owner| !self.removed.contains(&(**owner, *key))).eq([&number])
+            })
+        };
+        for (node, number) in self.nodes.iter().zip(0..).filter(|it| !has_last_copy(it.1)) {
             node.index.lose_entries(Stream::at(
                 self.plan.seed,
                 Purpose::DiskRemains,
-                number,
+                number.into(),
                 LOSS_DRAW,
             ));
         }

@@ -74,6 +74,15 @@ impl World {
             self.fragments.note_seal(number, plain(&fragment.head.name()));
         }
         match done {
+            // A node that does not know of the loss yet counts this fragment. It is lost with the holder's others.
+            FragmentDone::Sealed(fragment) if self.is_written_off(number) => {
+                self.fragments.hold(
+                    number,
+                    plain(&fragment.head.name()),
+                    fragment.head.coding.data,
+                );
+                self.fragments.wipe(number);
+            }
             _ if self.is_written_off(number) => {}
             FragmentDone::Sealed(fragment) => {
                 let name = plain(&fragment.head.name());

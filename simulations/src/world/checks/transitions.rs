@@ -146,7 +146,11 @@ impl World {
             let (mut asked, fallbacks) = self.preference_list(&epoch.layout, row.key);
             asked.extend(fallbacks);
             asked.retain(|node| !self.is_gone(epoch, *node));
-            blamed.iter().all(|node| asked.contains(node)) && 2 * blamed.len() >= asked.len()
+            // Nodes whose clocks differ also count against the majority, but the error does not name them.
+            let may_differ = !self.plan.clocks.is_empty()
+                && matches!(error.of_attempt(), RequestError::Unavailable { needed, .. } if usize::from(*needed) == asked.len() / 2 + 1);
+            blamed.iter().all(|node| asked.contains(node))
+                && (2 * blamed.len() >= asked.len() || may_differ)
         };
         let blamed: Vec<u16> = causes.iter().map(|cause| self.number_of(cause.node)).collect();
         let key = row.key;

@@ -739,6 +739,7 @@ impl World {
     fn send(&mut self, from: u16, to: u16, frame: PeerFrame) {
         self.check_served(from, to, &frame);
         self.check_vote(from, &frame);
+        self.note_progress(from, &frame);
         self.check_proposal(from, &frame);
         self.check_round(from, to, &frame);
         self.check_fetched(from, &frame);
