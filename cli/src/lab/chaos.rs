@@ -145,6 +145,9 @@ async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Outpu
             ));
         }
     }
+    for error in state.errors.take() {
+        output.remark(&format!("    {error}"));
+    }
     Ok(Run::of(scenario, script, record))
 }
 

@@ -31,6 +31,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// A request that exceeds its deadline by this much has hung. A piece of a large value may be in flight for a minute.
 const HANGS_AFTER: Duration = Duration::from_secs(120);
 
+/// The number of failed requests whose errors are printed.
+const ERRORS_SHOWN: usize = 5;
+
 /// How a request is sent.
 #[derive(Clone, Copy)]
 struct SendOptions {
@@ -207,7 +210,13 @@ async fn send(
     let judged =
         state.ledger.borrow_mut().end(request, now_us(), node.map(|node| node as u16), ended);
     judged.unwrap_or_else(|violation| state.report(violation.on_key(request.key)));
-    error.map_or(Ok(()), Err)
+    let Some(error) = error else { return Ok(()) };
+    let mut errors = state.errors.borrow_mut();
+    if errors.len() < ERRORS_SHOWN {
+        let (kind, at_s) = (if request.is_write { "write" } else { "read" }, now_us() as f64 / 1e6);
+        errors.push(format!("a {kind} of k{} failed at {at_s:.1} s: {error}", request.key));
+    }
+    Err(error)
 }
 
 /// The initial load: writes each key once.

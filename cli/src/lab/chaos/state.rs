@@ -69,6 +69,8 @@ pub(super) struct RunState {
     pub(super) destroys: bool,
     /// The error message of such a refusal.
     pub(super) refusal: RefCell<Option<String>>,
+    /// The first few failed requests, each with its error.
+    pub(super) errors: RefCell<Vec<String>>,
     pub(super) violation: RefCell<Option<Violation>>,
 }
 
@@ -85,6 +87,7 @@ impl RunState {
             changes: Cell::new(0),
             destroys: script.lost_disks() > 0,
             refusal: RefCell::new(None),
+            errors: RefCell::default(),
             violation: RefCell::new(None),
         }
     }
