@@ -297,6 +297,24 @@ def test_a_failed_part_is_placed_again_and_resent_in_full() -> None:
         assert [place.number for place in asked_for(store, messages.PlacePart)] == [0, 0, 1], answer
 
 
+def test_a_node_that_reaches_no_other_node_does_not_fail_a_put() -> None:
+    # Each node is the first choice for one of the parts.
+    value = content(2 * PART)
+
+    async def alone(_: Any) -> Any:
+        return errors.Unavailable(2, 1, ())
+
+    async def main() -> bytes:
+        nodes = [Node(Store().answer), Node(alone, node=bytes(15) + b"\x02")]
+        for node in nodes:
+            node.members, node.features = nodes, messages.LARGE_VALUES | messages.REDUNDANCY
+        async with nodes[0].running(), nodes[1].running(), await aio.connect(nodes[0].endpoint) as client:
+            await client.bucket().put_from(b"k", value)
+            return await read(client.bucket())
+
+    assert asyncio.run(asyncio.wait_for(main(), 60)) == value
+
+
 def test_a_part_that_never_succeeds_is_given_up_and_so_is_the_upload() -> None:
     store = Store()
     store.refused = dict.fromkeys(range(4, 100, 4), MISFIT)

@@ -83,8 +83,8 @@ pub(crate) struct Call {
     pub(crate) any_size: bool,
     /// Selects the connection pool.
     pub(crate) purpose: Purpose,
-    /// The fragment's holder, which is tried first.
-    pub(crate) holder: Option<NodeId>,
+    /// The node to try first: a fragment's holder, or the node that placed a part.
+    pub(crate) first: Option<NodeId>,
     /// The request targets specific fragment holders. If they are unreachable, the part should be placed again instead of retrying.
     pub(crate) is_placed: bool,
 }
@@ -100,7 +100,7 @@ impl Call {
             is_retry: false,
             any_size: false,
             purpose: Purpose::Requests,
-            holder: None,
+            first: None,
             is_placed: false,
         }
     }
@@ -120,9 +120,9 @@ impl<T> Ready<T> {
         self
     }
 
-    /// Tries the fragment's holder first.
-    pub(crate) fn at(mut self, holder: Option<NodeId>) -> Ready<T> {
-        self.call.holder = holder;
+    /// Tries this node first.
+    pub(crate) fn at(mut self, node: Option<NodeId>) -> Ready<T> {
+        self.call.first = node;
         self
     }
 
@@ -313,7 +313,7 @@ impl CallState {
 
     /// The candidates for the next attempt, best first.
     fn order(&self, topology: &Topology, spread: usize) -> Vec<NodeId> {
-        let first = self.attempts.first_coordinator().or(self.call.holder);
+        let first = self.attempts.first_coordinator().or(self.call.first);
         let mut order = topology.order(&self.call.request, first, spread);
         order.retain(|node| !self.attempts.are_in_flight_at(*node));
         order.sort_by_key(|node| self.avoided.iter().position(|avoided| avoided == node));

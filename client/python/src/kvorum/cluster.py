@@ -303,8 +303,14 @@ class Cluster:
         session: Session | None = None,
     ) -> T:
         """Runs a request, optionally in a session. The response must have the type ``kind``."""
+        return await self.operation(request, deadline_s, session).run(kind)
+
+    def operation(
+        self, request: messages.Request, deadline_s: float | None, session: Session | None = None
+    ) -> _Operation:
+        """Prepares a request, for a caller that chooses its node or needs to know which node answered."""
         given = self.deadline_s if deadline_s is None else deadline_s
-        return await _Operation(self, request, min(given, messages.DEADLINE_MAX_MS / 1000), session).run(kind)
+        return _Operation(self, request, min(given, messages.DEADLINE_MAX_MS / 1000), session)
 
     async def ask_node(self, node: bytes, request: messages.Request, kind: type[T]) -> T:
         """Asks this node, once."""
@@ -490,6 +496,8 @@ class _Operation:
         """Nodes to try last, the one that failed most recently at the end."""
         self._refresh = False
         self._knows_bucket = False
+        self.node: bytes | None = None
+        """The node to try first. After a success, the node that answered."""
 
     async def run(self, kind: type[T]) -> T:
         """Returns the response, which must have the type ``kind``."""
@@ -507,6 +515,7 @@ class _Operation:
                     for other in self._in_flight.values():
                         if other.is_silent:
                             self._cluster.abandon(other.connection)
+                    self.node = attempt.connection.node
                     return answer
                 node = attempt.connection.node
                 next_step = self._next(answer, node)
@@ -539,7 +548,7 @@ class _Operation:
         if not topology.knows_bucket_of(self._request):
             topology = await cluster.fresh(True, self._end)
         self._knows_bucket = topology.knows_bucket_of(self._request)
-        order = topology.order(self._request, attempts.first_coordinator, cluster.next_spread())
+        order = topology.order(self._request, attempts.first_coordinator or self.node, cluster.next_spread())
         order = [node for node in order if node not in attempts.in_flight and node not in self._avoided]
         order += [node for node in self._avoided if node not in attempts.in_flight]
         try:

@@ -103,6 +103,8 @@ class _Upload:
         self._deadline = core.deadline_s if deadline is None else deadline
         self._resumes = resumes
         self._id: int | None = None
+        self._gateway: bytes | None = None
+        """The node that placed the current part. It is known to reach the holders."""
         self._has_unused_parts = False
         """Parts are stored, and ``FinishUpload`` was never sent."""
 
@@ -139,12 +141,18 @@ class _Upload:
         options = messages.Options(messages.draw_operation())
         try:
             asked = request(self._put.bucket, self._put.key, *fields, options)
-            return await self._core.call(asked, kind, self._deadline)
+            operation = self._core.operation(asked, self._deadline)
+            if isinstance(asked, messages.PutPiece | messages.SealPart):
+                operation.node = self._gateway
+            answer = await operation.run(kind)
         except KvorumError as error:
             if error.not_applied:
                 raise
             # An unfinished upload is invisible, so the put was certainly not applied.
             raise NoAnswer(f"not stored: {error}") from error
+        if isinstance(asked, messages.PlacePart):
+            self._gateway = operation.node
+        return answer
 
     async def _give_up(self) -> None:
         """Aborts the upload, unless it is meant to be resumed."""

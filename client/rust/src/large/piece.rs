@@ -53,7 +53,11 @@ impl Route {
     }
 
     /// Stores a piece, and returns its hash.
-    pub(super) async fn store(&self, piece: PutPiece) -> Result<ContentHash, OperationError> {
+    pub(super) async fn store(
+        &self,
+        piece: PutPiece,
+        gateway: NodeId,
+    ) -> Result<ContentHash, OperationError> {
         let is_direct = self.is_direct.load(Ordering::Relaxed) && piece.place.coding.is_valid();
         let (hash, fragments, piece) = compute(move || {
             let hash = ContentHash::of_piece(&piece.bytes);
@@ -73,7 +77,7 @@ impl Route {
             self.is_direct.store(false, Ordering::Relaxed);
         }
         let ready = self.ready(Request::PutPiece(piece), only!(Response::Piece));
-        let reply = ready.bulk().placed().send().await?;
+        let reply = ready.bulk().placed().at(Some(gateway)).send().await?;
         same(&reply, reply.hash == hash).map(|()| hash)
     }
 

@@ -88,7 +88,7 @@ impl OpenRequest {
                 Err(error) => return Err(error),
             };
             let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
-            let mut values = get.send().await.map(|read| read.answer.values).unwrap_or_default();
+            let mut values = get.send().await?.answer.values;
             match values.pop() {
                 Some(only) if values.is_empty() && attempt < limits::REPLACED_ATTEMPTS => {
                     value = only;

@@ -13,6 +13,7 @@ use kvorum_protocol::message::{
     Response, SealPart, Sealed,
 };
 use kvorum_protocol::{Actor, ContentHash, Key, Part, PartPlace};
+use kvorum_ring::NodeId;
 use tokio::task::JoinSet;
 
 use super::piece::{Route, same};
@@ -100,8 +101,8 @@ impl<'a> Sending<'a> {
         let mut attempt = 1;
         loop {
             // This request has its own retries, so its failure is final.
-            let place = self.place(number).send().await?.answer.place;
-            match self.part_at(place).await {
+            let placed = self.place(number).send().await?;
+            match self.part_at(placed.answer.place, placed.node).await {
                 Err(PutError::Operation(error))
                     if attempt < limits::PART_ATTEMPTS && may_go_elsewhere(&error) =>
                 {
@@ -127,8 +128,8 @@ impl<'a> Sending<'a> {
         settings.read(&self.put.bucket, request, only!(Response::Placed))
     }
 
-    /// Sends the pieces of a part, a few at a time, and seals it.
-    async fn part_at(&mut self, place: PartPlace) -> Result<Part, PutError> {
+    /// Sends the pieces of a part, a few at a time, and seals it. `gateway` placed the part, so it is known to reach the holders.
+    async fn part_at(&mut self, place: PartPlace, gateway: NodeId) -> Result<Part, PutError> {
         let part_bytes = self.put.bucket.client.shared.cut.part_bytes;
         let piece_bytes = place.coding.piece_bytes.clamp(1, PIECE_BYTES);
         let begin = self.begin_of(place.number);
@@ -144,7 +145,8 @@ impl<'a> Sending<'a> {
                 is_read = sent < most || length == part_bytes;
                 if sent > 0 {
                     let (route, piece) = (Arc::clone(&route), self.piece(&place, number, bytes));
-                    under_way.spawn(async move { (number, sent, route.store(piece).await) });
+                    under_way
+                        .spawn(async move { (number, sent, route.store(piece, gateway).await) });
                 }
             }
             let Some(ended) = under_way.join_next().await else { break };
@@ -153,7 +155,7 @@ impl<'a> Sending<'a> {
             stored += u64::from(sent);
             self.report_progress(stored);
         }
-        let sealed = self.seal(place, length).send().await?;
+        let sealed = self.seal(place, length).at(Some(gateway)).send().await?;
         let hashes: Vec<ContentHash> = hashes.into_values().collect();
         let is_same = sealed.part.hash == ContentHash::of_part(&hashes);
         same(&sealed, is_same && sealed.part.length == length)?;

@@ -337,6 +337,19 @@ async fn a_failed_part_is_placed_again_and_resent_in_full() {
 }
 
 #[tokio::test]
+async fn a_node_that_reaches_no_other_node_does_not_fail_a_put() {
+    for is_direct in [false, true] {
+        let stage = Stage::with(3, is_direct).await;
+        let alone = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
+        stage.cluster.nodes[0].script(std::iter::repeat_n(Reaction::Fail(alone), 1_000));
+        // Each node is the first choice for one of the parts.
+        let value = bytes(3 * PART);
+        stage.bucket.put("k", value.clone()).send().await.expect("stored");
+        assert!(stage.read("k").await == value);
+    }
+}
+
+#[tokio::test]
 async fn data_stored_with_the_wrong_hash_is_resent() {
     let stage = Stage::open(3).await;
     let value = bytes(2 * PART);
@@ -520,6 +533,17 @@ async fn a_value_that_is_replaced_before_its_first_byte_came_is_looked_up_again(
     stage.bucket.delete("k").send().await.expect("deleted");
     let error = stage.bucket.open("k", reader.value()).send().await.expect_err("nothing there");
     assert_eq!(answered(&error), Some(&RequestError::Replaced));
+}
+
+#[tokio::test]
+async fn a_failed_lookup_of_the_replacing_value_reports_its_own_error() {
+    let stage = Stage::open(1).await;
+    stage.bucket.put("k", bytes(PIECE)).send().await.expect("stored");
+    let old = stage.bucket.get("k").any_size().send().await.expect("read").values[0].clone();
+    let errors = [RequestError::Replaced, RequestError::Damaged];
+    stage.cluster.nodes[0].script(errors.map(Reaction::Fail));
+    let error = stage.bucket.open("k", &old).send().await.expect_err("the lookup fails");
+    assert_eq!(answered(&error), Some(&RequestError::Damaged));
 }
 
 #[tokio::test]
