@@ -145,6 +145,8 @@ impl Counter {
     }
 
     /// Subtracts the counter's value. The ids stay, or a retry of an increment that was cleared would count again.
+    ///
+    /// Concurrent clears each subtract: the format stores a clear as a decrement, without the increments that it has seen.
     pub(super) fn clear(&mut self, event: Event) -> Result<(), OperationRefusal> {
         self.add(event, -self.value())
     }

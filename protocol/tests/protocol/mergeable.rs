@@ -508,6 +508,26 @@ fn an_id_counts_once_in_a_field_whose_increments_were_folded_while_others_change
 }
 
 #[test]
+fn concurrent_clears_of_a_counter_field_each_subtract_unless_one_is_a_retry() {
+    let field = |operation| Operation::Fields { changes: vec![change(b'n', operation)] };
+    for (second_clear, expected) in [(3, 20), (4, 15)] {
+        let (mut a, mut b) = (Replica::default(), Replica::default());
+        assert!(a.operate(1, 1, field(Operation::Increment { by: 5 })));
+        b.merge(&a);
+        assert!(a.operate(1, 2, field(Operation::Increment { by: 1 })));
+        assert!(a.operate(1, 3, field(Operation::Clear)));
+        assert!(b.operate(2, second_clear, field(Operation::Clear)));
+        a.merge(&b);
+        assert_eq!(shown_fields(&a), []);
+        assert!(a.operate(1, 5, field(Operation::Increment { by: 20 })));
+        assert_eq!(number_of(&a.state().unwrap(), b'n'), expected);
+        assert!(a.operate(1, 6, field(Operation::Clear)));
+        assert!(a.operate(1, 7, field(Operation::Increment { by: 1 })));
+        assert_eq!(number_of(&a.state().unwrap(), b'n'), 1, "a later clear resets it");
+    }
+}
+
+#[test]
 fn a_retry_of_an_increment_that_was_cleared_meanwhile_does_not_count_again() {
     let (mut a, mut b) = (Replica::default(), Replica::default());
     let field = |operation| Operation::Fields { changes: vec![change(b'n', operation)] };
