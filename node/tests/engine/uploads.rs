@@ -218,6 +218,29 @@ fn fallbacks_take_an_upload_from_its_beginning_to_its_end_while_all_owners_are_a
 }
 
 #[test]
+fn a_fallback_hands_off_the_upload_that_it_fetched_for_an_end_that_timed_out() {
+    let (mut cluster, key) = (Cluster::new(6), key("k"));
+    let (owners, fallbacks) = (cluster.owners(&key), cluster.fallbacks(&key));
+    let slow = fallbacks[2];
+    owners.iter().for_each(|owner| cluster.kill(*owner));
+    cluster.cuts.push((fallbacks[0], slow));
+    let upload = begin(&mut cluster, fallbacks[0], &key);
+    cluster.nodes[slow].holds_syncs = true;
+    let finish = finish_request(&mut cluster, &key, upload, Replaces::Latest);
+    let request = cluster.ask(slow, Request::FinishUpload(finish));
+    // The owners return before the hint exists, so their return does not deliver it.
+    owners.iter().for_each(|owner| cluster.restart(*owner));
+    cluster.settle();
+    assert_eq!(cluster.nodes[slow].disk.hints(), 1);
+    cluster.pass_ms(60_000);
+    assert_eq!(cluster.reply(request), Some(&refused(RequestError::DeadlineExceeded)));
+    cluster.nodes[slow].holds_syncs = false;
+    cluster.settle();
+    cluster.pass_ms(60_000);
+    assert_eq!(cluster.nodes[slow].disk.hints(), 0);
+}
+
+#[test]
 fn an_end_that_is_repeated_at_another_coordinator_has_one_dot() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     let owners = cluster.owners(&key);
