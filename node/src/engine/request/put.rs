@@ -481,11 +481,15 @@ impl Put {
                 self.assign_fallbacks(turn, &away);
             }
         }
-        if matches!(self.phase, Phase::Replicating(_)) && !self.is_owner(turn) {
-            // The local hint is addressed to all owners, and only handoff removes it, even for owners that have the write.
+        self.hand_off(turn);
+        Progress::Done
+    }
+
+    /// Starts hinted handoff if this phase may have stored a hint. Only handoff removes it, even for owners that have the write.
+    fn hand_off(&self, turn: &mut Turn<'_>) {
+        if matches!(self.phase, Phase::Searching | Phase::Replicating(_)) && !self.is_owner(turn) {
             turn.hinted(&self.copies.owners().all());
         }
-        Progress::Done
     }
 }
 
@@ -684,9 +688,7 @@ impl Machine for Put {
             }
             (_, StoreEvent::Poisoned { .. }) => self.fail(turn, RequestError::Stopping),
             (Phase::Searching, StoreEvent::Durable { .. }) => {
-                if !self.is_owner(turn) {
-                    turn.hinted(&self.copies.owners().all());
-                }
+                self.hand_off(turn);
                 self.mint(turn)
             }
             (Phase::Searching, StoreEvent::Refused { reason, .. }) => {
@@ -765,7 +767,10 @@ impl Machine for Put {
             // Wait for the store: the result may be a hint that needs handoff.
             Phase::Applying { .. } => Progress::Waiting,
             Phase::Replicating(_) => self.finish(turn),
-            Phase::CheckingClock(_) | Phase::LookingUp(_) | Phase::Searching => Progress::Done,
+            Phase::CheckingClock(_) | Phase::LookingUp(_) | Phase::Searching => {
+                self.hand_off(turn);
+                Progress::Done
+            }
         }
     }
 
@@ -803,6 +808,7 @@ impl Machine for Put {
             }
             _ if !is_over => self.handle_timeout(turn),
             Phase::LookingUp(_) | Phase::Searching => {
+                self.hand_off(turn);
                 self.fail(turn, RequestError::DeadlineExceeded)
             }
             Phase::Applying { .. } => {
