@@ -422,6 +422,16 @@ fn a_record_is_held_for_no_more_owners_than_can_be_read_back() {
 }
 
 #[test]
+fn a_list_of_hints_is_incomplete_while_a_hint_is_queued() {
+    let (_, _, mut store) = open();
+    mint(&mut store, "k", &[A], "v", 1);
+    let token =
+        store.submit(|token| StoreRequest::Hints { token, target: A, after: None, limit: 1 });
+    assert_eq!(store.outcome(token).hints, Some((vec![], true)), "or its handoff would end");
+    assert_eq!(listed(&mut store, A), ["k"]);
+}
+
+#[test]
 fn a_store_that_closes_does_not_ask_to_be_called_for_hints_that_it_will_not_drop() {
     let (_, _, mut store) = open();
     let change = update(Replaces::Latest, value("spare"), 1);
