@@ -78,7 +78,7 @@ pub enum StoreEvent {
         keys: Vec<RecordKey>,
         /// Whether more keys follow.
         more: bool,
-        /// Whether some hinted records were not read yet, so that their owners are unknown.
+        /// Whether the list may be incomplete: some hints are unread, or queued for writing.
         unread: bool,
     },
     /// The answer to [`crate::StoreRequest::Roots`].

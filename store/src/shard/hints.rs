@@ -194,7 +194,7 @@ impl Shard {
         limit: usize,
     ) {
         let (keys, more) = self.hints.page(target, after, limit);
-        let unread = !self.hints.unread.is_empty();
+        let unread = !self.hints.unread.is_empty() || self.loads.hints > 0;
         self.events.push_back(StoreEvent::Hints { token, keys, more, unread });
     }
 

@@ -72,7 +72,7 @@ pub(crate) struct OwnerDelivery {
     /// The last key that was listed.
     after: Option<RecordKey>,
     list: HintList,
-    /// The list may be incomplete: the store has not read all of its hints since it was opened.
+    /// The list may be incomplete: the store has hints that are unread since startup, or queued for writing.
     is_incomplete: bool,
     /// The deliveries in flight, by child index.
     in_flight: BTreeMap<usize, RecordKey>,
