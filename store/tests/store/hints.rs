@@ -8,7 +8,7 @@ use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{
     DamageNotice, File, Files, Hint, HintStats, ReadError, ShardOptions, StoreRefusal,
-    StoreRequest, StoreWrite, TargetHints, Token,
+    StoreRequest, StoreWrite, TargetHints, Token, limits,
 };
 
 use crate::support::history::Rng;
@@ -429,6 +429,33 @@ fn a_list_of_hints_is_incomplete_while_a_hint_is_queued() {
         store.submit(|token| StoreRequest::Hints { token, target: A, after: None, limit: 1 });
     assert_eq!(store.outcome(token).hints, Some((vec![], true)), "or its handoff would end");
     assert_eq!(listed(&mut store, A), ["k"]);
+}
+
+#[test]
+fn unreadable_hints_that_wait_for_a_free_read_set_no_deadline() {
+    let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+    let options = ShardOptions { bearing_bytes: 1 << 20, ..ShardOptions::small() };
+    let mut store = Store::open(&files, &disk, options.clone(), 1).unwrap();
+    let count = 2 * limits::HINTS_READING;
+    for number in 0..count {
+        mint(&mut store, &format!("k{number}"), &[A], "v", 1);
+        store.settle();
+    }
+    store.close();
+    drop(store);
+    let mut store = Store::open(&files, &disk, options, 2).unwrap();
+    files.set_unreadable(true);
+    store.pass_ms(1);
+    assert_eq!(hint_stats(&store).unreadable, count);
+    files.set_unreadable(false);
+    store.now.mono_ns = store.now.after_ms(limits::UNREADABLE_REST_MS);
+    store.opened.shard.tick(store.now);
+    let jobs: Vec<_> = std::iter::from_fn(|| store.poll_job()).collect();
+    let due = store.opened.shard.next_deadline();
+    assert!(due.is_none_or(|due| due > store.now.mono_ns), "{due:?}");
+    jobs.into_iter().for_each(|job| store.run(job));
+    store.settle();
+    assert_eq!(hint_stats(&store).unreadable, 0, "finished reads start the others");
 }
 
 #[test]

@@ -31,6 +31,7 @@ pub(crate) struct Outcome {
     pub(crate) applied: Option<EncodedSet>,
     pub(crate) minted: Option<MintedDot>,
     pub(crate) changed: bool,
+    pub(crate) reclaiming: bool,
     pub(crate) durable: bool,
     pub(crate) read: Option<Result<Option<EncodedSet>, ReadError>>,
     pub(crate) digest: Option<Result<Option<SetDigest>, ReadError>>,
@@ -222,7 +223,7 @@ impl Store {
                 StoreEvent::HintTargets { token, holds, targets } => {
                     self.of(token).hint_targets = Some((holds, targets));
                 }
-                StoreEvent::Reclaiming { .. } => {}
+                StoreEvent::Reclaiming { token, .. } => self.of(token).reclaiming = true,
                 StoreEvent::HintDropped { key } => self.dropped.push(key),
                 StoreEvent::HintReadable { targets } => self.readable.extend(targets),
                 StoreEvent::Poisoned { reason } => self.poisoned = Some(reason),

@@ -158,6 +158,44 @@ fn a_spent_entry_of_a_clock_goes_with_the_mark_on_its_actor() {
 }
 
 #[test]
+fn a_removed_record_is_not_listed_for_its_spent_clock_entries() {
+    let mut store = open(&SimFiles::new(), &MemoryDisk::new(), 1);
+    store.put("k0", "mine");
+    let mine = store.get_set("k0").unwrap();
+    let theirs = mine.mint(Actor(9), Replaces::Latest, value("theirs"), OperationId(7));
+    store.apply("k0", StoreWrite::Merge { set: EncodedSet::new(&theirs.unwrap().set) });
+    store.settle();
+    assert_eq!(tombstones(&mut store), names(0..1));
+    store.remove("k0");
+    store.settle();
+    assert!(tombstones(&mut store).is_empty());
+}
+
+#[test]
+fn a_removal_that_a_full_disk_refuses_is_not_announced() {
+    let files = SimFiles::new();
+    let options = ShardOptions { compact_segments: 1_000, ..ShardOptions::small() };
+    let mut store = Store::open(&files, &MemoryDisk::new(), options, 1).unwrap();
+    store.put("k", "v");
+    delete(&mut store, "k");
+    let tombstone = store.get_set("k").unwrap();
+    for name in names(0..1_200) {
+        store.apply(&name, StoreWrite::Merge { set: tombstone.clone() });
+        store.settle();
+    }
+    files.set_capacity(Some(files.used()));
+    let is_refused = |name: &String| {
+        let (key, what) = (key(name), Obsolete::Tombstone(tombstone.digest()));
+        let token = store.submit(|token| StoreRequest::Reclaim { token, key, what });
+        store.settle();
+        let outcome = store.outcome(token);
+        assert_eq!(outcome.reclaiming, outcome.refused.is_none(), "{outcome:?}");
+        outcome.refused == Some(StoreRefusal::DiskFull)
+    };
+    assert!(names(0..1_200).iter().step_by(3).any(is_refused));
+}
+
+#[test]
 fn a_queued_hint_is_reported_before_it_is_written() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = open(&files, &disk, 1);
