@@ -136,7 +136,7 @@ pub enum StoreEvent {
         /// The page.
         result: Result<TombstonePage, ReadError>,
     },
-    /// A tombstone or vector clock entries are being removed. `Durable` follows, or `Refused` if there is no room for a removal marker.
+    /// A tombstone or vector clock entries are being removed. `Durable` follows.
     Reclaiming {
         /// The request's token.
         token: Token,

@@ -121,6 +121,9 @@ impl Shard {
             (Some(record), Obsolete::Tombstone(digest))
                 if record.set.is_tombstone() && record.set.digest() == *digest =>
             {
+                if self.lacks_room_for_marker() {
+                    return self.refuse(token, StoreRefusal::DiskFull);
+                }
                 let clock = record.set.clock().clone();
                 self.events.push_back(StoreEvent::Reclaiming { token, clock });
                 self.remove(Some(token), slot, key);
