@@ -383,7 +383,10 @@ impl Shard {
             EntryBody::Removal { .. } => {
                 match is_hinted {
                     true => self.hints.forget(key),
-                    false => drop(self.doubts.keys.remove(key)),
+                    false => {
+                        self.doubts.keys.remove(key);
+                        self.tombstones.overgrown.remove(key);
+                    }
                 }
                 self.purge.add_marker();
                 // The commit decides which segments it covers.
