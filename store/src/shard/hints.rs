@@ -610,7 +610,9 @@ impl Hints {
         let spare = self.spares.first();
         let old =
             spare.map(|(since_ns, _)| since_ns.saturating_add(spare_ms.saturating_mul(NS_PER_MS)));
-        let due = self.due.first().map(|(due_ns, _)| *due_ns);
+        // At the limit, the next read starts when another one ends.
+        let may_read = self.reading < limits::HINTS_READING;
+        let due = self.due.first().filter(|_| may_read).map(|(due_ns, _)| *due_ns);
         [old, due].into_iter().flatten().min()
     }
 
