@@ -618,6 +618,9 @@ def test_a_large_put_supports_the_options_of_a_small_one() -> None:
     (finish,) = asked_for(store, messages.FinishUpload)
     assert (finish.replaces, finish.expires_at_ms, finish.ttl_ms) == (messages.Read(b"c"), 7, 1000)
     assert (finish.options.operation, finish.options.w, finish.options.strict) == (bytes(16), 3, True)
+    (begin,) = asked_for(store, messages.BeginUpload)
+    assert (begin.options.w, begin.options.strict) == (3, True)
+    assert begin.options.operation != finish.options.operation
     assert isinstance(store.asked[-1], messages.InSession), "it hears of the value"
 
 
