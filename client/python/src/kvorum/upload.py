@@ -139,6 +139,9 @@ class _Upload:
     async def _ask(self, request: Callable[..., messages.DataRequest], kind: type[T], *fields: Any) -> T:
         """Sends a request that precedes ``FinishUpload``."""
         options = messages.Options(messages.draw_operation())
+        if request is messages.BeginUpload:
+            # It writes the key's record, so the put's quorum applies.
+            options = dataclasses.replace(options, w=self._put.options.w, strict=self._put.options.strict)
         try:
             asked = request(self._put.bucket, self._put.key, *fields, options)
             operation = self._core.operation(asked, self._deadline)
