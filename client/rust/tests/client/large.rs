@@ -502,6 +502,9 @@ async fn a_large_put_supports_the_options_of_a_small_one() {
     stage.bucket.put("k", bytes(100)).sibling().send_in(&mut session).await.expect("stored");
     let asked = stage.asked();
     assert!(matches!(asked.last(), Some(Request::InSession { .. })), "it hears of the value");
+    let begin = asked.iter().find(|request| matches!(request, Request::BeginUpload(_)));
+    let begin = begin.and_then(Request::options).expect("an upload was begun");
+    assert_eq!((begin.w, begin.strict, begin.retry), (Some(3), true, false));
     let ends = asked.into_iter().filter_map(|request| match request {
         Request::FinishUpload(finish) => Some(finish),
         _ => None,
