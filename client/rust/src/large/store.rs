@@ -171,7 +171,10 @@ impl PutFromRequest {
     async fn large(&mut self) -> Result<Reply<PutDone>, PutError> {
         let key = self.settings.key(&self.key)?;
         let found = if self.resumes { self.interrupted(&key).await? } else { None };
-        let upload = self.bucket.begin_upload(&key, &self.fresh()).await?;
+        let mut begin = self.fresh();
+        begin.options.w = self.settings.options.w;
+        begin.options.strict = self.settings.options.strict;
+        let upload = self.bucket.begin_upload(&key, &begin).await?;
         let parts = match found {
             Some(interrupted) => self.take_over(&key, upload, interrupted).await,
             None => BTreeMap::new(),
