@@ -545,7 +545,9 @@ impl World {
         }
         let transfer = self.transfer(slot);
         match (&transfer.step, error) {
-            (_, RequestError::NoSuchUpload) | (Step::Range(_), RequestError::Replaced) => {
+            // A real client reads the new value instead.
+            (Step::Range(_), RequestError::Replaced) => self.end_transfer(slot, Outcome::Ok),
+            (_, RequestError::NoSuchUpload) => {
                 let outcome = transfer.outcome();
                 self.end_transfer(slot, outcome);
             }
@@ -608,7 +610,7 @@ impl World {
         let id = self.transfer(slot).operation.id;
         self.transfer(slot).step = Step::Over;
         self.end_row(id, outcome);
-        self.watch_transfer(id);
+        self.watch_transfer(id, outcome);
     }
 }
 

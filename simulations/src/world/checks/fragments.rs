@@ -70,27 +70,19 @@ impl World {
 
     /// Records the result of a fragment job.
     pub(crate) fn note_fragments(&mut self, number: u16, done: &FragmentDone) {
-        if let FragmentDone::Sealed(fragment) = done {
-            self.fragments.note_seal(number, plain(&fragment.head.name()));
-        }
         match done {
-            // A node that does not know of the loss yet counts this fragment. It is lost with the holder's others.
-            FragmentDone::Sealed(fragment) if self.is_written_off(number) => {
-                self.fragments.hold(
-                    number,
-                    plain(&fragment.head.name()),
-                    fragment.head.coding.data,
-                );
-                self.fragments.wipe(number);
-            }
-            _ if self.is_written_off(number) => {}
             FragmentDone::Sealed(fragment) => {
                 let name = plain(&fragment.head.name());
-                if self.value_of_upload(name.upload).is_some() {
+                self.fragments.note_seal(number, name);
+                self.fragments.hold(number, name, fragment.head.coding.data);
+                if self.is_written_off(number) {
+                    // A node that does not know of the loss yet counts this fragment. It is lost with the holder's others.
+                    self.fragments.wipe(number);
+                } else if self.value_of_upload(name.upload).is_some() {
                     self.reached.mark(Rare::FragmentMended);
                 }
-                self.fragments.hold(number, name, fragment.head.coding.data);
             }
+            _ if self.is_written_off(number) => {}
             FragmentDone::Shared(names) => {
                 names.iter().for_each(|name| self.fragments.share(number, plain(name)));
             }

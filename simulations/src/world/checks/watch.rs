@@ -37,6 +37,8 @@ struct Note {
     shown: Vec<WriteId>,
     /// When the transfer of a large value ended.
     ended_ns: u64,
+    /// That transfer failed.
+    has_failed: bool,
 }
 
 impl Watch {
@@ -90,9 +92,11 @@ impl World {
     }
 
     /// Records the end of a transfer. A download ends later than its history entry, which covers only the get.
-    pub(crate) fn watch_transfer(&mut self, id: WriteId) {
+    pub(crate) fn watch_transfer(&mut self, id: WriteId, outcome: Outcome) {
         let now_ns = self.schedule.now_ns();
-        self.note(id).into_iter().for_each(|note| note.ended_ns = now_ns);
+        if let Some(note) = self.note(id) {
+            (note.ended_ns, note.has_failed) = (now_ns, outcome != Outcome::Ok);
+        }
     }
 
     /// Records an acknowledged write, and schedules the staleness probe if there is one.
@@ -207,14 +211,15 @@ impl World {
         self.watch.record.lost = keys.filter(is_lost).count() as u64;
         let sighting = |row: &Row| {
             let note = self.watch.notes.remove(&row.operation).unwrap_or_default();
+            let outcome = if note.has_failed && !row.write { Outcome::Failed } else { row.outcome };
             Sighting {
                 id: row.operation,
                 key: row.key,
                 is_write: row.write,
                 begun_us: (row.invoked_ns as i64 - begins_at_ns as i64) / 1_000,
                 took_us: row.ended_ns.max(note.ended_ns).saturating_sub(row.invoked_ns) / 1_000,
-                outcome: row.outcome,
-                node: note.node.filter(|_| row.outcome == Outcome::Ok),
+                outcome,
+                node: note.node.filter(|_| outcome == Outcome::Ok),
                 is_stale: note.is_stale,
                 shown: note.shown,
             }
