@@ -24,8 +24,8 @@ use kvorum_protocol::codec::{Wire, Writer};
 use kvorum_protocol::message::{Features, Request, Response};
 use kvorum_protocol::{BucketName, BucketSettings, ContextKeys, Key, MergeRule, RecordKey};
 use kvorum_ring::{
-    ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, Preference, ReplicationClass,
-    Weight, Zone,
+    ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, PartitionId, Preference,
+    ReplicationClass, Weight, Zone,
 };
 use kvorum_store::{StoreEvent, StoreRequest, StoreWrite};
 
@@ -218,7 +218,7 @@ pub(crate) struct World {
     is_maintaining: bool,
     reclaimed_ms: Vec<u64>,
     /// Digests of the owners' live versions, by node and key, as last read.
-    digests: BTreeMap<(u16, u16), u128>,
+    digests: BTreeMap<(u16, PartitionId), BTreeMap<u16, u128>>,
     network: Network,
     nodes: Vec<Node>,
     peer_views: PeerViews,

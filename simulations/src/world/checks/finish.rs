@@ -451,13 +451,9 @@ impl World {
         let partition = PartitionId((OWN_TOKENS + asked - LEAVES_TOKENS) as u32);
         let by = LeafKey::new([0; 32]);
         let mut tree = Tree::default();
-        for (key, record) in
-            (0..).zip(&self.keys).map(|(key, name)| (key, self.record_of(name.clone())))
-        {
-            let digest = self.digests.get(&(number, key)).copied().and_then(Digest::new);
-            if record.partition == partition {
-                tree.change(&by, record.class, record.key_hash(), (None, digest));
-            }
+        for (key, digest) in self.digests.get(&(number, partition)).into_iter().flatten() {
+            let record = self.record_of(self.keys[usize::from(*key)].clone());
+            tree.change(&by, record.class, record.key_hash(), (None, Digest::new(*digest)));
         }
         let checked = p12_trees::check_tree(
             leaves.map(|leaves| leaves.map(|sum| sum.0)),
@@ -795,9 +791,10 @@ impl World {
             }
             (StoreEvent::Read { result: Ok(held), .. }, Phase::Looking { found, .. }) => {
                 let digest = held.as_ref().map_or(0, |set| set.live_digest().0);
-                self.digests.insert((number, key as u16), digest);
                 self.live.extend(held.iter().flat_map(|set| parts_of(set)));
                 found[key][place] = Some(held.as_ref().map(|set| seen(set)).unwrap_or_default());
+                let (_, partition) = self.partition_of(key as u16);
+                self.digests.entry((number, partition)).or_default().insert(key as u16, digest);
             }
             (StoreEvent::Read { result: Err(error), .. }, _) => {
                 let what = format!("a record cannot be read at the end: {error}");

@@ -96,12 +96,13 @@ impl World {
             return;
         }
         let is_claimed = |owed: &&Owed| owed.epoch == kept.epoch.since;
+        let bookmarked: BTreeSet<_> =
+            kept.walked.iter().flat_map(|it| self.bookmarked(number, &kept.epoch, it)).collect();
         let mut claims = Vec::new();
         for owed in self.copies.get(&number).into_iter().flatten().filter(is_claimed) {
             if kept.is_done() {
                 claims.push((owed.key, owed.other, owed.versions()));
-            } else if kept.walked.iter().any(|it| self.is_bookmarked(number, &kept.epoch, it, owed))
-            {
+            } else if bookmarked.contains(&(owed.other, self.partition_of(owed.key))) {
                 claims.push((owed.key, owed.other, owed.held.clone()));
             }
         }
@@ -128,20 +129,21 @@ impl World {
         of_record.any(|one| one.released.is_some() && one.handed_to.is_none())
     }
 
-    /// Whether a bookmark claims that the key's partition was fully streamed from the source in `owed`.
-    fn is_bookmarked(&self, number: u16, epoch: &Epoch, walked: &Walked, owed: &Owed) -> bool {
-        if self.number_of(walked.node) != owed.other {
-            return false;
-        }
+    /// The partitions that a bookmark claims to be fully streamed, each with the bookmark's source.
+    fn bookmarked(
+        &self,
+        number: u16,
+        epoch: &Epoch,
+        walked: &Walked,
+    ) -> Vec<(u16, (ClassId, PartitionId))> {
         let (layout, id) = (&epoch.layout, self.nodes[usize::from(number)].id);
         let all = layout.classes().flat_map(|class| {
             layout.partitions().partitions().map(move |partition| (class.id(), partition))
         });
         let read: Vec<_> =
             all.filter(|it| copy_sources(epoch, id, *it).contains(&walked.node)).collect();
-        let mut counted =
-            read.iter().cycle().skip(walked.first as usize).take(walked.count as usize);
-        counted.any(|partition| *partition == self.partition_of(owed.key))
+        let counted = read.iter().cycle().skip(walked.first as usize).take(walked.count as usize);
+        counted.map(|partition| (self.number_of(walked.node), *partition)).collect()
     }
 
     /// Records the other owners' versions when a store starts rebuilding, and checks that it holds them all when it finishes.
