@@ -370,8 +370,17 @@ async fn read(rule: MergeRule, options: &KeyReadArguments, output: Output) -> Ou
     }
     match &read.value {
         None => Err(get::not_found(&name, read.complete)),
+        Some(Joined::Register { values }) if values.is_empty() => {
+            Err(Failure::new(ExitCode::NotFound, format!("{name} has no value")))
+        }
+        Some(Joined::Register { values }) if values.len() > 1 => {
+            let message =
+                format!("{name} has {} values that were assigned concurrently", values.len());
+            Err(Failure::new(ExitCode::Conflict, message)
+                .advise("--json shows them; kv register set replaces them all."))
+        }
         Some(_) if output.is_json() => Ok(ExitCode::Success),
-        Some(value) => print(&name, value, output),
+        Some(value) => print(value, output),
     }
 }
 
@@ -389,7 +398,7 @@ fn document(key: &Key, read: &Reply<MergedDone>) -> Value {
     document
 }
 
-fn print(key: &str, value: &Joined, output: Output) -> Outcome<ExitCode> {
+fn print(value: &Joined, output: Output) -> Outcome<ExitCode> {
     match value {
         Joined::Counter { negative, magnitude } => output.line(&number(*negative, *magnitude))?,
         Joined::Set { elements } => {
@@ -397,16 +406,7 @@ fn print(key: &str, value: &Joined, output: Output) -> Outcome<ExitCode> {
                 output.line(&bytes_text(element))?;
             }
         }
-        Joined::Register { values } => match &values[..] {
-            [] => return Err(Failure::new(ExitCode::NotFound, format!("{key} has no value"))),
-            [value] => output.raw(value)?,
-            several => {
-                let there = units::plural(several.len() as u64, "value");
-                let message = format!("{key} has {there} that were assigned concurrently");
-                return Err(Failure::new(ExitCode::Conflict, message)
-                    .advise("--json shows them; kv register set replaces them all."));
-            }
-        },
+        Joined::Register { values } => output.raw(&values.concat())?,
         Joined::Map { fields } => output.table(&table(fields))?,
         Joined::Other(kind) => {
             return Err(Failure::usage(format!(
