@@ -403,6 +403,7 @@ fn a_step_for_which_there_is_no_time_says_where_it_stopped() {
     let next = told.next.expect("most are left");
     let hashes = || keys.iter().map(|key| KeyHash::of(bucket().as_bytes(), key.as_bytes()));
     assert_eq!(hashes().filter(|hash| *hash < next).count() as u64, told.differing);
+    assert_eq!(told.compared, told.differing, "the next step counts the other keys");
     cluster.nodes[1].holds_syncs = false;
     cluster.settle();
     let steps = repair_partition(&mut cluster, 0, partition);
