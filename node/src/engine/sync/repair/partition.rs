@@ -15,7 +15,7 @@
 //! Merkle trees are not used, because a manual repair must work even if they are wrong. An owner that is busy, or is comparing the
 //! partition with another owner, is asked again after a pause.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_antientropy::message::pack_keys;
 use kvorum_antientropy::{Answer, Leaves, Listed, Question, Refusal, limits as exchange};
@@ -48,8 +48,11 @@ enum RepairPhase {
     Listing,
     /// The other owners are being asked.
     Comparing(ComparedPage),
-    /// The keys that differ are being repaired. The next step begins at this hash.
+    /// The keys that differ are being repaired.
     Repairing {
+        /// The keys that any owner listed. Those from `next` on are counted by a later step.
+        seen: BTreeSet<KeyHash>,
+        /// Where the next step begins.
         next: Option<KeyHash>,
     },
 }
@@ -158,21 +161,22 @@ impl RepairPartition {
         if !self.compared.is_settled() {
             return Progress::Waiting;
         }
-        let (compared, differing, next) = page.end();
+        let (seen, differing, next) = page.end();
         let failures = self.compared.failures();
         for owner in &mut self.done.owners {
             let failure = failures.iter().find(|failure| failure.node == owner.node);
             owner.cause = failure.map(|failure| failure.cause);
         }
-        self.done.compared = compared;
         self.differing = differing;
-        self.phase = RepairPhase::Repairing { next };
+        self.phase = RepairPhase::Repairing { seen, next };
         self.repair_on(turn)
     }
 
     /// Starts repairs up to the concurrency limit. After the last one, ends the step.
     fn repair_on(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let RepairPhase::Repairing { next } = &mut self.phase else { return Progress::Waiting };
+        let RepairPhase::Repairing { seen, next } = &mut self.phase else {
+            return Progress::Waiting;
+        };
         if turn.now.mono_ns >= self.start_until_ns {
             // No time is left for the other keys. The next step begins with the first of them.
             let first = self.differing.first_key_value().map(|(hash, _)| *hash);
@@ -201,7 +205,8 @@ impl RepairPartition {
         if !self.in_flight.is_empty() || !self.differing.is_empty() {
             return Progress::Waiting;
         }
-        turn.answer(Response::Repair(RepairDone { next, ..self.done.clone() }));
+        let compared = next.map_or(seen.len(), |next| seen.range(..next).count()) as u64;
+        turn.answer(Response::Repair(RepairDone { compared, next, ..self.done.clone() }));
         leave(turn)
     }
 
@@ -348,14 +353,12 @@ struct ComparedPage {
     through: KeyHash,
     /// The keys on which some owner differs from this node.
     differing: BTreeMap<KeyHash, BucketKey>,
-    /// The number of keys that other owners reported and the local list lacks.
-    extra: usize,
 }
 
 impl ComparedPage {
     fn new(from: KeyHash, page: ContentsPage) -> ComparedPage {
         let ((listed, through), differing) = (list_live(page), BTreeMap::new());
-        ComparedPage { from, listed_through: through, listed, through, differing, extra: 0 }
+        ComparedPage { from, listed_through: through, listed, through, differing }
     }
 
     /// The question to the other owners.
@@ -392,19 +395,20 @@ impl ComparedPage {
             let hash = KeyHash::of(bucket.as_bytes(), key.as_bytes());
             let is_here = partitions.partition_of(hash) == partition;
             if is_here && (self.from..=through).contains(&hash) {
-                self.extra += usize::from(self.differing.insert(hash, (bucket, key)).is_none());
+                self.differing.insert(hash, (bucket, key));
             }
         }
         Comparison::Compared
     }
 
-    /// Ends the comparison. Returns how many keys were compared, those that differ, and the hash after the page.
-    fn end(&mut self) -> (u64, BTreeMap<KeyHash, BucketKey>, Option<KeyHash>) {
-        let listed = self.listed.partition_point(|listed| listed.hash <= self.through);
+    /// Ends the comparison. Returns the keys that were seen, those that differ, and the hash after the page.
+    fn end(&mut self) -> (BTreeSet<KeyHash>, BTreeMap<KeyHash, BucketKey>, Option<KeyHash>) {
+        let listed = self.listed.iter().map(|listed| listed.hash);
+        let seen = listed.chain(self.differing.keys().copied()).collect();
         let mut differing = std::mem::take(&mut self.differing);
         differing.retain(|hash, _| *hash <= self.through);
         let next = self.through.0.checked_add(1).map(KeyHash);
-        ((listed + self.extra) as u64, differing, next)
+        (seen, differing, next)
     }
 }
 
