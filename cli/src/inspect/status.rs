@@ -52,7 +52,7 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     }
     let large = health.large_values();
     if large != Totals::default() {
-        output.line(&large.line(health.nodes.iter().all(|node| node.status.is_ok())))?;
+        output.line(&large.line(health.expected().all(|node| node.status.is_ok())))?;
         Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
     }
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
@@ -109,10 +109,10 @@ fn summary(health: &Health, style: Style) -> String {
         ExitCode::BelowQuorum => style.bad("below quorum"),
         _ => style.warn("degraded"),
     };
-    let up = health.nodes.iter().filter(|node| node.status.is_ok()).count();
+    let up = health.expected().filter(|node| node.status.is_ok()).count();
     format!(
         "{word}: {up} of {} nodes up; partitions: {} healthy, {} degraded, {} below quorum{}",
-        health.nodes.iter().filter(|node| !node.troubles.contains(&Trouble::Lost)).count(),
+        health.expected().count(),
         units::count(partitions.healthy.into()),
         units::count(partitions.degraded.into()),
         units::count(partitions.below_quorum.into()),

@@ -242,6 +242,11 @@ impl Health {
         Health { nodes, partitions, progress }
     }
 
+    /// The nodes that should answer: all except those that were declared lost.
+    pub(crate) fn expected(&self) -> impl Iterator<Item = &NodeHealth> {
+        self.nodes.iter().filter(|node| !node.troubles.contains(&Trouble::Lost))
+    }
+
     /// The large-value totals of the nodes that answered.
     pub(crate) fn large_values(&self) -> Totals {
         let nodes = self.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.large);

@@ -74,7 +74,7 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
     let client = connect(connection, output).await?;
     let (mut damaged, mut silent) = (Damaged::default(), Vec::new());
     let health = Health::ask(&client).await;
-    for node in &health.nodes {
+    for node in health.expected() {
         if !node.status.as_ref().is_ok_and(|status| status.large.is_some()) {
             silent.push(node.name.clone());
             continue;
