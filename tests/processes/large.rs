@@ -301,8 +301,11 @@ fn an_export_leaves_out_what_is_lost_and_all_the_rest_can_be_imported() {
 
     let other_home = directory();
     let other = Dev::start(other_home.path(), 1);
+    // The warning precedes all writes, so even an import that never starts prints it.
+    let unstarted = other.kv(&["import", text(&file), "--existing", "replace", "-b", "absent"]);
+    assert!(unstarted.expect(2).stderr.contains("--existing replace removes"));
     let said = other.kv(&["import", text(&file)]).expect(0).stderr;
-    assert!(said.contains("the export is incomplete: it lacks 2 values"), "{said}");
+    assert_eq!(said.matches("the export is incomplete: it lacks 2 values").count(), 1, "{said}");
     other.kv(&["get", "a-lost"]).expect(1);
     assert_eq!(other.kv(&["get", "b-torn", "d-small"]).expect(0).text(), "its sibling\nsmall");
     assert!(other.kv(&["get", "c-whole"]).expect(0).stdout == value);
