@@ -163,6 +163,10 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
         file.seek(SeekFrom::Start(begins)).map_err(unread)?;
         keys = open(&file)?.checked();
     }
+    let mut tally = Tally::default();
+    for warning in checked.iter().flat_map(|checked| &checked.warnings) {
+        tally.warn(warning, output);
+    }
     let client = connect(&options.connection, output).await?;
     let buckets = prepare(&client, &keys, options, output).await?;
     if let Some(line) = checked.as_ref().and_then(|checked| checked.large)
@@ -179,7 +183,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     };
     let buckets = buckets.iter().map(|bucket| (bucket.name.clone(), policy(bucket))).collect();
     let progress = KeyProgress::begin(output, "Importing", checked.map(|checked| checked.keys));
-    let mut import = Import { client, buckets, progress, output, tally: Tally::default() };
+    let mut import = Import { client, buckets, progress, output, tally };
     let wrong = import.write(keys).await;
     let Import { progress, tally, .. } = import;
     tally.told(wrong, &name, progress, output)
@@ -288,12 +292,7 @@ impl Import {
         while let Some(next) = wanted.recv().await {
             match next {
                 Err(line) => wrong = Some(line),
-                Ok(Item::Warning(warning)) => {
-                    if !self.output.is_json() {
-                        self.output.remark(&format!("kv: {warning}"));
-                    }
-                    self.tally.warnings.push(warning);
-                }
+                Ok(Item::Warning(warning)) => self.tally.warn(&warning, self.output),
                 Ok(Item::Piece(piece)) => {
                     self.progress.carry(piece.len());
                     feed.give(piece).await;
@@ -391,6 +390,16 @@ struct Tally {
 }
 
 impl Tally {
+    /// Reports a warning, unless the validation pass has already done so.
+    fn warn(&mut self, warning: &str, output: Output) {
+        if self.warnings.iter().all(|known| known != warning) {
+            if !output.is_json() {
+                output.remark(&format!("kv: {warning}"));
+            }
+            self.warnings.push(warning.to_owned());
+        }
+    }
+
     /// Prints the counts, and the reason if the import is incomplete.
     fn told(
         self,

@@ -46,10 +46,12 @@ pub(crate) struct Keys {
 }
 
 /// The result of validating a file.
+#[derive(Default)]
 pub(crate) struct Checked {
     pub(crate) keys: u64,
     /// The first line with a value that is too long to be stored inline.
     pub(crate) large: Option<u64>,
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Keys {
@@ -81,7 +83,7 @@ impl Keys {
     /// # Errors
     /// Some lines are invalid. The failure lists each cause once.
     pub(crate) fn check(self, name: &str) -> Outcome<Checked> {
-        let (mut checked, mut wrong) = (Checked { keys: 0, large: None }, Vec::new());
+        let (mut checked, mut wrong) = (Checked::default(), Vec::new());
         for read in self {
             match read {
                 Ok(Item::Holds(Wanted { line, held, .. })) => {
@@ -89,7 +91,8 @@ impl Keys {
                     let is_large = held.iter().any(|held| held.stored.len() > INLINE_VALUE_BYTES);
                     checked.large = checked.large.or(is_large.then_some(line));
                 }
-                Ok(_) => {}
+                Ok(Item::Warning(warning)) => checked.warnings.push(warning),
+                Ok(Item::Piece(_)) => {}
                 Err(line) => wrong.push(line),
             }
             if wrong.len() == WRONG_LINES {

@@ -145,7 +145,7 @@ impl<R: BufRead> Export<R> {
                     }
                     let count = units::plural(left_out, "value");
                     Item::Warning(format!(
-                        "the export is incomplete: it lacks {count} that kv export could not read"
+                        "the export is incomplete: it lacks {count} that kv export could not read. If a key in the file lacks a sibling, --existing replace removes that sibling from the cluster"
                     ))
                 }
             };
