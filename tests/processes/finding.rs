@@ -22,11 +22,17 @@ fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
     let address = |name| site.endpoint(name).split_once('@').expect("an id").1.to_owned();
     let (first, second) = (address("n1"), address("n2"));
 
+    let remark = "only the buckets that the access token shows: default";
+    assert!(!site.patiently(&["export"]).stderr.contains(remark), "the operator sees all");
+
     let app = config("app.toml", &first);
     site.patiently(&["put", "k", "v", "-w", "3", "--config", &app]);
     // The token of the default config is sent even to an endpoint whose address and node id that config does not list.
     config("config.toml", &site.endpoint("n1"));
     assert_eq!(site.patiently(&["get", "k", "--endpoint", &second]).text(), "v");
+    for export in [&["export"][..], &["export", "--endpoint", &second]] {
+        assert!(site.patiently(export).stderr.contains(remark), "{export:?}");
+    }
 
     site.kill("n1");
     assert_eq!(site.patiently(&["get", "k", "--config", &app]).text(), "v");
