@@ -46,11 +46,6 @@ pub(crate) async fn connect(options: &ConnectionArguments, output: Output) -> Ou
     connect_with(options, output, |config| config).await
 }
 
-/// Whether [`connect`] presents an access token, which may hide buckets.
-pub(crate) fn has_token(options: &ConnectionArguments) -> bool {
-    find(options, &Environment::read()).is_ok_and(|found| found.token.is_some())
-}
-
 /// Like [`connect`], with an adjusted config.
 ///
 /// # Errors
@@ -60,6 +55,15 @@ pub(crate) async fn connect_with(
     output: Output,
     adjust: impl Fn(Config) -> Config,
 ) -> Outcome<Client> {
+    Ok(find_and_connect(options, output, adjust).await?.1)
+}
+
+/// Like [`connect_with`], and also returns the endpoints and credentials that were used.
+pub(crate) async fn find_and_connect(
+    options: &ConnectionArguments,
+    output: Output,
+    adjust: impl Fn(Config) -> Config,
+) -> Outcome<(Found, Client)> {
     let environment = Environment::read();
     let mut found = find(options, &environment)?;
     let open =
@@ -107,7 +111,7 @@ pub(crate) async fn connect_with(
             topology.name_of(topology.told_by),
         )
     });
-    Ok(client)
+    Ok((found, client))
 }
 
 /// The failure if a node rejects the client's credentials, or the client rejects every node's certificate. Unlike an outage, this is

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
-use crate::connect::{connect, explain, has_token};
+use crate::connect::{explain, find_and_connect};
 use crate::keys::dump::fingerprint::Fingerprint;
 use crate::keys::dump::line::{self, Held};
 use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, read_quorum};
@@ -69,9 +69,9 @@ impl ExportArguments {
 const LINES_WAITING: usize = 64;
 
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
-    let client = connect(&options.connection, output).await?;
+    let (found, client) = find_and_connect(&options.connection, output, |config| config).await?;
     let buckets = chosen(&client, &options.buckets).await?;
-    if options.buckets.is_empty() && !output.is_json() && has_token(&options.connection) {
+    if options.buckets.is_empty() && !output.is_json() && found.token.is_some() {
         let names: Vec<&str> = buckets.iter().map(|bucket| bucket.name.as_str()).collect();
         output.remark(&format!(
             "kv: exporting only the buckets that the access token shows: {}",
