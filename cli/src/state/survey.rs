@@ -157,17 +157,9 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
             cluster = client.cluster().await;
         }
     }
-    let mut cluster = cluster
+    let cluster = cluster
         .map_err(|error| explain::operation("ask for the members", &error, &client.topology()))?;
-    // A node that has just started, or is cut off, sees most members as down. In that case, ask a second node.
-    let up = |cluster: &Cluster| cluster.members.iter().filter(|member| member.up).count();
-    if 2 * up(&cluster) <= cluster.members.iter().filter(|member| !is_gone(member)).count()
-        && let Ok(Ok(other)) = timeout(TIMEOUT, client.cluster()).await
-        && other.epoch >= cluster.epoch
-        && up(&other) > up(&cluster)
-    {
-        cluster = other;
-    }
+    let cluster = cross_check(cluster, members_if_available(client)).await;
     let topology = client.topology();
     let is_known = |member: &ClusterMember| topology.node(member.id).is_some() != is_gone(member);
     if !cluster.members.iter().all(is_known) {
@@ -175,6 +167,15 @@ pub(crate) async fn members(client: &Client) -> Outcome<Cluster> {
         let _ = client.refresh_topology().await;
     }
     Ok(cluster)
+}
+
+/// Asks a second node if the first sees no majority up, as when it has just started or is cut off. Returns the better view.
+async fn cross_check(first: Cluster, second: impl Future<Output = Option<Cluster>>) -> Cluster {
+    let up = |cluster: &Cluster| cluster.members.iter().filter(|member| member.up).count();
+    if 2 * up(&first) > first.members.iter().filter(|member| !is_gone(member)).count() {
+        return first;
+    }
+    second.await.filter(|it| it.epoch >= first.epoch && up(it) > up(&first)).unwrap_or(first)
 }
 
 /// Like [`members`], for commands that work without the list. Clients with a token do not get it, and old releases do not provide it.
@@ -192,4 +193,30 @@ pub(crate) fn follow_members(client: &Client) {
             let _ = client.refresh_topology().await;
         }
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Cluster, cross_check};
+    use crate::state::sample::survey;
+
+    #[tokio::test]
+    async fn a_node_that_sees_no_majority_is_overruled_by_a_current_one_that_sees_more() {
+        let view = |(epoch, up): (u64, usize)| {
+            let mut cluster = Cluster { epoch, ..survey(4, 0).cluster };
+            cluster.members[up..].iter_mut().for_each(|member| member.up = false);
+            cluster
+        };
+        for (first, second, expected) in [
+            ((2, 2), Some((2, 4)), 4),
+            ((2, 2), Some((1, 4)), 2),
+            ((2, 2), Some((2, 1)), 2),
+            ((2, 2), None, 2),
+            ((2, 3), Some((2, 4)), 3),
+        ] {
+            let chosen = cross_check(view(first), async { second.map(view) }).await;
+            let up = chosen.members.iter().filter(|member| member.up).count();
+            assert_eq!(up, expected, "{first:?} {second:?}");
+        }
+    }
 }
