@@ -305,15 +305,15 @@ fn quorums(all: &Figures, style: Style) -> Table {
     table
 }
 
-/// A table with one row per node, and a row of totals if there are several nodes.
+/// A table with one row per node, and a row of totals if there are several nodes. `columns` pairs each heading with its cell.
 fn by_node(
     stats: &Stats,
     style: Style,
     subject: &str,
-    columns: &[&str],
-    cells: impl Fn(&Figures) -> Vec<String>,
+    columns: impl Fn(&Figures) -> Vec<(&'static str, String)>,
 ) -> Table {
-    let columns = columns.iter().map(|name| (*name, Right));
+    let cells = |figures| columns(figures).into_iter().map(|(_, cell)| cell);
+    let columns = columns(&stats.all).into_iter().map(|(name, _)| (name, Right));
     let columns: Vec<_> =
         std::iter::once((subject, Left)).chain(columns).chain([("remarks", Left)]).collect();
     let mut table = Table::new(&columns);
@@ -359,128 +359,86 @@ fn remarks(told: &NodeFigures) -> Vec<String> {
 }
 
 fn work(stats: &Stats, style: Style) -> Table {
-    let columns = [
-        "ops/s",
-        "p50 ms",
-        "p99 ms",
-        "CPU",
-        "memory",
-        "clients",
-        "in flight",
-        "for peers",
-        "forwarded/s",
-        "refused/s",
-    ];
-    by_node(stats, style, "requests", &columns, |figures| {
+    by_node(stats, style, "requests", |figures| {
         let requests = &figures.requests;
         vec![
-            rate(requests.per_second),
-            ms(requests.p50_ms),
-            ms(requests.p99_ms),
-            units::percent(figures.cpu_cores),
-            figures.resident_bytes.map_or_else(|| "-".to_owned(), units::bytes),
-            units::count(requests.clients),
-            units::count(requests.at_work),
-            units::count(requests.replica_at_work),
-            rate(requests.forwarded.per_second),
-            rate(requests.refused.per_second),
+            ("ops/s", rate(requests.per_second)),
+            ("p50 ms", ms(requests.p50_ms)),
+            ("p99 ms", ms(requests.p99_ms)),
+            ("CPU", units::percent(figures.cpu_cores)),
+            ("memory", figures.resident_bytes.map_or_else(|| "-".to_owned(), units::bytes)),
+            ("clients", units::count(requests.clients)),
+            ("in flight", units::count(requests.at_work)),
+            ("for peers", units::count(requests.replica_at_work)),
+            ("forwarded/s", rate(requests.forwarded.per_second)),
+            ("refused/s", rate(requests.refused.per_second)),
         ]
     })
 }
 
 fn store(stats: &Stats, style: Style) -> Table {
-    let columns = [
-        "keys",
-        "log",
-        "live",
-        "in memory",
-        "backlog",
-        "credits",
-        "unsynced",
-        "reads waiting",
-        "written/s",
-        "moved/s",
-    ];
-    by_node(stats, style, "storage", &columns, |figures| {
+    by_node(stats, style, "storage", |figures| {
         let store = &figures.store;
         vec![
-            units::count(store.keys),
-            units::bytes(store.log_bytes),
-            units::bytes(store.live_bytes),
-            units::bytes(store.table_bytes),
-            units::count(store.index_backlog),
-            units::count(store.record_credits),
-            units::bytes(store.pending_bytes),
-            units::count(store.queued_operations),
-            bytes_a_second(store.appended_bytes.per_second),
-            rate(store.compacted_records.per_second),
+            ("keys", units::count(store.keys)),
+            ("log", units::bytes(store.log_bytes)),
+            ("live", units::bytes(store.live_bytes)),
+            ("in memory", units::bytes(store.table_bytes)),
+            ("backlog", units::count(store.index_backlog)),
+            ("credits", units::count(store.record_credits)),
+            ("unsynced", units::bytes(store.pending_bytes)),
+            ("reads waiting", units::count(store.queued_operations)),
+            ("written/s", bytes_a_second(store.appended_bytes.per_second)),
+            ("moved/s", rate(store.compacted_records.per_second)),
         ]
     })
 }
 
 fn large_values(stats: &Stats, style: Style) -> Table {
-    let columns = ["fragments", "space", "below full redundancy", "lost"];
-    by_node(stats, style, "large values", &columns, |figures| {
+    by_node(stats, style, "large values", |figures| {
         let LargeValues { fragments, bytes, at_risk, lost } = figures.large_values;
         vec![
-            units::count(fragments),
-            units::bytes(bytes),
-            units::count(at_risk),
-            units::count(lost),
+            ("fragments", units::count(fragments)),
+            ("space", units::bytes(bytes)),
+            ("below full redundancy", units::count(at_risk)),
+            ("lost", units::count(lost)),
         ]
     })
 }
 
 fn syncs(stats: &Stats, style: Style) -> Table {
-    let columns = [
-        "commits/s",
-        "p50 ms",
-        "p99 ms",
-        "records each",
-        "others/s",
-        "others p50 ms",
-        "others p99 ms",
-    ];
-    by_node(stats, style, "syncs", &columns, |figures| {
+    by_node(stats, style, "syncs", |figures| {
         let of = |purpose| figures.syncs.get(purpose).cloned().unwrap_or_default();
         let (commits, others) = (of("commit"), of("other"));
         let records = figures.records_per_commit();
         vec![
-            rate(commits.per_second),
-            ms(commits.p50_ms),
-            ms(commits.p99_ms),
-            records.map_or_else(|| "-".to_owned(), |records| format!("{records:.1}")),
-            rate(others.per_second),
-            ms(others.p50_ms),
-            ms(others.p99_ms),
+            ("commits/s", rate(commits.per_second)),
+            ("p50 ms", ms(commits.p50_ms)),
+            ("p99 ms", ms(commits.p99_ms)),
+            (
+                "records each",
+                records.map_or_else(|| "-".to_owned(), |records| format!("{records:.1}")),
+            ),
+            ("others/s", rate(others.per_second)),
+            ("others p50 ms", ms(others.p50_ms)),
+            ("others p99 ms", ms(others.p99_ms)),
         ]
     })
 }
 
 fn network(stats: &Stats, style: Style) -> Table {
-    let columns = [
-        "up",
-        "rtt ms",
-        "sent/s",
-        "received/s",
-        "lost packets/s",
-        "dropped/s",
-        "unsent",
-        "repairs/s",
-        "left behind/s",
-    ];
-    by_node(stats, style, "peers", &columns, |figures| {
+    by_node(stats, style, "peers", |figures| {
         let network = &figures.network;
         vec![
-            format!("{}/{}", network.peers_up, network.peers),
-            ms(network.rtt_ms),
-            bytes_a_second(network.sent_bytes_per_second),
-            bytes_a_second(network.received_bytes_per_second),
-            rate(network.lost_packets_per_second),
-            rate(network.dropped_frames.per_second),
-            units::bytes(network.pending_bytes),
-            rate(figures.requests.read_repairs.per_second),
-            rate(figures.requests.writes_left_behind.per_second),
+            ("up", format!("{}/{}", network.peers_up, network.peers)),
+            ("rtt ms", ms(network.rtt_ms)),
+            ("sent/s", bytes_a_second(network.sent_bytes_per_second)),
+            ("received/s", bytes_a_second(network.received_bytes_per_second)),
+            ("lost packets/s", rate(network.lost_packets_per_second)),
+            ("dropped/s", rate(network.dropped_frames.per_second)),
+            ("unsent", units::bytes(network.pending_bytes)),
+            ("repairs/s", rate(figures.requests.read_repairs.per_second)),
+            ("left behind/s", rate(figures.requests.writes_left_behind.per_second)),
         ]
     })
 }
