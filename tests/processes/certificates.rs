@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use serde_json::Value;
@@ -11,7 +10,7 @@ use crate::dev::directory;
 use crate::kv::{self, Run};
 use crate::metrics::{connect, request};
 use crate::three_machines::ThreeMachines;
-use crate::until::until;
+use crate::until::{repeat_during, until};
 
 const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
@@ -64,45 +63,29 @@ fn certificates_are_renewed_under_load_and_nothing_fails() {
     let home = directory();
     let mut machines = ThreeMachines::start(home.path(), 1);
     machines.kv(&["put", "renewed", "again and again"]).expect(0);
-    let done = AtomicBool::new(false);
-    let short_lived = std::thread::scope(|scope| {
-        // The load uses both long-lived connections and a new connection per request.
-        let benches = scope.spawn(|| {
-            let mut runs = 0;
-            while !done.load(Ordering::Relaxed) {
-                let mut bench = kv::command(home.path());
-                bench.args(["bench", "run", "mixed", "--keys", "300", "--in-flight", "8"]);
-                bench.args(["--time", "3s", "--warmup", "1ms", "--timeout", "30s", "--json"]);
-                let run = kv::run(bench, b"").expect(0);
-                let report = run.json();
-                let operations = report["workloads"][0]["operations"].as_array().cloned();
-                for operation in operations.expect("a list") {
-                    assert!(operation["count"].as_u64() > Some(0), "{operation}");
-                    assert_eq!(operation["failures"], serde_json::json!({}), "{operation}");
-                }
-                runs += 1;
-            }
-            runs
-        });
-        let requests = scope.spawn(|| {
-            let mut requests = 0;
-            while !done.load(Ordering::Relaxed) {
-                let value = requests.to_string();
-                machines.kv(&["put", "counted", &value]).expect(0);
-                assert_eq!(machines.kv(&["get", "counted"]).expect(0).text(), value);
-                requests += 1;
-            }
-            requests
-        });
-        let short_lived = renew(&machines, home.path(), &["--expires", "1m"]);
+    // The load uses both long-lived connections and a new connection per request.
+    let bench = || {
+        let line =
+            "bench run mixed --keys 300 --in-flight 8 --time 3s --warmup 1ms --timeout 30s --json";
+        let report = machines.kv(&line.split(' ').collect::<Vec<_>>()).expect(0).json();
+        for operation in report["workloads"][0]["operations"].as_array().expect("a list") {
+            assert!(operation["count"].as_u64() > Some(0), "{operation}");
+            assert_eq!(operation["failures"], serde_json::json!({}), "{operation}");
+        }
+    };
+    let mut count = 0;
+    let requests = || {
+        count += 1;
+        machines.kv(&["put", "counted", &count.to_string()]).expect(0);
+        assert_eq!(machines.kv(&["get", "counted"]).expect(0).text(), count.to_string());
+    };
+    let mut short_lived = Vec::new();
+    let renewals = || {
+        short_lived = renew(&machines, home.path(), &["--expires", "1m"]);
         all_use(&machines, &short_lived);
-        let long_lived = renew(&machines, home.path(), &[]);
-        all_use(&machines, &long_lived);
-        done.store(true, Ordering::Relaxed);
-        assert!(benches.join().expect("no request failed") > 0);
-        assert!(requests.join().expect("no request failed") > 0);
-        short_lived
-    });
+        all_use(&machines, &renew(&machines, home.path(), &[]));
+    };
+    repeat_during(bench, || repeat_during(requests, renewals));
     let diagnosis = machines.kv(&["diag", "--json"]).expect(0).json();
     for node in NODES {
         let series = |result| format!("kvorum_certificate_renewals_total{{result=\"{result}\"}}");

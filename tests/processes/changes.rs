@@ -3,7 +3,6 @@
 //! Tests hold a change in its copying phase by pausing rebalancing on a new node.
 
 use std::fs;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvorum_client::{Client, Config, Identity};
@@ -14,7 +13,7 @@ use tokio::runtime::Runtime;
 use crate::dev::{Dev, directory};
 use crate::kv::Run;
 use crate::site::Site;
-use crate::until::until;
+use crate::until::{repeat_during, until};
 use crate::values::random_bytes;
 
 /// Exit codes.
@@ -63,31 +62,17 @@ impl Application {
 
     /// Keeps writing and reading back while `operate` runs. No request may fail. Returns the number of keys.
     fn works_during(&self, operate: impl FnOnce()) -> usize {
-        struct Stops<'a>(&'a AtomicBool);
-        impl Drop for Stops<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
-        let stop = AtomicBool::new(false);
         let bucket = self.client.bucket("default").expect("a name");
+        let mut keys = KEYS;
         let work = || {
-            let mut keys = KEYS;
-            while !stop.load(Ordering::Relaxed) {
-                let put = self.runtime.block_on(bucket.put(key(keys), key(keys)).send());
-                put.unwrap_or_else(|error| panic!("put {}: {error}", key(keys)));
-                self.finds(keys * 7 % KEYS);
-                keys += 1;
-                std::thread::park_timeout(PAUSE);
-            }
-            keys
+            let put = self.runtime.block_on(bucket.put(key(keys), key(keys)).send());
+            put.unwrap_or_else(|error| panic!("put {}: {error}", key(keys)));
+            self.finds(keys * 7 % KEYS);
+            keys += 1;
+            std::thread::park_timeout(PAUSE);
         };
-        std::thread::scope(|scope| {
-            let (working, stops) = (scope.spawn(work), Stops(&stop));
-            operate();
-            drop(stops);
-            working.join().expect("no request fails")
-        })
+        repeat_during(work, operate);
+        keys
     }
 
     fn finds(&self, number: usize) {

@@ -1,5 +1,6 @@
-//! Waits for a condition with a deadline.
+//! Waits for a condition with a deadline, and repeats work until an operation ends.
 
+use std::sync::mpsc::{TryRecvError, sync_channel};
 use std::time::{Duration, Instant};
 
 /// The deadline only detects hangs. It is long, because a busy machine can be very slow.
@@ -21,4 +22,18 @@ pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> 
         assert!(began.elapsed() < HANGS, "not within {HANGS:?}: {what}");
         std::thread::park_timeout((began.elapsed() / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
     }
+}
+
+/// Runs `work` on another thread, at least once, and repeats it until `operate` returns or panics.
+pub(crate) fn repeat_during(mut work: impl FnMut() + Send, operate: impl FnOnce()) {
+    std::thread::scope(|scope| {
+        let (_operating, ended) = sync_channel::<()>(0);
+        scope.spawn(move || {
+            work();
+            while ended.try_recv() == Err(TryRecvError::Empty) {
+                work();
+            }
+        });
+        operate();
+    });
 }
