@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::dev::{Dev, directory};
 use crate::kv;
+use crate::until::until;
 use crate::values::random_bytes;
 
 /// How often the node is killed.
@@ -60,14 +61,15 @@ fn a_node_that_is_killed_again_and_again_loses_nothing_it_acknowledged() {
         let enough = 3 + usize::from(random_bytes(seed + round as u64, 1)[0] % 16);
         let acknowledged = AtomicUsize::new(0);
         std::thread::scope(|scope| {
-            for writer in 0..WRITERS {
+            let writers: [_; WRITERS] = std::array::from_fn(|writer| {
                 let prefix = format!("{round}-{writer}");
                 let (dev, acknowledged, account) = (&dev, &acknowledged, &account);
-                scope.spawn(move || write_until_killed(dev, &prefix, acknowledged, account));
-            }
-            while acknowledged.load(Ordering::SeqCst) < enough {
-                std::thread::yield_now();
-            }
+                scope.spawn(move || write_until_killed(dev, &prefix, acknowledged, account))
+            });
+            until("enough writes are acknowledged", || {
+                let have_ended = writers.iter().all(|writer| writer.is_finished());
+                (have_ended || acknowledged.load(Ordering::SeqCst) >= enough).then_some(())
+            });
             dev.kill_node(0);
         });
         dev.kill();
