@@ -40,7 +40,7 @@ fn key(number: usize) -> String {
 impl Application {
     /// Connects with `n1` as the only endpoint, and writes the initial keys to all their owners.
     fn start(site: &Site) -> Application {
-        let client = site.directory("n1").join("../../.config/kvorum");
+        let client = site.directory("client");
         let pem = |name| fs::read(client.join(name)).expect("readable");
         let identity =
             Identity::from_pem(&pem("authority.pem"), &pem("client.pem"), &pem("client.key"));
@@ -141,10 +141,9 @@ fn is_advised(site: &Site, words: &str) {
 
 #[test]
 fn three_nodes_become_five_and_then_four_and_a_dead_one_is_replaced_while_no_request_fails() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 50);
+    let mut site = Site::start(3);
     let (application, film) = (Application::start(&site), random_bytes(5, 3 << 20));
-    fs::write(home.path().join("film"), &film).expect("written");
+    fs::write(site.home().join("film"), &film).expect("written");
     site.patiently(&["put", "film", "--file", "film"]);
     let keys = application.works_during(|| {
         ["n4", "n5", "n6"].into_iter().for_each(|name| site.add(name));
@@ -177,8 +176,7 @@ fn three_nodes_become_five_and_then_four_and_a_dead_one_is_replaced_while_no_req
 
 #[test]
 fn nothing_moves_without_consent_and_of_two_operators_one_wins_and_can_cancel() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 51);
+    let mut site = Site::start(3);
     let application = Application::start(&site);
     ["n4", "n5"].into_iter().for_each(|name| add_paused(&mut site, name));
     let before = status(&site);
@@ -219,8 +217,7 @@ fn nothing_moves_without_consent_and_of_two_operators_one_wins_and_can_cancel() 
 
 #[test]
 fn rebalancing_continues_when_disks_are_wiped_midway() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 52);
+    let mut site = Site::start(3);
     let application = Application::start(&site);
     site.add("n4");
     add_paused(&mut site, "n5");
@@ -245,8 +242,7 @@ fn rebalancing_continues_when_disks_are_wiped_midway() {
 
 #[test]
 fn a_change_whose_new_node_dies_waits_and_can_be_taken_back() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 53);
+    let mut site = Site::start(3);
     let application = Application::start(&site);
     add_paused(&mut site, "n4");
     let keys = application.works_during(|| {
@@ -264,8 +260,7 @@ fn a_change_whose_new_node_dies_waits_and_can_be_taken_back() {
 
 #[test]
 fn the_last_node_of_three_recovers_by_force_and_a_lost_one_that_returns_is_refused() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 54);
+    let mut site = Site::start(3);
     let application = Application::start(&site);
     ["n2", "n3"].into_iter().for_each(|name| site.kill(name));
     let refused = cluster(&site, "lost n2 n3 --yes").expect(REFUSED);

@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::certificates::figure;
-use crate::dev::directory;
-use crate::three_machines::ThreeMachines;
+use crate::site::{NODES, Site};
 use crate::until::until;
 
 /// A preloaded library that shifts the clock of a whole process, without support from the program under test.
@@ -33,25 +32,25 @@ fn shifted_clock(home: &Path, seconds: i64) -> PathBuf {
 
 #[test]
 fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
-    let home = directory();
-    let mut machines = ThreeMachines::start(home.path(), 2);
-    let places = machines.places();
-    let (wrong, _) = places[2].split_once('@').expect("an id");
-    let endpoints: Vec<String> = places.iter().map(|place| format!("tls://{place}")).collect();
+    let mut site = Site::start(3);
+    let wrong = site.id("n3");
+    let endpoints = NODES.map(|name| format!("tls://{}", site.endpoint(name)));
     let create = ["auth", "create", "short", "--bucket", "default:read", "--expires", "30m"];
-    let token = home.path().join("token");
-    std::fs::write(&token, machines.kv(&create).expect(0).text()).expect("written");
+    let token = site.home().join("token");
+    std::fs::write(&token, site.kv(&create).expect(0).text()).expect("written");
     let token = token.to_str().expect("UTF-8");
     for seconds in [-3_600, 3_600] {
-        let library = shifted_clock(home.path(), seconds);
-        machines.restart_as(2, |node| _ = node.env("LD_PRELOAD", &library));
-        for name in ["n1", "n2", "n3"] {
+        let mut node = site.command(&["node", "start", "cluster/n3"]);
+        node.env("LD_PRELOAD", shifted_clock(site.home(), seconds));
+        site.stop("n3");
+        site.adopt("n3", node);
+        for name in NODES {
             let series = match name {
                 "n3" => "kvorum_clock_offset_seconds ".to_owned(),
                 _ => format!("kvorum_peer_clock_offset_seconds{{peer=\"{wrong}\"}}"),
             };
             until("the wrong clock is known", || {
-                let diagnosis = machines.kv(&["diag", "--json"]).json();
+                let diagnosis = site.kv(&["diag", "--json"]).json();
                 let off = figure(&diagnosis, name, &series)?;
                 ((off - seconds as f64).abs() < 5.0).then_some(())
             });
@@ -59,15 +58,15 @@ fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
         for (writer, endpoint) in endpoints.iter().enumerate() {
             let (long, short) = (format!("long{writer}"), format!("short{writer}"));
             let put = |key: &str, ttl| {
-                machines.kv(&["put", key, "v", "--ttl", ttl, "--endpoint", endpoint]).expect(0);
+                site.kv(&["put", key, "v", "--ttl", ttl, "--endpoint", endpoint]).expect(0);
             };
             put(&short, "1s");
             put(&long, "10m");
             for endpoint in &endpoints {
-                let get = |key: &str| machines.kv(&["get", key, "--endpoint", endpoint]);
+                let get = |key: &str| site.kv(&["get", key, "--endpoint", endpoint]);
                 assert_eq!(get(&long).expect(0).text(), "v");
                 let bearer = ["get", &long, "--endpoint", endpoint, "--token-file", token];
-                until("a token is valid", || (machines.kv(&bearer).code == Some(0)).then_some(()));
+                until("a token is valid", || (site.kv(&bearer).code == Some(0)).then_some(()));
                 until("a value expires", || (get(&short).code == Some(1)).then_some(()));
             }
         }

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 use crate::dev::directory;
 use crate::kv;
-use crate::three_machines::free_bases;
+use crate::site::free_base;
 use crate::until::until;
 
 /// Pages that need no cluster, or start their own.
@@ -52,12 +52,12 @@ fn the_first_pages_work_in_an_empty_home_directory() {
 
 #[test]
 fn a_cluster_can_be_deployed_and_operated_as_documented() {
-    follow(&DEPLOYED, "", &free_bases(99, MACHINES));
+    follow(&DEPLOYED, "", &[(); MACHINES].map(|()| free_base()));
 }
 
 #[test]
 fn a_deployed_cluster_can_be_changed_as_documented() {
-    follow(&CHANGED, "", &free_bases(98, MACHINES));
+    follow(&CHANGED, "", &[(); MACHINES].map(|()| free_base()));
 }
 
 #[test]

@@ -2,14 +2,12 @@
 
 use std::fs;
 
-use crate::dev::directory;
 use crate::site::Site;
 
 #[test]
 fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 71);
-    let settings = home.path().join(".config/kvorum");
+    let mut site = Site::start(3);
+    let settings = site.home().join(".config/kvorum");
     let token = site.patiently(&["auth", "create", "app", "--bucket", "default:read,write"]).stdout;
     fs::write(settings.join("token"), token).expect("written");
     let config = |name: &str, endpoint: &str| {

@@ -6,7 +6,6 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::dev::directory;
 use crate::site::Site;
 use crate::until::until;
 
@@ -26,11 +25,6 @@ fn edit(path: &Path, from: &str, to: &str) {
     fs::write(path, text.replace(from, to)).expect("written");
 }
 
-#[track_caller]
-fn is_logged(site: &Site, name: &str, words: &str) {
-    until(words, || site.log(name).contains(words).then_some(()));
-}
-
 /// Lists a bucket's keys with this node as the coordinator.
 fn listed_by(site: &Site, name: &str, bucket: &str) -> String {
     site.patiently(&["ls", "--bucket", bucket, "--endpoint", &site.endpoint(name)]).text()
@@ -38,8 +32,7 @@ fn listed_by(site: &Site, name: &str, bucket: &str) -> String {
 
 #[test]
 fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 40);
+    let mut site = Site::start(3);
     site.kv(&["bucket", "create", "early", "--timeout", "60s"]).expect(0);
     site.patiently(&["put", "greeting", "hello", "--bucket", "early", "-w", "3"]);
     site.add("n4");
@@ -61,8 +54,7 @@ fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data()
 
 #[test]
 fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refused() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 41);
+    let mut site = Site::start(3);
     let invite = |name, ca| site.kv(&["cluster", "invite", name, "--ca", ca, "--timeout", "60s"]);
     invite("n2", "cluster/authority").expect(REFUSED);
     site.kv(&["cluster", "init", "--node", "x=127.0.0.1:1", "--out", "other"]).expect(0);
@@ -70,10 +62,10 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
 
     let request = site.kv(&["node", "request", "cluster/n4"]).expect(0).stdout;
     assert_eq!(site.kv(&["node", "request", "cluster/n4"]).expect(0).stdout, request);
-    fs::write(home.path().join("n4.request"), request).expect("written");
-    fs::rename(home.path().join(site.invite("n4", &[])), home.path().join("twin")).expect("moved");
+    fs::write(site.home().join("n4.request"), request).expect("written");
+    fs::rename(site.home().join(site.invite("n4", &[])), site.home().join("twin")).expect("moved");
     let invitation = site.invite("n4", &["--request", "n4.request"]);
-    let text = fs::read_to_string(home.path().join(&invitation)).expect("readable");
+    let text = fs::read_to_string(site.home().join(&invitation)).expect("readable");
     assert!(!text.contains("PRIVATE KEY"));
     let place = site.place("twin");
     let make = |file, into| site.kv(&["node", "join", file, "--at", &place, into, "--no-start"]);
@@ -81,10 +73,10 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
     make("twin", "cluster/n4").expect(USAGE);
     make("n4.request", "elsewhere").expect(USAGE);
     make("twin", "cluster/n1").expect(REFUSED);
-    assert!(!home.path().join("elsewhere").exists());
+    assert!(!site.home().join("elsewhere").exists());
 
     site.join("n4", &invitation);
-    is_logged(&site, "n4", "ready");
+    site.is_logged("n4", "ready");
     site.is_member("n4");
     // The twin was also invited as n4, before that name was taken.
     site.join("twin", "twin");
@@ -107,8 +99,7 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
 
 #[test]
 fn an_initial_member_with_other_settings_stops_and_leaves_no_trace_of_them() {
-    let home = directory();
-    let mut site = Site::make(home.path(), 42);
+    let mut site = Site::make(3);
     ["n1", "n2"].into_iter().for_each(|name| site.start_node(name));
     site.patiently(&["put", "greeting", "hello"]);
     let layout = site.kv(&["ring", "show", "--json"]).expect(0).json()["layout"].clone();
@@ -127,8 +118,7 @@ fn an_initial_member_with_other_settings_stops_and_leaves_no_trace_of_them() {
 
 #[test]
 fn a_copy_of_a_joined_nodes_directory_stops_while_the_node_runs() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 43);
+    let mut site = Site::start(3);
     site.add("n4");
     site.kill("n4");
     copy(&site.directory("n4"), &site.directory("clone"));
@@ -150,9 +140,8 @@ fn change(site: &Site, words: &[&str]) {
 
 #[test]
 fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_deleted() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 44);
-    fs::write(home.path().join("large"), vec![0; 2 << 20]).expect("written");
+    let mut site = Site::start(3);
+    fs::write(site.home().join("large"), vec![0; 2 << 20]).expect("written");
     site.patiently(&["put", "kept", "--file", "large", "-w", "3"]);
     site.patiently(&["put", "deleted", "value", "-w", "3"]);
     site.add("n4");
@@ -203,8 +192,7 @@ fn wipe(directory: &Path) {
 
 #[test]
 fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
-    let home = directory();
-    let mut site = Site::start(home.path(), 45);
+    let mut site = Site::start(3);
     site.patiently(&["put", "greeting", "hello", "-w", "3"]);
     site.kill("n1");
     copy(&site.directory("n1"), &site.directory("n1").with_extension("old"));
@@ -252,6 +240,6 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     let invitation = site.invite("n2", &["--endpoint", &endpoint]);
     fs::remove_dir_all(site.directory("n2")).expect("removed");
     site.join("n2", &invitation);
-    is_logged(&site, "n2", "ready");
+    site.is_logged("n2", "ready");
     assert_eq!(listed_by(&site, "n2", "default"), "greeting");
 }

@@ -10,10 +10,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
 use crate::dev::{Dev, directory};
-use crate::kv;
-use crate::three_machines::{free_base, start};
+use crate::site::Site;
 use crate::until::{HANGS, until};
-use crate::values::random_bytes;
 
 /// Metric values, keyed by name and labels exactly as they appear in the text.
 pub(crate) type Series = BTreeMap<String, f64>;
@@ -221,60 +219,24 @@ fn tls(authority: &Path, identity: Option<&Path>) -> Arc<rustls::ClientConfig> {
 
 #[test]
 fn beyond_loopback_metrics_need_a_certificate_of_the_cluster() {
-    let home = directory();
-    let mut draws = random_bytes(u64::from(std::process::id()) + 2, 4_096).into_iter();
-    let base = free_base(&mut draws);
-    for name in ["cluster", "other"] {
-        let mut init = kv::command(home.path());
-        init.args(["cluster", "init", "--out"]).arg(home.path().join(name));
-        init.arg("--node").arg(format!("n1=127.0.0.1:{base}"));
-        kv::run(init, b"").expect(0);
-    }
-    let out = home.path().join("cluster");
-    let settings = out.join("n1/kvorum.toml");
-    let text = std::fs::read_to_string(&settings).expect("readable");
-    let admin = base + 2;
-    let (loopback, everywhere) =
-        (format!("admin = \"127.0.0.1:{admin}\""), format!("admin = \"0.0.0.0:{admin}\""));
-    assert!(text.contains(&loopback), "{text}");
-    // The first occurrence is the listen address. The later one is in the member list.
-    std::fs::write(&settings, text.replacen(&loopback, &everywhere, 1)).expect("written");
-    let _node = start(home.path(), &out.join("n1"));
-    until("the node answers", || {
-        let mut status = kv::command(home.path());
-        status.args(["status", "--config"]).arg(out.join("client/config.toml"));
-        (kv::run(status, b"").code == Some(0)).then_some(())
-    });
-
-    let config = std::fs::read_to_string(out.join("client/config.toml")).expect("readable");
-    let (id, _) = config.split_once(&format!("@127.0.0.1:{}", base + 1)).expect("its place");
-    let name = format!("{}.node.kvorum.internal", &id[id.len() - 32..]);
+    let (site, foreign) = (Site::start(1), Site::make(1));
+    let (admin, name) = (site.base("n1") + 2, format!("{}.node.kvorum.internal", site.id("n1")));
     let ask_as = |name: &str, tls: Arc<rustls::ClientConfig>, path: &str| {
         let name = ServerName::try_from(name.to_owned()).expect("a DNS name");
         let client = rustls::ClientConnection::new(tls, name).expect("a configuration");
         request(rustls::StreamOwned::new(client, connect(admin)), path)
     };
     let ask = |tls, path: &str| ask_as(&name, tls, path);
-    let (ours, other) = (out.join("client"), home.path().join("other/client"));
+    let (ours, other) = (site.directory("client"), foreign.directory("client"));
 
     // A scraper uses a metrics-only certificate, and the same server name for all nodes.
-    let scraper = out.join("prometheus");
-    let mut create = kv::command(home.path());
-    create.args(["cert", "create", "--for", "metrics", "--ca"]).arg(out.join("authority"));
-    kv::run(
-        {
-            create.arg(&scraper);
-            create
-        },
-        b"",
-    )
-    .expect(0);
+    let scraper = site.directory("prometheus");
+    site.cert("create prometheus --for metrics --ca authority").expect(0);
     let scraped = ask_as("metrics.kvorum.internal", tls(&scraper, Some(&scraper)), "/metrics");
     assert_eq!(scraped.expect("an answer").0, "HTTP/1.1 200 OK");
     std::fs::copy(ours.join("config.toml"), scraper.join("config.toml")).expect("copied");
-    let mut status = kv::command(home.path());
-    status.args(["status", "--timeout", "3s", "--config"]).arg(scraper.join("config.toml"));
-    assert_ne!(kv::run(status, b"").code, Some(0), "it opens nothing else");
+    let status = ["status", "--timeout", "3s", "--config", "cluster/prometheus/config.toml"];
+    assert_ne!(site.kv(&status).code, Some(0), "it opens nothing else");
 
     let (status, _, body) = ask(tls(&ours, Some(&ours)), "/metrics").expect("an answer");
     assert_eq!(status, "HTTP/1.1 200 OK");

@@ -1,21 +1,42 @@
-//! A test cluster with changing membership, set up with an operator's commands. Each named node has a directory and a log.
+//! A test cluster that is deployed with an operator's commands: it has certificates and no plaintext port. Each named node has a directory
+//! and a log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 
+use kvorum_ring::NodeId;
 use serde_json::Value;
+use tempfile::TempDir;
 
+use crate::dev::directory;
 use crate::kv::{self, Run};
-use crate::three_machines::free_base;
 use crate::until::until;
-use crate::values::random_bytes;
 
-/// A cluster of named nodes. Dropping it kills their processes.
+/// The names of the initial members.
+pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// The first of three free ports below the ephemeral range. No two calls return the same ports.
+pub(crate) fn free_base() -> u16 {
+    static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    let is_free = |port| {
+        TcpListener::bind(("127.0.0.1", port)).is_ok()
+            && UdpSocket::bind(("127.0.0.1", port)).is_ok()
+    };
+    until("three free ports in a row", || {
+        let base = 10_000 + rand::random::<u16>() % 7_000 * 3;
+        let is_new = TAKEN.lock().expect("no holder panicked").insert(base);
+        (is_new && (base..base + 3).all(is_free)).then_some(base)
+    })
+}
+
+/// A cluster of named nodes. Dropping it kills their processes and removes their files.
 pub(crate) struct Site {
-    home: PathBuf,
-    draws: std::vec::IntoIter<u8>,
+    home: TempDir,
     bases: BTreeMap<String, u16>,
     running: BTreeMap<String, Child>,
 }
@@ -33,32 +54,52 @@ impl Drop for Site {
 }
 
 impl Site {
-    /// Creates the directories of `n1` to `n3` without starting them. Parallel tests need different seeds for their ports.
-    pub(crate) fn make(home: &Path, seed: u64) -> Site {
-        let draws = random_bytes(u64::from(std::process::id()) << 8 | seed, 4096).into_iter();
-        let (bases, running) = (BTreeMap::new(), BTreeMap::new());
-        let mut site = Site { home: home.to_owned(), draws, bases, running };
-        let nodes = ["n1", "n2", "n3"].map(|name| format!("--node={name}={}", site.place(name)));
-        let mut init = vec!["cluster", "init", "--partitions", "32", "--out", "cluster"];
-        init.extend(nodes.iter().map(String::as_str));
-        site.kv(&init).expect(0);
-        fs::create_dir_all(home.join(".config")).expect("created");
-        fs::rename(site.directory("client"), home.join(".config/kvorum")).expect("moved");
+    /// Runs `kv cluster init` with `options` for up to three nodes, and makes `cluster/client` the default config. Starts no node.
+    pub(crate) fn init(nodes: usize, options: &[&str]) -> Site {
+        let mut site = Site { home: directory(), bases: BTreeMap::new(), running: BTreeMap::new() };
+        let mut init = site.command(&["cluster", "init", "--out", "cluster"]);
+        let nodes = NODES[..nodes].iter().map(|name| format!("--node={name}={}", site.place(name)));
+        init.args(nodes).args(options);
+        kv::run(init, b"").expect(0);
+        fs::create_dir(site.home().join(".config")).expect("created");
+        symlink(site.directory("client"), site.home().join(".config/kvorum")).expect("linked");
         site
     }
 
-    /// Creates and starts the three nodes, and waits until they see each other.
-    pub(crate) fn start(home: &Path, seed: u64) -> Site {
-        let mut site = Site::make(home, seed);
-        ["n1", "n2", "n3"].into_iter().for_each(|name| site.start_node(name));
+    /// Like [`Site::init`], with few partitions to save CPU time.
+    pub(crate) fn make(nodes: usize) -> Site {
+        Site::init(nodes, &["--partitions", "32"])
+    }
+
+    /// Creates and starts the nodes, and waits until they see each other.
+    pub(crate) fn start(nodes: usize) -> Site {
+        let mut site = Site::make(nodes);
+        NODES[..nodes].iter().for_each(|name| site.start_node(name));
         site.is_healthy();
         site
     }
 
-    /// Runs `kv` as the operator, in the home directory. `cluster/NAME` is a node's directory.
+    /// The operator's home directory.
+    pub(crate) fn home(&self) -> &Path {
+        self.home.path()
+    }
+
+    /// A `kv` command of the operator, in the home directory. `cluster/NAME` is a node's directory.
+    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = kv::command(self.home());
+        command.args(arguments).current_dir(self.home());
+        command
+    }
+
+    /// Runs [`Site::command`].
     pub(crate) fn kv(&self, arguments: &[&str]) -> Run {
-        let mut command = kv::command(&self.home);
-        command.args(arguments).current_dir(&self.home);
+        kv::run(self.command(arguments), b"")
+    }
+
+    /// Runs `kv cert` with these space-separated arguments. Paths are relative to `cluster`.
+    pub(crate) fn cert(&self, words: &str) -> Run {
+        let mut command = self.command(&["cert"]);
+        command.args(words.split(' ')).current_dir(self.directory(""));
         kv::run(command, b"")
     }
 
@@ -113,7 +154,7 @@ impl Site {
         let file = format!("{name}.join");
         let invite = ["cluster", "invite", name, "--ca", "cluster/authority", "--timeout", "60s"];
         let run = self.kv(&[&invite, options].concat()).expect(0);
-        fs::write(self.home.join(&file), run.stdout).expect("written");
+        fs::write(self.home().join(&file), run.stdout).expect("written");
         file
     }
 
@@ -130,11 +171,25 @@ impl Site {
 
     /// Spawns `kv` as the process of node `name`, and truncates that node's log.
     pub(crate) fn spawn(&mut self, name: &str, arguments: &[&str]) {
-        let log = File::create(self.home.join(format!("{name}.log"))).expect("created");
-        let mut command = kv::command(&self.home);
-        command.args(arguments).current_dir(&self.home).stdout(Stdio::null()).stderr(log);
+        self.adopt(name, self.command(arguments));
+    }
+
+    /// Like [`Site::spawn`], for any command.
+    pub(crate) fn adopt(&mut self, name: &str, mut command: Command) {
+        let log = File::create(self.home().join(format!("{name}.log"))).expect("created");
+        command.stdout(Stdio::null()).stderr(log);
         let earlier = self.running.insert(name.to_owned(), command.spawn().expect("kv starts"));
         assert!(earlier.is_none(), "{name} was not seen to end");
+    }
+
+    pub(crate) fn pid(&self, name: &str) -> u32 {
+        self.running[name].id()
+    }
+
+    /// Stops a node gracefully. Its peers notice at once, whereas they need seconds to detect a kill.
+    pub(crate) fn stop(&mut self, name: &str) {
+        kv::signal(self.pid(name), "TERM");
+        self.ended(name);
     }
 
     /// SIGKILLs a node and waits for it to exit.
@@ -157,29 +212,36 @@ impl Site {
 
     /// What a node has written to standard error since it was last started.
     pub(crate) fn log(&self, name: &str) -> String {
-        fs::read_to_string(self.home.join(format!("{name}.log"))).unwrap_or_default()
+        fs::read_to_string(self.home().join(format!("{name}.log"))).unwrap_or_default()
     }
 
-    /// A node's directory.
+    /// Waits until a node's log contains `words`.
+    #[track_caller]
+    pub(crate) fn is_logged(&self, name: &str, words: &str) {
+        until(words, || self.log(name).contains(words).then_some(()));
+    }
+
+    /// The directory of a node, client or authority.
     pub(crate) fn directory(&self, name: &str) -> PathBuf {
-        self.home.join("cluster").join(name)
+        self.home().join("cluster").join(name)
     }
 
     /// A node's `HOST:PORT`. The first call for a name picks a free port.
     pub(crate) fn place(&mut self, name: &str) -> String {
-        while !self.bases.contains_key(name) {
-            let base = free_base(&mut self.draws);
-            if self.bases.values().all(|other| base.abs_diff(*other) >= 3) {
-                self.bases.insert(name.to_owned(), base);
-            }
-        }
-        format!("127.0.0.1:{}", self.bases[name])
+        format!("127.0.0.1:{}", self.bases.entry(name.to_owned()).or_insert_with(free_base))
+    }
+
+    /// The first of a node's ports: for peers, clients and HTTP.
+    pub(crate) fn base(&self, name: &str) -> u16 {
+        self.bases[name]
+    }
+
+    pub(crate) fn id(&self, name: &str) -> NodeId {
+        kvorum_node::config::Config::load(&self.directory(name)).expect("valid settings").node.id
     }
 
     /// A node's client endpoint: `ID@HOST:PORT`.
     pub(crate) fn endpoint(&self, name: &str) -> String {
-        let settings = fs::read_to_string(self.directory(name).join("kvorum.toml")).expect("read");
-        let (_, id) = settings.split_once("id = \"").expect("its own comes first");
-        format!("{}@127.0.0.1:{}", &id[..32], self.bases[name] + 1)
+        format!("{}@127.0.0.1:{}", self.id(name), self.base(name) + 1)
     }
 }

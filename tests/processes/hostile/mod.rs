@@ -39,7 +39,7 @@ use crate::hostile::report::{Attackers, Memory, Phase, Report};
 use crate::hostile::targets::Targets;
 use crate::hostile::workload::{Load, Workload};
 use crate::kv;
-use crate::three_machines::Alone;
+use crate::site::Site;
 
 /// The default duration of the attack.
 const TIME: Duration = Duration::from_secs(6);
@@ -70,11 +70,11 @@ fn hostile_clients_hurt_nobody_else() {
         .expect("up to the hard limit");
 
     let home = directory();
-    let (dev, alone) = (Dev::start(home.path(), 3), Alone::start(home.path()));
+    let (dev, alone) = (Dev::start(home.path(), 3), Site::start(1));
     let targets = Arc::new(Targets::of(&dev, home.path(), &alone));
     let [reads, revoked] = tokens(&alone);
     let facts = facts(&dev, &alone);
-    let pids: Vec<u32> = dev.node_pids().into_iter().chain([alone.pid()]).collect();
+    let pids: Vec<u32> = dev.node_pids().into_iter().chain([alone.pid("n1")]).collect();
     let rate = setting("KVORUM_HOSTILE_RATE").unwrap_or(RATE);
     let crowd = if time >= LONG { 10_000 } else { 1_000 };
     let flood = Flood { targets, seed, rate, crowd, reads, revoked };
@@ -155,22 +155,21 @@ fn runtime() -> Runtime {
 }
 
 /// A read-only token and a revoked one for the single-node cluster.
-fn tokens(alone: &Alone) -> [AccessToken; 2] {
+fn tokens(alone: &Site) -> [AccessToken; 2] {
     let tokens = [("reader", "default:read"), ("revoked", "*:read,write,admin")];
     let tokens = tokens.map(|(name, grant)| {
-        let made = alone.operator(&["auth", "create", name, "--bucket", grant]).expect(0);
+        let made = alone.kv(&["auth", "create", name, "--bucket", grant]).expect(0);
         made.text().parse().expect("a token")
     });
-    alone.operator(&["auth", "revoke", "revoked"]).expect(0);
+    alone.kv(&["auth", "revoke", "revoked"]).expect(0);
     tokens
 }
 
 /// The metadata of both clusters: buckets, tokens, members and layout.
-fn facts(dev: &Dev, alone: &Alone) -> Vec<String> {
+fn facts(dev: &Dev, alone: &Site) -> Vec<String> {
     let questions =
         [["bucket", "ls", "--json"], ["auth", "ls", "--json"], ["ring", "show", "--json"]];
-    let answers =
-        questions.iter().flat_map(|question| [dev.kv(question), alone.operator(question)]);
+    let answers = questions.iter().flat_map(|question| [dev.kv(question), alone.kv(question)]);
     answers.map(|answer| answer.expect(0).text()).collect()
 }
 

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use crate::dev::Dev;
-use crate::three_machines::Alone;
+use crate::site::Site;
 
 /// The attackers' source address.
 pub(super) const HOSTILE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -131,14 +131,14 @@ pub(super) fn over_quic(tls: &Arc<rustls::ClientConfig>) -> quinn::ClientConfig 
 }
 
 impl Targets {
-    pub(super) fn of(dev: &Dev, home: &Path, alone: &Alone) -> Targets {
+    pub(super) fn of(dev: &Dev, home: &Path, alone: &Site) -> Targets {
         let place =
             |(node, base): (String, u16)| Place { node: node.parse().expect("an id"), base };
         Targets {
             dev: dev.places().into_iter().map(place).collect(),
             dev_keys: Keys::load(&home.join("cluster/client")),
-            alone: place(alone.place()),
-            alone_keys: Keys::load(&alone.client_directory()),
+            alone: Place { node: alone.id("n1"), base: alone.base("n1") },
+            alone_keys: Keys::load(&alone.directory("client")),
             udp: OnceLock::new(),
         }
     }
