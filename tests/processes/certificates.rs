@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
 
+use crate::joining::copy;
 use crate::metrics::{connect, request};
 use crate::site::{NODES, Site};
 use crate::until::{repeat_during, until};
@@ -94,7 +95,7 @@ fn is_refused(site: &Site, who: &str, node: &str) -> bool {
 #[test]
 fn a_revocation_reaches_a_node_that_was_down_survives_restarts_and_is_never_undone() {
     let mut site = Site::start(3);
-    for who in ["alice", "bob", "carol"] {
+    for who in ["alice", "bob", "carol", "dave"] {
         site.cert(&format!("create {who} --ca authority")).expect(0);
     }
     assert!(!is_refused(&site, "alice", "n3"));
@@ -112,9 +113,24 @@ fn a_revocation_reaches_a_node_that_was_down_survives_restarts_and_is_never_undo
     // Imitate restoring the CA's directory from a backup made before the first revocation.
     fs::remove_file(site.directory("authority/revoked.pem")).expect("removed");
     site.cert("revoke bob --ca authority --require-all --timeout 60s").expect(0);
+
+    // During a CA rotation, one key may have a certificate from each CA. One command revokes both on all nodes.
+    site.cert("create next --ca authority --for authority").expect(0);
+    let trusted = |directory: &str| site.directory(directory).join("authority.pem");
+    let both = ["authority", "next"].map(|ca| fs::read(trusted(ca)).expect("readable")).concat();
+    for directory in ["n1/certificates", "n2/certificates", "n3/certificates", "dave"] {
+        fs::write(trusted(directory), &both).expect("written");
+    }
+    copy(&site.directory("dave"), &site.directory("renewed"));
+    site.cert("renew --dir renewed --ca next").expect(0);
+    let refusals = || ["dave", "renewed"].map(|who| NODES.map(|node| is_refused(&site, who, node)));
+    assert_eq!(refusals(), [[false; 3]; 2]);
+    site.cert("revoke dave --ca next --require-all --timeout 60s").expect(0);
+    assert_eq!(refusals(), [[true; 3]; 2]);
+
     NODES.iter().for_each(|name| site.stop(name));
     site.start_node("n3");
-    for who in ["alice", "bob", "carol"] {
+    for who in ["alice", "bob", "carol", "dave", "renewed"] {
         assert_eq!(is_refused(&site, who, "n3"), who != "carol", "{who}");
     }
 }

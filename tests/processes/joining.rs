@@ -14,7 +14,7 @@ const USAGE: i32 = 2;
 const REFUSED: i32 = 5;
 const DEGRADED: i32 = 10;
 
-fn copy(from: &Path, to: &Path) {
+pub(crate) fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
     assert!(copied.expect("cp runs").success());
 }
