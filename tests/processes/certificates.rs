@@ -3,6 +3,8 @@
 use std::fs;
 use std::time::{Duration, SystemTime};
 
+use kvorum_node::identity::{AUTHORITY_FILE, ClusterAuthority, PeerName};
+use kvorum_node::provision::{AUTHORITY_KEY_FILE, renew_certificate};
 use serde_json::Value;
 
 use crate::joining::copy;
@@ -42,9 +44,30 @@ fn all_answer(site: &Site) {
     }
 }
 
+/// Starts the nodes with certificates that expire sooner than `kv cert renew` allows, and returns a time by which they have expired.
+///
+/// A node also starts with an expired certificate, so a slow machine does no harm.
+fn start_short_lived(site: &mut Site) -> SystemTime {
+    let (now, valid) = (SystemTime::now(), Duration::from_secs(6));
+    let read = |file| fs::read_to_string(site.directory("authority").join(file)).expect("readable");
+    let ca = ClusterAuthority::reopen(&read(AUTHORITY_FILE), &read(AUTHORITY_KEY_FILE), now);
+    let ca = ca.expect("an authority");
+    for name in NODES {
+        let (files, id) = (site.directory(name).join("certificates"), site.id(name));
+        renew_certificate(&files, PeerName::Node(id), &ca, valid, now).expect("renewed");
+        site.start_node(name);
+    }
+    NODES.iter().for_each(|name| site.is_logged(name, "ready"));
+    // A certificate is still valid during its last second.
+    now + valid + Duration::from_secs(1)
+}
+
 #[test]
 fn certificates_are_renewed_under_load_and_nothing_fails() {
-    let mut site = Site::start(3);
+    let mut site = Site::make(3);
+    let expiry = start_short_lived(&mut site);
+    renew(&site, "30d");
+    site.is_healthy();
     site.kv(&["put", "renewed", "again and again"]).expect(0);
     // The load uses both long-lived connections and a new connection per request.
     let bench = || {
@@ -62,15 +85,14 @@ fn certificates_are_renewed_under_load_and_nothing_fails() {
         site.kv(&["put", "counted", &count.to_string()]).expect(0);
         assert_eq!(site.kv(&["get", "counted"]).expect(0).text(), count.to_string());
     };
-    let renewals = || ["1m", "90d"].iter().for_each(|valid| renew(&site, valid));
+    let renewals = || ["60d", "90d"].iter().for_each(|valid| renew(&site, valid));
     repeat_during(bench, || repeat_during(requests, renewals));
     let diagnosis = site.kv(&["diag", "--json"]).expect(0).json();
     for node in NODES {
         let series = |result| format!("kvorum_certificate_renewals_total{{result=\"{result}\"}}");
-        assert_eq!(figure(&diagnosis, node, &series("taken")), Some(2.0));
+        assert_eq!(figure(&diagnosis, node, &series("taken")), Some(3.0));
         assert_eq!(figure(&diagnosis, node, &series("refused")), Some(0.0));
     }
-    let expiry = SystemTime::now() + Duration::from_secs(60);
     until("the short-lived certificates have expired", || {
         (SystemTime::now() > expiry).then_some(())
     });
