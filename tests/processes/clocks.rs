@@ -55,13 +55,12 @@ fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
                 ((off - seconds as f64).abs() < 5.0).then_some(())
             });
         }
-        for (writer, endpoint) in endpoints.iter().enumerate() {
-            let (long, short) = (format!("long{writer}"), format!("short{writer}"));
-            let put = |key: &str, ttl| {
-                site.kv(&["put", key, "v", "--ttl", ttl, "--endpoint", endpoint]).expect(0);
-            };
-            put(&short, "1s");
-            put(&long, "10m");
+        let keys = [0, 1, 2].map(|writer| (format!("long{writer}"), format!("short{writer}")));
+        for ((long, short), endpoint) in keys.iter().zip(&endpoints) {
+            site.kv(&["put", short, "v", "--ttl", "1s", "--endpoint", endpoint]).expect(0);
+            site.kv(&["put", long, "v", "--ttl", "10m", "--endpoint", endpoint]).expect(0);
+        }
+        for (long, short) in keys {
             for endpoint in &endpoints {
                 let get = |key: &str| site.kv(&["get", key, "--endpoint", endpoint]);
                 assert_eq!(get(&long).expect(0).text(), "v");

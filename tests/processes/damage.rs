@@ -32,10 +32,11 @@ fn place(home: &Path, name: &str, part: &str) -> PathBuf {
 }
 
 fn all_are_read(dev: &Dev, what: &str) {
-    for number in 0..KEYS {
-        let read = dev.kv(&["get", &key(number)]);
-        assert_eq!((read.code, read.text()), (Some(0), format!("value {number}")), "{what}");
-    }
+    let mut get = dev.command(&["get"]);
+    get.args((0..KEYS).map(key));
+    let values: Vec<String> = (0..KEYS).map(|number| format!("value {number}")).collect();
+    let read = kv::run(get, b"");
+    assert_eq!((read.code, read.text()), (Some(0), values.join("\n")), "{what}: {}", read.stderr);
 }
 
 /// The files of a log's segments.

@@ -89,7 +89,7 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
     copy(&site.directory("n4").join("certificates/node.pem"), &certificates);
     fs::remove_file(certificates.join("node.key")).expect("removed");
     site.kv(&["cert", "renew", "--dir", "cluster/twin", "--ca", "cluster/authority"]).expect(0);
-    site.kill("n4");
+    site.stop("n4");
     for file in ["node.pem", "metrics.pem"] {
         copy(&certificates.join(file), &site.directory("n4").join("certificates"));
     }
@@ -120,7 +120,7 @@ fn an_initial_member_with_other_settings_stops_and_leaves_no_trace_of_them() {
 fn a_copy_of_a_joined_nodes_directory_stops_while_the_node_runs() {
     let mut site = Site::start(3);
     site.add("n4");
-    site.kill("n4");
+    site.stop("n4");
     copy(&site.directory("n4"), &site.directory("clone"));
     site.start_node("n4");
     site.is_healthy();
@@ -145,7 +145,7 @@ fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_delete
     site.patiently(&["put", "kept", "--file", "large", "-w", "3"]);
     site.patiently(&["put", "deleted", "value", "-w", "3"]);
     site.add("n4");
-    site.kill("n3");
+    site.stop("n3");
     copy(&site.directory("n3"), &site.directory("disk"));
     site.patiently(&["cluster", "lost", "n3", "--yes"]);
     let status = until("it is counted no more, and its copies are missed", || {
@@ -194,7 +194,7 @@ fn wipe(directory: &Path) {
 fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     let mut site = Site::start(3);
     site.patiently(&["put", "greeting", "hello", "-w", "3"]);
-    site.kill("n1");
+    site.stop("n1");
     copy(&site.directory("n1"), &site.directory("n1").with_extension("old"));
     site.start_node("n1");
     site.is_healthy();
@@ -217,7 +217,12 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     };
     let faults: [fn(&Path); 4] = [|_| (), tear, wipe, put_back];
     for (number, fault) in faults.into_iter().enumerate() {
-        site.kill("n1");
+        // The first round checks that the epoch survives a crash. The others destroy it anyway.
+        if number == 0 {
+            site.kill("n1");
+        } else {
+            site.stop("n1");
+        }
         // Once its peers consider n1 down, they dial it as soon as it restarts. It then learns the epoch before it serves any request.
         until("n1 is missed by both", || {
             let status = site.kv(&["status", "--json", "--endpoint", &site.endpoint("n4")]);

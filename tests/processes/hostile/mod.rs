@@ -120,7 +120,8 @@ async fn play(flood: Flood, time: Duration, pids: &[u32]) -> Report {
     };
     let saturation = phase("saturation", alone / 4, Load::Saturating).await;
     let paced = Load::Paced(saturation.groups.each_ref().map(|group| PART * group.rate()));
-    let before = phase("before", alone, paced).await;
+    // Only long runs compare latencies with this baseline.
+    let before = phase("before", if time >= LONG { alone } else { alone / 4 }, paced).await;
     let memory = high_water_mib(pids);
     // A separate thread keeps the attackers' own work out of the latencies that the normal clients measure.
     let done = Arc::new(AtomicBool::new(false));
