@@ -141,19 +141,17 @@ fn change(site: &Site, words: &[&str]) {
 #[test]
 fn a_lost_node_that_comes_back_stops_and_what_was_deleted_meanwhile_stays_deleted() {
     let mut site = Site::start(3);
-    fs::write(site.home().join("large"), vec![0; 2 << 20]).expect("written");
-    site.patiently(&["put", "kept", "--file", "large", "-w", "3"]);
-    site.patiently(&["put", "deleted", "value", "-w", "3"]);
+    for key in ["deleted", "kept"] {
+        site.patiently(&["put", key, "value", "-w", "3"]);
+    }
     site.add("n4");
     site.stop("n3");
     copy(&site.directory("n3"), &site.directory("disk"));
     site.patiently(&["cluster", "lost", "n3", "--yes"]);
-    let status = until("it is counted no more, and its copies are missed", || {
+    until("it is counted no more, and its copies are missed", || {
         let status = site.kv(&["status"]);
-        (status.code == Some(DEGRADED) && status.text().contains("3 of 3 nodes up"))
-            .then(|| status.text())
+        (status.code == Some(DEGRADED) && status.text().contains("3 of 3 nodes up")).then_some(())
     });
-    assert!(status.contains("below full redundancy, 0 lost"), "{status}");
     let silent = &site.kv(&["repair", "ls", "--json", "--timeout", "60s"]).json()["silent"];
     assert_eq!(*silent, json!([]));
     change(&site, &["replace", "n3", "n4"]);

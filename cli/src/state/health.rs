@@ -778,6 +778,7 @@ pub(crate) mod tests {
             (lost.partitions.degraded, &lost.nodes[1].troubles[..]),
             (64, &[Trouble::Lost][..])
         );
+        assert_eq!(lost.expected().map(|node| &node.name).collect::<Vec<_>>(), ["n1", "n3"]);
         survey.cluster.other = Some(layout_of(&survey, &[1, 4, 5]));
         survey.cluster.phase = ChangePhase::Copying;
         assert_eq!(health(&survey).code(), ExitCode::BelowQuorum, "nobody reaches n4 and n5");
