@@ -27,6 +27,7 @@ fn the_documents_are_short_and_true() {
     let pages = source::repository().iter().filter(|source| source.path.ends_with(".md"));
     none(pages.flat_map(|page| documents::breaches(&page.path, &page.text, &source::root())));
     none(documents::readme_breaches(&source::read("README.md")));
+    none(documents::term_breaches(&source::read("docs/concepts.md")));
     let codes = source::read("cli/src/terminal/exit_code.rs");
     none(documents::exit_code_breaches(&source::read("docs/reference/exit-codes.md"), &codes));
 }

@@ -1,4 +1,4 @@
-//! Rules for documents: length, links, source paths and exit codes. `tests/processes/documents.rs` runs their commands.
+//! Rules for documents: length, terms, links, source paths and exit codes. `tests/processes/documents.rs` runs their commands.
 
 use std::path::Path;
 
@@ -8,6 +8,14 @@ const MOST_WORDS: [(&str, usize); 2] =
 
 /// The first two commands that README.md must show.
 const FIRST_COMMANDS: [&str; 2] = ["cargo run --release -- demo", "cargo test --workspace"];
+
+/// The mechanisms that docs/concepts.md must explain.
+const TERMS: &str = "Consistent hashing, Virtual nodes, Vector clocks, Sloppy quorum, Hinted handoff, \
+    Read repair, Anti-entropy, Merkle trees, Erasure coding, CRDTs";
+
+/// Private words for which the field has a usual term. The manual may show them only as code, to give a released name.
+const PRIVATE_WORDS: &str = "ambush anew bearing chore deed door duties duty errand founder handicap \
+    lifelike lineage mend obituary reclaim refill steward testimonies testimony whereabouts witness";
 
 /// The rule violations in the document at `path`, which is relative to `root`.
 pub(crate) fn breaches(path: &str, text: &str, root: &Path) -> Vec<String> {
@@ -33,7 +41,32 @@ pub(crate) fn breaches(path: &str, text: &str, root: &Path) -> Vec<String> {
             found.push(format!("{path} names `{name}`, which does not exist"));
         }
     }
+    // The specification names the released wire types in its prose.
+    if path != "protocol/README.md" {
+        let outside_code = prose.split('`').step_by(2);
+        let words =
+            outside_code.flat_map(|part| part.split(|letter: char| !letter.is_alphabetic()));
+        for word in words.filter(|word| is_private(&word.to_lowercase())) {
+            found
+                .push(format!("{path} says \"{word}\": use the usual term (see docs/concepts.md)"));
+        }
+    }
     found
+}
+
+fn is_private(word: &str) -> bool {
+    let mut endings = PRIVATE_WORDS.split(' ').filter_map(|stem| word.strip_prefix(stem));
+    endings.any(|ending| ["", "s", "es", "ed", "ing"].contains(&ending))
+}
+
+/// Reports each of `TERMS` that does not start a paragraph with a link to a Rust file. `breaches` checks that the file exists.
+pub(crate) fn term_breaches(text: &str) -> Vec<String> {
+    let is_linked = |term: &str| {
+        text.lines()
+            .any(|line| line.starts_with(&format!("**{term}** ([")) && line.contains(".rs)"))
+    };
+    let unlinked = TERMS.split(", ").filter(|term| !is_linked(term));
+    unlinked.map(|term| format!("docs/concepts.md does not link {term} to its source")).collect()
 }
 
 /// The text without its fenced blocks.
@@ -87,7 +120,7 @@ pub(crate) fn exit_code_breaches(document: &str, enumeration: &str) -> Option<St
 
 #[cfg(test)]
 mod tests {
-    use super::{breaches, exit_code_breaches, readme_breaches};
+    use super::{breaches, exit_code_breaches, readme_breaches, term_breaches};
     use crate::source;
 
     #[test]
@@ -101,6 +134,15 @@ mod tests {
         assert_eq!(found("cli/a.md", "`src/main.rs`"), 0);
         assert_eq!(found("README.md", &"| word\n".repeat(600)), 0);
         assert_eq!(found("README.md", &"word ".repeat(601)), 1);
+    }
+
+    #[test]
+    fn private_words_and_terms_without_a_source_link_are_found() {
+        let found = |text| breaches("docs/a.md", text, &source::root()).len();
+        assert_eq!(found("Doors are refilling."), 2);
+        assert_eq!(found("We recommend a gateway node (`door`)."), 0);
+        assert_eq!(term_breaches("**CRDTs** ([a](a.md)).").len(), 10);
+        assert_eq!(term_breaches("**CRDTs** ([a](a.rs)).").len(), 9);
     }
 
     #[test]
