@@ -33,7 +33,7 @@ pub struct LayoutName {
     pub lineage: u64,
     /// Counts the layouts committed within the generation (`lineage`).
     pub version: u64,
-    /// BLAKE3 of the canonical encoding of the contents, lineage and version included.
+    /// BLAKE3 of the canonical encoding of the contents, generation and version included.
     pub hash: [u8; 32],
 }
 

@@ -254,7 +254,7 @@ impl KeyOracle {
         self.reclaimed.union_with(versions);
     }
 
-    /// These versions and all reclaimed ones, which a clock may cover or leave out.
+    /// These versions and all garbage-collected ones, which a clock may cover or leave out.
     pub fn with_reclaimed(&self, mut versions: Bits) -> Bits {
         versions.union_with(&self.reclaimed);
         versions

@@ -99,7 +99,7 @@ rare_states! {
     Compacted: 20,
     /// A request was refused for overload.
     Overloaded: 5,
-    /// A reclaimed tombstone was durably removed.
+    /// GC durably removed a tombstone.
     Removed: 40,
     /// A listing was checked against keys that are certainly live.
     ListingOwed: 20,
@@ -285,7 +285,7 @@ rare_states! {
     HintReaddressed: 64,
     /// A former owner removed a record that it had handed over.
     StrayHandedOver: 10,
-    /// A tombstone was reclaimed after a change.
+    /// GC removed a tombstone after a change.
     ReclaimedAfterChange: 100,
     /// A replication class was added.
     ClassAdded: 100,

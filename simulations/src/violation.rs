@@ -19,7 +19,7 @@ pub enum Property {
     P6,
     /// A session reads what it wrote, and nothing older than what it has read.
     P7,
-    /// Deleted and reclaimed values never come back.
+    /// Deleted values never come back, even after tombstone GC.
     P8,
     /// A hint is removed only after its owner has stored it, or if the write has W other copies.
     P9,

@@ -42,7 +42,7 @@ pub(crate) use view::own_member;
 /// An action for the driver.
 #[expect(clippy::large_enum_variant, reason = "outputs are few, and leave their queue at once")]
 pub(crate) enum ClusterOutput {
-    /// Send to a peer on its facts stream.
+    /// Send to a peer on its metadata stream.
     Send { to: NodeId, message: FactsMessage },
     /// Pass this request to the engine, and the response to [`Cluster::answered`].
     Ask { number: u64, request: Box<Request> },
@@ -85,7 +85,7 @@ pub(crate) struct Cluster {
     config_check: ConfigCheck,
     /// The features missing from each peer's last greeting. Covers only features that affect the behaviour of other nodes.
     lacking_features: BTreeMap<NodeId, u64>,
-    /// This node has written its own member fact since the last periodic exchange.
+    /// This node has written its own member entry since the last periodic exchange.
     has_corrected: bool,
     view: Arc<ClusterView>,
     access: Arc<AccessTokens>,
@@ -173,13 +173,13 @@ impl Cluster {
         &self.access
     }
 
-    /// A peer's facts stream is open.
+    /// A peer's metadata stream is open.
     pub(crate) fn peer_up(&mut self, peer: NodeId) {
         self.facts.peer_up(peer);
         self.settle();
     }
 
-    /// A peer's facts stream is lost.
+    /// A peer's metadata stream is lost.
     pub(crate) fn peer_down(&mut self, peer: NodeId) {
         self.facts.peer_down(peer);
     }
@@ -193,7 +193,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// A peer mentioned a fact on a membership datagram.
+    /// A peer announced a metadata entry in a membership datagram.
     pub(crate) fn heard(&mut self, from: NodeId, news: &FactSummary) {
         self.facts.heard(from, news);
         self.settle();

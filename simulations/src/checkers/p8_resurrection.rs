@@ -21,7 +21,7 @@ pub fn check_removed(node: u16, seen: &Seen) -> Result<(), Violation> {
     ))
 }
 
-/// Checks a record: it must not contain a version that was reclaimed on any node.
+/// Checks a record: it must not contain a version that tombstone GC removed on any node.
 pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     let live = seen.live.iter().filter_map(|dot| oracle.version_of(*dot));
     match live.into_iter().find(|version| oracle.reclaimed().contains(*version)) {
@@ -34,7 +34,7 @@ pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation
     }
 }
 
-/// Checks a mint: a late attempt of an operation whose version was reclaimed must not be applied again.
+/// Checks a mint: a late attempt of an operation whose version was garbage-collected must not be applied again.
 pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
     if !oracle.write_is_in(write, oracle.reclaimed()) {
         return Ok(());

@@ -252,7 +252,7 @@ impl Episode {
     }
 
     /// A fallback restarts on a disk that cannot be read, so it knows a hint only from its index. Meanwhile the key is
-    /// deleted, and the tombstone is due to be reclaimed.
+    /// deleted, and the tombstone is due for GC.
     fn deletes_what_a_fallback_cannot_read(&mut self) {
         for _ in 0..2 {
             let (writer, deleter) = (self.own.below(4) as u16, self.own.below(4) as u16);

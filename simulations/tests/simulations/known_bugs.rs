@@ -134,7 +134,7 @@ fn delete(id: u32, node: u16) -> Action {
 
 #[test]
 fn bug_04_what_a_fallback_holds_does_not_undo_a_delete_that_was_reclaimed() {
-    // The fallback is cut off with its hint for the first owner until the tombstone could be reclaimed.
+    // The fallback is cut off with its hint for the first owner until GC could remove the tombstone.
     let topology = Topology { nodes: 4, replicas: 3, partitions: 1, keys: 1, clients: 1 };
     let isolate =
         Fault::Isolate { node: FALLBACK, inbound: true, outbound: true, for_us: 2_500_000 };

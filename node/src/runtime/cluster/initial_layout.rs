@@ -90,7 +90,7 @@ pub(super) fn lasting(saved: &FactSet) -> FactSet {
     lasting
 }
 
-/// Layout 1, if it is among these facts.
+/// Layout 1, if it is in the saved metadata.
 pub(crate) fn saved_layout(saved: &FactSet) -> Option<Layout> {
     let name = LayoutName { version: FIRST, ..saved_name(saved)? };
     let layout: Layout = rmp_serde::from_slice(saved.body(&layout_key(encoded(name)))?).ok()?;

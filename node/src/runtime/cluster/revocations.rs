@@ -1,6 +1,6 @@
 //! Certificate revocation lists as cluster metadata: an operator gives a signed list to one node, and gossip spreads it.
 //!
-//! **Invariant:** no list is lost. A node overwrites only its own facts, and only with a list that covers the old one. Two nodes that
+//! **Invariant:** no list is lost. A node overwrites only its own entries, and only with a list that covers the old one. Two nodes that
 //! accept different lists at the same time therefore keep both.
 //!
 //! **Not here:** enforcement. `renewal` verifies the lists again and gives them to the listeners.

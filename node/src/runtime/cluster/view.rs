@@ -47,7 +47,7 @@ pub(super) fn build(
 ) -> ClusterView {
     let members =
         facts.of_kind(FactKind::MEMBER).filter_map(|fact| readable(MemberFact::decode(&fact.body)));
-    // The facts' names are the node ids, so they are in ascending order already.
+    // The entries' names are the node ids, so they are in ascending order already.
     let (gone, members) = members.map(member_view).partition(|it| epoch.gone.contains(&it.id));
     let buckets = facts.of_kind(FactKind::BUCKET).filter_map(|fact| {
         let name = readable(BucketName::from_bytes(fact.key.name.clone()))?;

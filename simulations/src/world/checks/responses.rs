@@ -805,7 +805,7 @@ impl World {
         (0..self.plan.topology.keys).map(held).collect()
     }
 
-    /// Whether one of these versions is certainly live: it was not deleted, cannot expire, and was not reclaimed.
+    /// Whether one of these versions is certainly live: it was not deleted, cannot expire, and was not garbage-collected.
     fn is_certain(&self, key: usize, held: &Bits) -> bool {
         let oracle = &self.oracle[key];
         let is_live =

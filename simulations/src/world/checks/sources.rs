@@ -189,7 +189,7 @@ impl World {
                 let key = token.0.checked_sub(OWED_TOKENS).and_then(|key| u16::try_from(key).ok());
                 if let Some(key) = key {
                     let held = held.as_ref().map(|set| seen(set)).unwrap_or_default();
-                    // Reclaimed versions need not come back.
+                    // Garbage-collected versions need not come back.
                     let oracle = &self.oracle[usize::from(key)];
                     let here = oracle.with_reclaimed(oracle.recorded(&held));
                     self.check_owed(number, key, &here);
