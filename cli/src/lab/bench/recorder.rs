@@ -1,8 +1,7 @@
 //! Records latencies and failures, in total and per second.
 //!
 //! Latencies go into HDR histograms, in microseconds. Operations scheduled during the warm-up are ignored. Throughput counts operations
-//! that ended within the measured time. Latency also includes those that were scheduled within it and ended later, because they are the
-//! slowest.
+//! that ended within the measured time. Latency also counts operations that ended after it: omitting them would hide the slowest ones.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
