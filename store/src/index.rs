@@ -20,13 +20,13 @@ pub type IndexKey = Arc<[u8]>;
 /// An entry of the index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct IndexEntry {
-    /// The sequence of the key's newest record or removal marker.
+    /// The sequence number of the key's newest record or removal marker.
     pub sequence: u64,
     /// Its place in the log.
     pub location: Location,
     /// Record or removal marker.
     pub state: EntryState,
-    /// Live values; 0 for a tombstone or a marker.
+    /// The number of live values; 0 for a tombstone or a removal marker.
     pub values: u16,
     /// Total size of the live values, including those stored as fragments; saturating.
     pub value_bytes: u64,
@@ -37,7 +37,8 @@ pub struct IndexEntry {
     pub expires_at_ms: Option<u64>,
     /// Digest of the live versions: equal for replicas that would answer a read alike.
     pub digest: u128,
-    /// Digest of the whole version set, which quorum reads compare. `None` for a marker, and for a record in doubt, which must be read.
+    /// Digest of the whole version set, which quorum reads compare. `None` for a removal marker, and for a record that may lack writes
+    /// after corruption ([`Record::in_doubt`]). Such a record must be read from the log.
     pub set_digest: Option<SetDigest>,
 }
 
@@ -71,8 +72,8 @@ impl IndexEntry {
             && *self == IndexEntry { sequence, location, state, ..*other }
     }
 
-    /// Whether both are copies of a marker and this one covers more segments, because recovery rewrote it. The index must reference this
-    /// copy, or it would drop the marker while a copy still appears to be needed.
+    /// Compares two copies of a removal marker: true if this one covers more segments, as it does after recovery has rewritten it. The
+    /// index must reference the copy that covers more. Otherwise it would drop the marker too early.
     pub(crate) fn covers_more(&self, other: &IndexEntry) -> bool {
         let reach = |entry: &IndexEntry| match entry.state {
             EntryState::Removed { covers_through } => Some(covers_through),
@@ -92,10 +93,10 @@ impl IndexEntry {
 pub struct Sentinel {
     /// The store that the index belongs to.
     pub store_id: u128,
-    /// Increases with every checkpoint, and is at least the last batch covered. This reveals an index older than the manifest, even if
-    /// nothing was written between two checkpoints.
+    /// At least the number of the last log batch that the index covers. Every checkpoint increases it, even if nothing was written, so
+    /// recovery can always detect an index that is older than the manifest.
     pub batch: u64,
-    /// The sum of all entries.
+    /// The count and checksum of all entries.
     pub sum: EntrySum,
 }
 
@@ -143,7 +144,7 @@ pub struct IndexBatch {
     pub sentinel: Sentinel,
 }
 
-/// Why an index failed. It is derived, so it may always be deleted and rebuilt from the log.
+/// Why an index failed. The caller may always delete the index and rebuild it from the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum IndexError {
     /// It could not be opened, or it panicked while opening.
@@ -257,7 +258,7 @@ pub fn visit_all<I: Index>(
     })
 }
 
-/// Whether the entries of an index add up to its sentinel.
+/// Visits all entries, and returns whether their count and checksum match the sentinel.
 ///
 /// # Errors
 /// The error of the index scan.
@@ -338,7 +339,7 @@ pub(crate) fn expiry(set: &VersionSet) -> Option<u64> {
     expiries.collect::<Option<Vec<u64>>>()?.into_iter().max()
 }
 
-/// As [`summary`], without values that have expired by then.
+/// As [`summary`], without values that have expired at `wall_ms`.
 pub(crate) fn summary_at(set: &VersionSet, wall_ms: u64) -> (u16, u64) {
     let versions = set.values().map(|(_, version)| version);
     totals(versions.filter(|version| version.expires_at_ms.is_none_or(|at_ms| at_ms > wall_ms)))
