@@ -1,11 +1,11 @@
 //! Interprets the replica reports for a key: which owners are stale, which writes they lack, and why.
 //!
 //! [`explain`] is a pure function of a [`WhyDone`]. The command line and clients use it, and the simulator checks its reasons against the
-//! true history. It gives no advice. Ages are relative to the reports.
+//! true history. Ages count back from the time at which a node made its report.
 //!
 //! 1. Merge all reported records to get the true state of the key.
 //! 2. An owner is *behind* if its clock does not cover an event (a write or delete) of the merged record.
-//! 3. The coordinator of that event records which owners did not acknowledge it, and why. If no report has that record, list the nodes that
+//! 3. The coordinator of that event logs which owners did not acknowledge it, and why. If no report has that log entry, list the nodes that
 //!    may have been the coordinator.
 //!
 //! Any other difference is [`Reason::Unexplained`], which indicates a bug.
@@ -182,7 +182,7 @@ pub enum Reason {
     Unexplained,
 }
 
-/// A node that may have minted an event.
+/// A node that may have coordinated a write or delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Suspect {
     /// The node.
@@ -191,7 +191,7 @@ pub struct Suspect {
     pub why: Forgotten,
 }
 
-/// Why a node cannot tell whether it minted an event.
+/// Why a node cannot tell whether it coordinated a write or delete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Forgotten {
     /// It does not answer.
@@ -205,16 +205,16 @@ pub enum Forgotten {
     Restarted {
         /// How long ago it started.
         ago_ms: u64,
-        /// The mark in its record names the event's actor, which proves that it coordinated the write.
+        /// The node last wrote this key under the event's actor id, which proves that it was the coordinator.
         is_writer: bool,
-        /// Its reported records lack the event. If it is the writer, it has lost the event, or minted it just after reporting.
+        /// The node's reported records lack the event. If it was the coordinator, it lost the event or created it just after reporting.
         lacks: bool,
     },
     /// Its event history does not go back far enough.
     Overwritten {
         /// How far back the history reaches.
         ago_ms: u64,
-        /// The mark in its record names the event's actor, which proves that it coordinated the write.
+        /// The node last wrote this key under the event's actor id, which proves that it was the coordinator.
         is_writer: bool,
         /// As for [`Forgotten::Restarted`].
         lacks: bool,
@@ -322,7 +322,7 @@ impl<'a> Reports<'a> {
         self.all().filter(move |report| self.is_owner(report.node))
     }
 
-    /// Finds the minting of `dot` in the event histories. Returns the coordinator's report, the event's age and the event.
+    /// Finds the creation of `dot` in the event histories. Returns the coordinator's report, the event's age and the event.
     fn minted(self, dot: Dot) -> Option<(&'a Testimony, u64, &'a Happened)> {
         self.all().find_map(|report| {
             let minted = report.events.iter().find(
@@ -376,7 +376,7 @@ struct Merged {
     clock: Clock,
     /// Versions that no record has replaced.
     live: Vec<KeptVersion>,
-    /// Unreplaced deletes of all records.
+    /// The deletes that no later write has replaced, from all records.
     deletions: Vec<Dot>,
 }
 
@@ -432,7 +432,7 @@ fn shown(versions: &[KeptVersion]) -> impl Iterator<Item = &KeptVersion> {
     versions.iter().filter(|version| !version.open)
 }
 
-/// Whether a version is live in a record. Assumes that it is if the report's version list was truncated.
+/// Whether a version is live in a record. Always true if the report's version list was truncated.
 fn holds(record: &KeptRecord, dot: Dot) -> bool {
     record.versions.iter().any(|version| version.dot == dot)
         || (record.live as usize > record.versions.len())
@@ -612,7 +612,7 @@ impl Reports<'_> {
         match (reclaimed.next(), &owner.owned) {
             // Writes after tombstone GC start a new clock, which covers no earlier event.
             (Some(event), _) if !live => return Reason::Reclaimed { ago_ms: event.ago_ms },
-            // The removal of the tombstone is not synced yet. Valid only if the layout never changed: a handover leaves the same marker.
+            // Tombstone GC has removed the record, but not synced the removal yet. After a layout change, a handover could be the cause.
             (None, KeptCopy::Removed { .. }) if self.done.unchanged_ms.is_none() => {
                 return Reason::Reclaimed { ago_ms: 0 };
             }
