@@ -4,7 +4,7 @@
 //! those often. With every fault in every run, hardly any request would succeed. Most published failures needed three
 //! nodes, one or two kinds of fault, and few operations on few keys.
 //!
-//! A setting that is drawn from a stream of its own can be added without changing the other settings of any seed.
+//! Draw each new setting from its own random stream, so that existing seeds keep their other settings.
 
 mod changes;
 mod episodes;
@@ -133,7 +133,7 @@ pub fn expand(seed: u64) -> Plan {
     plan
 }
 
-/// Turns some plans into an episode (a scripted failure), and adds large values, layout changes or both to some.
+/// Turns some plans into a scripted failure (an *episode*). May also add large values and layout changes.
 fn specialise(plan: &mut Plan) {
     let is_episode = episodes::replace_plan(plan);
     let is_large_episode = large::store(plan);
@@ -447,7 +447,7 @@ fn shrink(seed: u64) -> u64 {
     own.below(2) * own.below(u64::MAX)
 }
 
-/// In half of the seeds clients have sessions, some with little room in their tokens.
+/// In half of the seeds, clients use sessions. Returns how many versions a session token can hold.
 fn sessions(seed: u64) -> Option<u8> {
     let mut own = Stream::new(seed, Purpose::Topology, 7);
     own.pick(&[None, None, None, None, Some(32), Some(32), Some(2), Some(0)])
@@ -527,7 +527,7 @@ fn reclaim_pace(seed: u64) -> Option<ReclaimPlan> {
     (own.below(8) == 0).then_some(pace)
 }
 
-/// Turns a quarter of the puts into deletes, and adds a pause after half of the deletes, of about the length of a tombstone GC round.
+/// Turns a quarter of the puts into deletes. After half of the deletes, the workload pauses for about one tombstone GC round.
 fn reclaim_amid_faults(seed: u64, pace: ReclaimPlan, events: &mut [PlanEvent]) {
     let mut later_us = 0;
     for (event, number) in events.iter_mut().zip(0..) {
@@ -546,7 +546,7 @@ fn reclaim_amid_faults(seed: u64, pace: ReclaimPlan, events: &mut [PlanEvent]) {
     }
 }
 
-/// The time to live of values that a wrong clock could hide: longer than a run, shorter than the clock's error.
+/// This time to live outlasts a run, but is shorter than the clock error. So only a wrong clock can make a value appear expired.
 const TTL_MS: u64 = 600_000;
 
 const HOUR_MS: i64 = 3_600_000;
