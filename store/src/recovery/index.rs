@@ -22,7 +22,7 @@ use crate::shard::table::Placed;
 use crate::workers::count;
 use crate::workers::indexer::Reindex;
 
-/// The index and the backlog, which together locate every live entry of the log.
+/// The index and its backlog: the log entries that are not indexed yet. Together they locate every live entry of the log.
 pub(super) struct OpenedIndex<I> {
     pub(super) index: I,
     pub(super) waiting: Waiting,
@@ -34,11 +34,11 @@ pub(super) struct OpenedIndex<I> {
     pub(super) is_lacking: bool,
 }
 
-/// An entry of an unproven batch, and the entry that replaces it.
+/// An entry of an *unproven* batch, which may not have been synced before the crash, and the copy that recovery writes in its place.
 pub(super) type Unproven = (Found, LogEntry);
 
 /// Opens the index and replays the log beyond it. An invalid index is deleted and rebuilt from the whole log. If the log is long and
-/// appears intact, the running shard does the rebuild instead. `waiting` creates the backlog.
+/// appears intact, the rebuild is left to the shard, which does it in the background. `waiting` creates an empty backlog.
 pub(super) fn open_index<F: Files, O: IndexOpener>(
     opener: &mut O,
     handles: &Handles<F>,
@@ -188,7 +188,8 @@ fn is_as_left<I: Index>(
     if is_smaller { verify(index, |_, _| {}) } else { Ok(true) }
 }
 
-/// Reads the frames that the checkpoint lists, and the log that it does not cover. Both are compared with the index later.
+/// Fills the backlog from the frames that the checkpoint lists as unindexed, and from the log after the checkpoint. The caller then
+/// compares the backlog with the index.
 fn catch_up<F: Files, I: Index>(
     index: &I,
     sentinel: Sentinel,
@@ -213,7 +214,7 @@ fn catch_up<F: Files, I: Index>(
     Ok((reindex.sentinel(), tail))
 }
 
-/// Replays the whole log into an empty index. Only the planted bug ignores removal markers.
+/// Replays the whole log into an empty index. `honours_markers` is false only under a planted bug that skips removal markers.
 fn rebuild<F: Files, I: Index>(
     index: &I,
     sentinel: Sentinel,
@@ -233,7 +234,7 @@ fn rebuild<F: Files, I: Index>(
 }
 
 impl<I: Index> OpenedIndex<I> {
-    /// The entries of unproven batches that are the newest of their keys.
+    /// The entries of unproven batches, except those whose key has a newer entry.
     pub(super) fn unproven_entries(&self) -> Result<Vec<Unproven>, IndexError> {
         let mut entries: Vec<Unproven> = Vec::new();
         for found in self.tail.unproven() {
