@@ -213,7 +213,7 @@ impl Watch {
         self.count_work(FINAL_TIMEOUT).await;
     }
 
-    /// Waits until the replicas of every key are equal and synced, and returns them. A timeout violates P2.
+    /// Waits until the replicas of every key are equal and synced, and returns them. A timeout violates convergence (P2).
     pub(super) async fn compare_owners(&self) -> Vec<Replica> {
         let keys: Vec<u16> = (0..self.state.scenario.workload.keys).collect();
         let (end, mut replicas) = (Instant::now() + COMPLETE_WITHIN, Vec::new());
@@ -302,7 +302,8 @@ impl Watch {
         })
     }
 
-    /// Returns the key, how many running nodes hold its latest settled write, and whether an owner lacks that write but can still get it.
+    /// Counts the copies of a key's latest write as of `settled_us`. Returns the key, the number of running nodes that hold the write, and
+    /// whether an owner still needs repair.
     fn copies(&mut self, key: u16, report: &KeyReport, settled_us: i64) -> Option<(u16, u8, bool)> {
         let wipes = self.state.wipes.borrow().clone();
         for replica in report.testimonies.iter().filter(|_| !report.has_gaps) {
@@ -367,7 +368,7 @@ impl Watch {
         changing.or_else(|| present.iter().find_map(of_node)).or(lacking)
     }
 
-    /// Accumulates the increase of the nodes' counters. The last half second of a killed process is not counted.
+    /// Accumulates the increase of the nodes' counters. If a process is killed, its work since the previous call is not counted.
     async fn count_work(&mut self, patience: Duration) {
         let asked =
             together(self.nodes_where(|it| it == NodeState::Running).into_iter().map(|node| {
