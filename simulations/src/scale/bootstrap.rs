@@ -22,7 +22,7 @@ pub(super) struct Bootstrap {
     pub(super) seeds: Vec<Seed>,
     pub(super) view: Arc<ClusterView>,
     pub(super) facts: FactSet,
-    /// The layout with the last member, as an operator sends it.
+    /// The encoded next layout, in which the last member owns partitions too.
     pub(super) grown: Bytes,
 }
 
