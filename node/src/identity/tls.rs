@@ -1,4 +1,4 @@
-//! rustls configurations: stock verifiers, one root, TLS 1.3.
+//! The node's rustls configurations. All use TLS 1.3 and the standard verifiers, and trust only the cluster's certificate authority.
 
 use std::sync::Arc;
 
@@ -125,7 +125,7 @@ fn accept(
     Ok(config)
 }
 
-/// Passed explicitly, because a library should not install a process-wide default.
+/// The crypto provider. Each configuration receives it explicitly, because a library should not install a process-wide default.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
