@@ -1,6 +1,6 @@
 //! The causal history of a CRDT: a version vector with the operation ids of each actor's recent events.
 //!
-//! Numbers and ids are encoded as columns: one byte string of a thousand ids decodes much faster than a thousand short ones.
+//! Event counters and operation ids are encoded as separate columns, because one long byte string decodes much faster than many short ones.
 
 use bytes::Bytes;
 
@@ -35,7 +35,8 @@ impl Events {
         for (actor, theirs) in &other.lines {
             match lines.binary_search_by_key(actor, |line| line.0) {
                 Err(place) => lines.insert(place, (*actor, theirs.clone())),
-                // Equal numbers imply equal histories. Comparing the contents too keeps the join commutative if a faulty node breaks that.
+                // Two histories with the same newest counter differ only if a node is faulty. Breaking the tie by content keeps the join
+                // commutative even then.
                 Ok(place)
                     if (lines[place].1.newest(), &lines[place].1) < (theirs.newest(), theirs) =>
                 {
@@ -47,7 +48,7 @@ impl Events {
         Events { lines }
     }
 
-    /// The first dot of each history that started afresh, as after a delete, later than that actor's last event in `earlier`.
+    /// Finds the actors whose history has restarted since `earlier`, as it does after a delete. Returns the first dot of each new history.
     pub(super) fn begun_after(&self, earlier: &Events) -> Vec<Dot> {
         let begun = |(actor, line): &(Actor, Line)| {
             let newest = earlier.line(*actor)?.newest();
