@@ -1,7 +1,7 @@
 //! P19: every operation ends in time, and all background work terminates.
 //!
-//! During faults, an operation must get a response only if its coordinator stayed up, unpaused and reachable. After healing, every
-//! operation must get one, and the cluster must become idle within a bounded number of events.
+//! During faults, an operation must get a response only if its coordinator stayed up, unpaused and reachable. Once all faults have ended
+//! (*healing*), every operation must get one, and the cluster must become idle within a bounded number of events.
 //!
 //! Failure detection may be wrong during faults. After healing, every node must know exactly which peers are alive within a bounded time. A
 //! node that lost contact with all peers must rejoin by itself.
@@ -40,7 +40,7 @@ pub fn check_succeeded(row: &Row) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks the number of events that a phase after healing took.
+/// Checks that the cluster becomes idle within `allowed` events. Applies to each phase after healing.
 pub fn check_rest(events: u64, allowed: u64) -> Result<(), Violation> {
     if events > allowed {
         return Err(Violation::new(
@@ -51,7 +51,7 @@ pub fn check_rest(events: u64, allowed: u64) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Checks the number of ticks in a row after healing without any other event. Background work may yield, but must complete.
+/// Detects stuck background work after healing: at most `allowed` timers may fire in a row with no other event.
 pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
     if ticks > allowed {
         let what = format!("background work is stuck: {ticks} timers fired with no other event");
@@ -68,7 +68,7 @@ pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
     }
 }
 
-/// Checks the number of steps between an engine and its store that one input caused.
+/// Detects an endless loop between an engine and its store: one input may cause at most `allowed` steps.
 pub fn check_turn(steps: u64, allowed: u64) -> Result<(), Violation> {
     if steps > allowed {
         let what = format!("one input caused more than {allowed} steps between engine and store");
