@@ -1,6 +1,7 @@
 //! Tracks which node durably holds which fragments of large values.
 //!
-//! A fragment counts only once a disk worker has reported it as sealed. Any k fragments are enough to decode a part.
+//! A large value is split into parts, and each part is erasure-coded into fragments, any k of which decode it. A fragment counts only once
+//! a disk worker has reported it as *sealed*: completely written and synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use crate::checkers::p15_large_values::{Holdings, Promise};
 use crate::checkers::p17_fragment_gc;
 use crate::violation::Violation;
 
-/// A fragment of a part of an upload, in plain numbers.
+/// Identifies one fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fragment {
     /// The upload.
@@ -55,9 +56,9 @@ pub struct Fragments {
     rotten: BTreeSet<(u16, Fragment)>,
     /// Fragments lost in a wipe, by node.
     wiped: BTreeSet<(u16, Fragment)>,
-    /// Wiped fragments that were not sealed again. The node that migrated one may not know of the loss.
+    /// Wiped fragments that were not stored again. A node that migrated such a fragment may still believe that the receiver has it.
     missed: BTreeSet<Fragment>,
-    /// The parts that lost fragments in a wipe since the status was last healthy, each with the wiped node.
+    /// The parts that lost fragments in a wipe since the cluster last reported itself healthy, each with the wiped node.
     struck: BTreeSet<(PartName, u16)>,
     promises: BTreeMap<PartName, Promise>,
     /// For each part, the number of fragments needed to decode it.
@@ -117,7 +118,7 @@ impl Fragments {
         self.sealed.contains(&(node, fragment))
     }
 
-    /// Frees the fault budget once the status reports that wiped fragments are restored.
+    /// Stops counting past wipes against the fault budget. Call it once the cluster reports that their fragments are restored.
     pub fn forget_wipes(&mut self) {
         self.struck.clear();
     }
@@ -129,7 +130,7 @@ impl Fragments {
         rotten.map(|(node, _)| *node).chain(wiped).collect()
     }
 
-    /// Records a part's guarantee, unless it has one.
+    /// Records which failures a part must survive. Only the first call for a part has an effect.
     pub fn give_promise(&mut self, part: PartName, promise: Promise) {
         self.promises.entry(part).or_insert(promise);
     }
@@ -160,7 +161,7 @@ impl Fragments {
         holdings
     }
 
-    /// Records that a file was corrupted, under all its names.
+    /// Records that a fragment file was corrupted, in every upload that shares it.
     pub fn rot(&mut self, node: u16, fragment: Fragment) {
         let names: Vec<Fragment> = self.of(node).filter(|other| other.is_file(&fragment)).collect();
         self.rotten.extend(names.into_iter().map(|name| (node, name)));
@@ -171,7 +172,8 @@ impl Fragments {
         self.held.get(&node).into_iter().flatten().copied()
     }
 
-    /// Whether some node holds a fragment, or peers may still believe so because it was corrupted or wiped only recently.
+    /// Whether some node holds a fragment, even a corrupted one. Also true if it was wiped and not restored, because peers may not know
+    /// that.
     pub fn is_held(&self, fragment: Fragment) -> bool {
         self.held.values().any(|held| held.contains(&fragment)) || self.missed.contains(&fragment)
     }
@@ -181,7 +183,7 @@ impl Fragments {
         self.needed.get(&part).copied().unwrap_or(0)
     }
 
-    /// Whether a part can be decoded without this node's fragments, or cannot be decoded even with them.
+    /// Whether losing this node's fragments makes no difference: the part stays decodable, or is already undecodable.
     pub fn can_spare(&self, node: u16, part: PartName) -> bool {
         let mut held = self.holdings(part, Count::Sound);
         let sound = held.remove(&node).unwrap_or_default();
