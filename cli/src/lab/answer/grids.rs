@@ -11,7 +11,7 @@ use crate::terminal::output::units::{count, plural};
 /// A simulation agrees with real processes when their times differ by this factor at most.
 pub(super) const FACTOR: u64 = 3;
 
-/// Shorter gaps are rounded up to this: they are scheduling noise, and no client reacts to them.
+/// The smallest gap in writes that is compared. Shorter gaps are scheduling noise, and are rounded up to this.
 const LEAST_GAP_US: u64 = CLIENT_PATIENCE_US / 3;
 
 /// Shorter recovery times are rounded up to two polling intervals.
@@ -67,7 +67,7 @@ const COMPLETE: Metric = Metric {
 };
 pub(super) const ALL: [Metric; 6] = [FAILED, LATE, STALE, GAP, COPIES, COMPLETE];
 
-/// The compared metrics: each with the minimum that its values are rounded up to, and the largest factor that counts as agreement.
+/// The compared metrics, as (metric, floor for its values, largest ratio that counts as agreement).
 const COMPARED: [(Metric, u64, u64); 3] =
     [(GAP, LEAST_GAP_US, FACTOR), (COMPLETE, LEAST_COMPLETE_US, FACTOR), (COPIES, 0, 1)];
 
