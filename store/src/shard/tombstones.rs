@@ -1,9 +1,9 @@
 //! The store's part of tombstone GC: lists tombstones and removes obsolete ones.
 //!
 //! Index entries record tombstones and expiry times, so a listing scans the partition's index keys. GC polls every partition, and most have
-//! no tombstones, so empty results are cached in memory. A cached result is valid until a tombstone is written or a value has been expired
-//! long enough to count as one. Partitions in which values expire constantly are rescanned only periodically. Listings also include records
-//! with oversized vector clocks.
+//! no tombstones, so empty results are cached in memory. Writing a tombstone invalidates the cached result. So does an expired value, which
+//! counts as a tombstone after a grace period. Partitions in which values expire constantly are rescanned only periodically. Listings also
+//! include records with oversized vector clocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,8 @@ use crate::request::{Obsolete, Token, TombstonePage, TombstoneRange};
 pub(crate) struct Tombstones {
     /// Partitions without tombstones, with the wall-clock time at which expiry invalidates that result.
     pub(super) none: BTreeMap<Partition, u64>,
-    /// Partitions whose first page is being listed, with the earliest expiry written meanwhile. Writing a tombstone removes the entry.
+    /// Partitions whose first page is being scanned, each with the earliest expiry among the values written during the scan. Writing a
+    /// tombstone removes the partition from this map, so that the outdated result is not cached.
     pub(super) looked_at: BTreeMap<Partition, u64>,
     /// Records with too many obsolete vector clock entries, among those written since the shard was opened.
     pub(super) overgrown: BTreeSet<RecordKey>,
@@ -133,7 +134,8 @@ impl Shard {
         }
     }
 
-    /// Drops entries of a clock. If the mark's actor loses its entry, the mark goes too: the actor would count from one again.
+    /// Drops entries of a vector clock. The record's mark names the actor under which this node writes. If that actor's entry is dropped,
+    /// the mark must be dropped too: otherwise the actor's counter would restart at one and reuse dots.
     fn prune(&mut self, token: Token, slot: Option<Slot>, record: &Record, spent: &[Dot]) {
         let set = record.set.without(spent);
         if set == *record.set.set() {
