@@ -232,8 +232,8 @@ pub fn renew_certificate(
     replace(&certificate, &renewed)
 }
 
-/// Adds a certificate to the authority's revocation list, creating the list if necessary. Also merges those `known` DER lists that this
-/// authority has signed. Returns the new list.
+/// Adds a certificate to the authority's revocation list, creating the list if necessary. `known` holds other revocation lists in DER
+/// format; those signed by this authority are merged in. Returns the new list.
 ///
 /// # Errors
 /// [`ProvisionError`] names the file; the list is then as before.
