@@ -113,7 +113,7 @@ impl Rejections {
         true
     }
 
-    /// Whether to log a rejection: neither it nor too many others were logged recently.
+    /// Whether to log a rejection. False if the same rejection, or too many others, were logged recently.
     fn may_log(&self, what: LogKey, now: Instant) -> bool {
         let mut logged = self.logged.borrow_mut();
         logged.retain(|_, at| now.duration_since(*at) < limits::FAULT_TOLD_EVERY);
@@ -159,7 +159,7 @@ fn of_tls(error: &rustls::Error) -> Option<Fault> {
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
         ) => Some((Whose::Theirs, CertificateFault::WrongName)),
         rustls::Error::InvalidCertificate(error) => {
-            // Wrong names, which are handled above, share their alert with unreadable certificates.
+            // TLS uses one alert for a wrong name and for an unreadable certificate. Wrong names were handled above.
             let fault = CertificateFault::of_alert(AlertDescription::from(error.clone()).into());
             let fault = fault.filter(|fault| *fault != CertificateFault::WrongName);
             Some((Whose::Theirs, fault.unwrap_or(CertificateFault::Unfit)))
