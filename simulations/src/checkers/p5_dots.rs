@@ -1,11 +1,11 @@
 //! P5: dots are unique, and an actor's counters rise.
 //!
-//! Every mint is compared with all earlier ones, on any node, across crashes and wipes.
+//! Each new dot is compared with all earlier dots of its key, on any node, across crashes and disk wipes.
 
 use crate::oracle::{KeyOracle, ShadowDot, WriteId};
 use crate::violation::{Property, Violation};
 
-/// Checks a mint before it is registered.
+/// Checks the dot that a store has assigned to a write, before the oracle records it.
 pub fn check_mint(oracle: &KeyOracle, write: WriteId, dot: ShadowDot) -> Result<(), Violation> {
     if let Some(version) = oracle.version_of(dot) {
         let other = oracle.versions()[version].write;
