@@ -427,6 +427,20 @@ mod tests {
     }
 
     #[test]
+    fn a_writer_gets_a_key_when_all_others_are_reserved_or_cooling_down() {
+        let (sender, taken) = std::sync::mpsc::sync_channel(1);
+        std::thread::spawn(move || {
+            let (keys, now) = (Keys::new(8, true), Instant::now());
+            let mut random = SmallRng::seed_from_u64(3);
+            let mut take = || keys.take(Distribution::Uniform, &mut random, now);
+            (0..8).for_each(|_| drop(take()));
+            keys.cooldown(5, now + Duration::from_secs(1));
+            sender.send(take())
+        });
+        assert!(matches!(taken.recv_timeout(Duration::from_secs(20)), Ok((5, Known::Doubt))));
+    }
+
+    #[test]
     fn a_new_key_is_read_only_when_it_and_all_before_it_were_acknowledged() {
         let keys = Keys::new(1, false);
         let mut random = SmallRng::seed_from_u64(3);
