@@ -219,7 +219,8 @@ impl Keys {
         distribution.draw(readable.max(1), random)
     }
 
-    /// Reserves a key for an overwrite, until [`Keys::written`] or [`Keys::cooldown`] releases it.
+    /// Reserves a key for an overwrite, until [`Keys::written`] or [`Keys::cooldown`] releases it. If no key is free, which can happen
+    /// while two phases overlap, the oldest cooldown ends early.
     pub(crate) fn take(
         &self,
         distribution: Distribution,
@@ -228,6 +229,10 @@ impl Keys {
     ) -> (u64, Known) {
         let mut state = self.state();
         state.wake(now);
+        if state.busy.len() == state.known.len() {
+            let (_, key) = state.cooling.pop_front().expect("there are no more writers than keys");
+            return (key, std::mem::take(&mut state.known[key as usize]));
+        }
         let overwritable = state.known.len() as u64;
         loop {
             let key = distribution.draw(overwritable, random);
