@@ -455,7 +455,7 @@ pub(crate) struct Pace {
     bound: Bound,
     /// Started operations that count towards the bound.
     counted: AtomicU64,
-    is_stopped: AtomicBool,
+    is_stopped: Arc<AtomicBool>,
     open: Option<OpenLoop>,
 }
 
@@ -467,14 +467,13 @@ struct OpenLoop {
     /// A permit for each operation that is due, and at the end one for each waiting worker.
     due: Arc<Semaphore>,
     begun: AtomicU64,
-    over: Arc<AtomicBool>,
     clock: Option<JoinHandle<()>>,
 }
 
 impl Pace {
     /// A closed loop.
     pub(crate) fn closed(begin: Instant, bound: Bound) -> Pace {
-        Pace { begin, bound, counted: AtomicU64::new(0), is_stopped: false.into(), open: None }
+        Pace { begin, bound, counted: AtomicU64::new(0), is_stopped: Arc::default(), open: None }
     }
 
     /// An open loop of `rate` operations a second, released every `tick`.
@@ -486,31 +485,33 @@ impl Pace {
             }
         };
         let due = Arc::new(Semaphore::new(0));
-        let over = Arc::new(AtomicBool::new(false));
+        let is_stopped = Arc::new(AtomicBool::new(false));
         let clock = {
-            let (due, over) = (Arc::clone(&due), Arc::clone(&over));
+            let (due, is_stopped) = (Arc::clone(&due), Arc::clone(&is_stopped));
             thread::spawn(move || {
                 let now_due = || due_before(begin.elapsed(), rate).min(last);
-                run_clock(last, now_due, tick, &due, &over);
+                run_clock(last, now_due, tick, &due, &is_stopped);
             })
         };
         let begun = AtomicU64::new(0);
-        let open = OpenLoop { rate, last, due, begun, over, clock: Some(clock) };
-        Pace {
-            begin,
-            bound,
-            counted: AtomicU64::new(0),
-            is_stopped: false.into(),
-            open: Some(open),
-        }
+        let open = Some(OpenLoop { rate, last, due, begun, clock: Some(clock) });
+        Pace { begin, bound, counted: AtomicU64::new(0), is_stopped, open }
     }
 
     /// Waits until the next operation is due and returns its scheduled time, or `None` at the end.
     pub(crate) async fn next(&self) -> Option<Instant> {
+        if let Some(open) = &self.open {
+            open.due.acquire().await.ok()?.forget();
+        }
+        if self.is_stopped.load(Ordering::Relaxed) {
+            return None;
+        }
         let due = match &self.open {
-            None if self.is_stopped.load(Ordering::Relaxed) => return None,
             None => Instant::now(),
-            Some(open) => open.next(self.begin).await?,
+            Some(open) => {
+                let number = open.begun.fetch_add(1, Ordering::Relaxed);
+                (number < open.last).then(|| self.begin + due_time(number, open.rate))?
+            }
         };
         match self.bound {
             Bound::Until(end) => (due < end).then_some(due),
@@ -539,7 +540,6 @@ impl Pace {
     pub(crate) fn stop(&self) -> u64 {
         self.is_stopped.store(true, Ordering::Relaxed);
         let Some(open) = &self.open else { return 0 };
-        open.over.store(true, Ordering::Relaxed);
         open.last.saturating_sub(open.begun.load(Ordering::Relaxed))
     }
 }
@@ -551,17 +551,6 @@ impl Drop for Pace {
             // A panic has already been printed.
             let _ = clock.join();
         }
-    }
-}
-
-impl OpenLoop {
-    async fn next(&self, begin: Instant) -> Option<Instant> {
-        self.due.acquire().await.ok()?.forget();
-        if self.over.load(Ordering::Relaxed) {
-            return None;
-        }
-        let number = self.begun.fetch_add(1, Ordering::Relaxed);
-        (number < self.last).then(|| begin + due_time(number, self.rate))
     }
 }
 
@@ -581,10 +570,10 @@ fn run_clock(
     now_due: impl Fn() -> u64,
     tick: Duration,
     due: &Semaphore,
-    over: &AtomicBool,
+    is_stopped: &AtomicBool,
 ) {
     let mut given = 0;
-    while given < last && !over.load(Ordering::Relaxed) {
+    while given < last && !is_stopped.load(Ordering::Relaxed) {
         let now = now_due();
         if now > given {
             due.add_permits((now - given) as usize);
