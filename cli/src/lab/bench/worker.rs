@@ -638,6 +638,13 @@ mod tests {
         assert!(pace.next().await.is_none());
     }
 
+    #[test]
+    fn a_loop_that_stops_early_does_not_count_operations_that_were_not_due() {
+        let begin = Instant::now() + Duration::from_secs(3_600);
+        let pace = Pace::open(begin, Bound::Count { from: begin, count: 100 }, 1_000, COARSE);
+        assert_eq!(pace.stop(), 0);
+    }
+
     #[tokio::test]
     async fn a_closed_loop_counts_from_the_end_of_the_warm_up() {
         let begin = Instant::now();
