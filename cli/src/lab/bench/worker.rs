@@ -536,11 +536,12 @@ impl Pace {
         self.counted.load(Ordering::Relaxed).min(self.count())
     }
 
-    /// Stops the loop and returns how many scheduled operations never started.
+    /// Stops the loop and returns how many operations were due but never started.
     pub(crate) fn stop(&self) -> u64 {
         self.is_stopped.store(true, Ordering::Relaxed);
         let Some(open) = &self.open else { return 0 };
-        open.last.saturating_sub(open.begun.load(Ordering::Relaxed))
+        let due = due_before(self.begin.elapsed(), open.rate).min(open.last);
+        due.saturating_sub(open.begun.load(Ordering::Relaxed))
     }
 }
 
