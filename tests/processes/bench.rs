@@ -116,7 +116,15 @@ fn too_few_keys_are_refused_before_anything_starts() {
     assert!(run.stderr.contains("--keys 128"), "{run:?}");
 }
 
+/// The runs are concurrent, because both spend most of their time waiting for anti-entropy rounds.
 #[test]
+fn a_killed_node_recovers_with_and_without_its_disk() {
+    std::thread::scope(|scope| {
+        scope.spawn(a_failover_reports_the_effect_on_clients_and_the_recovery);
+        a_wiped_node_is_rebuilt_under_load();
+    });
+}
+
 fn a_failover_reports_the_effect_on_clients_and_the_recovery() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());
@@ -135,7 +143,6 @@ fn a_failover_reports_the_effect_on_clients_and_the_recovery() {
     assert!(report["away"]["write_gap_ms"].as_f64() > Some(0.0), "{report}");
 }
 
-#[test]
 fn a_wiped_node_is_rebuilt_under_load() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());

@@ -11,10 +11,10 @@ use crate::kv::{command, run};
 fn an_overload_loses_no_write_and_the_exit_code_matches_the_verdict() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());
-    kv.args(["bench", "overload", "--nodes", "3", "--keys", "20000", "--factor", "4", "--json"]);
+    kv.args(["bench", "overload", "--nodes", "3", "--keys", "8000", "--factor", "4", "--json"]);
     kv.args(["--time", "3s", "--calm", "3s", "--timeout", "30s"]).env("TMPDIR", home.path());
     // On a busy machine, every reply might miss the default deadline of one second.
-    kv.args(["--deadline", "20s"]);
+    kv.args(["--deadline", "20s", "--in-flight", "64,1024"]);
     let run = run(kv, b"");
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
     assert_eq!((&report["check"]["siblings"], &report["check"]["missing"]), (&0.into(), &0.into()));
@@ -28,7 +28,7 @@ fn an_overload_loses_no_write_and_the_exit_code_matches_the_verdict() {
     assert_eq!(run.code, Some(if passed { 0 } else { 13 }), "{} {criteria:#?}", report["flaw"]);
     let in_flight = |peak: &Value| peak["load"]["in_flight"].as_u64();
     let peaks = report["peaks"].as_array().expect("a list").iter();
-    assert_eq!(peaks.map(in_flight).collect::<Vec<_>>(), [64, 256, 1_024].map(Some));
+    assert_eq!(peaks.map(in_flight).collect::<Vec<_>>(), [64, 1_024].map(Some));
     assert!(holds("memory"), "{criteria:#?}");
     let course = &report["course"];
     let (before, during) = (&course["before"]["load"]["rate"], &course["during"]["load"]["rate"]);

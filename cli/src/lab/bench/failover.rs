@@ -253,7 +253,7 @@ impl Failover<'_> {
     }
 
     async fn phase(&self, name: &str, load: Load, time: Duration) -> Outcome<Phase> {
-        alone(name, self.bench, load, WARMUP, time, self.output).await
+        alone(name, self.bench, load, WARMUP.min(time / 2), time, self.output).await
     }
 
     /// Continues the load for its minimum time, and until a wiped node is rebuilt.
