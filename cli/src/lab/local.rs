@@ -4,6 +4,7 @@
 //! directory holds `cluster.toml`, a directory and a log for each node, the CA, and a client directory.
 
 pub(crate) mod cluster_file;
+pub(crate) mod invite;
 pub(crate) mod process;
 pub(crate) mod ready;
 
@@ -11,7 +12,7 @@ use std::fs;
 use std::future::{Future, poll_fn};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::process::ExitStatus;
+use std::process::{ExitStatus, Stdio};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use kvorum_node::config::StoreConfig;
 use kvorum_node::runtime::GONE_FILE;
 use kvorum_ring::{Weight, Zone};
 use tempfile::TempDir;
+use tokio::process::Command;
 use tokio::time::sleep;
 
 use crate::admin::create::{CLIENT_DIRECTORY, Creation, create};
@@ -27,7 +29,7 @@ use crate::admin::init::NodeSpec;
 use crate::admin::node::temporary::{keep, mark};
 use crate::connect::config_file::ClientConfig;
 use crate::lab::local::cluster_file::{ClusterFile, LocalNode};
-use crate::lab::local::process::{Access, Launch, NodeProcess};
+use crate::lab::local::process::{Access, Launch, NodeProcess, own_binary};
 use crate::terminal::encoding::quoted;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -86,6 +88,8 @@ pub(crate) struct LocalCluster {
     log_level: String,
     access: Access,
     temporary: Option<TempDir>,
+    /// The `kv` binary for nodes and operator commands, if it is not the running one.
+    pub(crate) program: Option<PathBuf>,
 }
 
 impl LocalCluster {
@@ -130,6 +134,7 @@ impl LocalCluster {
             log_level: plan.log_level.clone(),
             access: plan.access,
             temporary,
+            program: None,
         })
     }
 
@@ -180,8 +185,10 @@ impl LocalCluster {
             Access::Certificates => {
                 let file = self.directory.join(CLIENT_DIRECTORY).join("config.toml");
                 let found = ClientConfig::read(&file)?;
-                let endpoint =
-                    |node: &usize| Endpoint { transport, ..found.endpoints[*node].clone() };
+                let endpoint = |node: &usize| {
+                    let node = &self.file.nodes[*node];
+                    Endpoint { transport, node: node.id.parse().ok(), ..node.endpoint() }
+                };
                 let config = Config::new(nodes.iter().map(endpoint));
                 Ok(match found.identity {
                     Some(identity) => config.identity(identity),
@@ -207,8 +214,21 @@ impl LocalCluster {
         format!("kv dev --dir {directory} --only {}", self.file.nodes[node].name)
     }
 
+    /// Builds `kv cluster WORDS` for this cluster, overriding any cluster in the user's settings.
+    pub(crate) fn command(&self, words: &str) -> Outcome<Command> {
+        let mut command = Command::new(self.program.clone().map_or_else(own_binary, Ok)?);
+        command.arg("cluster").args(words.split(' ')).arg("--config");
+        command.arg(self.directory.join(CLIENT_DIRECTORY).join("config.toml"));
+        for endpoint in self.endpoints() {
+            command.args(["--endpoint", &endpoint.to_string()]);
+        }
+        command.env_remove("KVORUM_ENDPOINTS").env_remove("KVORUM_TOKEN");
+        command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
+        Ok(command)
+    }
+
     pub(crate) fn start(&mut self, node: usize) -> Outcome<()> {
-        self.launch(node, &Launch::default())
+        self.launch(node, &Launch { program: self.program.clone(), ..Launch::default() })
     }
 
     /// Adds an invited node whose directory is already in the cluster's directory.

@@ -1,33 +1,22 @@
 //! Layout changes in a scenario: runs the step as a `kv cluster` command, as an operator would, and retries until it succeeds.
 
-use std::process::Stdio;
 use std::time::Duration;
 
 use kvorum_simulations::violation::{Property, Violation};
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use crate::admin::create::CLIENT_DIRECTORY;
 use crate::lab::chaos::state::RunState;
 use crate::lab::chaos::watch::COMPLETE_WITHIN;
 use crate::lab::local::LocalCluster;
-use crate::lab::local::process::own_binary;
 use crate::terminal::failure::Outcome;
 
 /// The pause before a retry. A node that the change needs may be down, or its failure may not have been detected yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Builds the command for this cluster, overriding any cluster in the user's settings.
+/// Builds the command that makes a change and waits for its end.
 pub(super) fn command(cluster: &LocalCluster, words: &str) -> Outcome<Command> {
-    let mut command = Command::new(own_binary()?);
-    command.arg("cluster").args(words.split(' ')).args(["--yes", "--wait", "--config"]);
-    command.arg(cluster.directory().join(CLIENT_DIRECTORY).join("config.toml"));
-    for endpoint in cluster.endpoints() {
-        command.args(["--endpoint", &endpoint.to_string()]);
-    }
-    command.env_remove("KVORUM_ENDPOINTS").env_remove("KVORUM_TOKEN");
-    command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
-    Ok(command)
+    cluster.command(&format!("{words} --yes --wait"))
 }
 
 /// Retries the command until it succeeds. A refusal long after the last fault violates P10, unless the script has destroyed disks.
