@@ -192,3 +192,49 @@ fn small_requests_are_measured_without_and_with_an_upload() {
     }
     assert!(turn["upload_mb_per_s"].is_f64() && report["check"]["missing"] == 0, "{report}");
 }
+
+/// Runs `kv bench move` on a small cluster, and returns the results of each binary.
+fn moved(words: &str, more: &[&str]) -> Value {
+    let home = tempfile::tempdir().expect("a temporary directory");
+    let mut kv = command(home.path());
+    kv.env("TMPDIR", home.path()).args(["bench", "move"]).args(words.split(' ')).args(more);
+    kv.args(["--partitions", "64", "--calm", "1s", "--away", "1s", "--patience", "3m"]);
+    kv.args(["--timeout", "20s", "--json"]);
+    let run = run(kv, b"");
+    assert_eq!(run.code, Some(0), "{run:?}");
+    serde_json::from_slice::<Value>(&run.stdout).expect("one JSON document")["binaries"].take()
+}
+
+#[test]
+fn every_way_of_moving_data_is_timed_and_verified() {
+    let cases = [
+        ("replace --rate 50 --in-flight 4", 200..=200, "p99_during_ms"),
+        ("join --add 2", 150..=350, "total_seconds"),
+        ("rebuild", 200..=200, "plain_copy_mb_per_s"),
+        ("catch-up --missed 50", 250..=250, "records"),
+    ];
+    std::thread::scope(|scope| {
+        for (words, verified, result) in cases {
+            scope.spawn(move || {
+                let own = &moved(words, &["--keys", "200"])[0];
+                let count = own["turns"][0]["verified"].as_u64().expect("a count");
+                assert!(verified.contains(&count), "{words}: {own}");
+                for name in ["mb_per_s", "share_of_plain_copy", "nodes_cpu_seconds", result] {
+                    assert!(own["medians"][name].as_f64() > Some(0.0), "{words}, {name}: {own}");
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn an_empty_join_is_compared_with_its_plan_and_with_a_baseline() {
+    let binaries = moved("join --keys 0 --baseline", &[env!("CARGO_BIN_EXE_kv")]);
+    for medians in [&binaries[0]["medians"], &binaries[1]["medians"]] {
+        assert!(
+            medians["planned_seconds"].is_f64() && medians["handover_seconds"].is_f64(),
+            "{medians}"
+        );
+        assert!(medians["records"] == 0.0 && medians["mb_per_s"].is_null(), "{medians}");
+    }
+}

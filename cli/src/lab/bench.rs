@@ -2,7 +2,7 @@
 //!
 //! A run loads the [`dataset`], runs workloads on it, and reads all keys back. Each [`worker`] draws an operation and a key from the
 //! [`workload`], and passes the result to the [`recorder`]. The [`report`] adds CPU time and disk syncs from the nodes' metrics. Each
-//! subcommand has a module of its name; [`sizes`] is `kv bench run` with several data sizes.
+//! subcommand has a module of its name; [`sizes`] is `kv bench run` with several data sizes, and [`movement`] is `kv bench move`.
 //!
 //! **Invariant:** every measured put uses a context that replaces exactly the last known version.
 //!
@@ -13,6 +13,7 @@ mod beside;
 mod dataset;
 mod failover;
 mod large;
+mod movement;
 mod overload;
 mod plain_copy;
 mod recorder;
@@ -30,6 +31,7 @@ use crate::lab::bench::arguments::RunArguments;
 use crate::lab::bench::beside::BesideArguments;
 use crate::lab::bench::failover::FailoverArguments;
 use crate::lab::bench::large::LargeArguments;
+use crate::lab::bench::movement::MoveArguments;
 use crate::lab::bench::overload::OverloadArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -52,6 +54,9 @@ pub(crate) enum BenchVerb {
     /// Kill a node under load and measure the effect on clients and the recovery time
     #[command(after_help = failover::EXAMPLES)]
     Failover(FailoverArguments),
+    /// Measure how fast data moves in a replacement, join, rebuild or catch-up
+    #[command(after_help = movement::EXAMPLES)]
+    Move(MoveArguments),
 }
 
 pub(crate) async fn run(verb: &BenchVerb, output: Output) -> Outcome<ExitCode> {
@@ -62,6 +67,7 @@ pub(crate) async fn run(verb: &BenchVerb, output: Output) -> Outcome<ExitCode> {
         BenchVerb::Large(options) => large::run(options, output).await,
         BenchVerb::Beside(options) => beside::run(options, output).await,
         BenchVerb::Failover(options) => failover::run(options, output).await,
+        BenchVerb::Move(options) => movement::run(options, output).await,
     }
 }
 

@@ -209,7 +209,7 @@ impl Moment {
         Moment::ask_those(client, is_meant, patience).await
     }
 
-    async fn ask_those(
+    pub(crate) async fn ask_those(
         client: &Client,
         is_meant: impl Fn(NodeId) -> bool,
         patience: Duration,

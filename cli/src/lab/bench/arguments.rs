@@ -174,6 +174,12 @@ pub(crate) struct ClusterArguments {
     /// First port of those nodes; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 0, requires = "nodes")]
     pub(crate) port_base: u16,
+    /// The `kv` binary of those nodes, if it is not the running one.
+    #[arg(skip)]
+    pub(crate) program: Option<PathBuf>,
+    /// Their number of partitions, if it is not the default.
+    #[arg(skip)]
+    pub(crate) partitions: Option<u32>,
 }
 
 /// The arguments that select the cluster under test.

@@ -2,19 +2,21 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvorum_client::bucket::PutRequest;
+use kvorum_client::bucket::{BatchPutRequest, PutRequest};
 use kvorum_client::{Bucket, Client, ErrorKind, OperationError};
-use kvorum_protocol::message::GetOutcome;
-use kvorum_protocol::{BucketName, Key, RequestError};
+use kvorum_protocol::message::{GetOutcome, PutItem, PutOutcome};
+use kvorum_protocol::{BucketName, Replaces, RequestError};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use crate::lab::bench::arguments::{KeyArguments, RunArguments};
 use crate::lab::bench::recorder::OVERLOADED;
@@ -59,7 +61,7 @@ impl Bench {
             deadline: options.connection.timeout,
         });
         if !options.keys.no_load {
-            load(&bench, output).await?;
+            load(&bench, 0..options.keys.count(), Loading::Puts, output).await?;
         }
         Ok(bench)
     }
@@ -79,7 +81,7 @@ impl Bench {
 
     /// The bucket's replication factor, if known.
     pub(crate) fn owners(&self) -> Option<u8> {
-        let key = Key::new(self.keys.name(0).into_bytes()).ok()?;
+        let key = self.keys.key(0);
         let place = self.clients.first()?.topology().place_of(&self.bucket, &key)?;
         u8::try_from(place.owners.len()).ok()
     }
@@ -121,25 +123,58 @@ const IN_FLIGHT: usize = 256;
 /// Retries per put while loading, which may overload the nodes.
 const TRIES: u32 = 10;
 
-/// Writes all keys.
+/// The limits of a batch of puts, and the number of such batches in flight.
+const PUT_BATCH_KEYS: usize = 128;
+const PUT_BATCH_BYTES: usize = 256 << 10;
+const PUT_BATCHES_IN_FLIGHT: usize = 8;
+
+/// The pause before a batch is retried. It grows by this much with each attempt.
+const BACKOFF: Duration = Duration::from_millis(200);
+
+/// How keys are loaded.
+#[derive(Clone, Copy)]
+pub(super) enum Loading {
+    /// One put for each key. It replaces an existing value, and has the same coordinator as the measured puts.
+    Puts,
+    /// Batches with this write quorum. They cost less CPU time, but the keys must be new.
+    Batches { w: Option<u8> },
+}
+
+/// Writes the keys with these numbers.
 ///
 /// # Errors
 /// Unavailable, with the first error, if a key cannot be written.
-async fn load(bench: &Arc<Bench>, output: Output) -> Outcome<()> {
-    let count = bench.options.keys.count();
+pub(super) async fn load(
+    bench: &Arc<Bench>,
+    keys: Range<u64>,
+    loading: Loading,
+    output: Output,
+) -> Outcome<()> {
+    let count = keys.end - keys.start;
+    let (in_flight, at_once) = match loading {
+        Loading::Puts => (IN_FLIGHT, 1),
+        Loading::Batches { .. } => {
+            let fitting = PUT_BATCH_BYTES / bench.value.len().max(1);
+            (PUT_BATCHES_IN_FLIGHT, fitting.clamp(1, PUT_BATCH_KEYS) as u64)
+        }
+    };
     let step = Arc::new(Step::begin(output, "loading keys", count));
-    let next = Arc::new(AtomicU64::new(0));
+    let next = Arc::new(AtomicU64::new(keys.start));
     let mut workers = JoinSet::new();
-    for worker in 0..IN_FLIGHT.min(count as usize) {
+    for worker in 0..in_flight {
         let (bench, step, next) = (Arc::clone(bench), Arc::clone(&step), Arc::clone(&next));
         workers.spawn(async move {
             loop {
-                let key = next.fetch_add(1, Ordering::Relaxed);
-                if key >= count {
+                let first = next.fetch_add(at_once, Ordering::Relaxed);
+                if first >= keys.end {
                     return Ok(());
                 }
-                write(&bench, worker, key).await?;
-                step.advance(1);
+                let end = keys.end.min(first + at_once);
+                match loading {
+                    Loading::Puts => write(&bench, worker, first).await?,
+                    Loading::Batches { w } => write_batch(&bench, first..end, w).await?,
+                }
+                step.advance(end - first);
             }
         });
     }
@@ -174,6 +209,47 @@ async fn write(bench: &Bench, worker: usize, key: u64) -> Result<(), String> {
             Err(_) => tries += 1,
         }
     }
+}
+
+async fn write_batch(bench: &Bench, keys: Range<u64>, w: Option<u8>) -> Result<(), String> {
+    let item = |key| PutItem {
+        key: bench.keys.key(key),
+        value: bench.value.clone(),
+        replaces: Replaces::Nothing,
+        operation: Client::draw_operation(),
+        expires_at_ms: None,
+        ttl_ms: None,
+    };
+    let mut left: Vec<(u64, PutItem)> = keys.map(|key| (key, item(key))).collect();
+    let mut reason = String::new();
+    for tries in 0..=TRIES {
+        let put = bench.bucket(0).put_batch(left.iter().map(|(_, item)| item.clone()).collect());
+        let put = w.into_iter().fold(put, BatchPutRequest::w);
+        let put = if tries > 0 { put.retry() } else { put };
+        match put.send().await {
+            Ok(answer) => {
+                for ((key, item), outcome) in
+                    std::mem::take(&mut left).into_iter().zip(&answer.outcomes)
+                {
+                    match outcome {
+                        PutOutcome::Done(done) => {
+                            bench.keys.loaded(key, Known::of(done.context.as_ref()))
+                        }
+                        PutOutcome::Failed { error } => {
+                            reason = error.to_string();
+                            left.push((key, item));
+                        }
+                    }
+                }
+            }
+            Err(error) => reason = error.to_string(),
+        }
+        if left.is_empty() {
+            return Ok(());
+        }
+        sleep(BACKOFF * tries).await;
+    }
+    Err(reason)
 }
 
 /// Keys in one batch.
@@ -275,8 +351,7 @@ async fn read(
     let mut left: Vec<u64> = numbers.to_vec();
     let mut reason = String::new();
     for _ in 0..CHECK_TRIES {
-        let names = left.iter().map(|number| Key::new(bench.keys.name(*number).into_bytes()));
-        let names = names.collect::<Result<Vec<Key>, _>>().map_err(|error| error.to_string())?;
+        let names = left.iter().map(|number| bench.keys.key(*number)).collect();
         let answer = match bucket.get_batch(names).send().await {
             Ok(answer) => answer,
             Err(error) => {

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use kvorum_client::{Bucket, Client};
-use kvorum_protocol::message::GetOutcome;
+use kvorum_protocol::message::{GetDone, GetOutcome};
 use kvorum_protocol::{Dot, Key};
 use kvorum_ring::NodeId;
 use serde::Serialize;
@@ -83,7 +83,14 @@ impl FailoverArguments {
     /// Validates the arguments and converts them for the load generator.
     fn generator(&self) -> Outcome<RunArguments> {
         let OwnCluster { nodes, transport, dir, port_base } = self.cluster.clone();
-        let cluster = &ClusterArguments { nodes: Some(nodes), transport, dir, port_base };
+        let cluster = &ClusterArguments {
+            nodes: Some(nodes),
+            transport,
+            dir,
+            port_base,
+            program: None,
+            partitions: None,
+        };
         let (endpoints, timeout) = (Vec::new(), self.timeout);
         let connection =
             &ConnectionArguments { endpoints, config: None, token_file: None, timeout };
@@ -151,7 +158,7 @@ pub(crate) async fn run(options: &FailoverArguments, output: Output) -> Outcome<
     report.verify().map(|()| ExitCode::Success)
 }
 
-const WARMUP: Duration = Duration::from_secs(2);
+pub(super) const WARMUP: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -297,7 +304,7 @@ async fn watch(
 }
 
 /// Removes a node's data, as if its disk had been replaced.
-fn wipe(directory: &Path) -> Outcome<()> {
+pub(super) fn wipe(directory: &Path) -> Outcome<()> {
     for data in ["log", "index"] {
         let path = directory.join(data);
         fs::remove_dir_all(&path).map_err(|error| Failure::file("remove", &path, &error))?;
@@ -309,7 +316,7 @@ fn wipe(directory: &Path) -> Outcome<()> {
 const BATCH: usize = 100;
 
 /// The maximum number of keys compared. Their dots are kept in memory.
-const MAX_KEYS: u64 = 1_000_000;
+pub(super) const MAX_KEYS: u64 = 1_000_000;
 
 /// How long a batch is retried. A node needs some seconds to notice that it is alone.
 const ALONE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -339,14 +346,18 @@ impl Alone {
         node: usize,
         output: Output,
     ) -> Outcome<Alone> {
-        let owned = owned(bench, cluster, node)?;
+        let numbers = 0..bench.keys.given().min(MAX_KEYS);
+        let owned = owned(bench, &bench.clients[0], id_of(cluster, node)?, numbers);
+        let dots = |done: &GetDone| done.values.iter().map(|value| value.dot).collect::<Vec<Dot>>();
         let step = Step::begin(output, "reading the node alone", 2 * owned.len() as u64);
-        let together = read(&bench.bucket(0), &owned, bench.owners().unwrap_or(1), &step).await?;
+        let together =
+            read(&bench.bucket(0), &owned, bench.owners().unwrap_or(1), &step, dots).await?;
         for other in (0..cluster.nodes().len()).filter(|other| *other != node) {
             cluster.kill(other).await?;
         }
         let client = Site::of(cluster, bench.options.place(), output).connect_to(&[node]).await?;
-        let alone = read(&client.bucket_named(bench.bucket.clone()), &owned, 1, &step).await?;
+        let alone =
+            read(&client.bucket_named(bench.bucket.clone()), &owned, 1, &step, dots).await?;
         let lacking = || owned.iter().filter(|key| together.get(*key) != alone.get(*key));
         let summary = Alone {
             keys: owned.len() as u64,
@@ -358,33 +369,38 @@ impl Alone {
     }
 }
 
-fn shown(key: &Key) -> String {
+pub(super) fn shown(key: &Key) -> String {
     String::from_utf8_lossy(key.as_bytes()).into_owned()
 }
 
-/// The keys that a node owns.
-fn owned(bench: &Bench, cluster: &LocalCluster, node: usize) -> Outcome<Vec<Key>> {
-    let id = cluster.nodes()[node].id.parse::<NodeId>();
-    let id = id.map_err(|error| Failure::usage(error.to_string()))?;
-    let client: &Client = &bench.clients[0];
-    let topology = client.topology();
-    let keys = (0..bench.keys.given().min(MAX_KEYS))
-        .filter_map(|number| Key::new(bench.keys.name(number).into_bytes()).ok());
-    let is_owned = |key: &Key| {
-        let place = topology.place_of(&bench.bucket, key);
-        place.is_some_and(|place| place.owners.contains(&id))
-    };
-    Ok(keys.filter(is_owned).collect())
+pub(super) fn id_of(cluster: &LocalCluster, node: usize) -> Outcome<NodeId> {
+    cluster.nodes()[node].id.parse::<NodeId>().map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Reads the dots of each key's live versions.
-async fn read(
+/// Those of the numbered keys that a node owns, in the layout that `client` knows.
+pub(super) fn owned(
+    bench: &Bench,
+    client: &Client,
+    node: NodeId,
+    numbers: impl Iterator<Item = u64>,
+) -> Vec<Key> {
+    let topology = client.topology();
+    let is_owned = |key: &Key| {
+        let place = topology.place_of(&bench.bucket, key);
+        place.is_some_and(|place| place.owners.contains(&node))
+    };
+    numbers.map(|number| bench.keys.key(number)).filter(is_owned).collect()
+}
+
+/// Reads the keys, and keeps a summary of each reply.
+pub(super) async fn read<T>(
     bucket: &Bucket,
     keys: &[Key],
     r: u8,
     step: &Step,
-) -> Outcome<BTreeMap<Key, Vec<Dot>>> {
-    let mut dots = BTreeMap::new();
+    summary: impl Fn(&GetDone) -> T,
+) -> Outcome<BTreeMap<Key, T>> {
+    let mut found = BTreeMap::new();
     for batch in keys.chunks(BATCH) {
         let mut left = batch.to_vec();
         let deadline = Instant::now() + ALONE_TIMEOUT;
@@ -405,7 +421,7 @@ async fn read(
             for (key, outcome) in left.into_iter().zip(&answer.outcomes) {
                 match outcome {
                     GetOutcome::Done(done) => {
-                        dots.insert(key, done.values.iter().map(|value| value.dot).collect());
+                        found.insert(key, summary(done));
                     }
                     other => {
                         reason = format!("{other:?}");
@@ -417,7 +433,7 @@ async fn read(
         }
         step.advance(batch.len() as u64);
     }
-    Ok(dots)
+    Ok(found)
 }
 
 /// A client that waits longer than this for an answer counts as hanging, in milliseconds.

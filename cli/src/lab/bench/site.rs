@@ -48,6 +48,7 @@ pub(crate) async fn with_clusters<T>(
             // Start each cluster before the next one looks for free ports.
             for (position, place) in places.iter().enumerate() {
                 clusters.push(LocalCluster::open(&plan(*place, nodes))?);
+                clusters[position].program.clone_from(&place.cluster.program);
                 start(&mut clusters[position]).await?;
             }
             work(&mut clusters).await
@@ -61,6 +62,7 @@ pub(crate) async fn with_clusters<T>(
 }
 
 fn plan(place: Place<'_>, nodes: u16) -> Plan {
+    let usual = Sizing::own_machines();
     Plan {
         nodes: Some(nodes),
         directory: place.cluster.dir.clone(),
@@ -70,7 +72,10 @@ fn plan(place: Place<'_>, nodes: u16) -> Plan {
             Carrier::Plain => Access::Plaintext,
             Carrier::Quic | Carrier::Tls => Access::Certificates,
         },
-        sizing: Sizing::own_machines(),
+        sizing: Sizing {
+            partitions: place.cluster.partitions.unwrap_or(usual.partitions),
+            ..usual
+        },
     }
 }
 

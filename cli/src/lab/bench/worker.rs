@@ -399,9 +399,8 @@ impl Work {
 
     /// Lists keys from a random start, then gets their values, which a listing does not include.
     async fn scan(&self, bucket: &Bucket, random: &mut SmallRng) -> Done {
-        let from = self.keys.name(self.keys.draw(self.distribution, random));
+        let from = self.keys.key(self.keys.draw(self.distribution, random));
         let count = random.random_range(1..=SCAN_KEYS);
-        let from = Key::new(from.into_bytes()).map_err(|_| "InvalidKey")?;
         let page = bucket.list("bench/").after(from).limit(count).send().await;
         let page = page.map_err(|error| kind(&error))?;
         let names: Vec<Key> = page.items.iter().map(|item| item.key.clone()).collect();

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use kvorum_protocol::Context;
+use kvorum_protocol::{Context, Key};
 use rand::RngExt;
 use rand::distr::Distribution as Draw;
 use rand::rngs::SmallRng;
@@ -207,6 +207,10 @@ impl Keys {
         } else {
             format!("bench/{number:012}-{:08x}", self.run)
         }
+    }
+
+    pub(crate) fn key(&self, number: u64) -> Key {
+        Key::new(self.name(number).into_bytes()).expect("the name is short and not empty")
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
