@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use kvorum_protocol::{BucketName, EncodedSet, Key, RecordKey};
+use kvorum_protocol::{BucketName, EncodedSet, Key, RecordKey, SetDigest};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
 use crate::message::{Question, pack_keys, unpack_keys};
@@ -23,7 +23,7 @@ pub type Named = (BucketName, Key);
 /// The next action for the caller.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WalkStep {
-    /// Ask the local store for records of a partition after this key; then [`Walk::on_own`].
+    /// Ask the local store for the digests of a partition after this key; then [`Walk::on_own`].
     Own(ClassId, PartitionId, Option<Named>),
     /// Ask the other owner; then [`Walk::on_records`].
     Ask(Question),
@@ -47,21 +47,32 @@ pub struct Walk {
 }
 
 /// A fingerprint of a record: the first 8 bytes of its digest.
-fn tag(set: &EncodedSet) -> u64 {
-    (u128::from_be_bytes(set.digest().0) >> 64) as u64
+fn tag(digest: SetDigest) -> u64 {
+    (u128::from_be_bytes(digest.0) >> 64) as u64
 }
 
-/// The records of a page that the initiator does not hold; `None` if its list cannot be read.
-pub fn lacking(
-    records: Vec<(RecordKey, EncodedSet)>,
-    listed: &[u8],
-) -> Option<Vec<(RecordKey, EncodedSet)>> {
-    let listed = unpack_keys(listed)?;
-    let is_lacking = |(key, set): &(RecordKey, EncodedSet)| {
-        let found = listed.binary_search_by_key(&key.key_hash(), |(hash, _)| *hash);
-        found.map_or(true, |place| listed[place].1 != tag(set))
-    };
-    Some(records.into_iter().filter(is_lacking).collect())
+/// The records that the initiator has in the range of a page. The peer does not send them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Held(Vec<(KeyHash, u64)>);
+
+impl Held {
+    /// Lists records by key hash and digest.
+    pub fn new(records: impl Iterator<Item = (KeyHash, SetDigest)>) -> Held {
+        let mut held: Vec<_> = records.map(|(hash, digest)| (hash, tag(digest))).collect();
+        held.sort_unstable();
+        Held(held)
+    }
+
+    /// Decodes the list in a question; `None` if it is malformed.
+    pub fn decode(listed: &[u8]) -> Option<Held> {
+        unpack_keys(listed).map(Held)
+    }
+
+    /// Whether the initiator has exactly this record.
+    pub fn contains(&self, key: &RecordKey, digest: SetDigest) -> bool {
+        // A first copy lists nothing, and needs no key hashes.
+        !self.0.is_empty() && self.0.binary_search(&(key.key_hash(), tag(digest))).is_ok()
+    }
 }
 
 impl Walk {
@@ -104,20 +115,12 @@ impl Walk {
     }
 
     /// Handles a page of local records, which ends at `through` or at the partition's end. `sync_first` is passed on in the question.
-    pub fn on_own(
-        &mut self,
-        records: &[(RecordKey, EncodedSet)],
-        through: Option<Named>,
-        sync_first: bool,
-    ) -> WalkStep {
+    pub fn on_own(&mut self, held: Held, through: Option<Named>, sync_first: bool) -> WalkStep {
         let Some((class, partition)) = self.places.get(self.done).copied() else {
             return WalkStep::End;
         };
-        let mut held: Vec<(KeyHash, u64)> =
-            records.iter().map(|(key, set)| (key.key_hash(), tag(set))).collect();
-        held.sort_unstable();
         self.through = through.clone();
-        let (scope, after, held) = (self.scope, self.after.clone(), pack_keys(held.into_iter()));
+        let (scope, after, held) = (self.scope, self.after.clone(), pack_keys(held.0.into_iter()));
         WalkStep::Ask(Question::Records {
             class,
             partition,

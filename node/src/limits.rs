@@ -210,10 +210,17 @@ pub const TASK_MEMORY_MS: u64 = 6_000;
 /// The time over which the rate of a task is measured, in milliseconds.
 pub const RATE_MS: u64 = 2_000;
 
-/// The cost of finding and reading a record, counted against `STEP_BYTES`: five small reads cost as much as one delivery.
-pub const LOOKUP_BYTES: usize = 1_600;
+/// The cost of reading, merging or removing one record of a page, on top of its size. It counts against [`STEP_BYTES`].
+pub const LOOKUP_BYTES: usize = 128;
 
-/// Records from one replica that a rebuild merges concurrently: enough for group commit.
+/// The cost of listing one record from the index: its key hash and its digest.
+pub const DIGEST_BYTES: usize = 32;
+
+/// Partitions that a node copies or hands over at a time, so that it does not wait for each round trip and sync. The sources of a copy
+/// share them, but each gets at least one.
+pub const PARTITIONS_AT_ONCE: usize = 16;
+
+/// Records of one page that a rebuild merges concurrently: enough for group commit.
 pub const REFILL_RECORDS: usize = 64;
 
 /// How long a rebuild waits before it retries a write that the store refused, in milliseconds.
@@ -389,8 +396,11 @@ pub const GREET_STEWARD_MS: u64 = 1_000;
 /// Milliseconds between checkpoints of copy progress. A crash loses at most this much work.
 pub const BOOKMARK_MS: u64 = 2_000;
 
-/// Records that a node hands over or removes at a time: enough for the disk to sync many at once.
-pub const HANDED_RECORDS: usize = 256;
+/// Records of one page that a node hands over or removes at a time: enough for the disk to sync many at once.
+pub const HANDED_RECORDS: usize = 64;
+
+/// The size of the records of one page that a node sends to their owners at a time. One record may exceed it.
+pub const HANDED_BYTES: usize = 512 * 1024;
 
 /// Milliseconds between checks for machines of an earlier epoch, and for hints whose owner is gone.
 pub const STRAYS_SOON_MS: u64 = 50;

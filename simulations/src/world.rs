@@ -217,7 +217,7 @@ pub(crate) struct World {
     /// Whether nodes run fragment maintenance rounds.
     is_maintaining: bool,
     reclaimed_ms: Vec<u64>,
-    /// Digests of the owners' live versions, by node and key, as last read.
+    /// Digests of the owners' live versions, by node, partition and key, as last read.
     digests: BTreeMap<(u16, PartitionId), BTreeMap<u16, u128>>,
     network: Network,
     nodes: Vec<Node>,

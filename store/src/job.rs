@@ -16,7 +16,7 @@ use crate::log::committer::Written;
 use crate::log::{Location, LogEntry, Logged, SegmentId, SegmentKind};
 use crate::manifest::{Manifest, Partition, SavedTrees};
 use crate::request::{
-    ContentsPage, ContentsRange, RecordsPage, RecordsRange, ScanPage, ScanRange, Token,
+    ContentsPage, ContentsRange, Fetch, RecordsPage, RecordsRange, ScanPage, ScanRange, Token,
     TombstonePage, TombstoneRange,
 };
 use crate::shard::table::{Placed, Slot};
@@ -83,6 +83,9 @@ pub(crate) enum Reading {
     Records {
         token: Token,
         range: RecordsRange,
+        fetch: Fetch,
+        /// Records up to this sequence are read even if only their digests are wanted.
+        verify_through: u64,
         overlay: Vec<ContentsOverlay>,
     },
     /// Values that expired by `expired_by_ms` count as tombstones.
@@ -214,7 +217,10 @@ pub(crate) enum Loaded {
         logged: Box<Logged>,
     },
     /// The record's digest from the index. The record itself was not read.
-    Digest(SetDigest),
+    Digest {
+        digest: SetDigest,
+        entry: IndexEntry,
+    },
     /// A removal marker, whose frame is not read.
     Removed {
         entry: IndexEntry,

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kvorum_antientropy::Leaves;
+use kvorum_antientropy::walk::Held;
 use kvorum_protocol::{
     About, BucketName, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Run,
     SetDigest, Space, Upload,
@@ -101,12 +102,14 @@ pub enum StoreRequest {
         /// Echoed in the event.
         token: Token,
     },
-    /// Read whole records of a partition, tombstones included: answered by `Records`, or by `Refused`.
+    /// List the records of a partition, tombstones included: answered by `Records`, or by `Refused`.
     Records {
         /// Echoed in the event.
         token: Token,
         /// Which records.
         range: RecordsRange,
+        /// Which of them are returned whole.
+        fetch: Fetch,
     },
     /// End a rebuild: all records of the other replicas were merged since this run began. Absent keys count towards quorums again, unless
     /// more records were lost meanwhile. Answered by `Refilled`.
@@ -418,14 +421,39 @@ pub struct RecordsRange {
     pub through: Option<Named>,
 }
 
-/// A page of at most [`crate::limits::RECORDS_KEYS`] records. It ends with the record that reaches [`crate::limits::RECORDS_BYTES`].
+/// Which records of a page are read from the log. The others are listed with their digests from the index.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Fetch {
+    /// None. Where the log is suspect, records are still read to verify them: in a partition with known damage, and during a rebuild if
+    /// they predate it.
+    Digests,
+    /// Those that a peer does not hold.
+    Lacking(Held),
+}
+
+/// A record without its contents.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecordDigest {
+    /// Its key.
+    pub key: RecordKey,
+    /// The digest of its version set.
+    pub digest: SetDigest,
+    /// Its approximate size.
+    pub bytes: usize,
+}
+
+/// A page of at most [`crate::limits::RECORDS_KEYS`] records. It ends with the read that reaches [`crate::limits::RECORDS_BYTES`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecordsPage {
-    /// In index order.
+    /// The fetched records, in index order.
     pub records: Vec<(RecordKey, EncodedSet)>,
+    /// The other records, in index order.
+    pub digests: Vec<RecordDigest>,
+    /// The size of the records that were fetched or verified.
+    pub read_bytes: usize,
     /// The last key of the page, if there may be more.
     pub through: Option<Named>,
-    /// Keys of the page whose records are damaged on disk, and are not among `records`.
+    /// Keys of the page whose records were found damaged on disk. They are in neither list.
     pub damaged: Vec<RecordKey>,
 }
 

@@ -122,6 +122,8 @@ pub struct Shard {
     index_bytes: u64,
     purge: purge::Purge,
     refilling: bool,
+    /// The newest sequence when this run began.
+    before_run: u64,
     /// A request to end the rebuild, waiting for a sync.
     ending: Option<Ending>,
     life: Life,
@@ -190,6 +192,7 @@ impl Shard {
             index_bytes: recovered.index_bytes,
             purge: purge::Purge::new(recovered.markers),
             refilling: recovered.refilling,
+            before_run: recovered.next_sequence - 1,
             ending: None,
             life: Life::Open,
             events: VecDeque::new(),
@@ -280,8 +283,8 @@ impl Shard {
             StoreRequest::Contents { token, range } => {
                 self.scans.push_back((token, Listing::Contents(range)));
             }
-            StoreRequest::Records { token, range } => {
-                self.scans.push_back((token, Listing::Records(range)));
+            StoreRequest::Records { token, range, fetch } => {
+                self.scans.push_back((token, Listing::Records(range, fetch)));
             }
             StoreRequest::EndRefilling { token, run } => self.end_refilling(token, run),
             StoreRequest::Roots { token, class, partitions } => {
@@ -463,7 +466,7 @@ impl Shard {
 
     /// Begins a new run after a loss: no earlier mark is trusted, and absent keys do not count towards a quorum.
     fn begin_new_run(&mut self) {
-        self.run = Run(self.runs.next_u64());
+        (self.run, self.before_run) = (Run(self.runs.next_u64()), self.commits.newest);
         if !std::mem::replace(&mut self.refilling, true) {
             self.checkpoint.demand();
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
-use kvorum_antientropy::walk::{Named, lacking};
+use kvorum_antientropy::walk::{Held, Named};
 use kvorum_antientropy::{Answer, Question, Walk, WalkStep};
 use kvorum_protocol::codec::decode;
 use kvorum_protocol::{
@@ -69,7 +69,8 @@ fn walk(here: &mut Owner, there: &Owner, mut unreadable: usize) -> usize {
         step = match step {
             WalkStep::Own(_, partition, after) => {
                 let (records, through) = page(here, partition, after, None);
-                walk.on_own(&records, through, false)
+                let held = records.iter().map(|(key, set)| (key.key_hash(), set.digest()));
+                walk.on_own(Held::new(held), through, false)
             }
             WalkStep::Ask(_) if unreadable > 0 => {
                 unreadable -= 1;
@@ -77,8 +78,10 @@ fn walk(here: &mut Owner, there: &Owner, mut unreadable: usize) -> usize {
                 walk.go_on()
             }
             WalkStep::Ask(Question::Records { partition, after, through, held, .. }) => {
-                let (records, through) = page(there, partition, after, through.as_ref());
-                walk.on_records(lacking(records, &held).expect("a list"), through)
+                let (mut records, through) = page(there, partition, after, through.as_ref());
+                let held = Held::decode(&held).expect("a list");
+                records.retain(|(key, set)| !held.contains(key, set.digest()));
+                walk.on_records(records, through)
             }
             WalkStep::Ask(question) => panic!("{question:?}"),
             WalkStep::Take(records) => {

@@ -26,7 +26,7 @@ use kvorum_protocol::{
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{
     ContentsKey, ContentsPage, Inspected, Inspection, MintedDot, PoisonReason, ReadError,
-    RecordsPage, ScanPage, StoreEvent, StoreRefusal, StoreRequest, StoreWrite, Token,
+    RecordDigest, RecordsPage, ScanPage, StoreEvent, StoreRefusal, StoreRequest, StoreWrite, Token,
     TombstonePage,
 };
 
@@ -754,7 +754,15 @@ impl World {
             1 => Ok(RecordsPage::default()),
             _ => {
                 let through = Some((key.bucket.clone(), key.key.clone()));
-                Ok(RecordsPage { records: vec![(key, self.set())], through, damaged: Vec::new() })
+                let set = self.set();
+                let digests =
+                    vec![RecordDigest { key: key.clone(), digest: set.digest(), bytes: 1 }];
+                Ok(RecordsPage {
+                    records: vec![(key, set)],
+                    digests,
+                    through,
+                    ..RecordsPage::default()
+                })
             }
         }
     }

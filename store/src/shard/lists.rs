@@ -5,14 +5,14 @@ use super::backlog::Region;
 use crate::index::summary_at;
 use crate::job::{Overlay, ReadJob, Reading};
 use crate::limits;
-use crate::request::{ContentsRange, RecordsRange, ScanRange, TombstoneRange};
+use crate::request::{ContentsRange, Fetch, RecordsRange, ScanRange, TombstoneRange};
 
 /// A listing request that waits for a reader.
 #[derive(Clone, Debug)]
 pub(super) enum Listing {
     Scan(ScanRange),
     Contents(ContentsRange),
-    Records(RecordsRange),
+    Records(RecordsRange, Fetch),
     Tombstones(TombstoneRange),
 }
 
@@ -38,6 +38,16 @@ impl Shard {
         }
         overlay.sort_unstable_by(|left, right| left.key.cmp(&right.key));
         overlay
+    }
+
+    /// The sequence up to which the index does not prove that a record is intact.
+    fn verify_through(&self, range: &RecordsRange, fetch: &Fetch) -> u64 {
+        let mut doubted = self.doubts.keys.iter().map(|key| (key.class, key.partition));
+        match fetch {
+            Fetch::Digests if doubted.any(|of| of == (range.class, range.partition)) => u64::MAX,
+            Fetch::Digests if self.refilling => self.before_run,
+            Fetch::Digests | Fetch::Lacking(_) => 0,
+        }
     }
 
     pub(super) fn readers_are_busy(&self) -> bool {
@@ -68,9 +78,10 @@ impl Shard {
                 let overlay = self.contents_overlays(range.class, range.partition);
                 Reading::Contents { token, range, by: self.options.leaf_key, overlay }
             }
-            Listing::Records(range) => {
+            Listing::Records(range, fetch) => {
                 let overlay = self.contents_overlays(range.class, range.partition);
-                Reading::Records { token, range, overlay }
+                let verify_through = self.verify_through(&range, &fetch);
+                Reading::Records { token, range, fetch, verify_through, overlay }
             }
             Listing::Tombstones(range) => {
                 let overlay = self.tombstone_overlays(&range);

@@ -200,6 +200,9 @@ impl Shard {
 
     /// Serves a cache miss: inline if the load does not block and no other operation is queued for the key.
     pub(super) fn serve_cold(&mut self, request: StoreRequest, load: LoadAtOnce<'_>) {
+        if self.release_unread(&request, load) {
+            return;
+        }
         let key = request.key().expect("only what has a key is looked up");
         let is_little = matches!(request, StoreRequest::Digest { .. });
         let need = need(is_little, key, &self.doubts.keys);
@@ -219,6 +222,23 @@ impl Shard {
         }
     }
 
+    /// Serves a `Release` without reading the record, if the index has its digest. Returns whether it did.
+    fn release_unread(&mut self, request: &StoreRequest, load: LoadAtOnce<'_>) -> bool {
+        if let StoreRequest::Release { token, key, digest: released } = request
+            && key.space == Space::Owned
+            && !self.loads.keys.contains_key(key)
+            && !self.lacks_room_for_marker()
+            && let Some(Loaded::Digest { digest, entry }) = load(key, Need::Digest)
+            && digest == *released
+        {
+            // Like a damaged record, it is known only by its index entry. The marker replaces it at once.
+            let slot = self.table.insert(damaged(key, &entry));
+            self.remove(Some(*token), Some(slot), key);
+            return true;
+        }
+        false
+    }
+
     /// Handles a reader's results, and resumes the queued operations in order.
     pub(super) fn loaded(&mut self, number: u64, found: Vec<(RecordKey, Loaded)>) {
         self.loads.jobs.remove(&number);
@@ -231,9 +251,9 @@ impl Shard {
             }
             match loaded {
                 _ if operations.is_empty() => {}
-                Loaded::Digest(_) if self.is_rebuilding() => self.refuse_all(operations),
+                Loaded::Digest { .. } if self.is_rebuilding() => self.refuse_all(operations),
                 // Operations that were queued meanwhile need the whole record.
-                Loaded::Digest(_) => {
+                Loaded::Digest { .. } => {
                     operations.into_iter().for_each(|more| self.loads.queue(key.clone(), more));
                 }
                 loaded => match self.take_in(&key, loaded) {
@@ -247,7 +267,7 @@ impl Shard {
     /// Answers a request directly from a load, unless the record should be cached. Returns whether it answered.
     fn answer_uncached(&mut self, request: &StoreRequest, loaded: &Loaded) -> bool {
         let event = match (request, loaded) {
-            (StoreRequest::Digest { token, key }, Loaded::Digest(digest)) => {
+            (StoreRequest::Digest { token, key }, Loaded::Digest { digest, .. }) => {
                 let (result, refilling) = (Ok(Some(*digest)), self.may_lack_writes(key));
                 StoreEvent::Digest { token: *token, result, synced: true, refilling }
             }
@@ -287,7 +307,7 @@ impl Shard {
                 return Err(Unserved::Index);
             }
             Loaded::Absent => return Ok(()),
-            Loaded::Digest(_) => unreachable!("a digest is not taken in"),
+            Loaded::Digest { .. } => unreachable!("a digest is not taken in"),
             Loaded::Found { entry, logged } => match *logged {
                 Logged::Record(record) => {
                     self.note_read(&record);

@@ -1,6 +1,6 @@
 //! Lists a partition across all buckets: keys by hash for anti-entropy, tombstones for GC, and whole records for rebuilds.
 //!
-//! A replica that lost its log needs all records, including tombstones, so those are read from the log rather than found by Merkle trees.
+//! A replica that lost its log needs all records, including tombstones, so those are compared one by one rather than by Merkle trees.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -8,19 +8,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_antientropy::{Digest, LeafKey};
-use kvorum_protocol::{BucketName, Key, Record, RecordKey, Space};
+use kvorum_protocol::{BucketName, EncodedSet, Key, Record, RecordKey, Space};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
 use super::Reader;
 use crate::event::ReadError;
 use crate::files::Files;
-use crate::index::{Index, IndexEntry, IndexError, IndexKey};
+use crate::index::{Index, IndexEntry, IndexError};
 use crate::job::{ContentsOverlay, Loaded, Need, TombstoneOverlay};
 use crate::limits;
 use crate::log::Logged;
 use crate::request::{
-    ContentsKey, ContentsPage, ContentsRange, Named, RecordsPage, RecordsRange, TombstonePage,
-    TombstoneRange,
+    ContentsKey, ContentsPage, ContentsRange, Fetch, Named, RecordDigest, RecordsPage,
+    RecordsRange, TombstonePage, TombstoneRange,
 };
 
 /// Bytes of an index key in front of its bucket: space, class, partition, and the length of the bucket's name.
@@ -155,8 +155,14 @@ pub(crate) fn tombstones<I: Index>(
     Ok((TombstonePage { keys, next }, next_expiry_ms))
 }
 
-/// Index keys, each with its record if the overlay supplied it.
-type Keys = BTreeMap<IndexKey, Option<Arc<Record>>>;
+/// Where the newest version of a record is.
+enum Stored {
+    Overlay(Arc<Record>),
+    Log(IndexEntry),
+}
+
+/// Records by index key, ascending.
+type Keys = Vec<(Bytes, Stored)>;
 
 /// The index keys that bound a range: exclusive below, inclusive above.
 fn bounds(range: &RecordsRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
@@ -172,45 +178,72 @@ impl<F: Files, I: Index> Reader<F, I> {
     pub(super) fn records(
         &self,
         range: &RecordsRange,
+        fetch: &Fetch,
+        verify_through: u64,
         overlay: Vec<ContentsOverlay>,
     ) -> Result<RecordsPage, ReadError> {
-        let (keys, mut more) = self.keys(range, overlay)?;
+        let is_fetched = |key: &RecordKey, digest| match fetch {
+            Fetch::Digests => false,
+            Fetch::Lacking(held) => !held.contains(key, digest),
+        };
+        let (keys, more) = self.keys(range, overlay)?;
         let mut page = RecordsPage::default();
-        let (mut bytes, mut last) = (0, None);
-        for (key, known) in keys {
-            if bytes >= limits::RECORDS_BYTES {
-                more = true;
+        for (place, (bytes, stored)) in keys.iter().enumerate() {
+            let parse = || RecordKey::from_index_bytes(bytes).map_err(|_| ReadError::IndexDamaged);
+            let key = parse()?;
+            let known = match stored {
+                Stored::Overlay(record) => Some((record.set.digest(), record.set.encoded().len())),
+                Stored::Log(entry) if entry.sequence <= verify_through => None,
+                Stored::Log(entry) => entry.set_digest.zip(Some(entry.location.length as usize)),
+            };
+            match known.filter(|(digest, _)| !is_fetched(&key, *digest)) {
+                Some((digest, bytes)) => page.digests.push(RecordDigest { key, digest, bytes }),
+                None => match self.set_of(&key, stored) {
+                    Ok(Some(set)) => {
+                        let bytes = set.encoded().len();
+                        page.read_bytes += bytes;
+                        match known.is_some() || is_fetched(&key, set.digest()) {
+                            true => page.records.push((key, set)),
+                            false => {
+                                page.digests.push(RecordDigest { key, digest: set.digest(), bytes })
+                            }
+                        }
+                    }
+                    Ok(None) => {}
+                    Err(ReadError::Damaged) => page.damaged.push(key),
+                    Err(error) => return Err(error),
+                },
+            }
+            let is_last = place + 1 == keys.len();
+            if is_last && more || !is_last && page.read_bytes >= limits::RECORDS_BYTES {
+                page.through = Some(parse().map(|last| (last.bucket, last.key))?);
                 break;
             }
-            let key = RecordKey::from_index_bytes(&Bytes::copy_from_slice(&key))
-                .map_err(|_| ReadError::IndexDamaged)?;
-            last = Some((key.bucket.clone(), key.key.clone()));
-            let set = match known {
-                Some(record) => Some(record.set.clone()),
-                None => match self.load(&key, Need::Record) {
-                    Loaded::Found { logged, .. } => match *logged {
-                        Logged::Record(record) => Some(record.set),
-                        Logged::Removal { .. } => None,
-                    },
-                    Loaded::Absent | Loaded::Removed { .. } => None,
-                    Loaded::Digest(_) => unreachable!("the record was asked for"),
-                    Loaded::Damaged { .. } => {
-                        page.damaged.push(key);
-                        continue;
-                    }
-                    Loaded::Unreadable { .. } => return Err(ReadError::Unreadable),
-                    Loaded::IndexFailed => return Err(ReadError::IndexDamaged),
-                },
-            };
-            if let Some(set) = set {
-                bytes += set.encoded().len();
-                // The receiver needs the digest, and it is better computed here than on the shard's thread.
-                set.digest();
-                page.records.push((key, set));
-            }
         }
-        page.through = last.filter(|_| more);
         Ok(page)
+    }
+
+    /// The contents of a listed record; `None` if it was removed since.
+    fn set_of(&self, key: &RecordKey, stored: &Stored) -> Result<Option<EncodedSet>, ReadError> {
+        let entry = match stored {
+            Stored::Overlay(record) => return Ok(Some(record.set.clone())),
+            Stored::Log(entry) => entry,
+        };
+        if let Ok(Logged::Record(record)) = self.read(key, entry) {
+            return Ok(Some(record.set));
+        }
+        // Compaction may have moved it since it was listed.
+        match self.load(key, Need::Record) {
+            Loaded::Found { logged, .. } => match *logged {
+                Logged::Record(record) => Ok(Some(record.set)),
+                Logged::Removal { .. } => Ok(None),
+            },
+            Loaded::Absent | Loaded::Removed { .. } => Ok(None),
+            Loaded::Digest { .. } => unreachable!("the record was asked for"),
+            Loaded::Damaged { .. } => Err(ReadError::Damaged),
+            Loaded::Unreadable { .. } => Err(ReadError::Unreadable),
+            Loaded::IndexFailed => Err(ReadError::IndexDamaged),
+        }
     }
 
     /// The lowest keys of a range, and whether there are more.
@@ -226,7 +259,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 && through.as_deref().is_none_or(|through| key <= through)
         };
         let is_known = |key: &[u8]| overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        let mut keys = BTreeMap::new();
+        let mut keys = Keys::new();
         let start = after.as_deref().unwrap_or(&prefix);
         let scanned = self.index.scan(start, &mut |key, entry| {
             let is_past = through.as_deref().is_some_and(|through| key > through);
@@ -234,20 +267,19 @@ impl<F: Files, I: Index> Reader<F, I> {
                 return ControlFlow::Break(());
             }
             if is_within(key) && !entry.is_removed() && !is_known(key) {
-                keys.insert(key.into(), None);
+                keys.push((Bytes::copy_from_slice(key), Stored::Log(*entry)));
             }
             ControlFlow::Continue(())
         });
         scanned.map_err(|_| ReadError::IndexDamaged)?;
         for ContentsOverlay { key, record, .. } in overlay {
-            if record.is_some() && is_within(&key) {
-                keys.insert(key, record);
+            if let Some(record) = record.filter(|_| is_within(&key)) {
+                keys.push((Bytes::copy_from_slice(&key), Stored::Overlay(record)));
             }
         }
         let more = keys.len() > limits::RECORDS_KEYS;
-        while keys.len() > limits::RECORDS_KEYS {
-            keys.pop_last();
-        }
+        keys.sort_by(|left, right| left.0.cmp(&right.0));
+        keys.truncate(limits::RECORDS_KEYS);
         Ok((keys, more))
     }
 }

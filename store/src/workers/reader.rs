@@ -57,8 +57,9 @@ impl<F: Files, I: Index> Reader<F, I> {
                 let result = result.map_err(|_| ReadError::IndexDamaged);
                 Finished::Contents { token, result }
             }
-            Reading::Records { token, range, overlay } => {
-                Finished::Records { token, result: self.records(&range, overlay) }
+            Reading::Records { token, range, fetch, verify_through, overlay } => {
+                let result = self.records(&range, &fetch, verify_through, overlay);
+                Finished::Records { token, result }
             }
             Reading::Tombstones { token, range, overlay, expired_by_ms } => {
                 let result = contents::tombstones(&*self.index, &range, &overlay, expired_by_ms);
@@ -244,7 +245,7 @@ fn without_reading(entry: Option<IndexEntry>, need: Need) -> ControlFlow<Loaded,
         (EntryState::Removed { covers_through }, ..) => {
             ControlFlow::Break(Loaded::Removed { entry, covers_through })
         }
-        (_, Some(digest), Need::Digest) => ControlFlow::Break(Loaded::Digest(digest)),
+        (_, Some(digest), Need::Digest) => ControlFlow::Break(Loaded::Digest { digest, entry }),
         _ => ControlFlow::Continue(entry),
     }
 }

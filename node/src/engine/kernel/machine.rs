@@ -336,9 +336,15 @@ impl Turn<'_> {
         self.alarm_ns = Some(at_ns);
     }
 
-    /// Whether reading `bytes` is enough work to count as a background step.
-    pub(crate) fn is_step(&self, bytes: usize) -> bool {
-        bytes >= self.shrink.size(limits::STEP_BYTES as usize)
+    /// Pays the scheduler for the bytes of work that are `owed`, once they add up to a step, or says when to ask again.
+    pub(crate) fn pay(&mut self, (kind, peer): TaskName, owed: &mut usize) -> Result<(), u64> {
+        let step = self.shrink.size(limits::STEP_BYTES as usize);
+        if *owed >= step || *owed > 0 && self.scheduler.is_paused(kind) {
+            self.begin_step(kind, peer)?;
+            self.charge(kind, owed.saturating_sub(step));
+            *owed %= step;
+        }
+        Ok(())
     }
 
     /// Begins a step of background work, or says when to ask again, in monotonic nanoseconds.

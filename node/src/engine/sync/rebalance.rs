@@ -8,9 +8,10 @@
 //! copied, and an unacknowledged write may exist only here.
 //!
 //! ```text
-//!   HandoverPass        scans all hints, then the partitions that this node does not own, a page at a time
-//!     ├─ OfferAnswer      on each owner: reports which records of the page it lacks
-//!     └─ RecordHandover   sends one record to those owners, and removes it here if it has not changed
+//!   HandoverPass            hands over the misplaced hints, and then starts several scans
+//!     └─ PartitionScan        lists the digests of partitions that this node does not own, a page at a time
+//!         ├─ OfferAnswer        on each owner: reports which records of the page it lacks
+//!         └─ RecordHandover     sends one record to those owners, and removes it here if it has not changed
 //! ```
 //!
 //! A pass starts once no machine of an earlier epoch can still write. Passes repeat until one leaves nothing behind, which completes this
@@ -19,6 +20,7 @@
 mod offer;
 mod pass;
 mod record;
+mod scan;
 
 use kvorum_store::Now;
 
@@ -84,7 +86,6 @@ impl Engine {
         }
         self.rebalancing.is_running = true;
         let is_migration = epoch.target().is_none() && !self.epochs.kept().is_done();
-        let pass = HandoverPass::new(self.me, &self.view, is_migration);
-        self.start(now, Box::new(pass), None, Kind::Background);
+        self.start(now, Box::new(HandoverPass::new(is_migration)), None, Kind::Background);
     }
 }

@@ -5,23 +5,23 @@
 //! - **Streaming.** A new layout assigns partitions to the node. Reading their old owners is its part of the copying phase.
 //!
 //! ```text
-//!   RebuildWalk     scans one source (rebuild/sources.rs), driven by kvorum_antientropy::Walk
-//!     ├─ RebuildPage     on the source: reads a page, and returns the records that the requester lacks
+//!   RebuildWalk     scans some partitions of one source (rebuild/sources.rs), driven by kvorum_antientropy::Walk
+//!     ├─ RebuildPage     on the source: compares a page by the digests in its index, and reads the records that the requester lacks
 //!     └─ RebuildRecord   merges one of them here
 //!   RebuildEnd      after the last walk: syncs, and tells the store that "no record" counts again
 //! ```
 //!
-//! *Every* source is read, tombstones included, each at its own speed. If a source goes down, its walk later resumes at the same position.
+//! *Every* source is read, tombstones included, each at its own speed. If a source goes down, its walks later resume where they were.
 //! Each data loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A process restart also
 //! restarts a rebuild, but only missing records are transferred. Streaming resumes from a checkpoint that is a few seconds old.
 //!
-//! During a rebuild, anti-entropy with a source waits until its walk has ended, because it would transfer the same records.
+//! During a rebuild, anti-entropy with a source waits until its walks have ended, because it would transfer the same records.
 //!
 //! # When a source loses data, all sources are read again
 //! Sources are read at different times. A record can reach a source that was read already, and then disappear from one that was not. So all
 //! walks start over when this node learns that a source may have lost records which it has not read yet:
 //!
-//! - **The source is declared lost** before its walk has ended.
+//! - **The source is declared lost** before its walks have ended.
 //! - **The source is being rebuilt**, and its page is the first one to report that rebuild.
 //! - **The source answers a rebuild for the first time.** It may have coordinated a write that this node acknowledged before its own loss,
 //!   and dropped its unsynced copy in a crash. It syncs before this answer, so later crashes drop no such write. Streaming does not need
@@ -77,7 +77,7 @@ impl Engine {
         if purpose == self.rebuild.purpose {
             let is_planted = Planted::CountsIncompleteSource.is_armed(self.options.planted);
             let mut lost = self.rebuild.others.iter().filter(|(node, _)| epoch.gone.contains(node));
-            if lost.any(|(_, owner)| owner.state != WalkState::Done) && !is_planted {
+            if lost.any(|(_, source)| !source.is_done()) && !is_planted {
                 self.rebuild.start_over();
             }
             return self.rebuild.others.retain(|node, _| !epoch.gone.contains(node));
@@ -164,29 +164,69 @@ enum WalkState {
     Done,
 }
 
-/// The progress with one source.
+/// Identifies a walk: its source, and its number among the walks of that source.
+type WalkId = (NodeId, usize);
+
 #[derive(Clone, Debug)]
-struct SourceProgress {
+struct WalkProgress {
     state: WalkState,
     /// The position at which an interrupted walk resumes. Earlier pages are already merged, and new writes arrive by normal replication.
     walk: Walk,
-    /// The index of the partition at which the walk started.
-    first: u32,
     /// The number of completed partitions when the walk first postponed one. A checkpoint cannot go beyond this.
     in_order: Option<usize>,
 }
 
+/// The progress with one source. Its partitions are assigned to concurrent walks round-robin.
+#[derive(Clone, Debug)]
+struct SourceProgress {
+    walks: Vec<WalkProgress>,
+    /// The index of the partition at which the first walk started.
+    first: u32,
+}
+
 impl SourceProgress {
-    /// The number of partitions read.
-    fn done(&self) -> usize {
-        if self.state == WalkState::Done { self.walk.total() } else { self.walk.done() }
+    /// Divides `places` among at most `most` walks, which skip the partitions that `from` claims.
+    fn new(
+        scope: u64,
+        mut places: Vec<ClassPartition>,
+        from: Walked,
+        most: usize,
+        state: WalkState,
+    ) -> SourceProgress {
+        places.rotate_left(from.first as usize);
+        let count = most.min(places.len());
+        let walks = (0..count).map(|index| {
+            let share = places.iter().copied().skip(index).step_by(count).collect();
+            let done = (from.count as usize).saturating_sub(index).div_ceil(count);
+            WalkProgress { state, walk: Walk::new(scope, share).behind(done), in_order: None }
+        });
+        SourceProgress { walks: walks.collect(), first: from.first }
+    }
+
+    fn is_done(&self) -> bool {
+        self.walks.iter().all(|it| it.state == WalkState::Done)
+    }
+
+    /// Completed and total partitions.
+    fn progress(&self) -> (usize, usize) {
+        self.walks
+            .iter()
+            .fold((0, 0), |(done, all), it| (done + it.walk.done(), all + it.walk.total()))
+    }
+
+    /// The number of partitions before the first one that is not complete.
+    fn in_order(&self) -> usize {
+        let next = |(index, it): (usize, &WalkProgress)| {
+            it.in_order.unwrap_or(it.walk.done()) * self.walks.len() + index
+        };
+        self.walks.iter().enumerate().map(next).min().unwrap_or(0)
     }
 }
 
 #[derive(Clone, Debug)]
 struct DueWalk {
     attempt: u64,
-    peer: NodeId,
+    id: WalkId,
     walk: Walk,
 }
 
@@ -226,16 +266,15 @@ impl Rebuild {
         up: &[NodeId],
     ) {
         let (count, scope) = (sources.len(), self.purpose.map_or(0, |purpose| purpose.scope));
-        let others = sources.into_iter().enumerate().map(|(number, (node, mut places))| {
-            // Each walk starts at a different partition, so that sources rarely send the same records.
-            let anew = Walked { node, first: (places.len() * number / count) as u32, count: 0 };
+        let most = self.shrink.size(limits::PARTITIONS_AT_ONCE.div_ceil(count.max(1)));
+        let others = sources.into_iter().enumerate().map(|(number, (node, places))| {
+            // Each source is read from a different partition on, so that sources rarely send the same records.
+            let start = Walked { node, first: (places.len() * number / count) as u32, count: 0 };
             let fits = |it: &&Walked| it.node == node && (it.first as usize) < places.len();
-            let Walked { first, count, .. } = *walked.iter().find(fits).unwrap_or(&anew);
-            places.rotate_left(first as usize);
-            let walk = Walk::new(scope, places.into()).behind(count as usize);
+            let from = walked.iter().find(fits).map_or(start, Walked::clone);
             let state =
                 if up.contains(&node) { WalkState::Due(now.mono_ns) } else { WalkState::Away };
-            (node, SourceProgress { state, walk, first, in_order: None })
+            (node, SourceProgress::new(scope, places, from, most, state))
         });
         self.others = others.collect();
         self.checkpoint_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
@@ -287,55 +326,65 @@ impl Rebuild {
     /// Whether a rebuild has yet to finish reading this source.
     pub(crate) fn awaits(&self, node: NodeId) -> bool {
         let owner = self.others.get(&node).filter(|_| self.is_rebuilding());
-        owner.is_some_and(|owner| owner.state != WalkState::Done)
+        owner.is_some_and(|owner| !owner.is_done())
+    }
+
+    fn walks_of(&mut self, node: NodeId) -> impl Iterator<Item = &mut WalkProgress> {
+        self.others.get_mut(&node).into_iter().flat_map(|source| &mut source.walks)
+    }
+
+    fn walk(&mut self, (node, index): WalkId) -> Option<&mut WalkProgress> {
+        self.walks_of(node).nth(index)
     }
 
     pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
-        if let Some(SourceProgress { state: state @ WalkState::Away, .. }) =
-            self.others.get_mut(&node)
-        {
-            *state = WalkState::Due(now.mono_ns);
+        for walk in self.walks_of(node).filter(|it| it.state == WalkState::Away) {
+            walk.state = WalkState::Due(now.mono_ns);
         }
     }
 
-    /// Suspends the scheduled walk of a source that is down. A running walk ends by itself.
+    /// Suspends the scheduled walks of a source that is down. Running walks end by themselves.
     pub(crate) fn on_peer_down(&mut self, node: NodeId) {
-        if let Some(SourceProgress { state: state @ WalkState::Due(_), .. }) =
-            self.others.get_mut(&node)
-        {
-            *state = WalkState::Away;
+        for walk in self.walks_of(node).filter(|it| matches!(it.state, WalkState::Due(_))) {
+            walk.state = WalkState::Away;
         }
+    }
+
+    /// The scheduled walks, each with its time in monotonic nanoseconds.
+    fn scheduled(&self) -> impl Iterator<Item = (WalkId, u64)> {
+        self.others.iter().flat_map(|(node, source)| {
+            source.walks.iter().enumerate().filter_map(|(index, walk)| match walk.state {
+                WalkState::Due(at_ns) => Some(((*node, index), at_ns)),
+                _ => None,
+            })
+        })
     }
 
     /// When the next walk is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self) -> Option<u64> {
-        let due = self.others.values().filter_map(|owner| match owner.state {
-            WalkState::Due(at_ns) => Some(at_ns),
-            _ => None,
-        });
-        due.min()
+        self.scheduled().map(|(_, at_ns)| at_ns).min()
     }
 
     /// Returns a walk that is due, and marks it as running.
     fn take_due(&mut self, now: Now) -> Option<DueWalk> {
-        let is_due =
-            |state: WalkState| matches!(state, WalkState::Due(at_ns) if at_ns <= now.mono_ns);
-        let (peer, owner) = self.others.iter_mut().find(|(_, owner)| is_due(owner.state))?;
-        owner.state = WalkState::Running;
-        Some(DueWalk { attempt: self.attempt, peer: *peer, walk: owner.walk.clone() })
+        let (id, _) = self.scheduled().find(|(_, at_ns)| *at_ns <= now.mono_ns)?;
+        let (attempt, due) = (self.attempt, self.walk(id)?);
+        due.state = WalkState::Running;
+        Some(DueWalk { attempt, id, walk: due.walk.clone() })
     }
 
-    /// Saves the position at which a walk resumes.
-    fn save(&mut self, peer: NodeId, walk: &Walk) {
-        if let Some(owner) = self.others.get_mut(&peer) {
-            owner.walk = walk.clone();
+    /// Saves the position at which a walk resumes. Returns the completed and total partitions of its source.
+    fn save(&mut self, id: WalkId, walk: &Walk) -> (usize, usize) {
+        if let Some(saved) = self.walk(id) {
+            saved.walk = walk.clone();
         }
+        self.others.get(&id.0).map_or((0, 0), SourceProgress::progress)
     }
 
     /// Records that a walk has postponed a partition.
-    fn postpone(&mut self, peer: NodeId) {
-        if let Some(owner) = self.others.get_mut(&peer) {
-            owner.in_order.get_or_insert(owner.walk.done());
+    fn postpone(&mut self, id: WalkId) {
+        if let Some(saved) = self.walk(id) {
+            saved.in_order.get_or_insert(saved.walk.done());
         }
     }
 
@@ -345,37 +394,34 @@ impl Rebuild {
             return None;
         }
         self.checkpoint_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
-        let walked = |(node, owner): (&NodeId, &SourceProgress)| {
-            let count = owner.in_order.unwrap_or(owner.done()) as u32;
-            Walked { node: *node, first: owner.first, count }
+        let walked = |(node, owner): (&NodeId, &SourceProgress)| Walked {
+            node: *node,
+            first: owner.first,
+            count: owner.in_order() as u32,
         };
         Some(self.others.iter().map(walked).collect())
     }
 
-    fn end_walk(&mut self, peer: NodeId) {
-        if let Some(owner) = self.others.get_mut(&peer) {
-            owner.state = WalkState::Done;
+    fn end_walk(&mut self, id: WalkId) {
+        if let Some(walk) = self.walk(id) {
+            walk.state = WalkState::Done;
         }
     }
 
     /// Schedules an interrupted walk to resume after a pause, or when its source is up again.
-    fn break_off(&mut self, now: Now, peer: NodeId, is_up: bool) {
-        if let Some(owner) = self.others.get_mut(&peer) {
-            owner.state = match is_up {
-                true => {
-                    WalkState::Due(now.after_ms(self.shrink.interval_ms(limits::REFILL_REST_MS)))
-                }
-                false => WalkState::Away,
-            };
+    fn break_off(&mut self, now: Now, id: WalkId, is_up: bool) {
+        let at_ns = now.after_ms(self.shrink.interval_ms(limits::REFILL_REST_MS));
+        if let Some(walk) = self.walk(id) {
+            walk.state = if is_up { WalkState::Due(at_ns) } else { WalkState::Away };
         }
     }
 
-    /// Returns true once, when all walks are complete. With `is_early` (a planted bug), one complete walk is enough.
+    /// Returns true once, when all walks are complete. With `is_early` (a planted bug), one complete source is enough.
     fn take_end(&mut self, is_early: bool) -> bool {
         if self.reason.is_none() || self.is_ending {
             return false;
         }
-        let are_done = || self.others.values().map(|owner| owner.state == WalkState::Done);
+        let are_done = || self.others.values().map(SourceProgress::is_done);
         self.is_ending = are_done().all(|it| it) || is_early && are_done().any(|it| it);
         self.is_ending
     }
@@ -388,15 +434,20 @@ impl Rebuild {
 
     /// The unfinished sources that are down, each with its completed and total partitions.
     pub(crate) fn away(&self) -> impl Iterator<Item = (NodeId, usize, usize)> {
-        let away = self.others.iter().filter(|(_, owner)| owner.state == WalkState::Away);
-        away.map(|(node, owner)| (*node, owner.walk.done(), owner.walk.total()))
+        self.others.iter().filter_map(|(node, source)| {
+            let (done, total) = source.progress();
+            source
+                .walks
+                .iter()
+                .any(|it| it.state == WalkState::Away)
+                .then_some((*node, done, total))
+        })
     }
 
     /// Completed and total partitions, counted once per source.
     pub(crate) fn progress(&self) -> (u64, u64) {
-        self.others.values().fold((0, 0), |(done, all), owner| {
-            (done + owner.done() as u64, all + owner.walk.total() as u64)
-        })
+        let each = self.others.values().map(SourceProgress::progress);
+        each.fold((0, 0), |sum, (done, total)| (sum.0 + done as u64, sum.1 + total as u64))
     }
 
     /// The partitions that a rebuild has yet to read.
@@ -408,40 +459,51 @@ impl Rebuild {
 
 #[cfg(test)]
 mod tests {
-    use kvorum_antientropy::{Walk, WalkStep};
+    use kvorum_antientropy::WalkStep;
     use kvorum_protocol::Run;
     use kvorum_ring::{ClassId, NodeId, PartitionId};
     use kvorum_store::Now;
 
     use super::{Reason, Rebuild, SourceProgress, WalkState};
+    use crate::epoch::Walked;
     use crate::limits;
 
     const RUN: Run = Run(7);
     const ONE: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
+    /// A source with seven partitions, of which a checkpoint claims `count`.
+    fn source(count: u32, walks: usize, state: WalkState) -> SourceProgress {
+        let places = (0..7).map(|number| (ClassId(0), PartitionId(number))).collect();
+        SourceProgress::new(7, places, Walked { node: ONE, first: 0, count }, walks, state)
+    }
+
     /// A rebuild from two owners, the first of which can be reached.
-    fn rebuild() -> Rebuild {
-        let places = (0..4).map(|number| (ClassId(0), PartitionId(number)));
-        let walk = Walk::new(7, places.collect());
-        let owner = |state| SourceProgress { state, walk: walk.clone(), first: 0, in_order: None };
-        let others = [(ONE, owner(WalkState::Due(0))), (OTHER, owner(WalkState::Away))];
+    fn rebuild(walks: usize) -> Rebuild {
+        let others = [(ONE, WalkState::Due(0)), (OTHER, WalkState::Away)];
+        let others = others.map(|(node, state)| (node, source(0, walks, state))).into();
         let (run, reason) = (Some(RUN), Some(Reason::Lost));
-        Rebuild { attempt: 1, run, reason, others: others.into(), ..Rebuild::default() }
+        Rebuild { attempt: 1, run, reason, others, ..Rebuild::default() }
+    }
+
+    /// Runs the next walk to its end.
+    fn finish(rebuild: &mut Rebuild) {
+        let mut due = rebuild.take_due(Now::default()).unwrap();
+        while due.walk.taken() != WalkStep::End {}
+        rebuild.save(due.id, &due.walk);
+        rebuild.end_walk(due.id);
     }
 
     #[test]
-    fn it_is_over_when_every_other_owner_was_gone_through() {
-        let (mut rebuild, now) = (rebuild(), Now::default());
-        let due = rebuild.take_due(now).unwrap();
-        assert_eq!((due.peer, due.walk.done(), rebuild.next_ns()), (ONE, 0, None));
-        rebuild.end_walk(ONE);
-        assert_eq!((rebuild.awaits(ONE), rebuild.awaits(OTHER), rebuild.left()), (false, true, 4));
+    fn a_rebuild_ends_after_the_last_walk_of_the_last_source() {
+        let mut rebuild = rebuild(2);
+        (0..2).for_each(|_| finish(&mut rebuild));
+        assert_eq!((rebuild.awaits(ONE), rebuild.awaits(OTHER), rebuild.left()), (false, true, 7));
+        assert_eq!(rebuild.away().collect::<Vec<_>>(), [(OTHER, 0, 7)]);
+        rebuild.on_peer_up(Now::default(), OTHER);
+        finish(&mut rebuild);
         assert!(!rebuild.take_end(false));
-        assert_eq!(rebuild.away().collect::<Vec<_>>(), [(OTHER, 0, 4)]);
-        rebuild.on_peer_up(now, OTHER);
-        assert_eq!(rebuild.take_due(now).unwrap().peer, OTHER);
-        rebuild.end_walk(OTHER);
+        finish(&mut rebuild);
         assert_eq!((rebuild.take_end(false), rebuild.take_end(false)), (true, false), "once");
         rebuild.end(Some(Run(8)));
         assert!(rebuild.is_rebuilding(), "that was another loss");
@@ -450,16 +512,27 @@ mod tests {
     }
 
     #[test]
+    fn a_checkpoint_ends_at_the_slowest_walk_and_resumes_with_any_number_of_walks() {
+        for (count, walks) in (0..=7).flat_map(|count| (1..9).map(move |walks| (count, walks))) {
+            let resumed = source(count as u32, walks, WalkState::Away);
+            assert_eq!((resumed.in_order(), resumed.progress()), (count, (count, 7)));
+        }
+        let mut rebuild = rebuild(3);
+        finish(&mut rebuild);
+        assert_eq!(rebuild.others[&ONE].in_order(), 1, "partitions 0, 3 and 6 are complete");
+    }
+
+    #[test]
     fn a_walk_that_was_broken_off_continues_where_it_was() {
-        let (mut rebuild, mut now) = (rebuild(), Now::default());
+        let (mut rebuild, mut now) = (rebuild(1), Now::default());
         let mut walk = rebuild.take_due(now).unwrap().walk;
         assert!(matches!(walk.taken(), WalkStep::Own(_, PartitionId(1), None)));
-        rebuild.save(ONE, &walk);
-        rebuild.break_off(now, ONE, true);
-        assert_eq!(rebuild.take_due(now).map(|due| due.peer), None, "it rests");
+        rebuild.save((ONE, 0), &walk);
+        rebuild.break_off(now, (ONE, 0), true);
+        assert_eq!(rebuild.take_due(now).map(|due| due.id), None, "it rests");
         now.mono_ns = now.after_ms(limits::REFILL_REST_MS);
         assert_eq!(rebuild.take_due(now).unwrap().walk.done(), 1);
-        rebuild.break_off(now, ONE, false);
+        rebuild.break_off(now, (ONE, 0), false);
         assert_eq!(rebuild.next_ns(), None, "it is away");
         rebuild.on_peer_up(now, ONE);
         rebuild.on_peer_down(ONE);

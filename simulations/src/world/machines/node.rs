@@ -817,12 +817,17 @@ impl World {
 
 /// Truncates a page to `most` records, as a store does when it reaches its key or byte limit.
 fn cut_page(page: &mut RecordsPage, most: usize) {
-    if page.records.len() <= most {
+    let keys = page.records.iter().map(|(key, _)| key).chain(page.digests.iter().map(|it| &it.key));
+    let mut keys: Vec<_> = keys.cloned().collect();
+    if keys.len() <= most {
         return;
     }
-    page.records.truncate(most);
-    let last = &page.records[most - 1].0;
-    page.damaged.retain(|key| key.to_index_bytes() < last.to_index_bytes());
+    keys.sort_by_cached_key(|key| key.to_index_bytes());
+    let last = &keys[most - 1];
+    let end = last.to_index_bytes();
+    page.records.retain(|(key, _)| key.to_index_bytes() <= end);
+    page.digests.retain(|it| it.key.to_index_bytes() <= end);
+    page.damaged.retain(|key| key.to_index_bytes() < end);
     page.through = Some((last.bucket.clone(), last.key.clone()));
 }
 

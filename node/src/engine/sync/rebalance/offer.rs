@@ -1,6 +1,6 @@
 //! The owner's side of a handover: reports which records of an offered page it lacks.
 //!
-//! The owner scans the same range in index order, which is much cheaper than looking up each key. It throttles the scan itself, because the
+//! The owner scans the same range of its index, which is much cheaper than looking up each key. It throttles the scan itself, because the
 //! former owner cannot see this node's client load.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kvorum_protocol::SetDigest;
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
-use kvorum_store::{Now, RecordsRange, StoreEvent, StoreRequest};
+use kvorum_store::{Fetch, Now, RecordsRange, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
@@ -41,7 +41,7 @@ impl Engine {
             let places = Some((0..).take(count).collect());
             return self.send(from.0, from.1, PeerMessage::Lacking { number: from.2, places });
         }
-        let answer = OfferAnswer { from, range, lacking, read: 0 };
+        let answer = OfferAnswer { from, range, lacking, owed: 0 };
         self.start(now, Box::new(answer), None, Kind::Replica);
     }
 }
@@ -54,23 +54,20 @@ struct OfferAnswer {
     range: Option<RecordsRange>,
     /// The offered records that have not been found yet, each with its index in the page.
     lacking: BTreeMap<u128, (u32, SetDigest)>,
-    /// Bytes read that have not been charged to the scheduler yet.
-    read: usize,
+    /// Bytes of work that have not been paid to the scheduler yet.
+    owed: usize,
 }
 
 impl OfferAnswer {
     /// Reads the next page. After the last one, syncs the store so that the records found are durable.
     fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if turn.is_step(self.read) {
-            if let Err(at_ns) = turn.begin_step(TaskKind::Moves, Some(self.from.0)) {
-                turn.wake_at(at_ns);
-                return Progress::Waiting;
-            }
-            turn.charge(TaskKind::Moves, std::mem::take(&mut self.read));
+        if let Err(at_ns) = turn.pay((TaskKind::Moves, Some(self.from.0)), &mut self.owed) {
+            turn.wake_at(at_ns);
+            return Progress::Waiting;
         }
         let token = turn.token;
         turn.store(match self.range.clone() {
-            Some(range) => StoreRequest::Records { token, range },
+            Some(range) => StoreRequest::Records { token, range, fetch: Fetch::Digests },
             None => StoreRequest::Sync { token },
         });
         Progress::Waiting
@@ -91,10 +88,10 @@ impl Machine for OfferAnswer {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
-                self.read += effort(&page.records);
-                for (key, set) in &page.records {
-                    let hash = key.key_hash().0;
-                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == set.digest()) {
+                self.owed += effort(&page);
+                for held in &page.digests {
+                    let hash = held.key.key_hash().0;
+                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == held.digest) {
                         self.lacking.remove(&hash);
                     }
                 }

@@ -1,23 +1,75 @@
 //! Hands over one misplaced record: sends it to the owners that lack it, and then removes the local copy.
 
+use std::collections::VecDeque;
+
 use kvorum_protocol::message::{Happened, TaskKind, Way};
-use kvorum_protocol::{EncodedSet, RecordKey, Space};
+use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, Space};
 use kvorum_ring::NodeId;
-use kvorum_store::{ReadError, StoreEvent, StoreRequest};
+use kvorum_store::{ReadError, RecordDigest, StoreEvent, StoreRequest};
 
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
+use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
 
+/// The handovers of one page, which run as children of the machine that listed it.
+#[derive(Clone, Default)]
+pub(super) struct Handovers {
+    pub(super) waiting: VecDeque<RecordHandover>,
+    in_flight: usize,
+    /// The size of the records that are being sent.
+    sent_bytes: usize,
+    /// Bytes of work that have not been paid to the scheduler yet.
+    pub(super) owed: usize,
+    /// A misplaced record remains.
+    pub(super) has_left_some: bool,
+}
+
+impl Handovers {
+    /// Starts as many handovers as the limits allow. Returns whether all have ended.
+    pub(super) fn run(&mut self, turn: &mut Turn<'_>) -> bool {
+        let most = turn.shrink.size(limits::HANDED_RECORDS);
+        while self.in_flight < most
+            && self.sent_bytes < limits::HANDED_BYTES
+            && let Some(next) = self.waiting.pop_front()
+        {
+            let (cost, sent) = match next.is_held_by_all() {
+                true => (limits::LOOKUP_BYTES, 0),
+                false => (limits::STEP_BYTES as usize, next.bytes),
+            };
+            let mut owed = self.owed + cost;
+            if let Err(at_ns) = turn.pay((TaskKind::Moves, None), &mut owed) {
+                self.waiting.push_front(next);
+                turn.wake_at(at_ns);
+                break;
+            }
+            (self.owed, self.in_flight, self.sent_bytes) =
+                (owed, self.in_flight + 1, self.sent_bytes + sent);
+            turn.start(sent, Kind::Background, Box::new(next));
+        }
+        self.in_flight == 0 && self.waiting.is_empty()
+    }
+
+    /// Records the end of a handover. Its child index is its share of `sent_bytes`.
+    pub(super) fn end(&mut self, turn: &Turn<'_>, index: usize, outcome: &ChildOutcome) {
+        (self.in_flight, self.sent_bytes) = (self.in_flight - 1, self.sent_bytes - index);
+        self.has_left_some |=
+            *outcome != ChildOutcome::Done && !turn.has_planted(Planted::FailedHandoverForgotten);
+    }
+}
+
 #[derive(Clone)]
 pub(super) struct RecordHandover {
     key: RecordKey,
-    /// `None` until the record has been read.
-    set: Option<EncodedSet>,
+    /// The version that may be removed: the one that was offered, or else the one that was read.
+    digest: Option<SetDigest>,
+    /// The record's size; 0 while unknown.
+    bytes: usize,
+    is_sent: bool,
     /// The owners that have not acknowledged the record yet.
     awaited: Owners,
     /// An owner has failed, so the local copy must stay.
@@ -25,12 +77,30 @@ pub(super) struct RecordHandover {
 }
 
 impl RecordHandover {
-    pub(super) fn new(key: RecordKey, set: Option<EncodedSet>, to: Owners) -> RecordHandover {
-        RecordHandover { key, set, awaited: to, has_failed: false }
+    /// For a record that the owners were not asked about.
+    pub(super) fn new(key: RecordKey, to: Owners) -> RecordHandover {
+        RecordHandover {
+            key,
+            digest: None,
+            bytes: 0,
+            is_sent: false,
+            awaited: to,
+            has_failed: false,
+        }
+    }
+
+    /// For an offered record that these owners lack. If none does, it is removed without being read.
+    pub(super) fn offered(record: RecordDigest, to: Owners) -> RecordHandover {
+        let RecordDigest { key, digest, bytes } = record;
+        RecordHandover { digest: Some(digest), bytes, ..RecordHandover::new(key, to) }
+    }
+
+    fn is_held_by_all(&self) -> bool {
+        self.digest.is_some() && self.awaited.is_empty()
     }
 
     /// Sends the record to the reachable owners, even if others are down.
-    fn send(&mut self, turn: &mut Turn<'_>, set: EncodedSet) -> Progress {
+    fn send(&mut self, turn: &mut Turn<'_>, set: &EncodedSet) -> Progress {
         self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node))
             && !turn.has_planted(Planted::HandoverSkipsUnreachable);
         self.awaited.retain(|node| turn.reaches(*node));
@@ -47,12 +117,13 @@ impl RecordHandover {
         if !self.awaited.is_empty() && !self.awaited.contains(&turn.me) {
             turn.wake_at(turn.now.after_ms(deadline_ms.into()));
         }
-        self.set = Some(set);
+        self.digest.get_or_insert(set.digest());
+        (self.bytes, self.is_sent) = (set.encoded().len(), true);
         self.advance(turn)
     }
 
     fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, is_durable: bool) -> Progress {
-        if self.set.is_none() || !self.awaited.contains(&node) {
+        if !self.is_sent || !self.awaited.contains(&node) {
             return Progress::Waiting;
         }
         self.awaited.retain(|other| *other != node);
@@ -64,7 +135,7 @@ impl RecordHandover {
     }
 
     fn advance(&self, turn: &mut Turn<'_>) -> Progress {
-        let Some(set) = self.set.as_ref().filter(|_| self.awaited.is_empty()) else {
+        let Some(digest) = self.digest.filter(|_| self.awaited.is_empty()) else {
             return Progress::Waiting;
         };
         if self.has_failed || turn.is_behind() {
@@ -72,8 +143,7 @@ impl RecordHandover {
         }
         turn.alarm_ns = None;
         turn.peers.write(self).hand_over();
-        let (token, key, digest) = (turn.token, self.key.clone(), set.digest());
-        turn.store(StoreRequest::Release { token, key, digest });
+        turn.store(StoreRequest::Release { token: turn.token, key: self.key.clone(), digest });
         Progress::Waiting
     }
 
@@ -82,7 +152,7 @@ impl RecordHandover {
             Space::Owned => turn.stats.handed_over += 1,
             Space::Hinted => turn.stats.hints_readdressed += 1,
         }
-        turn.epochs.write(self).count(self.set.as_ref().map_or(0, |set| set.encoded().len()));
+        turn.epochs.write(self).count(self.bytes);
         turn.finish(ChildOutcome::Done)
     }
 }
@@ -92,18 +162,16 @@ impl Writes<Epochs> for RecordHandover {}
 
 impl Machine for RecordHandover {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match self.set.take() {
-            Some(set) => self.send(turn, set),
-            None => {
-                turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
-                Progress::Waiting
-            }
+        if self.is_held_by_all() {
+            return self.advance(turn);
         }
+        turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
+        Progress::Waiting
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Read { result: Ok(Some(set)), .. } => self.send(turn, set),
+            StoreEvent::Read { result: Ok(Some(set)), .. } => self.send(turn, &set),
             // It was delivered meanwhile.
             StoreEvent::Read { result: Ok(None), .. } => turn.finish(ChildOutcome::Done),
             // The record is corrupt, so there is nothing to hand over.

@@ -1,10 +1,11 @@
 //! The source's side of a rebuild or streaming: returns a page of the records that the requester lacks.
 
 use bytes::Bytes;
-use kvorum_antientropy::{Answer, Refusal, walk};
+use kvorum_antientropy::walk::Held;
+use kvorum_antientropy::{Answer, Refusal};
+use kvorum_protocol::Run;
 use kvorum_protocol::message::TaskKind;
-use kvorum_protocol::{EncodedSet, RecordKey, Run};
-use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+use kvorum_store::{Fetch, RecordsPage, RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::planted::Planted;
@@ -14,8 +15,8 @@ use crate::limits;
 
 /// Serves one page.
 ///
-/// The requester throttles by its own client load, and cannot see this node's. So the page is throttled here too. The requester asks for
-/// the next page only after it has received this one.
+/// The requester throttles by its own client load, and cannot see this node's. So the page is throttled here too. Each of its walks asks
+/// for the next page only after it has received this one.
 #[derive(Clone)]
 pub(crate) struct RebuildPage {
     asker: Asker,
@@ -32,9 +33,11 @@ pub(crate) struct RebuildPage {
     page: Option<(Answer, usize)>,
 }
 
-/// The cost of reading these records, in bytes to charge to the scheduler.
-pub(crate) fn effort(records: &[(RecordKey, EncodedSet)]) -> usize {
-    records.iter().map(|(_, set)| set.encoded().len() + limits::LOOKUP_BYTES).sum()
+/// The cost of listing and reading a page, in bytes to pay to the scheduler.
+pub(crate) fn effort(page: &RecordsPage) -> usize {
+    page.read_bytes
+        + page.records.len() * limits::LOOKUP_BYTES
+        + page.digests.len() * limits::DIGEST_BYTES
 }
 
 /// The task kind under which pages are scheduled.
@@ -54,20 +57,20 @@ impl RebuildPage {
     }
 
     fn read(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone() });
+        let Some(fetch) = Held::decode(&self.held).map(Fetch::Lacking) else {
+            return self.asker.refuse(turn, Refusal::Damaged);
+        };
+        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone(), fetch });
         Progress::Waiting
     }
 
     /// Sends the page. A large page first waits for the background scheduler.
     fn send_page(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let Some((answer, bytes)) = self.page.take() else { return Progress::Waiting };
-        if turn.is_step(bytes) {
-            if let Err(at_ns) = turn.begin_step(kind(turn), Some(self.asker.node)) {
-                self.page = Some((answer, bytes));
-                turn.wake_at(at_ns);
-                return Progress::Waiting;
-            }
-            turn.charge(kind(turn), bytes);
+        let Some((answer, mut owed)) = self.page.take() else { return Progress::Waiting };
+        if let Err(at_ns) = turn.pay((kind(turn), Some(self.asker.node)), &mut owed) {
+            self.page = Some((answer, owed));
+            turn.wake_at(at_ns);
+            return Progress::Waiting;
         }
         self.asker.answer(turn, answer)
     }
@@ -98,17 +101,14 @@ impl Machine for RebuildPage {
         let reason = match event {
             StoreEvent::Durable { .. } => return self.read(turn),
             StoreEvent::Records { result: Ok(page), .. } => {
-                let bytes = effort(&page.records);
-                if let Some(records) = walk::lacking(page.records, &self.held) {
-                    let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
-                    let through = match turn.has_planted(Planted::SkipsBehindShortPage) {
-                        true => self.range.through.clone(),
-                        false => page.through,
-                    };
-                    self.page = Some((Answer::Records { records, through, rebuild }, bytes));
-                    return self.send_page(turn);
-                }
-                Refusal::Damaged
+                let (owed, records) = (effort(&page), page.records);
+                let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
+                let through = match turn.has_planted(Planted::SkipsBehindShortPage) {
+                    true => self.range.through.clone(),
+                    false => page.through,
+                };
+                self.page = Some((Answer::Records { records, through, rebuild }, owed));
+                return self.send_page(turn);
             }
             StoreEvent::Records { result: Err(_), .. } => Refusal::Damaged,
             StoreEvent::Refused { reason: StoreRefusal::Closing, .. } => Refusal::Stopping,

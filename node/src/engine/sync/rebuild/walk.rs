@@ -1,10 +1,11 @@
 //! The requester's side of a rebuild or streaming: scans a source, merges its records, saves checkpoints, and syncs at the end.
 
+use kvorum_antientropy::walk::Held;
 use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep};
 use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
 use kvorum_ring::NodeId;
-use kvorum_store::{RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+use kvorum_store::{Fetch, RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
@@ -12,7 +13,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
 use crate::engine::sync::rebuild::page::effort;
-use crate::engine::sync::rebuild::{DueWalk, Rebuild};
+use crate::engine::sync::rebuild::{DueWalk, Rebuild, WalkId};
 use crate::epoch::Walked;
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -27,24 +28,35 @@ enum WalkPhase {
     Merging { records: Vec<(RecordKey, EncodedSet)>, in_flight: usize },
 }
 
-/// Reads the required partitions from one source, a page at a time.
+/// Reads a share of the required partitions from one source, a page at a time.
 #[derive(Clone)]
 pub(super) struct RebuildWalk {
     kind: TaskKind,
     attempt: u64,
     peer: NodeId,
+    /// Its number among the walks of this source.
+    index: usize,
     walk: Walk,
     phase: WalkPhase,
     /// The number of the last question. Answers to earlier ones are ignored.
     question: u32,
-    /// Bytes read locally that have not been charged to the scheduler yet.
-    read: usize,
+    /// Bytes of work that have not been paid to the scheduler yet.
+    owed: usize,
 }
 
 impl RebuildWalk {
     pub(super) fn new(due: DueWalk, kind: TaskKind) -> RebuildWalk {
-        let DueWalk { attempt, peer, walk } = due;
-        RebuildWalk { kind, attempt, peer, walk, phase: WalkPhase::Reading, question: 0, read: 0 }
+        let DueWalk { attempt, id: (peer, index), walk } = due;
+        RebuildWalk {
+            kind,
+            attempt,
+            peer,
+            index,
+            walk,
+            phase: WalkPhase::Reading,
+            question: 0,
+            owed: 0,
+        }
     }
 
     fn follow(&mut self, turn: &mut Turn<'_>, step: WalkStep) -> Progress {
@@ -56,11 +68,13 @@ impl RebuildWalk {
         match step {
             WalkStep::Own(class, partition, after) => {
                 self.report_progress(turn);
-                if let Err(at_ns) = self.pay(turn) {
+                // Without a debt, a paused walk would not be stopped.
+                self.owed += usize::from(turn.scheduler.is_paused(self.kind));
+                if let Err(at_ns) = turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
                     return self.pause_until(turn, at_ns);
                 }
                 let range = RecordsRange { class, partition, after, through: None };
-                turn.store(StoreRequest::Records { token, range });
+                turn.store(StoreRequest::Records { token, range, fetch: Fetch::Digests });
                 Progress::Waiting
             }
             WalkStep::Ask(question) => {
@@ -76,26 +90,19 @@ impl RebuildWalk {
             }
             WalkStep::End => {
                 self.report_progress(turn);
-                turn.rebuild.write(self).end_walk(self.peer);
+                turn.rebuild.write(self).end_walk(self.id());
                 Progress::Done
             }
         }
     }
 
     fn report_progress(&self, turn: &mut Turn<'_>) {
-        turn.rebuild.write(self).save(self.peer, &self.walk);
-        let (done, total) = (self.walk.done() as u64, self.walk.total() as u64);
-        turn.report_progress((self.kind, Some(self.peer)), done, total);
+        let (done, total) = turn.rebuild.write(self).save(self.id(), &self.walk);
+        turn.report_progress((self.kind, Some(self.peer)), done as u64, total as u64);
     }
 
-    /// Charges the local reads to the scheduler, or returns when to retry. Both nodes read all records, even if none differ.
-    fn pay(&mut self, turn: &mut Turn<'_>) -> Result<(), u64> {
-        if !turn.is_step(self.read) && !turn.scheduler.is_paused(self.kind) {
-            return Ok(());
-        }
-        turn.begin_step(self.kind, Some(self.peer))?;
-        turn.charge(self.kind, std::mem::take(&mut self.read));
-        Ok(())
+    fn id(&self) -> WalkId {
+        (self.peer, self.index)
     }
 
     /// Starts merges up to the concurrency limit. After the last one, continues the walk.
@@ -104,12 +111,12 @@ impl RebuildWalk {
             return Progress::Waiting;
         };
         while *in_flight < turn.shrink.size(limits::REFILL_RECORDS) && !records.is_empty() {
-            if let Err(at_ns) = turn.begin_step(self.kind, Some(self.peer)) {
+            if let Err(at_ns) = turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
                 turn.wake_at(at_ns);
                 return Progress::Waiting;
             }
             let Some((key, set)) = records.pop() else { break };
-            turn.charge(self.kind, set.encoded().len());
+            self.owed += set.encoded().len() + limits::LOOKUP_BYTES;
             *in_flight += 1;
             let record = RebuildRecord { from: self.peer, key, set };
             turn.start(0, Kind::Background, Box::new(record));
@@ -137,7 +144,7 @@ impl RebuildWalk {
     /// Postpones a partition that either node cannot read completely.
     fn postpone(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.rebuild.is_current(self.attempt) {
-            turn.rebuild.write(self).postpone(self.peer);
+            turn.rebuild.write(self).postpone(self.id());
         }
         self.walk.postpone();
         self.pause(turn)
@@ -146,7 +153,7 @@ impl RebuildWalk {
     fn break_off(&self, turn: &mut Turn<'_>) -> Progress {
         if turn.rebuild.is_current(self.attempt) {
             let is_up = turn.peers.is_up(self.peer);
-            turn.rebuild.write(self).break_off(turn.now, self.peer, is_up);
+            turn.rebuild.write(self).break_off(turn.now, self.id(), is_up);
         }
         Progress::Done
     }
@@ -163,9 +170,10 @@ impl Machine for RebuildWalk {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
-                self.read += effort(&page.records);
+                self.owed += effort(&page);
+                let held = Held::new(page.digests.iter().map(|it| (it.key.key_hash(), it.digest)));
                 let sync_first = !turn.rebuild.has_answered(self.peer);
-                let step = self.walk.on_own(&page.records, page.through, sync_first);
+                let step = self.walk.on_own(held, page.through, sync_first);
                 self.follow(turn, step)
             }
             StoreEvent::Records { result: Err(_), .. } => self.postpone(turn),
