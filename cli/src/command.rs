@@ -188,7 +188,7 @@ pub(crate) enum Verb {
     /// Show, drain and pause hinted handoff
     #[command(subcommand)]
     Hints(hints::HintsVerb),
-    /// Show, pause and resume background tasks
+    /// Show, pause and resume background tasks, and set their minimum rate
     #[command(after_help = tasks::LIST_EXAMPLES)]
     Tasks(tasks::TasksArguments),
     /// List tombstones and what blocks their removal

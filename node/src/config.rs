@@ -16,6 +16,8 @@ use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
 
 pub use error::{AddressKey, ConfigError, Invalid};
 
+use crate::limits::{STEP_BYTES, STEPS_LEAST_PER_S};
+
 /// The file's name in a node's directory.
 pub const CONFIG_FILE: &str = "kvorum.toml";
 
@@ -121,6 +123,8 @@ pub struct StoreConfig {
     pub scrub_mib_per_s: u64,
     /// Days between scrubs.
     pub scrub_days: u64,
+    /// The rate in MiB per second below which background work is never throttled.
+    pub background_floor_mib_per_s: u64,
 }
 
 /// What a node reports on standard error.
@@ -199,6 +203,7 @@ impl Default for StoreConfig {
             spare_hints_minutes: 180,
             scrub_mib_per_s: 4,
             scrub_days: 7,
+            background_floor_mib_per_s: (STEPS_LEAST_PER_S * STEP_BYTES) >> 20,
         }
     }
 }

@@ -178,6 +178,7 @@ impl Engine {
                 early.into_iter().for_each(|event| self.handle_store(now, event));
             }
             Input::TaskPaused { kind, paused } => self.pause(now, kind, paused),
+            Input::TasksFloor { bytes_per_s } => self.scheduler.pace.set_floor(bytes_per_s),
             Input::Judge(judged) => self.look_up_upload(now, judged),
             Input::ExchangeEvery(every_ms) => self.anti_entropy.set_every(
                 now,

@@ -160,15 +160,18 @@ pub const HEAL_REST_MS: u64 = 500;
 /// Maximum backoff of a corruption repair, in milliseconds. It ends early when a peer comes up.
 pub const HEAL_REST_LONGEST_MS: u64 = 60_000;
 
-/// Minimum rate of background work, in steps per second. A step is, for example, one hint delivered or one key repaired. This rate takes
-/// less than 1 % of a core, and covers 100,000 keys within minutes.
-pub const STEPS_LEAST_PER_S: u64 = 200;
+/// The default floor of background work, in steps per second. A step is, for example, one hint delivered or one key repaired. This rate is
+/// 8 MiB/s: a small part of what a disk or a network carries.
+pub const STEPS_LEAST_PER_S: u64 = 1_024;
 
 /// Steps per second at a node's start, before the effect on its clients was measured.
-pub const STEPS_FIRST_PER_S: u64 = 1_000;
+pub const STEPS_FIRST_PER_S: u64 = STEPS_LEAST_PER_S;
 
 /// Maximum steps per second: more than today's hardware manages when otherwise idle.
 pub const STEPS_MOST_PER_S: u64 = 50_000;
+
+/// Milliseconds without client work after which background work runs at its maximum rate: longer than a usual stall of the disk.
+pub const PACE_IDLE_MS: u64 = 500;
 
 /// The size up to which a record is one step. A larger one counts as several.
 pub const STEP_BYTES: u64 = 8 * 1024;
@@ -198,7 +201,7 @@ pub const YIELDING_MS: u64 = 5_000;
 /// The scrub rate while background work is yielding, in percent.
 pub const YIELDING_SCRUB_PERCENT: u8 = 25;
 
-/// How long a kind of background work keeps its share of the pace after it last asked for a step, in milliseconds.
+/// The longest that a kind of background work keeps its share of the pace after it last asked for a step, in milliseconds.
 pub const ASKED_LATELY_MS: u64 = 1_000;
 
 /// The longest that a machine waits before it asks again for a step, in milliseconds. Paused work always waits this long.

@@ -52,6 +52,7 @@ fn config() -> Config {
             spare_hints_minutes: 5,
             scrub_mib_per_s: 0,
             scrub_days: 30,
+            background_floor_mib_per_s: 64,
         },
         log: LogConfig { level: "info,kvorum_node=debug".to_owned(), format: LogFormat::Json },
     }
@@ -87,7 +88,7 @@ fn a_file_with_only_what_is_needed_has_the_defaults() {
                 "log =",
             ];
             let more = ["index", "segment", "table", "level", "format", "zone", "weight"];
-            let hints = ["bearing", "spare", "scrub"];
+            let hints = ["bearing", "spare", "scrub", "background"];
             !optional.iter().chain(&more).chain(&hints).any(|key| line.starts_with(key))
         })
         .map(|line| format!("{line}\n"))
@@ -99,6 +100,19 @@ fn a_file_with_only_what_is_needed_has_the_defaults() {
     assert_eq!(parsed.cluster.partitions, PartitionCount::default());
     assert_eq!(parsed.cluster.members[0].zone, Zone::default());
     assert!(!parsed.listen.dev_plaintext);
+}
+
+#[test]
+fn the_default_floor_is_hidden_from_earlier_releases_and_a_wrong_one_is_refused() {
+    let text = Config { store: StoreConfig::default(), ..config() }.render();
+    for (mib, is_valid) in [(0, false), (1, true), (1_024, true), (1_025, false)] {
+        let set = format!("background_floor_mib_per_s = {mib}");
+        let parsed = Config::parse(&text.replace("# background_floor_mib_per_s = 8", &set));
+        assert_eq!(
+            parsed.ok().map(|it| it.store.background_floor_mib_per_s),
+            is_valid.then_some(mib)
+        );
+    }
 }
 
 #[test]

@@ -96,6 +96,9 @@ pub const DEADLINE_DEFAULT_MS: u32 = 10_000;
 /// How long deduplication of retries is guaranteed, in milliseconds.
 pub const RETRY_WINDOW_MS: u32 = 60_000;
 
+/// The allowed floors of a node's background work, in MiB per second. 0 would let repair stop, and no node moves more than the maximum.
+pub const FLOOR_MIB_PER_S: std::ops::RangeInclusive<u64> = 1..=1_024;
+
 /// How long a `Why` request waits for a node's report before listing the node as unresponsive, in milliseconds. Longer than a disk read,
 /// but capped at half of the deadline. It also bounds the time between any two reports.
 pub const WHY_PATIENCE_MS: u32 = 2_000;

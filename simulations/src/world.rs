@@ -575,7 +575,7 @@ impl World {
             Input::ExchangeEvery(_) => self.digest_place(number, 27),
             Input::View(_) => self.digest_place(number, 7),
             Input::Tick => self.digest_place(number, 8),
-            Input::TaskPaused { .. } => self.digest_place(number, 19),
+            Input::TaskPaused { .. } | Input::TasksFloor { .. } => self.digest_place(number, 19),
             Input::Kept => self.digest_place(number, 35),
             Input::Fragments { .. } => self.digest_place(number, 36),
             Input::Judge(_) => self.digest_place(number, 28),

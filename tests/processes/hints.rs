@@ -70,7 +70,7 @@ fn with_two_of_five_nodes_down_every_key_is_written_and_read_and_handed_over() {
 }
 
 #[test]
-fn hints_are_kept_back_while_they_are_paused() {
+fn hints_are_kept_back_while_they_are_paused_and_each_node_has_its_floor() {
     let home = directory();
     let dev = Dev::start(home.path(), 5);
     let names = dev.node_names();
@@ -83,6 +83,9 @@ fn hints_are_kept_back_while_they_are_paused() {
     }
     let left = held(&dev);
     assert!(left > 0);
+    dev.kv(&["tasks", "floor", "0"]).expect(2);
+    assert!(dev.kv(&["tasks", "floor", "64"]).expect(12).text().contains("64.0 MiB/s"));
+    dev.kv(&["tasks", "floor", "2", "--node", &names[0]]).expect(0);
     // `kv tasks` shows the same pause, and an error for the node that is down.
     let told = dev.kv(&["tasks", "--json"]).expect(12).json();
     let nodes = told["nodes"].as_array().expect("a list");
@@ -97,6 +100,11 @@ fn hints_are_kept_back_while_they_are_paused() {
         assert_eq!(state("hints").and_then(Value::as_str), Some("paused"), "{node}");
         assert_ne!(state("exchanges").and_then(Value::as_str), Some("paused"), "{node}");
     }
+    let path = home.path().join("cluster").join(&names[2]).join("kvorum.toml");
+    let settings = std::fs::read_to_string(&path).expect("the node's settings");
+    let settings =
+        settings.replace("# background_floor_mib_per_s = 8", "background_floor_mib_per_s = 16");
+    std::fs::write(path, settings).expect("written");
     let again = Dev::reopen(home.path(), Some(&names[2]));
     let seen = || {
         let status = again.kv(&["status", "--json"]).json();
@@ -108,6 +116,12 @@ fn hints_are_kept_back_while_they_are_paused() {
     };
     until("all see the node that is back", seen);
     assert_eq!(held(&dev), left, "it is paused");
+    let told = dev.kv(&["tasks", "floor", "--json"]).expect(0).json();
+    for (name, mib) in names.iter().zip([2_u64, 64, 16, 64, 64]) {
+        let mut nodes = told["nodes"].as_array().expect("a list").iter();
+        let node = nodes.find(|node| node["name"] == name.as_str()).expect("listed");
+        assert_eq!(node["floor_bytes_per_s"], mib << 20, "{node}");
+    }
     dev.kv(&["tasks", "resume", "hints"]).expect(0);
     until("nothing is held any more", || (held(&dev) == 0).then_some(()));
 }

@@ -1,9 +1,14 @@
-//! `kv tasks [pause|resume]`: shows, pauses and resumes the background work of nodes.
+//! `kv tasks [pause|resume|floor]`: shows, pauses and resumes the background work of nodes, and sets its minimum rate.
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use kvorum_protocol::message::{Task, TaskKind, TaskState, TasksAsk, TasksDone};
+use kvorum_client::{ErrorKind, OperationError};
+use kvorum_node::limits::STEP_BYTES;
+use kvorum_protocol::limits::FLOOR_MIB_PER_S;
+use kvorum_protocol::message::{
+    ArgumentKind, RequestError, Task, TaskKind, TaskState, TasksAsk, TasksDone,
+};
 use serde_json::{Value, json};
 
 use crate::connect::connect;
@@ -34,6 +39,27 @@ enum TasksVerb {
     /// Resume paused background tasks
     #[command(after_help = RESUME_EXAMPLES)]
     Resume(KindArguments),
+    /// Show or set the rate below which background tasks are never throttled
+    #[command(after_help = FLOOR_EXAMPLES)]
+    Floor(FloorArguments),
+}
+
+#[derive(Debug, Clone, Args)]
+struct FloorArguments {
+    /// The new floor of each node in MiB per second, 1 to 1024 [default: only show it]
+    #[arg(value_name = "MIB_PER_S", value_parser = floor)]
+    bytes_per_s: Option<u64>,
+    #[command(flatten)]
+    which: NodeArguments,
+}
+
+/// Parses MiB per second, with or without the unit, into bytes per second.
+fn floor(text: &str) -> Result<u64, String> {
+    let number = text.strip_suffix("MiB/s").or_else(|| text.strip_suffix("MiB")).unwrap_or(text);
+    let mib = number.trim().parse::<u64>().ok().filter(|mib| FLOOR_MIB_PER_S.contains(mib));
+    let (least, most) = FLOOR_MIB_PER_S.into_inner();
+    mib.map(|mib| mib << 20)
+        .ok_or_else(|| format!("expected a whole number of MiB per second, from {least} to {most}"))
 }
 
 /// Which kinds of work, and at which nodes.
@@ -83,9 +109,10 @@ Examples:
   kv tasks                         a row for each background task of each node
   kv tasks ls --node n3 --json
   kv tasks pause anti-entropy      on every node, until kv tasks resume
+  kv tasks floor 64                at least 64 MiB/s on every node
 
 A node's background tasks share one rate limit. It is lowered while client requests are slower than usual (throttled),
-but never to zero. Exit 0: every node answered, 12: some did not.
+but never below the floor. Exit 0: every node answered, 12: some did not.
 ";
 
 const PAUSE_EXAMPLES: &str = "\
@@ -103,6 +130,16 @@ Examples:
   kv tasks resume hints --node n3
 ";
 
+const FLOOR_EXAMPLES: &str = "\
+Examples:
+  kv tasks floor                   each node's floor and current rate limit
+  kv tasks floor 64                finish a rebuild sooner, even if clients become slower
+  kv tasks floor 2 --node n3
+
+A floor lasts until the node restarts. To keep it, set background_floor_mib_per_s under [store] in kvorum.toml
+(default: 8). Exit 12: some nodes did not answer, or are too old to set a floor.
+";
+
 pub(crate) async fn run(arguments: TasksArguments, output: Output) -> Outcome<ExitCode> {
     let of =
         |KindArguments { kinds, which }, paused| (which, TasksAsk { kinds, paused: Some(paused) });
@@ -112,26 +149,70 @@ pub(crate) async fn run(arguments: TasksArguments, output: Output) -> Outcome<Ex
         Some(TasksVerb::Ls(which)) => (which, all()),
         Some(TasksVerb::Pause(kinds)) => of(kinds, true),
         Some(TasksVerb::Resume(kinds)) => of(kinds, false),
+        Some(TasksVerb::Floor(FloorArguments { bytes_per_s, which })) => {
+            return tell(&which, &all(), bytes_per_s, floor_table, output).await;
+        }
     };
-    tell(&which, &ask, output).await
+    tell(&which, &ask, None, table, output).await
 }
 
-async fn tell(which: &NodeArguments, ask: &TasksAsk, output: Output) -> Outcome<ExitCode> {
+/// Sends each node the new floor if there is one, or else `ask`, and prints the replies.
+async fn tell(
+    which: &NodeArguments,
+    ask: &TasksAsk,
+    floor: Option<u64>,
+    table: fn(&[NodeReply<TasksDone>], Style) -> Table,
+    output: Output,
+) -> Outcome<ExitCode> {
     let client = connect(&which.connection, output).await?;
     let nodes = wanted(&client, which.node.as_deref()).await?;
     let told = ask_each(&nodes, |node| {
         let (client, ask) = (client.clone(), ask.clone());
-        async move { client.tasks_of(node, ask).await }
+        async move {
+            match floor {
+                Some(bytes_per_s) => client.set_floor_of(node, bytes_per_s).await,
+                None => client.tasks_of(node, ask).await,
+            }
+        }
     })
     .await;
-    let code = code_of_replies(&told, "ask for background tasks", &client.topology())?;
+    let doing = if floor.is_some() { "set the floor" } else { "ask for background tasks" };
+    let code = code_of_replies(&told, doing, &client.topology())?;
     if output.is_json() {
         let nodes: Vec<Value> = told.iter().map(reply_json).collect();
         output.json(&json!({ "nodes": nodes }))?;
     } else {
         output.table(&table(&told, output.style()))?;
+        if floor.is_some() {
+            output.remark("A restart resets the floor. To keep it, set store.background_floor_mib_per_s in kvorum.toml.");
+        }
     }
     Ok(code)
+}
+
+fn floor_table(told: &[NodeReply<TasksDone>], style: Style) -> Table {
+    let mut table = Table::new(&[
+        ("node", Align::Left),
+        ("current limit", Align::Right),
+        ("floor", Align::Left),
+    ]);
+    let rate = |bytes| format!("{}/s", units::bytes(bytes));
+    let too_old = || style.bad("cannot be set: upgrade this node");
+    let unknown = RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest };
+    for NodeReply { name, answer, .. } in told {
+        let limit = answer.as_ref().map(|done| done.pace_per_s.saturating_mul(STEP_BYTES));
+        let floor = match answer {
+            Ok(done) => done.floor_bytes_per_s.map_or_else(too_old, rate),
+            Err(OperationError { kind: ErrorKind::Answered { error, .. }, .. })
+                if *error == unknown =>
+            {
+                too_old()
+            }
+            Err(error) => style.bad(&why_silent(error)),
+        };
+        table.row(vec![style.name(name), limit.map_or_else(|_| "-".to_owned(), rate), floor]);
+    }
+    table
 }
 
 fn table(told: &[NodeReply<TasksDone>], style: Style) -> Table {
@@ -209,6 +290,7 @@ fn reply_json(told: &NodeReply<TasksDone>) -> Value {
     json!({
         "name": told.name, "id": told.id.to_string(), "error": error, "tasks": tasks,
         "pace_per_s": done.map(|done| done.pace_per_s), "yields": done.map(|done| done.yields),
+        "floor_bytes_per_s": done.and_then(|done| done.floor_bytes_per_s),
     })
 }
 
@@ -220,7 +302,7 @@ mod tests {
     use kvorum_protocol::message::{Task, TaskKind, TaskState, TasksDone};
     use kvorum_ring::NodeId;
 
-    use super::{KindArguments, kind, label, table};
+    use super::{KindArguments, floor, floor_table, kind, label, table};
     use crate::connect::explain::NodeReply;
     use crate::terminal::output::Style;
 
@@ -244,7 +326,7 @@ mod tests {
             task(TaskKind::Refills, TaskState::Waiting, 4_096, "n3"),
             task(TaskKind::Scrubs, TaskState::Running, 4 << 20, ""),
         ];
-        let done = TasksDone { tasks, pace_per_s: 2_000, yields: 1 };
+        let done = TasksDone { tasks, pace_per_s: 2_000, yields: 1, floor_bytes_per_s: None };
         let error = OperationError {
             operation: OperationId(1),
             attempts: 0,
@@ -266,6 +348,19 @@ mod tests {
         says(4, "n1 node-rebuilds n3 waiting 1,024 of 4,096 partitions - -");
         says(5, "n1 scrubs - running 1.0 MiB of 4.0 MiB 1.5 KiB/s");
         says(6, "cannot be reached");
+        let floors = floor_table(&told, Style::plain()).lines(Style::plain());
+        assert!(floors[1].contains("15.6 MiB/s") && floors[1].contains("upgrade"), "{floors:?}");
+        assert!(floors[2].contains("cannot be reached"), "{floors:?}");
+    }
+
+    #[test]
+    fn a_floor_is_a_whole_number_of_mib_within_the_limits() {
+        for text in ["64", "64MiB", "64 MiB/s"] {
+            assert_eq!(floor(text), Ok(64 << 20), "{text}");
+        }
+        for text in ["", "0", "1025", "-1", "1.5", "64KiB", "8388608", "fast"] {
+            assert!(floor(text).is_err_and(|error| error.contains("1 to 1024")), "{text}");
+        }
     }
 
     #[test]

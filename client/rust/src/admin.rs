@@ -187,6 +187,19 @@ impl Client {
         self.ask_node(node, Request::Tasks(ask), only!(Response::Tasks)).await
     }
 
+    /// Sets the rate below which one node never throttles its background work, until the node restarts. The reply has the floor in effect,
+    /// which is within [`FLOOR_MIB_PER_S`](kvorum_protocol::limits::FLOOR_MIB_PER_S). Operator only.
+    ///
+    /// # Errors
+    /// As for [`Client::hints_of`]; [`UnknownRequest`](kvorum_protocol::message::ArgumentKind::UnknownRequest) from an older node.
+    pub async fn set_floor_of(
+        &self,
+        node: NodeId,
+        bytes_per_s: u64,
+    ) -> Result<TasksDone, OperationError> {
+        self.ask_node(node, Request::TasksFloor { bytes_per_s }, only!(Response::Tasks)).await
+    }
+
     /// Lists one node's tombstones and what blocks their removal. Operator only.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use kvorum_gossip::facts::NodeAddresses;
+use kvorum_protocol::limits::FLOOR_MIB_PER_S;
 use kvorum_protocol::text;
 use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
 use serde::{Deserialize, Deserializer, de::Error};
@@ -84,6 +85,7 @@ struct Store {
     spare_hints_minutes: Option<u64>,
     scrub_mib_per_s: Option<u64>,
     scrub_days: Option<u64>,
+    background_floor_mib_per_s: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -317,6 +319,12 @@ fn checked_store(store: Store) -> Result<StoreConfig, Invalid> {
             store.scrub_days.unwrap_or(default.scrub_days),
             1,
             3_650,
+        )?,
+        background_floor_mib_per_s: within(
+            "store.background_floor_mib_per_s",
+            store.background_floor_mib_per_s.unwrap_or(default.background_floor_mib_per_s),
+            *FLOOR_MIB_PER_S.start(),
+            *FLOOR_MIB_PER_S.end(),
         )?,
     })
 }

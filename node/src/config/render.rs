@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use crate::config::{Config, LogFormat, MemberConfig};
+use crate::config::{Config, LogFormat, MemberConfig, StoreConfig};
 
 /// Written only for a node that joined, because earlier releases reject the key.
 const JOINED: &str = "\
@@ -31,6 +31,7 @@ pub(crate) fn render(config: &Config) -> String {
     };
     let (joined, members) =
         if cluster.joined { (JOINED, JOIN_MEMBERS) } else { ("", INITIAL_MEMBERS) };
+    let default = StoreConfig::default();
     let mut out = format!(
         r#"# Settings of one Kvorum node. Read once, when the node starts. Unknown keys are errors.
 
@@ -90,6 +91,9 @@ spare_hints_minutes = {spare_hints_minutes}
 scrub_mib_per_s = {scrub_mib_per_s}
 # Days between the end of one scrub and the start of the next.
 scrub_days = {scrub_days}
+# Background work, such as rebuilding and rebalancing, slows down for clients, but not below this rate in MiB per second, 1 to 1024.
+# `kv tasks floor` changes it until the next restart.
+{floor}
 
 [log]
 # What to log to standard error: error, warn, info, debug or trace, or a filter like "info,kvorum_node=debug".
@@ -112,13 +116,18 @@ format = "{format}"
         index = quoted_path(&paths.index),
         segment_mib = store.segment_mib,
         table_mib = store.table_mib,
-        index_mib = index_setting(store.index_mib),
+        index_mib = newer_setting("index_mib", store.index_mib, default.index_mib),
         index_cache_mib = store.index_cache_mib,
         bearing_hints_mib = store.bearing_hints_mib,
         spare_hints_mib = store.spare_hints_mib,
         spare_hints_minutes = store.spare_hints_minutes,
         scrub_mib_per_s = store.scrub_mib_per_s,
         scrub_days = store.scrub_days,
+        floor = newer_setting(
+            "background_floor_mib_per_s",
+            store.background_floor_mib_per_s,
+            default.background_floor_mib_per_s
+        ),
         level = quoted(&log.level),
     );
     for member in &cluster.members {
@@ -128,8 +137,8 @@ format = "{format}"
 }
 
 /// The default is commented out, because a release that does not know the key would refuse the file.
-fn index_setting(mib: u64) -> String {
-    format!("{}index_mib = {mib}", if mib == 0 { "# " } else { "" })
+fn newer_setting(key: &str, value: u64, default: u64) -> String {
+    format!("{}{key} = {value}", if value == default { "# " } else { "" })
 }
 
 fn render_member(member: &MemberConfig, out: &mut String) {

@@ -65,6 +65,11 @@ pub enum Input {
         /// True to pause, false to resume.
         paused: bool,
     },
+    /// Sets the rate below which background work is never throttled.
+    TasksFloor {
+        /// The floor, which is clamped to [`FLOOR_MIB_PER_S`](kvorum_protocol::limits::FLOOR_MIB_PER_S).
+        bytes_per_s: u64,
+    },
     /// Sets the anti-entropy interval for replicas that are in sync, in milliseconds. 0 disables anti-entropy. Running exchanges still
     /// finish.
     ExchangeEvery(u64),

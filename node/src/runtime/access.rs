@@ -247,6 +247,7 @@ fn need(request: &Request) -> Need<'_> {
         }
         Request::Repair(_) | Request::AtRisk(_) => Need::Operator,
         Request::Diag(_) | Request::Hints(_) | Request::Tasks(_) => Need::Operator,
+        Request::TasksFloor { .. } => Need::Operator,
         Request::Tombstones(_) | Request::Cluster(_) | Request::Change(_) => Need::Operator,
         Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => Need::Operator,
         Request::CertificateRevoke(_) => Need::Operator,

@@ -299,6 +299,10 @@ impl Driver {
             let response = Response::Tombstones(self.parts.engine.tombstones(now));
             self.clients.answer(now, client, request_id, &response);
         } else {
+            if let Request::TasksFloor { bytes_per_s } = request {
+                tracing::info!(bytes_per_s, "the floor of background work is set");
+                self.parts.engine.handle(now, Input::TasksFloor { bytes_per_s });
+            }
             for (kind, paused) in paused_by(&request) {
                 tracing::info!(task = kind.name(), paused, "background work");
                 self.parts.engine.handle(now, Input::TaskPaused { kind, paused });

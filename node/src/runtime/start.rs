@@ -25,8 +25,10 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use crate::bulk::BulkOptions;
 use crate::config::{Config, StoreConfig};
-use crate::engine::{ClusterView, Engine, EngineOptions};
-use crate::limits::{ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, RECLAIM_EVERY_MS};
+use crate::engine::{ClusterView, Engine, EngineOptions, PaceOptions};
+use crate::limits::{
+    ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, RECLAIM_EVERY_MS, STEP_BYTES,
+};
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
 use crate::runtime::clock::Clock;
 use crate::runtime::cluster::Cluster;
@@ -204,7 +206,9 @@ async fn pass_on(stop: impl Future<Output = ()>, driver: watch::Sender<bool>) {
 
 fn engine(config: &Config, cluster: &Cluster) -> Engine {
     let view = cluster.view().clone();
+    let least_per_s = config.store.background_floor_mib_per_s * MIB / STEP_BYTES;
     let options = EngineOptions {
+        pace: PaceOptions { least_per_s, ..PaceOptions::default() },
         exchange_every_ms: EXCHANGE_EVERY_MS,
         reclaim_every_ms: RECLAIM_EVERY_MS,
         abandoned_every_ms: ABANDONED_EVERY_MS,

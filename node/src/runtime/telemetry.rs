@@ -131,7 +131,7 @@ fn kind(request: &Request) -> &'static str {
         Request::Diag(_) => "diag",
         Request::Repair(_) => "repair",
         Request::Hints(_) => "hints",
-        Request::Tasks(_) => "tasks",
+        Request::Tasks(_) | Request::TasksFloor { .. } => "tasks",
         Request::Tombstones(_) => "tombstones",
         Request::Why(_) => "why",
         Request::Cluster(_) => "cluster",

@@ -375,6 +375,8 @@ crate::wire_struct! {
         pub pace_per_s: u64,
         /// How often the limit was lowered since the node's start, because clients' requests took longer than usual.
         pub yields: u64,
+        /// The floor of the rate limit, in bytes per second; nil from a release that cannot set one.
+        pub floor_bytes_per_s: Option<u64> = None,
     }
 }
 

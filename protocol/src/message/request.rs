@@ -331,6 +331,11 @@ crate::wire_enum! {
         34 = Cluster(ask: ClusterAsk),
         /// Change the layout or membership. Answered by `Done` once the members have agreed on the change. Operator only.
         35 = Change(ask: ChangeAsk),
+        /// Set the floor of the responding node's background work, until the node restarts. Answered by `Tasks`. Operator only.
+        36 = TasksFloor {
+            /// The floor, which the node clamps to [`FLOOR_MIB_PER_S`](crate::limits::FLOOR_MIB_PER_S).
+            bytes_per_s: u64,
+        },
         /// Register an access token. Answered by `Tokens`. Operator only.
         40 = TokenCreate(create: TokenCreate),
         /// All access tokens. Answered by `Tokens`. Operator only.
@@ -409,7 +414,7 @@ impl Request {
             Request::LocatePart(locate) => Some(&locate.options),
             Request::AtRisk(list) => Some(&list.options),
             Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
-            Request::Hints(_) | Request::Tasks(_) => None,
+            Request::Hints(_) | Request::Tasks(_) | Request::TasksFloor { .. } => None,
             Request::Tombstones(_) | Request::CertificateRevoke(_) => None,
             Request::BucketCreate(_) | Request::BucketSet(_) => None,
             Request::BucketShow(_) | Request::BucketList(_) => None,

@@ -318,18 +318,10 @@ pub(crate) fn requests() -> Vec<Request> {
         }),
         Request::Hints(HintsAsk { paused: Some(true) }),
         Request::Tasks(tasks_ask()),
+        Request::TasksFloor { bytes_per_s: 64 << 20 },
         Request::Tombstones(Nothing {}),
         Request::Why(Why { bucket: bucket(), key: key("greeting"), options: options() }),
-        Request::Conflicts(List {
-            bucket: bucket(),
-            prefix: Bytes::from_static(b"gre"),
-            after: None,
-            limit: 100,
-            partial: false,
-            options: options(),
-            delimiter: Bytes::new(),
-            quorum: false,
-        }),
+        conflicts_request(),
         Request::BucketCreate(BucketSet { bucket: bucket_settings() }),
         Request::BucketSet(BucketSet { bucket: bucket_settings() }),
         Request::BucketShow(BucketRequest { name: bucket() }),
@@ -704,11 +696,24 @@ fn hints() -> HintsDone {
     }
 }
 
+fn conflicts_request() -> Request {
+    Request::Conflicts(List {
+        bucket: bucket(),
+        prefix: Bytes::from_static(b"gre"),
+        after: None,
+        limit: 100,
+        partial: false,
+        options: options(),
+        delimiter: Bytes::new(),
+        quorum: false,
+    })
+}
+
 fn tasks_ask() -> TasksAsk {
     TasksAsk { kinds: vec![TaskKind::Hints, TaskKind::Exchanges], paused: Some(true) }
 }
 
-fn tasks() -> TasksDone {
+pub(crate) fn tasks() -> TasksDone {
     let idle = Task {
         kind: TaskKind::Repairs,
         peer: None,
@@ -731,7 +736,12 @@ fn tasks() -> TasksDone {
         per_s: 1_500,
         left_ms: Some(600_000),
     };
-    TasksDone { tasks: vec![exchange, idle], pace_per_s: 2_000, yields: 7 }
+    TasksDone {
+        tasks: vec![exchange, idle],
+        pace_per_s: 2_000,
+        yields: 7,
+        floor_bytes_per_s: Some(8 << 20),
+    }
 }
 
 pub(crate) fn errors() -> Vec<RequestError> {

@@ -38,6 +38,7 @@ const REQUESTS: &[&str] = &[
     "repair-key-request",
     "hints-request",
     "tasks-request",
+    "tasks-floor-request",
     "tombstones-request",
     "why-request",
     "conflicts-request",
@@ -158,6 +159,7 @@ const APPENDED: &[(&str, u32)] = &[
     ("in-session-response", 3),
     ("stored-response", 3),
     ("repair-response", 2),
+    ("tasks-response", 2),
     ("put-request", 2),
     ("get-request", 2),
     ("get-stored-request", 2),
@@ -405,6 +407,13 @@ fn stored_formats_decode_from_their_golden_bytes() {
 fn decode_older<M: Tagged>(name: &str) -> M {
     let bytes = Bytes::from(unhex(&message_vector(name).hex.concat()));
     read_message::<M>(bytes.slice(4..)).unwrap_or_else(|bad| panic!("{name}: {bad:?}")).1
+}
+
+#[test]
+fn an_older_node_reports_no_floor() {
+    let mut tasks = samples::tasks();
+    tasks.floor_bytes_per_s = None;
+    assert_eq!(decode_older::<Response>("tasks-response-1"), Response::Tasks(tasks));
 }
 
 #[test]

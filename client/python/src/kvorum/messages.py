@@ -11,7 +11,7 @@ from kvorum.about import UNTOLD, About
 from kvorum.changes import ChangeStep, ClusterDone
 from kvorum.data import Data
 from kvorum.errors import ERRORS, OpenEnum, OwnerCause, RequestError, UnknownError
-from kvorum.testimony import AskTasks, TasksDone, TombstonesDone, WhyDone
+from kvorum.testimony import AskTasks, SetTasksFloor, TasksDone, TombstonesDone, WhyDone
 from kvorum.wire import Choice, Context, Name
 
 PROTOCOL_VERSION = 1
@@ -733,6 +733,7 @@ REQUEST = Choice(
         33: ListBuckets,
         34: AskCluster,
         35: ChangeCluster,
+        36: SetTasksFloor,
         40: CreateToken,
         41: ListTokens,
         42: RevokeToken,
@@ -1457,7 +1458,7 @@ DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Upda
 Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
-    | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates
+    | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates | SetTasksFloor
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone

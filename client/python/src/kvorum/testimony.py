@@ -438,6 +438,13 @@ class AskTasks:
 
 
 @dataclass(frozen=True)
+class SetTasksFloor:
+    """Sets the rate below which a node never throttles its background work, until the node restarts."""
+
+    bytes_per_s: int
+
+
+@dataclass(frozen=True)
 class Task:
     """A background task of a node."""
 
@@ -459,3 +466,4 @@ class TasksDone:
     tasks: tuple[Task, ...]
     pace_per_s: int
     yields: int
+    floor_bytes_per_s: int | None = None

@@ -13,13 +13,14 @@
 //! A step needs no completion call, so aborted work needs no cleanup. A step that moves more than a small record is
 //! [charged](Scheduler::charge) extra once its size is known.
 //!
-//! - **Rate.** The recently active kinds of work share one rate limit evenly ([`Pace`]). The rate falls when client latency rises, down to
-//!   a minimum. Work waits if its kind is paused or its peer is overloaded.
+//! - **Rate.** The active kinds of work share one rate limit ([`Pace`]) by [`weight`]. The rate falls when client latency rises, down to
+//!   a floor that the operator sets. Work waits if its kind is paused or its peer is overloaded.
 //! - **Work from peers.** The same rate limits how many steps a peer may have in flight here ([`Scheduler::credit`]).
 //! - **Store maintenance.** The store runs compaction and scrubbing itself, within limits that are set here ([`Scheduler::upkeep`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvorum_protocol::limits::FLOOR_MIB_PER_S;
 use kvorum_protocol::message::{Request, TaskKind, TaskState, Way};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -33,6 +34,17 @@ use crate::peer_message::PeerMessage;
 
 /// Identifies a task: a kind of work, and its peer if it has one.
 pub(crate) type TaskName = (TaskKind, Option<NodeId>);
+
+/// A kind's share of the rate, relative to the other active kinds. Work that restores redundancy goes first, and no kind starves.
+fn weight(kind: TaskKind) -> u64 {
+    match kind {
+        // A copy is known to be missing.
+        TaskKind::Hints | TaskKind::Refills | TaskKind::Healings | TaskKind::Mendings => 9,
+        // A copy may be missing: rebalancing also replaces lost nodes.
+        TaskKind::Exchanges | TaskKind::Repairs | TaskKind::Moves => 3,
+        _ => 1,
+    }
+}
 
 /// The rate-limiting state of one kind of work.
 #[derive(Clone, Copy, Debug, Default)]
@@ -51,7 +63,8 @@ impl Lane {
     fn rescale(&mut self, now: Now, interval_ns: u64) {
         let left_ns = self.next_ns.saturating_sub(now.mono_ns);
         let Some(charged_ns) = self.charged_ns.take().filter(|_| left_ns > 0) else { return };
-        let left_ns = left_ns.saturating_mul(interval_ns) / charged_ns.max(1);
+        let left_ns = u128::from(left_ns) * u128::from(interval_ns) / u128::from(charged_ns.max(1));
+        let left_ns = u64::try_from(left_ns).unwrap_or(u64::MAX);
         (self.next_ns, self.charged_ns) = (now.mono_ns.saturating_add(left_ns), Some(interval_ns));
     }
 }
@@ -109,11 +122,12 @@ impl Scheduler {
         {
             return Err(until_ns);
         }
+        self.pace.check_idle(now);
         self.pace.adjust(now);
         if let Some(until_ns) = self.pace.rests_until(now) {
             return Err(until_ns);
         }
-        let interval_ns = self.interval_ns(now);
+        let interval_ns = self.interval_ns(now, kind);
         let lane = self.lanes.entry(kind).or_default();
         lane.asked_ns = now.mono_ns;
         lane.rescale(now, interval_ns);
@@ -129,17 +143,25 @@ impl Scheduler {
         Ok(())
     }
 
-    /// The interval between two steps of one kind. The recently active kinds share the rate evenly.
-    fn interval_ns(&self, now: Now) -> u64 {
+    /// The interval between two steps of one kind. Another kind takes its share only until its steps are paid for. Otherwise a trickle of
+    /// other work would hold the total far below the floor.
+    fn interval_ns(&self, now: Now, kind: TaskKind) -> u64 {
         let since_ns = now.mono_ns.saturating_sub(limits::ASKED_LATELY_MS * NS_PER_MS);
-        let sharing = self.lanes.values().filter(|lane| lane.asked_ns >= since_ns).count() as u64;
-        (1_000_000_000 * sharing.max(1)).checked_div(self.pace.per_s()).unwrap_or(u64::MAX)
+        let active = self.lanes.iter().filter(|(_, lane)| lane.asked_ns >= since_ns);
+        let (own, all) = if self.pace.options.weighted {
+            let paid_ns = now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS);
+            let others = active.filter(|(other, lane)| **other != kind && lane.next_ns > paid_ns);
+            (weight(kind), weight(kind) + others.map(|(other, _)| weight(*other)).sum::<u64>())
+        } else {
+            (1, active.count().max(1) as u64)
+        };
+        (1_000_000_000 * all / own).checked_div(self.pace.per_s()).unwrap_or(u64::MAX)
     }
 
     /// Charges the latest step of a kind for its bytes. A large step counts as several.
     pub(crate) fn charge(&mut self, now: Now, kind: TaskKind, bytes: usize) {
         let more = bytes as u64 / limits::STEP_BYTES;
-        let interval_ns = self.interval_ns(now);
+        let interval_ns = self.interval_ns(now, kind);
         if let Some(lane) = self.lanes.get_mut(&kind).filter(|_| more > 0) {
             lane.rescale(now, interval_ns);
             lane.charged_ns = Some(interval_ns);
@@ -152,6 +174,7 @@ impl Scheduler {
         if brings {
             self.pace.fall_short();
         }
+        self.pace.check_idle(now);
         let by_pace = match self.pace.rests_until(now) {
             Some(_) => 1,
             None => (self.pace.per_s() / limits::CREDIT_SHARE).max(1),
@@ -283,11 +306,11 @@ impl Foreground {
 /// Settings of the background rate limit. The defaults are for production; [`PaceOptions::small`] is for simulations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PaceOptions {
-    /// The minimum rate, in steps per second.
+    /// The floor: the minimum rate, in steps per second.
     pub least_per_s: u64,
     /// The initial rate.
     pub first_per_s: u64,
-    /// The maximum rate.
+    /// The maximum rate, unless the floor is higher.
     pub most_per_s: u64,
     /// Milliseconds between *rests*: pauses of all background work in which baseline latency is measured. 0 disables them.
     pub rest_every_ms: u64,
@@ -297,6 +320,11 @@ pub struct PaceOptions {
     pub look_ms: u64,
     /// The number of baseline samples that a kind of request needs before its latency affects the rate.
     pub samples: u32,
+    /// Milliseconds without client work after which the maximum rate applies. 0 disables this.
+    pub idle_ms: u64,
+    /// Whether work that restores redundancy gets a larger share, and unused shares go to other work. Otherwise all recently active kinds
+    /// get equal shares.
+    pub weighted: bool,
 }
 
 impl Default for PaceOptions {
@@ -309,6 +337,8 @@ impl Default for PaceOptions {
             rest_ms: limits::REST_MS,
             look_ms: limits::LOOK_MS,
             samples: limits::LATENCY_SAMPLES,
+            idle_ms: limits::PACE_IDLE_MS,
+            weighted: true,
         }
     }
 }
@@ -324,6 +354,8 @@ impl PaceOptions {
             rest_ms: 40,
             look_ms: 20,
             samples: 4,
+            idle_ms: 0,
+            weighted: false,
         }
     }
 
@@ -346,6 +378,8 @@ impl PaceOptions {
 /// The rate is adjusted several times a second. It is halved if more than 5% of requests were clearly slower than the baseline. Otherwise
 /// it rises if there is demand, by about a factor of two per second.
 ///
+/// A node without client work uses the maximum rate. The adjusted rate is kept meanwhile, and applies again after the first request.
+///
 /// The baseline is measured during *rests*: every few seconds, all background work pauses briefly. Rests start by the wall clock, so that
 /// they coincide on all nodes. They end by the monotonic clock, so that a stopped wall clock blocks no work.
 ///
@@ -354,6 +388,9 @@ impl PaceOptions {
 pub(crate) struct Pace {
     options: PaceOptions,
     per_s: u64,
+    /// When client work last completed, and whether that was long ago.
+    served_ns: u64,
+    is_idle: bool,
     /// How often the rate was lowered, and when high latency last called for that.
     yields: u64,
     yielded_ns: Option<u64>,
@@ -378,7 +415,9 @@ impl Pace {
     pub(crate) fn new(options: PaceOptions) -> Pace {
         Pace {
             options,
-            per_s: options.first_per_s,
+            per_s: options.first_per_s.max(options.least_per_s),
+            served_ns: 0,
+            is_idle: false,
             yields: 0,
             yielded_ns: None,
             baseline: Default::default(),
@@ -396,7 +435,28 @@ impl Pace {
 
     /// The current rate limit, in steps per second.
     pub(crate) fn per_s(&self) -> u64 {
-        self.per_s
+        if self.is_idle { self.most_per_s() } else { self.per_s }
+    }
+
+    fn most_per_s(&self) -> u64 {
+        self.options.most_per_s.max(self.options.least_per_s)
+    }
+
+    pub(crate) fn floor_bytes_per_s(&self) -> u64 {
+        self.options.least_per_s.saturating_mul(limits::STEP_BYTES)
+    }
+
+    /// Sets the floor, to the nearest allowed value. The rate restarts from a lowered floor, so that clients are relieved at once.
+    pub(crate) fn set_floor(&mut self, bytes_per_s: u64) {
+        let (least, most) = FLOOR_MIB_PER_S.into_inner();
+        let floor = bytes_per_s.clamp(least << 20, most << 20).div_ceil(limits::STEP_BYTES);
+        self.per_s = if floor < self.options.least_per_s { floor } else { self.per_s.max(floor) };
+        self.options.least_per_s = floor;
+    }
+
+    fn check_idle(&mut self, now: Now) {
+        let quiet_ms = now.mono_ns.saturating_sub(self.served_ns) / NS_PER_MS;
+        self.is_idle = self.options.idle_ms > 0 && quiet_ms >= self.options.idle_ms;
     }
 
     /// How often the rate was lowered.
@@ -433,6 +493,7 @@ impl Pace {
 
     /// Records the latency of a foreground request.
     pub(crate) fn note(&mut self, now: Now, what: Foreground, began_ns: u64) {
+        (self.served_ns, self.is_idle) = (now.mono_ns, false);
         let took_ns = now.mono_ns.saturating_sub(began_ns);
         if self.rests_until(now).is_some() {
             // Steps that were in flight when the rest began still delay the first requests.
@@ -466,7 +527,7 @@ impl Pace {
             self.per_s = (self.per_s / 2).max(floor);
         } else if self.is_short && self.unknown < self.options.samples {
             let more = self.per_s * passed_ms.min(1_000) / 1_000;
-            self.per_s = (self.per_s + more).min(self.options.most_per_s);
+            self.per_s = (self.per_s + more).min(self.most_per_s());
         }
         for (longest_us, baseline) in self.longest_us.iter_mut().zip(&self.baseline) {
             let baseline_us = baseline.p95_us_of(self.options.samples);
@@ -737,8 +798,78 @@ mod tests {
             }
             now.mono_ns / NS_PER_MS
         };
-        let (rising_ms, steady_ms) = (took_ms(limits::STEPS_MOST_PER_S), took_ms(1_000));
-        assert!(rising_ms < 7_000 && steady_ms > 65_000, "{rising_ms} and {steady_ms} ms");
+        let (rising_ms, steady_ms) = (took_ms(limits::STEPS_MOST_PER_S), took_ms(1_024));
+        assert!(rising_ms < 7_000 && steady_ms > 63_000, "{rising_ms} and {steady_ms} ms");
+    }
+
+    fn at(ms: u64) -> Now {
+        Now { mono_ns: ms * NS_PER_MS, wall_ms: ms }
+    }
+
+    /// Runs for 10 s at the default floor. Each kind wants a step of the given bytes every so many milliseconds. Returns KiB per second.
+    fn shares<const N: usize>(work: [(TaskKind, usize, u64); N]) -> [usize; N] {
+        let options = PaceOptions { most_per_s: 0, rest_every_ms: 0, ..PaceOptions::default() };
+        let (mut tasks, mut moved) = (Scheduler::new(options, false), [0; N]);
+        for ms in 0..10_000_u64 {
+            for ((kind, bytes, every_ms), moved) in work.into_iter().zip(&mut moved) {
+                if ms.is_multiple_of(every_ms) && tasks.begin(at(ms), (kind, None)).is_ok() {
+                    tasks.charge(at(ms), kind, bytes);
+                    *moved += bytes;
+                }
+            }
+        }
+        moved.map(|bytes| bytes / 10 / 1_024)
+    }
+
+    /// The largest page that costs 16 steps.
+    const PAGE: usize = 16 * limits::STEP_BYTES as usize - 1;
+
+    #[test]
+    fn work_that_restores_redundancy_goes_first_and_nothing_starves() {
+        for first in [TaskKind::Refills, TaskKind::Mendings, TaskKind::Hints, TaskKind::Healings] {
+            let got =
+                shares([TaskKind::Reclaims, TaskKind::Moves, first].map(|kind| (kind, PAGE, 1)));
+            for (kib, weight) in got.into_iter().zip([1, 3, 9]) {
+                assert!(kib.abs_diff(8_192 * weight / 13) < 100, "{first:?}: {got:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_share_that_is_not_used_goes_to_other_work() {
+        let [_, kib] = shares([(TaskKind::Hints, 100, 200), (TaskKind::Moves, PAGE, 1)]);
+        assert!((7_800..8_300).contains(&kib), "{kib} KiB a second");
+    }
+
+    #[test]
+    fn a_new_floor_applies_at_once_and_holds_however_slow_requests_are() {
+        let mut node = Node::new(1_000);
+        node.feels_per_s = 1;
+        node.run(20_000);
+        assert_eq!((node.pace.floor_bytes_per_s(), node.pace.per_s()), (8 << 20, 1_024));
+        for (bytes_per_s, per_s) in
+            [(64 << 20, 8_192), (u64::MAX, 131_072), (2 << 20, 256), (0, 128)]
+        {
+            node.pace.set_floor(bytes_per_s);
+            assert_eq!(node.pace.per_s(), per_s);
+            node.run(5_000);
+            assert_eq!(node.pace.per_s(), per_s);
+        }
+    }
+
+    #[test]
+    fn a_node_without_clients_uses_the_top_rate_until_they_return() {
+        let mut tasks = Scheduler::new(PaceOptions::default(), false);
+        let (first, most) = (limits::STEPS_FIRST_PER_S, limits::STEPS_MOST_PER_S);
+        tasks.pace.note(at(1_000), Foreground::Read, at(999).mono_ns);
+        for (ms, per_s) in [(1_499, first), (1_500, most)] {
+            assert_eq!(tasks.begin(at(ms), (TaskKind::Moves, None)), Ok(()));
+            assert_eq!(tasks.pace.per_s(), per_s);
+        }
+        tasks.pace.note(at(2_000), Foreground::Copy, at(1_999).mono_ns);
+        assert_eq!(tasks.pace.per_s(), first);
+        // A node that only receives begins no steps.
+        assert_eq!(u64::from(tasks.credit(at(2_500), u32::MAX, true)), most / limits::CREDIT_SHARE);
     }
 
     #[test]

@@ -48,6 +48,8 @@ pub struct EngineStats {
     pub hints_paused: bool,
     /// Gauge: the background rate limit, in steps per second.
     pub pace_per_s: u64,
+    /// Gauge: the floor of that limit, in bytes per second.
+    pub floor_bytes_per_s: u64,
     /// Times that the background rate was lowered because client latency rose.
     pub yields: u64,
     /// Steps of background work that had to wait.
@@ -143,6 +145,7 @@ impl Engine {
             refill_left: self.rebuild.left(),
             hints_paused: self.scheduler.is_paused(TaskKind::Hints),
             pace_per_s: self.scheduler.pace.per_s(),
+            floor_bytes_per_s: self.scheduler.pace.floor_bytes_per_s(),
             yields: self.scheduler.pace.yields(),
             waits: self.scheduler.waits(),
             clock_off_ms: self.clocks.off_ms(),

@@ -9,8 +9,8 @@ use kvorum_gossip::FactKey;
 use kvorum_protocol::message::{
     ArgumentKind, Bucket, Buckets, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel,
     LimitKind, NodeStatus, PeerStatus, Revocation, StatusDone, TargetHints, Task, TaskKind,
-    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
-    TopologyDone, TopologyNode,
+    TaskState, TaskStatus, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TopologyDone,
+    TopologyNode,
 };
 use kvorum_protocol::{
     BucketName, BucketSettings, Request, RequestError, Response, TokenId, codec, limits,
@@ -39,7 +39,8 @@ impl Cluster {
             Request::Status(_) => Ok(self.status(snapshot)),
             Request::Diag(diag) => Ok(self.diagnose(&diag.sections, snapshot)),
             Request::Hints(_) => Ok(self.hints(snapshot)),
-            Request::Tasks(ask) => Ok(self.tasks(&ask, snapshot)),
+            Request::Tasks(ask) => Ok(self.tasks(&ask.kinds, snapshot)),
+            Request::TasksFloor { .. } => Ok(self.tasks(&[], snapshot)),
             Request::BucketList(_) => Ok(self.buckets(caller)),
             Request::BucketShow(asked) => self.show(asked.name),
             Request::BucketCreate(set) => {
@@ -267,8 +268,8 @@ fn describe_store(snapshot: &Snapshot) -> String {
 
 impl Cluster {
     /// Lists this node's background tasks of the requested kinds.
-    pub(super) fn tasks(&self, ask: &TasksAsk, snapshot: &Snapshot) -> Response {
-        let is_meant = |task: &&TaskFigures| ask.kinds.is_empty() || ask.kinds.contains(&task.kind);
+    pub(super) fn tasks(&self, kinds: &[TaskKind], snapshot: &Snapshot) -> Response {
+        let is_meant = |task: &&TaskFigures| kinds.is_empty() || kinds.contains(&task.kind);
         let task = |task: &TaskFigures| {
             let reading = whole(task, snapshot);
             Task {
@@ -287,6 +288,7 @@ impl Cluster {
             tasks: snapshot.tasks.iter().filter(is_meant).map(task).collect(),
             pace_per_s: snapshot.engine.pace_per_s,
             yields: snapshot.engine.yields,
+            floor_bytes_per_s: Some(snapshot.engine.floor_bytes_per_s),
         })
     }
 

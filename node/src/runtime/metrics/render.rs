@@ -263,6 +263,13 @@ fn tasks(out: &mut Exposition, snapshot: &Snapshot) {
     let engine = &snapshot.engine;
     let help = "Current rate limit of background work, in steps per second.";
     out.single("kvorum_background_pace", Gauge, help, number(engine.pace_per_s));
+    let help = "The rate below which background work is never throttled.";
+    out.single(
+        "kvorum_background_floor_bytes_per_second",
+        Gauge,
+        help,
+        number(engine.floor_bytes_per_s),
+    );
     let help = "Times that background work was throttled because request latency rose.";
     out.single("kvorum_background_yields_total", Counter, help, number(engine.yields));
     let help = "Steps of background work that had to wait.";
