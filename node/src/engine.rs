@@ -130,7 +130,7 @@ impl Engine {
             epochs: Epochs::new(Kept::new(0, view.epoch.clone())),
             rebalancing: Rebalancing::default(),
             view,
-            peers: Peers::new(random_number(seed, "breakers")),
+            peers: Peers::new(random_number(seed, "breakers"), options.read_all_every_ms),
             heard: SeenRequests::default(),
             stamps: Stamps::new(seed, &options),
             clocks: Clocks::new(options.ask_clock_every_ms, options.planted),

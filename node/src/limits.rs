@@ -70,6 +70,22 @@ pub const SESSION_PATIENCE_MS: u64 = 20;
 /// than a person notices.
 pub const OWN_READ_PATIENCE_MS: u32 = 10;
 
+/// The interval between a coordinator's gets that ask all owners, in milliseconds. A quiet node repairs on every get, and a busy one pays
+/// little to keep the latencies of all peers current.
+pub const READ_ALL_EVERY_MS: u64 = 10;
+
+/// The least time that a get waits for R owners before it asks the others, in milliseconds: longer than a busy peer waits for a processor.
+pub const GET_HEDGE_MS: u64 = 5;
+
+/// How many times its owners' mean latency a get waits before it asks the others. Few healthy replies take longer.
+pub const GET_HEDGE_LATENCIES: u64 = 3;
+
+/// How many gets ask all owners after one was delayed by asking only R. More than 100, so that such delays stay beyond the 99th percentile.
+pub const READ_ALL_PER_DELAY: u32 = 128;
+
+/// The most gets that ask all owners because of earlier delays: a few seconds on a busy node.
+pub const READ_ALL_OWED: u32 = 65_536;
+
 /// How long a peer with an open request may send nothing before it counts as silent, in milliseconds: longer than a live peer pauses, much
 /// shorter than failure detection.
 pub const SILENCE_MS: u64 = 200;

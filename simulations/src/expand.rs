@@ -113,6 +113,7 @@ pub fn expand(seed: u64) -> Plan {
         through_codec,
         buggify,
         shrink: shrink(seed),
+        read_all_every_ms: Stream::new(seed, Purpose::Topology, 16).pick(&[0, 10, 1_000, 60_000]),
         heal_at_us,
         final_cut,
         index_loss: Stream::new(seed, Purpose::Topology, 1).below(12) == 0,

@@ -28,6 +28,9 @@ pub struct EngineOptions {
     pub ask_clock_every_ms: u64,
     /// The interval between searches for abandoned uploads. The default, 0, disables them. A node uses [`limits::ABANDONED_EVERY_MS`].
     pub abandoned_every_ms: u64,
+    /// The interval between the gets that ask all owners, for read repair. The others ask R owners first (`request/get.rs`). With the
+    /// default, 0, every get asks all owners, and a strict one sends its result to all. A node uses [`limits::READ_ALL_EVERY_MS`].
+    pub read_all_every_ms: u64,
     /// The capacity of the event log for `kv key why`; [`limits::EVENTS`] by default.
     pub events: usize,
     /// The rate limit for background work.
@@ -50,6 +53,7 @@ impl Default for EngineOptions {
             stamp_ms: limits::STAMP_MS,
             ask_clock_every_ms: 0,
             abandoned_every_ms: 0,
+            read_all_every_ms: 0,
             events: limits::EVENTS,
             pace: PaceOptions::default(),
             shrink: Shrink::default(),

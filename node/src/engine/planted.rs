@@ -204,6 +204,8 @@ planted_bugs! {
     RestartUnnoticed = "153-restart-unnoticed",
     /// Bug 154: a spare fragment is removed when its own copy is vouched for, whatever other holders are removing.
     AsksKeeperAlone = "154-asks-keeper-alone",
+    /// Bug 160: a get that finds nothing counts the owners that it has not asked.
+    UnaskedOwnersCount = "160-unasked-owners-count",
 }
 
 impl Planted {

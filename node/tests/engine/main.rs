@@ -17,6 +17,7 @@ mod forwarding;
 mod full_disks;
 mod gets;
 mod handovers;
+mod hedged_gets;
 mod hinted_handoff;
 mod incomplete_sources;
 mod listings;

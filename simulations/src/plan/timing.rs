@@ -83,6 +83,7 @@ impl Plan {
             through_codec: false,
             buggify: 0,
             shrink: 0,
+            read_all_every_ms: 0,
             heal_at_us: timing.begins_at_us,
             final_cut: None,
             index_loss: false,

@@ -56,6 +56,12 @@ pub(crate) struct Peers {
     seed: u64,
     hedges: Budget,
     stand_ins: Budget,
+    /// The interval between the gets that ask all owners; 0 if every get does.
+    read_all_every_ms: u64,
+    /// When the next such get is due.
+    read_all_at_ns: u64,
+    /// How many more gets must ask all owners, because earlier ones were delayed by asking only R.
+    read_all_owed: u32,
     /// For each peer with unanswered requests: when the first and the last of them were sent.
     owing: BTreeMap<NodeId, (u64, u64)>,
     /// How many concurrent deliveries each peer has allowed.
@@ -72,7 +78,7 @@ pub(crate) struct Peers {
 
 impl Peers {
     /// All peers start as down. `seed` drives the breakers' jitter, so it should differ between nodes.
-    pub(crate) fn new(seed: u64) -> Peers {
+    pub(crate) fn new(seed: u64, read_all_every_ms: u64) -> Peers {
         Peers {
             up: BTreeSet::new(),
             latencies: BTreeMap::new(),
@@ -80,6 +86,9 @@ impl Peers {
             seed,
             hedges: Budget::default(),
             stand_ins: Budget::default(),
+            read_all_every_ms,
+            read_all_at_ns: 0,
+            read_all_owed: 0,
             owing: BTreeMap::new(),
             credits: BTreeMap::new(),
             stamps: BTreeMap::new(),
@@ -173,6 +182,33 @@ impl Peers {
     /// A peer's p95 latency in microseconds. `None` until there are enough samples.
     pub(crate) fn p95_us(&self, node: NodeId, asking: Asking) -> Option<u64> {
         self.latencies.get(&(node, asking))?.p95_us()
+    }
+
+    /// The mean latency of a peer's last few fetches in nanoseconds; 0 before the first.
+    pub(crate) fn recent_fetch_ns(&self, node: NodeId) -> u64 {
+        self.latencies.get(&(node, Asking::Fetch)).map_or(0, |latency| latency.recent_ns)
+    }
+
+    /// Whether gets leave out the messages that their quorums do not need.
+    pub(crate) fn spares_owners(&self) -> bool {
+        self.read_all_every_ms > 0
+    }
+
+    /// Whether the get that starts now must ask all owners: as a sample, or because of earlier delays.
+    pub(crate) fn take_read_all(&mut self, now_ns: u64) -> bool {
+        let is_due = self.read_all_owed > 0 || now_ns >= self.read_all_at_ns;
+        if is_due {
+            self.read_all_owed = self.read_all_owed.saturating_sub(1);
+            let every_ns = self.read_all_every_ms.saturating_mul(NS_PER_MS);
+            self.read_all_at_ns = now_ns.saturating_add(every_ns);
+        }
+        is_due
+    }
+
+    /// Records that a get would have been faster if it had asked all owners at once.
+    pub(crate) fn note_delayed_get(&mut self) {
+        self.read_all_owed =
+            limits::READ_ALL_OWED.min(self.read_all_owed + limits::READ_ALL_PER_DELAY);
     }
 
     pub(crate) fn stats(&self, node: NodeId) -> PeerStats {
@@ -272,17 +308,23 @@ const BUCKETS: usize = 4 * 32;
 pub(crate) struct Latency {
     counts: [u32; BUCKETS],
     total: u32,
+    /// A moving average that gives the newest sample a weight of 1/8, like TCP's smoothed round-trip time.
+    recent_ns: u64,
 }
 
 impl Default for Latency {
     fn default() -> Latency {
-        Latency { counts: [0; BUCKETS], total: 0 }
+        Latency { counts: [0; BUCKETS], total: 0, recent_ns: 0 }
     }
 }
 
 impl Latency {
     /// Records the duration of a reply or a timeout.
     pub(crate) fn note(&mut self, took_ns: u64) {
+        self.recent_ns = match self.total {
+            0 => took_ns,
+            _ => self.recent_ns - self.recent_ns / 8 + took_ns / 8,
+        };
         if self.total == limits::LATENCY_MEMORY {
             self.counts.iter_mut().for_each(|count| *count /= 2);
             self.total = self.counts.iter().sum();

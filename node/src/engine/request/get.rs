@@ -1,7 +1,8 @@
 //! The coordinator of a get: quorum read, then read repair.
 //!
 //! ```text
-//!   read the local record, ask the other owners for digests
+//!   read the local record, ask the R - 1 fastest other owners for digests
+//!     │     a reply is late, unusable or different, or nothing is found: ask the remaining owners
 //!     │     a digest differs: fetch that owner's full record
 //!     │
 //!   R owners have replied
@@ -21,10 +22,14 @@
 //! Read repair does not wait for owners that may be down. A stale coordinator that returned newer data from its peers must not base its
 //! next write on its old local record.
 //!
+//! # Which owners are asked
+//! Owners that are not asked stay pending in the quorum, so nothing is concluded about them. A sample of gets asks all owners at once,
+//! which repairs the others and measures their latency. So do the gets that follow a delayed one, which bounds the share of delayed gets.
+//!
 //! # Strict gets
 //! A later strict get must not return older data. So the merged record is made durable on N - R + 1 owners before the reply, and any R
 //! owners include one of them. An owner that is being rebuilt does not count at all, because a record written after its data loss may lack
-//! earlier versions.
+//! earlier versions. An owner that has reported the same record as synced counts as a durable copy, and is not sent the record.
 //!
 //! A strict "not found" is certain once N - W + 1 owners report it, where W is the bucket's setting: one of them would hold any write that
 //! W owners acknowledged. Strict writes cannot lower W. Other writes can, and then lose this guarantee.
@@ -43,11 +48,12 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{Clock, EncodedSet, OperationId, SetDigest, Space};
 use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Hint, StoreEvent, StoreRequest, StoreWrite};
 use smallvec::SmallVec;
 
 use crate::engine::cluster::peers::{Asking, Peers};
-use crate::engine::cluster::quorum::Quorum;
+use crate::engine::cluster::quorum::{Owners, Quorum};
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{
     Machine, Progress, SubRequest, Turn, Writes, remaining_ms, small,
@@ -125,6 +131,16 @@ enum Own {
     Nothing,
 }
 
+/// Which owners have been asked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    /// Exactly R, including this node.
+    Quorum,
+    All,
+    /// All, because one of the first R was late.
+    Hedged,
+}
+
 /// A digest that came before the local record was read.
 #[derive(Clone, Copy)]
 struct EarlyDigest {
@@ -139,10 +155,13 @@ pub(crate) struct Get {
     read: Read,
     deadline_ns: u64,
     phase: Phase,
-    /// When the owners were asked, in monotonic nanoseconds.
+    /// When the first owners were asked, in monotonic nanoseconds.
     asked_ns: u64,
     /// The read quorum.
     owners: Quorum,
+    asked: Asked,
+    /// The reachable owners that were not asked at the start.
+    reserve: Owners,
     /// The fallbacks' replies, once they are asked.
     fallbacks: Option<Quorum>,
     handover: Handover,
@@ -155,8 +174,12 @@ pub(crate) struct Get {
     watches_own: bool,
     /// At least one of the records read may not be durable.
     is_volatile: bool,
+    /// The nodes whose replies prove no durable copy: the record was not synced, or the node is being rebuilt.
+    unproven: Owners,
     /// The record to make durable before the reply, and its acknowledgements.
     confirmed: Option<(EncodedSet, Quorum)>,
+    /// The owners that will be sent that record, unless their pending replies show that they have it.
+    unsent: Owners,
     /// The client's request, kept for a restart after an epoch change.
     request: Request,
 }
@@ -174,6 +197,8 @@ impl Get {
             phase: Phase::Reading,
             asked_ns: 0,
             owners: read.place.quorum(read.r, |node| context.reaches(node)),
+            asked: Asked::All,
+            reserve: Owners::new(),
             fallbacks: None,
             handover: Handover::None,
             holdings: Holdings::default(),
@@ -182,7 +207,9 @@ impl Get {
             asked_whole: SmallVec::new(),
             watches_own: false,
             is_volatile: false,
+            unproven: Owners::new(),
             confirmed: None,
+            unsent: Owners::new(),
             read,
             request,
         }
@@ -193,6 +220,10 @@ impl Get {
     }
 
     fn answer(&mut self, turn: &mut Turn<'_>, response: Response) {
+        let is_overtaken = |node: &NodeId| !self.reserve.contains(node);
+        if self.asked == Asked::Hedged && self.owners.awaited().iter().any(is_overtaken) {
+            turn.peers.write(self).note_delayed_get();
+        }
         self.phase = Phase::Repairing;
         turn.answer(response);
     }
@@ -240,6 +271,12 @@ impl Get {
         if matches!(self.phase, Phase::Reading | Phase::Rereading) {
             let (rule, wall_ms) = (self.read.rule, turn.now.wall_ms);
             let is_found = self.holdings.is_found(|set| resolve::finds(set, rule, wall_ms));
+            if self.asked == Asked::Quorum && self.needs_reserve(is_found) {
+                if !is_found && turn.has_planted(Planted::UnaskedOwnersCount) {
+                    self.reserve.iter().for_each(|node| self.owners.count(*node));
+                }
+                self.ask_reserve(turn, Asked::All);
+            }
             if !(is_found && self.has_enough()) && self.wants_fallbacks() {
                 self.ask_fallbacks(turn);
             }
@@ -252,11 +289,13 @@ impl Get {
                 self.fail(turn);
             }
         }
+        self.send_copies(turn);
         if self.is_answered() {
             self.holdings.repair(turn, &self.read.place.key);
         }
         self.watch_own(turn);
-        if self.is_answered() && self.is_settled() { Progress::Done } else { Progress::Waiting }
+        let is_heard = self.asked == Asked::Quorum || self.is_settled();
+        if self.is_answered() && is_heard { Progress::Done } else { Progress::Waiting }
     }
 
     /// Whether the get may return "not found": no reply is pending, or a strict get has enough replies to be certain.
@@ -282,11 +321,82 @@ impl Get {
         }
     }
 
-    /// Records a peer's latency, or the time until it was abandoned.
+    /// Records a peer's latency, or the time until it was abandoned. Only the owners that were asked at the start are timed.
     fn note_time(&self, turn: &mut Turn<'_>, node: NodeId) {
-        if node != turn.me {
+        if node != turn.me && !self.reserve.contains(&node) {
             let took_ns = turn.now.mono_ns.saturating_sub(self.asked_ns);
             turn.peers.write(self).note(node, Asking::Fetch, took_ns);
+        }
+    }
+}
+
+/// Asks R owners first, and the others only if needed ("The Tail at Scale", Dean and Barroso 2013).
+impl Get {
+    /// Whether R equal replies are all that this get needs.
+    fn may_keep_reserve(&self, turn: &Turn<'_>) -> bool {
+        let Read { ref place, r, bucket_w, strict, .. } = self.read;
+        // These gets must learn which owners hold their result durably.
+        let counts_copies = strict || self.read.session.is_some();
+        // Without overlapping quorums, a fixed choice of peers could miss the same write on every get.
+        let depends_on_choice = r > 1 && r + bucket_w <= place.n();
+        !(counts_copies || depends_on_choice)
+            && turn.view.epoch.target().is_none()
+            && self.owners.awaits(turn.me)
+            && self.owners.possible() > r
+    }
+
+    /// Leaves out all but the R fastest owners, if this get may, and sets the timer for asking them.
+    fn keep_reserve(&mut self, turn: &mut Turn<'_>) {
+        let now_ns = turn.now.mono_ns;
+        if !turn.peers.spares_owners()
+            || !self.may_keep_reserve(turn)
+            || turn.peers.write(self).take_read_all(now_ns)
+        {
+            return;
+        }
+        let mut owners = self.owners.awaited();
+        owners.sort_unstable_by_key(|&node| {
+            (
+                node != turn.me,
+                turn.peers.is_silent(node, now_ns),
+                turn.peers.recent_fetch_ns(node),
+                node,
+            )
+        });
+        let usual_ns = turn.peers.recent_fetch_ns(owners[self.read.r - 1]);
+        let delay_ns = usual_ns
+            .saturating_mul(limits::GET_HEDGE_LATENCIES)
+            .max(limits::GET_HEDGE_MS * NS_PER_MS);
+        // Most of the time until the deadline must remain for the reserve and the fallbacks.
+        if delay_ns <= self.deadline_ns.saturating_sub(now_ns) / 4 {
+            (self.asked, self.reserve) = (Asked::Quorum, owners[self.read.r..].into());
+            turn.wake_at(now_ns + delay_ns);
+        }
+    }
+
+    /// Whether an owner has failed, differs or is being rebuilt, or the local record has no value.
+    fn needs_reserve(&self, is_found: bool) -> bool {
+        self.owners.possible() < self.read.r + self.reserve.len()
+            || !(self.asked_whole.is_empty() && self.holdings.agree())
+            || self.handover != Handover::None
+            || !(is_found || matches!(self.own, Own::Awaited))
+    }
+
+    fn ask_reserve(&mut self, turn: &mut Turn<'_>, asked: Asked) {
+        self.asked = asked;
+        turn.wake_at(self.deadline_ns);
+        self.ask_owners(turn, |node| self.reserve.contains(node));
+    }
+
+    fn ask_owners(&self, turn: &mut Turn<'_>, is_wanted: impl Fn(&NodeId) -> bool) {
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        for node in self.owners.awaited().into_iter().filter(is_wanted) {
+            let key = self.read.place.key.clone();
+            if node == turn.me {
+                turn.store(StoreRequest::Read { token: turn.token, key });
+            } else {
+                turn.send(node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
+            }
         }
     }
 }
@@ -576,13 +686,35 @@ impl Get {
     }
 
     fn confirm(&mut self, turn: &mut Turn<'_>, merged: EncodedSet, needed: usize) {
-        let place = &self.read.place;
-        let copies = place.quorum(needed, |node| turn.reaches(node));
-        for node in copies.awaited() {
-            give(turn, node, &place.key, &merged, (Way::ReadRepair, self.deadline_ns));
-        }
+        let copies = self.read.place.quorum(needed, |node| turn.reaches(node));
+        self.unsent = copies.awaited();
         (self.phase, self.confirmed) = (Phase::Confirming, Some((merged, copies)));
+    }
+
+    /// Counts the owners that have reported a durable copy of the result, and sends the result to those that have reported anything else.
+    fn send_copies(&mut self, turn: &mut Turn<'_>) {
+        let Some((merged, copies)) = &mut self.confirmed else { return };
+        let spares = turn.peers.spares_owners();
+        for node in std::mem::take(&mut self.unsent) {
+            if spares && self.owners.awaits(node) {
+                self.unsent.push(node);
+            } else if spares
+                && !self.unproven.contains(&node)
+                && self.holdings.is_held_by(node, merged)
+            {
+                copies.count(node);
+            } else if copies.awaits(node) {
+                give(turn, node, &self.read.place.key, merged, (Way::ReadRepair, self.deadline_ns));
+            }
+        }
         self.check_copies(turn);
+    }
+
+    /// One reply without proof outweighs a node's other replies, because they may describe different records.
+    fn note_proof(&mut self, node: NodeId, is_durable: bool) {
+        if !is_durable && !self.unproven.contains(&node) {
+            self.unproven.push(node);
+        }
     }
 
     /// Stores the merged record locally: as a replica on an owner, or as a hint on a fallback.
@@ -778,15 +910,8 @@ impl Machine for Get {
             return Progress::Done;
         }
         self.asked_ns = turn.now.mono_ns;
-        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
-        for node in self.owners.awaited() {
-            let key = self.read.place.key.clone();
-            if node == turn.me {
-                turn.store(StoreRequest::Read { token: turn.token, key });
-            } else {
-                turn.send(node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
-            }
-        }
+        self.keep_reserve(turn);
+        self.ask_owners(turn, |node| !self.reserve.contains(node));
         self.advance(turn)
     }
 
@@ -794,6 +919,7 @@ impl Machine for Get {
         match event {
             StoreEvent::Read { result, refilling, synced, .. } => {
                 self.is_volatile |= !synced;
+                self.note_proof(turn.me, synced && !refilling);
                 let outcome = fetch_outcome(result);
                 let own = match &outcome {
                     FetchOutcome::Held { set } => Own::Holds(set.clone()),
@@ -830,6 +956,7 @@ impl Machine for Get {
         match message {
             PeerMessage::Fetched { outcome, refilling, synced, .. } => {
                 self.is_volatile |= !synced && !turn.has_planted(Planted::PeerReadAssumedSynced);
+                self.note_proof(from, synced && !refilling);
                 // Only a peer's first reply is a valid latency sample.
                 if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
                     self.note_time(turn, from);
@@ -871,6 +998,10 @@ impl Machine for Get {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         if turn.now.mono_ns < self.deadline_ns {
+            if self.asked == Asked::Quorum {
+                self.ask_reserve(turn, Asked::Hedged);
+                return self.advance(turn);
+            }
             // The local disk is slow, or the session has waited for long enough.
             turn.wake_at(self.deadline_ns);
             self.compare_with(turn, Own::Nothing);

@@ -98,6 +98,13 @@ impl Holdings {
         self.answers.push((node, Holding::Set(given.clone())));
     }
 
+    /// Whether an owner is known to hold exactly `set`.
+    pub(crate) fn is_held_by(&self, node: NodeId, set: &EncodedSet) -> bool {
+        self.owners().any(|(owner, holding)| {
+            owner == node && matches!(holding, Holding::Set(held) if held == set)
+        })
+    }
+
     /// Whether every owner that answered holds exactly the merge.
     pub(crate) fn agree(&self) -> bool {
         let holds_all = |holding: &Holding| match (holding, &self.merged) {

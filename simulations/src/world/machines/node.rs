@@ -904,6 +904,7 @@ fn engine_options(plan: &Plan) -> EngineOptions {
         options.events = 16;
     }
     options.ask_clock_every_ms = plan.ask_clock_every_ms;
+    options.read_all_every_ms = plan.read_all_every_ms;
     if plan.buggify > 0 {
         options.pace = PaceOptions::small();
     }
