@@ -139,9 +139,13 @@ impl World {
             .filter(|(_, at_ms)| *at_ms <= latest_ms)
             .collect();
         for (version, at_ms) in &hidden {
-            // A version that another hidden version replaced is absent for that reason, not because it expired.
-            let is_replaced =
-                |(later, _): &(usize, u64)| oracle.versions()[*later].past.contains(*version);
+            // If another hidden version replaced this one or its twin, it is absent for that reason, not because it expired.
+            let write = oracle.versions()[*version].write;
+            let is_replaced = |(later, _): &(usize, u64)| {
+                let later = &oracle.versions()[*later];
+                later.past.contains(*version)
+                    || later.write != write && oracle.write_is_in(write, &later.past)
+            };
             if !hidden.iter().any(is_replaced) {
                 self.check_hidden(read, *at_ms)?;
             }
