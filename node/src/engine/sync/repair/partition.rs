@@ -180,7 +180,7 @@ impl RepairPartition {
         if turn.now.mono_ns >= self.start_until_ns {
             // No time is left for the other keys. The next step begins with the first of them.
             let first = self.differing.first_key_value().map(|(hash, _)| *hash);
-            *next = first.or(*next);
+            *next = first.into_iter().chain(*next).min();
             self.differing.clear();
         }
         let next = *next;
