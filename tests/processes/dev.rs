@@ -172,7 +172,7 @@ impl Drop for Dev {
         let deadline = Instant::now() + Duration::from_secs(5);
         let nodes = self.node_pids();
         while nodes.iter().any(|pid| kv::is_running(*pid)) && Instant::now() < deadline {
-            std::thread::yield_now();
+            std::thread::park_timeout(Duration::from_millis(5));
         }
     }
 }
