@@ -28,7 +28,7 @@ use kvorum_ring::{Layout, NodeId};
 pub use kept::{Accepted, Ballot, Kept, Vote, Walked};
 
 /// The low bits of an epoch's number count within its generation (lineage).
-const LINEAGE_SHIFT: u32 = 32;
+const GENERATION_SHIFT: u32 = 32;
 
 /// One agreed state of the layout and of its change.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -85,7 +85,7 @@ impl Epoch {
 
     /// The generation: the number of forced recoveries after the loss of a majority.
     pub fn lineage(&self) -> u64 {
-        self.number >> LINEAGE_SHIFT
+        self.number >> GENERATION_SHIFT
     }
 
     /// Whether no change is under way.
@@ -205,7 +205,7 @@ impl Epoch {
     pub(crate) fn without(&self, nodes: &[NodeId], anew: bool) -> Epoch {
         let mut next = self.next();
         if anew {
-            next.number += 1 << LINEAGE_SHIFT;
+            next.number += 1 << GENERATION_SHIFT;
             next.since = next.number;
         }
         next.gone.extend(nodes);

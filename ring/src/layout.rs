@@ -96,7 +96,7 @@ impl Table {
 }
 
 /// The number of owners and the total width of a row: n and 2n, each capped at the number of members.
-fn row_shape(class: ReplicationClass, members: usize) -> (usize, usize) {
+fn preference_shape(class: ReplicationClass, members: usize) -> (usize, usize) {
     let n = usize::from(class.n());
     (n.min(members), (2 * n).min(members))
 }

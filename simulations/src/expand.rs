@@ -90,8 +90,8 @@ pub fn expand(seed: u64) -> Plan {
         dies: own.below(2) == 0,
     });
     let mut events = operations(seed, &topology, buggify);
-    let reclaim = reclaim_pace(seed);
-    reclaim.inspect(|pace| reclaim_amid_faults(seed, *pace, &mut events));
+    let reclaim = tombstone_gc_pace(seed);
+    reclaim.inspect(|pace| tombstone_gc_amid_faults(seed, *pace, &mut events));
     let last_us = events.last().map_or(0, |event| event.at_us);
     let heal_at_us = last_us + 200_000;
     events.extend(faults(seed, &topology, &disk, last_us));
@@ -519,7 +519,7 @@ fn clocks(stream: &mut Stream, nodes: u16) -> Vec<ClockPlan> {
 const TIMEOUT_US: u64 = 300_000;
 
 /// An eighth of the seeds run tombstone GC during faults.
-fn reclaim_pace(seed: u64) -> Option<ReclaimPlan> {
+fn tombstone_gc_pace(seed: u64) -> Option<ReclaimPlan> {
     let mut own = Stream::new(seed, Purpose::Topology, 60);
     let pace = ReclaimPlan {
         every_ms: own.pick(&[20, 50, 200]),
@@ -529,7 +529,7 @@ fn reclaim_pace(seed: u64) -> Option<ReclaimPlan> {
 }
 
 /// Turns a quarter of the puts into deletes. After half of the deletes, the workload pauses for about one tombstone GC round.
-fn reclaim_amid_faults(seed: u64, pace: ReclaimPlan, events: &mut [PlanEvent]) {
+fn tombstone_gc_amid_faults(seed: u64, pace: ReclaimPlan, events: &mut [PlanEvent]) {
     let mut later_us = 0;
     for (event, number) in events.iter_mut().zip(0..) {
         let mut own = Stream::new(seed, Purpose::Workload, 1 << 32 | number);

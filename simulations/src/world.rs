@@ -213,7 +213,7 @@ pub(crate) struct World {
     /// The current anti-entropy interval; 0 disables anti-entropy.
     exchange_every_ms: u64,
     /// Whether new tombstone GC rounds are paused.
-    reclaims_paused: bool,
+    tombstone_gc_paused: bool,
     /// Whether nodes run fragment maintenance rounds.
     is_maintaining: bool,
     reclaimed_ms: Vec<u64>,
@@ -313,7 +313,7 @@ impl World {
             phase: Phase::Faults,
             healed: false,
             exchange_every_ms: plan.exchange_every_ms,
-            reclaims_paused: false,
+            tombstone_gc_paused: false,
             is_maintaining: true,
             reclaimed_ms: Vec::new(),
             digests: BTreeMap::new(),

@@ -286,7 +286,7 @@ impl Shard {
             StoreRequest::Records { token, range, fetch } => {
                 self.scans.push_back((token, Listing::Records(range, fetch)));
             }
-            StoreRequest::EndRefilling { token, run } => self.end_refilling(token, run),
+            StoreRequest::EndRefilling { token, run } => self.end_replica_rebuild(token, run),
             StoreRequest::Roots { token, class, partitions } => {
                 self.answer_roots(token, class, partitions);
             }
@@ -427,7 +427,7 @@ impl Shard {
             return;
         }
         if self.ending.is_some() {
-            self.advance_refilling();
+            self.advance_replica_rebuild();
         }
         if let Rebuilding::Wanted = self.rebuilding {
             self.advance_rebuild();

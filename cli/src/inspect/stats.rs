@@ -63,11 +63,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Row {
     pub(super) node: NodeId,
     pub(super) name: String,
-    pub(super) figures: Result<NodeFigures, Silence>,
+    pub(super) figures: Result<NodeReadings, Silence>,
 }
 
 /// The metrics of a node that answered.
-pub(super) struct NodeFigures {
+pub(super) struct NodeReadings {
     pub(super) version: String,
     pub(super) uptime: Duration,
     pub(super) figures: Figures,
@@ -91,7 +91,7 @@ impl Stats {
                 all = std::mem::take(&mut all).and(&interval);
                 let versions = after.values_of("kvorum_build_info", "version");
                 let uptime = after.sum("kvorum_uptime_seconds", &[]).unwrap_or(0.0);
-                NodeFigures {
+                NodeReadings {
                     version: versions.into_iter().next().unwrap_or("not known").to_owned(),
                     uptime: Duration::try_from_secs_f64(uptime).unwrap_or_default(),
                     figures: Figures::of(&interval),
@@ -341,7 +341,7 @@ fn by_node(
 }
 
 /// What is unusual about a node.
-fn remarks(told: &NodeFigures) -> Vec<String> {
+fn remarks(told: &NodeReadings) -> Vec<String> {
     let store = &told.figures.store;
     let states = [
         (store.disk_full, "disk full"),

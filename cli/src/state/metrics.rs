@@ -155,7 +155,7 @@ pub(crate) enum Silence {
     TooLate(Duration),
     /// Its version has no metrics.
     #[error("no metrics: its version does not report any")]
-    NoFigures,
+    NoMetrics,
 }
 
 impl Silence {
@@ -241,7 +241,7 @@ impl Moment {
 async fn ask_one(client: &Client, node: NodeId) -> Result<Metrics, Silence> {
     let diagnosis = client.diagnosis_of(node, &[SECTION]).await.map_err(Silence::of)?;
     let section = diagnosis.sections.into_iter().find(|section| section.name == SECTION);
-    section.map(|section| Metrics::parse(&section.text)).ok_or(Silence::NoFigures)
+    section.map(|section| Metrics::parse(&section.text)).ok_or(Silence::NoMetrics)
 }
 
 #[cfg(test)]

@@ -208,7 +208,7 @@ pub const RECENT_EVENTS: usize = 50;
 pub const RECENT_EVENT_BYTES: usize = 1_024;
 
 /// Retry interval for saving metadata on a full disk.
-pub(crate) const FACTS_RETRY: Duration = Duration::from_secs(1);
+pub(crate) const METADATA_RETRY: Duration = Duration::from_secs(1);
 
 /// Disk space that startup may need before the store can free any: for the index, the manifest and a few tiny files.
 pub(crate) const START_BYTES: u64 = 4 * 1024 * 1024;

@@ -40,7 +40,7 @@ impl Known {
         config: &Config,
         way_out: (&Endpoint, &Current),
     ) -> Result<Known, RunError> {
-        let mut facts = directory.load_facts()?;
+        let mut facts = directory.load_metadata()?;
         let marks = Marks::of(&facts);
         let found = epoch_file::load(&directory.epoch_path(), marks.has_kept)?;
         let is_gone = found.epoch().is_some_and(|epoch| epoch.gone.contains(&config.node.id));
@@ -93,7 +93,7 @@ impl Known {
             save(directory.epoch_path(), epoch_file::encode(store, &kept))?;
         }
         if marks != saved_marks {
-            save(directory.facts_path(), cluster.file())?;
+            save(directory.metadata_path(), cluster.file())?;
         }
         Ok((cluster, kept))
     }

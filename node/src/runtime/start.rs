@@ -132,7 +132,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let (client_events, clients) = mpsc::channel(limits::CLIENT_EVENTS);
     let (driver_questions, questions) = mpsc::channel(limits::ADMIN_QUESTIONS);
     let (reports, workers) = mpsc::channel(limits::DONE_JOBS);
-    let (saver, saved) = start_saver("kv-facts", directory.facts_path())?;
+    let (saver, saved) = start_saver("kv-facts", directory.metadata_path())?;
     let (epoch_saver, kept) = start_saver("kv-epoch", directory.epoch_path())?;
     let (serves, admitted) = watch::channel(false);
     let (members, known_members) = watch::channel(Members::new());

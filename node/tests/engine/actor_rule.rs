@@ -157,7 +157,7 @@ impl Minting {
 
 /// Every connection is re-established once.
 fn rise(other: usize) -> Act {
-    Act::Rise { other, time: 0 }
+    Act::PeerUp { other, time: 0 }
 }
 
 /// The number of writes sent to a place.
@@ -221,7 +221,7 @@ impl Scope for Minting {
                 orders.happen(world, self.nodes[1], rise(self.nodes[0]));
             }
             Step::OwnersReturn | Step::OwnersLeave => {
-                let act = if world.notes.returns == 0 { rise } else { Act::Fall };
+                let act = if world.notes.returns == 0 { rise } else { Act::PeerDown };
                 world.notes.returns += 1;
                 self.turn(orders, world, act);
             }
@@ -307,8 +307,8 @@ fn explore_victim(
     let mut world = orders.first(Course { shadows, fault: Some(fault), returns: 0 });
     if has_fallback {
         for (node, other) in [(0, 1), (0, 2), (1, 2)].map(|(one, two)| (places[one], places[two])) {
-            orders.happen(&mut world, node, Act::Fall(other));
-            orders.happen(&mut world, other, Act::Fall(node));
+            orders.happen(&mut world, node, Act::PeerDown(other));
+            orders.happen(&mut world, other, Act::PeerDown(node));
         }
     }
     let spares_copies = has_fallback && fault == Fault::Loss;

@@ -29,7 +29,7 @@ pub(crate) enum Act {
     /// A client sends the request with this index.
     Ask(usize),
     /// The message with this index arrives.
-    Hear(usize),
+    Receive(usize),
     /// The node syncs. With `for_good`, it also syncs all later writes immediately.
     Sync { for_good: bool },
     /// The node crashes and restarts. It syncs all later writes immediately.
@@ -37,9 +37,9 @@ pub(crate) enum Act {
     /// The node loses its record.
     Forget,
     /// A peer comes up. `time` distinguishes repeated reconnections within a scope.
-    Rise { other: usize, time: u8 },
+    PeerUp { other: usize, time: u8 },
     /// A peer goes down.
-    Fall(usize),
+    PeerDown(usize),
     /// Time passes.
     Wait { ms: u64 },
 }
@@ -208,7 +208,7 @@ impl Orders {
     fn deliver<N>(&mut self, world: &mut World<N>, flight: usize) {
         let place = world.flying.binary_search(&flight).expect("it is under way");
         world.flying.remove(place);
-        self.happen(world, self.flights[flight].to, Act::Hear(flight));
+        self.happen(world, self.flights[flight].to, Act::Receive(flight));
     }
 
     /// Crashes and restarts a node. Messages in flight to it are lost, and its peers see it reconnect.
@@ -217,8 +217,8 @@ impl Orders {
         self.happen(world, node, Act::Crash);
         for other in (0..self.records.len()).filter(|other| *other != node) {
             if self.reaches(world, other, node) {
-                self.happen(world, other, Act::Fall(node));
-                self.happen(world, other, Act::Rise { other: node, time: u8::MAX });
+                self.happen(world, other, Act::PeerDown(node));
+                self.happen(world, other, Act::PeerUp { other: node, time: u8::MAX });
             }
         }
     }
@@ -336,7 +336,7 @@ impl Orders {
                 past.talk.entry(name).or_default().insert(flight);
             }
         }
-        if let Act::Hear(flight) = act {
+        if let Act::Receive(flight) = act {
             let Flight { token: name, ref message, .. } = self.flights[flight];
             match is_question(message) {
                 true if !is_answered => drop(past.owed.insert(flight)),
@@ -363,7 +363,7 @@ impl Orders {
 
     /// The canonical name of the request machine that this event's reply has ended, if any.
     fn ended(&mut self, node: usize, from: usize, act: Act) -> Option<u64> {
-        let Act::Hear(flight) = act else { return None };
+        let Act::Receive(flight) = act else { return None };
         let Flight { token: name, ref message, .. } = self.flights[flight];
         let requests = |at: &Node| at.engine.stats().requests;
         let is_fewer = requests(&self.bench.nodes[node]) < requests(&self.moments[from].node);
@@ -377,7 +377,7 @@ impl Orders {
                 let request = self.requests[number].clone();
                 self.bench.tell(node, Input::Client { client, request_id, request });
             }
-            Act::Hear(flight) => {
+            Act::Receive(flight) => {
                 let Flight { from, mut token, message, .. } = self.flights[flight].clone();
                 if !is_question(&message) {
                     // If the machine has ended, the reply keeps its canonical name, which matches no token.
@@ -401,10 +401,10 @@ impl Orders {
                 }
             }
             Act::Forget => self.bench.nodes[node].disk.forget(&self.records[node]),
-            Act::Rise { other, .. } => {
+            Act::PeerUp { other, .. } => {
                 self.bench.tell(node, Input::PeerUp { node: node_id(other) })
             }
-            Act::Fall(other) => self.bench.tell(node, Input::PeerDown { node: node_id(other) }),
+            Act::PeerDown(other) => self.bench.tell(node, Input::PeerDown { node: node_id(other) }),
             Act::Wait { ms } => {
                 self.bench.now.mono_ns = self.bench.now.after_ms(ms);
                 self.bench.now.wall_ms += ms;
@@ -418,8 +418,8 @@ impl Past {
     fn note(&mut self, act: Act) {
         match act {
             Act::Ask(_) => self.drawn += 1,
-            Act::Rise { other, .. } => drop(self.away.remove(&other)),
-            Act::Fall(other) => drop(self.away.insert(other)),
+            Act::PeerUp { other, .. } => drop(self.away.remove(&other)),
+            Act::PeerDown(other) => drop(self.away.insert(other)),
             Act::Crash => {
                 let (crashes, away) = (self.crashes + 1, std::mem::take(&mut self.away));
                 *self = Past { crashes, away, ..Past::default() };

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Layout, LayoutName, ReplicationClass, Table, row_shape};
+use super::{Layout, LayoutName, ReplicationClass, Table, preference_shape};
 use crate::error::LayoutError;
 use crate::hash::PartitionCount;
 use crate::limits;
@@ -117,7 +117,7 @@ fn decode_table(
     members: usize,
 ) -> Result<Table, LayoutError> {
     let class = body.class;
-    let (owners, width) = row_shape(class, members);
+    let (owners, width) = preference_shape(class, members);
     if body.cells.len() != partitions.get() as usize * width * 2 {
         return Err(LayoutError::TableLength(class.id()));
     }

@@ -31,7 +31,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 use super::spread::{HOLE, Spread};
-use super::{Layout, LayoutInput, ReplicationClass, Table, body, moves, row_shape};
+use super::{Layout, LayoutInput, ReplicationClass, Table, body, moves, preference_shape};
 use crate::error::LayoutError;
 use crate::hash::{PartitionCount, PartitionId};
 use crate::member::Member;
@@ -82,7 +82,7 @@ fn plan_table(
     partitions: PartitionCount,
     previous: Option<&Layout>,
 ) -> Table {
-    let (owners, width) = row_shape(class, members.len());
+    let (owners, width) = preference_shape(class, members.len());
     let spread = Spread::new(members, owners);
     let slots = u64::from(partitions.get()) * owners as u64;
     let shares = fair_shares(members, &spread, u64::from(partitions.get()), owners);
@@ -90,7 +90,7 @@ fn plan_table(
     let rows = match &kept {
         None => {
             let targets = round_shares(&shares, &spread, slots, &vec![0; members.len()]);
-            first_rows(&targets, &spread, partitions.get() as usize, owners)
+            first_replica_sets(&targets, &spread, partitions.get() as usize, owners)
         }
         Some(kept) => {
             let mut held = vec![0; members.len()];
@@ -306,7 +306,12 @@ fn round(group: &[usize], shares: &[Fraction], held: &[u64], total: u64) -> Vec<
 }
 
 /// The concatenated owner rows of a class's first table. `targets` sum to `partitions * owners` and obey the bounds of `spread`.
-fn first_rows(targets: &[u32], spread: &Spread, partitions: usize, owners: usize) -> Vec<u16> {
+fn first_replica_sets(
+    targets: &[u32],
+    spread: &Spread,
+    partitions: usize,
+    owners: usize,
+) -> Vec<u16> {
     let mut rows = wrap_around(targets, spread, partitions, owners);
     exchange(&mut rows, spread, owners, partitions / 2, 0);
     exchange(&mut rows, spread, owners, partitions / 4, owners);

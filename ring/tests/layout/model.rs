@@ -38,13 +38,13 @@ pub(crate) fn owned(layout: &Layout) -> BTreeMap<NodeId, usize> {
 
 /// Checks every promise about a single layout.
 pub(crate) fn check(layout: &Layout, n: u8) {
-    check_rows(layout, usize::from(n));
+    check_replica_sets(layout, usize::from(n));
     check_balance(layout, usize::from(n));
     check_leaders(layout);
 }
 
 /// Checks that each row has distinct nodes, as many owners and fallbacks as possible, and the most even zone spread.
-fn check_rows(layout: &Layout, n: usize) {
+fn check_replica_sets(layout: &Layout, n: usize) {
     let members = layout.members();
     let mut sizes: BTreeMap<&Zone, usize> = BTreeMap::new();
     members.iter().for_each(|member| *sizes.entry(&member.zone).or_default() += 1);

@@ -150,7 +150,7 @@ impl Shard {
 
     /// Ends the rebuild once all applied writes are synced, unless more records were lost since `run` began. A crash could still lose
     /// unsynced records, and the other replicas would not resend them.
-    pub(super) fn end_refilling(&mut self, token: Token, run: Run) {
+    pub(super) fn end_replica_rebuild(&mut self, token: Token, run: Run) {
         let ending = Ending { token, run, sequence: self.commits.newest };
         if let Some(Ending { token, .. }) = self.ending.replace(ending) {
             // A second request follows a second loss.
@@ -160,7 +160,7 @@ impl Shard {
     }
 
     /// Ends the rebuild once its writes are synced. A restart before the next checkpoint repeats the rebuild.
-    pub(super) fn advance_refilling(&mut self) {
+    pub(super) fn advance_replica_rebuild(&mut self) {
         let synced = self.commits.synced;
         let Some(Ending { token, run, .. }) = self.ending.take_if(|end| end.sequence <= synced)
         else {

@@ -195,7 +195,7 @@ impl Shard {
                 // Ask the other replicas again, now that there is a record to repair.
                 self.report_doubt(&key);
             }
-            let was_spare = current.map_or(hint.is_some(), |record| record.spare);
+            let was_best_effort = current.map_or(hint.is_some(), |record| record.spare);
             let record = Record {
                 key,
                 set: set.clone(),
@@ -204,7 +204,7 @@ impl Shard {
                     Some(hint) => hinted_for(current, hint),
                     None => current.map_or(Vec::new(), |record| record.hinted_for.clone()),
                 },
-                spare: was_spare && hint.is_none_or(|hint| hint.spare),
+                spare: was_best_effort && hint.is_none_or(|hint| hint.spare),
                 in_doubt,
                 surplus: current.map_or(Surplus::NONE, |record| record.surplus.clone()),
             };

@@ -2,7 +2,7 @@
 //!
 //! On small screens the least important columns are left out first, then the last nodes. No line is wider than the screen, so none wraps.
 
-use crate::inspect::stats::{NodeFigures, Stats};
+use crate::inspect::stats::{NodeReadings, Stats};
 use crate::inspect::top::Sort;
 use crate::inspect::top::view::{History, REMEMBERED, View};
 use crate::state::metrics::figures::{ADMIN, Figures};
@@ -268,7 +268,7 @@ fn table(view: &View, stats: &Stats, level: u8, spark: bool, style: Style) -> Ve
     let mut table = Table::new(&columns);
     for row in view.rows() {
         let mut cells = vec![style.name(&row.name)];
-        if let Ok(NodeFigures { figures, .. }) = &row.figures {
+        if let Ok(NodeReadings { figures, .. }) = &row.figures {
             cells.extend(kept.iter().map(|column| (column.cell)(figures)));
             if let Some(history) = view.past.nodes.get(&row.name).filter(|_| spark) {
                 cells.push(style.name(sparkline(history, NODE_SPARK).trim_start()));

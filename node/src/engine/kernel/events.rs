@@ -24,8 +24,8 @@ struct Noted {
 /// When a peer last went down, came up and completed anti-entropy, in monotonic nanoseconds.
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerHistory {
-    fell_ns: Option<u64>,
-    rose_ns: Option<u64>,
+    down_at_ns: Option<u64>,
+    up_at_ns: Option<u64>,
     compared_ns: Option<u64>,
 }
 
@@ -77,11 +77,11 @@ impl Events {
     }
 
     pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
-        self.sights.entry(node).or_default().rose_ns = Some(now.mono_ns);
+        self.sights.entry(node).or_default().up_at_ns = Some(now.mono_ns);
     }
 
     pub(crate) fn on_peer_down(&mut self, now: Now, node: NodeId) {
-        self.sights.entry(node).or_default().fell_ns = Some(now.mono_ns);
+        self.sights.entry(node).or_default().down_at_ns = Some(now.mono_ns);
     }
 
     /// Records a completed anti-entropy exchange with a peer.
@@ -93,7 +93,7 @@ impl Events {
     pub(crate) fn sight(&self, now: Now, node: NodeId, up: bool) -> PeerSight {
         let sight = self.sights.get(&node).copied().unwrap_or_default();
         let ago = |at_ns: Option<u64>| at_ns.map(|at_ns| ago_ms(now, at_ns));
-        let (fell_ms, rose_ms) = (ago(sight.fell_ns), ago(sight.rose_ns));
+        let (fell_ms, rose_ms) = (ago(sight.down_at_ns), ago(sight.up_at_ns));
         PeerSight { node, up, fell_ms, rose_ms, compared_ms: ago(sight.compared_ns) }
     }
 

@@ -1,6 +1,6 @@
 //! Anti-entropy: two replicas compare Merkle trees and exchange the records that differ. One such comparison is an *exchange*.
 //!
-//! In each pair of owners, the node with the lower id initiates, once per replication class. [`PeerExchange`] drives
+//! In each pair of owners, the node with the lower id initiates, once per replication class. [`AntiEntropyRound`] drives
 //! [`kvorum_antientropy::Exchange`], which compares the trees of the shared partitions, and then the keys under the leaves that differ. The
 //! peer replies from its store (`anti_entropy/answer.rs`). [`PairRepair`] synchronises one key in both directions.
 //!
@@ -47,7 +47,8 @@ impl Engine {
             if shared.is_empty() || self.rebuild.awaits(peer) {
                 self.anti_entropy.end(now, peer, class, !shared.is_empty());
             } else {
-                let exchange = PeerExchange::new(peer, class, scope(&self.view), shared.to_vec());
+                let exchange =
+                    AntiEntropyRound::new(peer, class, scope(&self.view), shared.to_vec());
                 self.start(now, Box::new(exchange), None, Kind::Background);
             }
         }
@@ -56,7 +57,7 @@ impl Engine {
 
 /// The schedule of exchanges for one peer and class.
 #[derive(Clone, Copy, Debug, Default)]
-struct ExchangeTime {
+struct RoundTime {
     next_ns: u64,
     is_running: bool,
 }
@@ -75,7 +76,7 @@ pub(crate) struct AntiEntropy {
     every_ms: u64,
     is_paused: bool,
     /// When the exchanges with each peer are due.
-    times: BTreeMap<(NodeId, ClassId), ExchangeTime>,
+    times: BTreeMap<(NodeId, ClassId), RoundTime>,
     /// Partitions that no exchange has compared since the peer came up. `None` stands for all shared partitions.
     uncompared: BTreeMap<(NodeId, ClassId), Option<BTreeSet<PartitionId>>>,
     /// The partition that each locally initiated exchange is comparing in detail.
@@ -172,7 +173,7 @@ impl AntiEntropy {
         if self.next_ns.is_none_or(|next_ns| next_ns > now.mono_ns) {
             return None;
         }
-        let due = |time: &ExchangeTime| !time.is_running && time.next_ns <= now.mono_ns;
+        let due = |time: &RoundTime| !time.is_running && time.next_ns <= now.mono_ns;
         let first = self.times.iter_mut().find(|(_, time)| due(time));
         let found = first.map(|(of, time)| {
             time.is_running = true;
@@ -219,7 +220,7 @@ impl AntiEntropy {
         if self.every_ms == 0 {
             self.times.remove(&(peer, class));
         } else {
-            let time = ExchangeTime { next_ns: now.after_ms(pause_ms), is_running: false };
+            let time = RoundTime { next_ns: now.after_ms(pause_ms), is_running: false };
             self.times.insert((peer, class), time);
         }
         self.update_next();
@@ -334,7 +335,7 @@ pub(crate) fn list_live(page: ContentsPage) -> (Vec<Listed>, KeyHash) {
 }
 
 #[derive(Clone)]
-enum ExchangePhase {
+enum RoundPhase {
     /// Waiting for the store or the peer.
     Comparing,
     /// The trees differ. A pause lets writes in flight arrive before the keys are compared.
@@ -347,24 +348,24 @@ enum ExchangePhase {
 
 /// One exchange with a peer. It covers all partitions of a class that both nodes own.
 #[derive(Clone)]
-pub(crate) struct PeerExchange {
+pub(crate) struct AntiEntropyRound {
     peer: NodeId,
     class: ClassId,
     exchange: Exchange,
-    phase: ExchangePhase,
+    phase: RoundPhase,
     /// The number of the last question. Answers to earlier ones are ignored.
     question: u32,
     /// Repairs that failed.
     failed: u64,
 }
 
-impl PeerExchange {
-    fn new(peer: NodeId, class: ClassId, scope: u64, shared: Vec<PartitionId>) -> PeerExchange {
-        PeerExchange {
+impl AntiEntropyRound {
+    fn new(peer: NodeId, class: ClassId, scope: u64, shared: Vec<PartitionId>) -> AntiEntropyRound {
+        AntiEntropyRound {
             peer,
             class,
             exchange: Exchange::new(class, scope, shared),
-            phase: ExchangePhase::Comparing,
+            phase: RoundPhase::Comparing,
             question: 0,
             failed: 0,
         }
@@ -372,7 +373,7 @@ impl PeerExchange {
 
     /// Executes steps until one has to wait.
     fn follow(&mut self, turn: &mut Turn<'_>, mut step: Step) -> Progress {
-        self.phase = ExchangePhase::Comparing;
+        self.phase = RoundPhase::Comparing;
         let (token, class) = (turn.token, self.class);
         loop {
             match step {
@@ -382,7 +383,7 @@ impl PeerExchange {
                 }
                 Step::Ask(question) => return self.ask(turn, question),
                 Step::Settle => {
-                    self.phase = ExchangePhase::Settling;
+                    self.phase = RoundPhase::Settling;
                     turn.wake_at(
                         turn.now.after_ms(turn.shrink.interval_ms(limits::EXCHANGE_SETTLE_MS)),
                     );
@@ -403,7 +404,7 @@ impl PeerExchange {
                     return Progress::Waiting;
                 }
                 Step::Repair(repairs) => {
-                    self.phase = ExchangePhase::Repairing { keys: repairs.into(), in_flight: 0 };
+                    self.phase = RoundPhase::Repairing { keys: repairs.into(), in_flight: 0 };
                     return self.repair_more(turn);
                 }
                 Step::End(end) => return self.end(turn, end == End::Compared),
@@ -441,7 +442,7 @@ impl PeerExchange {
 
     /// Starts repairs up to the concurrency limit. After the last one, continues the comparison.
     fn repair_more(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let ExchangePhase::Repairing { keys, in_flight } = &mut self.phase else {
+        let RoundPhase::Repairing { keys, in_flight } = &mut self.phase else {
             return Progress::Waiting;
         };
         if !turn.reaches(self.peer) {
@@ -499,9 +500,9 @@ impl PeerExchange {
     }
 }
 
-impl Writes<AntiEntropy> for PeerExchange {}
+impl Writes<AntiEntropy> for AntiEntropyRound {}
 
-impl Machine for PeerExchange {
+impl Machine for AntiEntropyRound {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.exchange.limit_suspects(turn.shrink.size(exchange::SUSPECTS));
         let step = self.exchange.start();
@@ -545,7 +546,7 @@ impl Machine for PeerExchange {
 
     /// A repair has ended.
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
-        if let ExchangePhase::Repairing { in_flight, .. } = &mut self.phase {
+        if let RoundPhase::Repairing { in_flight, .. } = &mut self.phase {
             *in_flight -= 1;
         }
         self.failed += u64::from(outcome != ChildOutcome::Done);
@@ -554,7 +555,7 @@ impl Machine for PeerExchange {
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         let is_repairing =
-            matches!(self.phase, ExchangePhase::Repairing { in_flight, .. } if in_flight > 0);
+            matches!(self.phase, RoundPhase::Repairing { in_flight, .. } if in_flight > 0);
         match node == self.peer && !is_repairing {
             true => self.end(turn, false),
             false => Progress::Waiting,
@@ -576,12 +577,12 @@ impl Machine for PeerExchange {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.phase {
-            ExchangePhase::Comparing => self.end(turn, false),
-            ExchangePhase::Settling => {
+            RoundPhase::Comparing => self.end(turn, false),
+            RoundPhase::Settling => {
                 let step = self.exchange.settled();
                 self.follow(turn, step)
             }
-            ExchangePhase::Repairing { .. } => self.repair_more(turn),
+            RoundPhase::Repairing { .. } => self.repair_more(turn),
         }
     }
 }

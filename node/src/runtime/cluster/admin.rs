@@ -192,7 +192,7 @@ impl Cluster {
             ("peers", describe_peers(snapshot)),
             ("store", describe_store(snapshot)),
             ("engine", format!("{:#?}\n", snapshot.engine)),
-            ("facts", self.describe_facts()),
+            ("facts", self.describe_metadata()),
             ("settings", without_comments(&self.config.render())),
             ("recent errors", recent::lines()),
             ("metrics", metrics::expose(snapshot)),
@@ -213,7 +213,7 @@ impl Cluster {
         )
     }
 
-    fn describe_facts(&self) -> String {
+    fn describe_metadata(&self) -> String {
         let facts = self.facts.set();
         let layout = self.view.layout();
         format!(

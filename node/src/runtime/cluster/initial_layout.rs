@@ -17,7 +17,7 @@ use kvorum_ring::{Layout, LayoutError, LayoutInput, LayoutName, Member, Replicat
 
 use crate::config::Config;
 use crate::epoch::Epoch;
-use crate::runtime::cluster::view::member_fact;
+use crate::runtime::cluster::view::member_metadata;
 
 /// The bucket that every cluster begins with.
 const DEFAULT_BUCKET: &str = "default";
@@ -103,7 +103,7 @@ pub(super) fn layout(
     (held, saved): (Option<Layout>, &FactSet),
     marks: Marks,
 ) -> Result<Arc<Layout>, DeriveError> {
-    let members = config.cluster.members.iter().map(|member| member_fact(member).placement());
+    let members = config.cluster.members.iter().map(|member| member_metadata(member).placement());
     let members: Vec<Member> = members.collect();
     let partitions = config.cluster.partitions;
     if let Some(held) = held {
@@ -132,7 +132,7 @@ pub(super) fn layout(
 /// Adds the entries that all initial members derive identically: themselves, layout 1 and the default bucket.
 pub(super) fn derive(config: &Config, layout: &Layout, facts: &mut Facts) {
     for member in config.cluster.members.iter().filter(|it| layout.member(it.id).is_some()) {
-        facts.derive(FactKey::member(member.id), member_fact(member).encode());
+        facts.derive(FactKey::member(member.id), member_metadata(member).encode());
     }
     facts.derive(FactKey::bucket(DEFAULT_BUCKET), BucketSettings::default().to_bytes());
     let name = encoded(layout.name());

@@ -13,7 +13,7 @@ use crate::runtime::cluster::stores;
 
 /// This node's member entry. Unlike an entry that a peer derives, it lists the supported features.
 pub(crate) fn own_member(config: &Config) -> MemberFact {
-    let mut member = member_fact(config.me());
+    let mut member = member_metadata(config.me());
     member.features = Features::KNOWN;
     member
 }
@@ -68,7 +68,7 @@ fn readable<T, E: std::fmt::Display>(decoded: Result<T, E>) -> Option<T> {
     decoded.inspect_err(|error| tracing::warn!(%error, "ignoring unreadable metadata")).ok()
 }
 
-pub(super) fn member_fact(member: &MemberConfig) -> MemberFact {
+pub(super) fn member_metadata(member: &MemberConfig) -> MemberFact {
     let MemberConfig { id, name, addresses, zone, weight } = member.clone();
     MemberFact::new(id, name, addresses, zone, weight)
 }

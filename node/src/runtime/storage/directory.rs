@@ -17,7 +17,7 @@ use crate::runtime::error::RunError;
 
 const LOCK_FILE: &str = "LOCK";
 const STARTS_FILE: &str = "STARTS";
-const FACTS_FILE: &str = "facts";
+const METADATA_FILE: &str = "facts";
 const EPOCH_FILE: &str = "epoch";
 
 /// The file that marks a node that is no longer a member.
@@ -62,8 +62,8 @@ impl Directory {
     }
 
     /// Loads the saved cluster metadata. A damaged file is set aside, because every other node has a copy.
-    pub(crate) fn load_facts(&self) -> Result<FactSet, RunError> {
-        let path = self.facts_path();
+    pub(crate) fn load_metadata(&self) -> Result<FactSet, RunError> {
+        let path = self.metadata_path();
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(FactSet::default()),
@@ -80,8 +80,8 @@ impl Directory {
         }
     }
 
-    pub(crate) fn facts_path(&self) -> PathBuf {
-        self.root.join(FACTS_FILE)
+    pub(crate) fn metadata_path(&self) -> PathBuf {
+        self.root.join(METADATA_FILE)
     }
 
     pub(crate) fn epoch_path(&self) -> PathBuf {
@@ -202,11 +202,11 @@ mod tests {
             "x",
         ));
         let mut file = encode_file(&facts);
-        replace(&directory.facts_path(), &file).unwrap();
-        assert_eq!(directory.load_facts().unwrap(), facts);
+        replace(&directory.metadata_path(), &file).unwrap();
+        assert_eq!(directory.load_metadata().unwrap(), facts);
         file[20] ^= 1;
-        replace(&directory.facts_path(), &file).unwrap();
-        assert!(directory.load_facts().unwrap().is_empty());
-        assert!(root.path().join("facts.damaged").exists() && !directory.facts_path().exists());
+        replace(&directory.metadata_path(), &file).unwrap();
+        assert!(directory.load_metadata().unwrap().is_empty());
+        assert!(root.path().join("facts.damaged").exists() && !directory.metadata_path().exists());
     }
 }

@@ -34,7 +34,7 @@ impl Saver {
         let write = move || {
             while let Ok(content) = queue.recv() {
                 let replace = || directory::replace(&path, &content);
-                let Some(result) = retry_while_full(replace, &queue, limits::FACTS_RETRY) else {
+                let Some(result) = retry_while_full(replace, &queue, limits::METADATA_RETRY) else {
                     return;
                 };
                 if saved.blocking_send(result).is_err() {

@@ -134,7 +134,7 @@ pub(crate) enum Look {
     /// After this number of rounds of reads.
     AfterReads(u8),
     /// After tombstone GC.
-    AfterReclaim,
+    AfterTombstoneGc,
     /// After the last power cut.
     AfterCut,
 }
@@ -197,9 +197,9 @@ impl World {
         self.check_all_peers();
         self.scrub_all();
         // Anti-entropy and tombstone GC never stop by themselves, so they run in separate phases.
-        self.mark_exchanges();
-        self.exchange_every(0);
-        self.pause_reclaims(true);
+        self.mark_anti_entropy();
+        self.anti_entropy_every(0);
+        self.pause_tombstone_gc(true);
         self.restart_bulk(false);
         if self.epochs.may_change {
             let backlog_ns = self.network.free_ns().saturating_sub(self.schedule.now_ns());
@@ -239,7 +239,7 @@ impl World {
             }
             Phase::Reading(reading) => self.read_next(reading),
             Phase::Looking { found, look, left } => self.look_at_next(found, look, left),
-            Phase::Reclaiming(_) => self.look_at_records(Look::AfterReclaim),
+            Phase::Reclaiming(_) => self.look_at_records(Look::AfterTombstoneGc),
             Phase::Maintenance(Maintenance { found, .. }) => self.begin_last_cut(&found),
             Phase::Removing => self.lose_index_entries(),
             Phase::Churning { left: 0 } => self.cut_all_power(),
@@ -317,7 +317,7 @@ impl World {
     }
 
     /// Sets the anti-entropy interval of all engines; 0 disables anti-entropy.
-    fn exchange_every(&mut self, every_ms: u64) {
+    fn anti_entropy_every(&mut self, every_ms: u64) {
         self.exchange_every_ms = every_ms;
         for number in 0..self.plan.topology.nodes {
             if self.nodes[usize::from(number)].is_awake() {
@@ -337,7 +337,7 @@ impl World {
     }
 
     /// Marks whether anti-entropy repaired something during faults.
-    fn mark_exchanges(&mut self) {
+    fn mark_anti_entropy(&mut self) {
         if self.repairs() > 0 {
             self.reached.mark(Rare::ExchangedAmidFaults);
         }
@@ -349,7 +349,7 @@ impl World {
             exchanges: self.sum_of(|stats| stats.exchanges),
             ..AntiEntropy::default()
         });
-        self.exchange_every(EVERY_MS);
+        self.anti_entropy_every(EVERY_MS);
         self.after(INTERVAL_NS, Event::Exchanged);
         true
     }
@@ -372,7 +372,7 @@ impl World {
         let checked = p12_trees::check_rest(state.quiet >= 2 || !state.ended, repaired, keys);
         self.report(checked, None, None);
         if state.ended {
-            self.exchange_every(0);
+            self.anti_entropy_every(0);
         } else {
             self.after(INTERVAL_NS, Event::Exchanged);
         }
@@ -398,7 +398,7 @@ impl World {
     }
 
     /// Checks that anti-entropy alone made the owners of every key converge.
-    fn check_exchanged(&mut self, found: &Records) {
+    fn check_anti_entropy(&mut self, found: &Records) {
         for (key, records) in (0..).zip(found) {
             let held = self.held(key, records);
             self.report(p2_convergence::check(&held), None, Some(key));
@@ -531,13 +531,13 @@ impl World {
             }
         }
         if look == Look::BeforeReads {
-            self.check_exchanged(found);
+            self.check_anti_entropy(found);
             return self.compare_trees(Comparison::Exchanged);
         }
         self.check_found(found);
-        if look == Look::AfterReclaim {
+        if look == Look::AfterTombstoneGc {
             for (key, records) in (0..).zip(found) {
-                self.check_reclaims(key, &self.held(key, records));
+                self.check_tombstone_gc(key, &self.held(key, records));
             }
         } else if look != Look::AfterCut && self.begin_tombstone_gc() {
             return true;
@@ -618,8 +618,8 @@ impl World {
     }
 
     /// Pauses or resumes the tombstone GC rounds of all engines.
-    pub(crate) fn pause_reclaims(&mut self, is_paused: bool) {
-        self.reclaims_paused = is_paused;
+    pub(crate) fn pause_tombstone_gc(&mut self, is_paused: bool) {
+        self.tombstone_gc_paused = is_paused;
         if self.plan.reclaim.is_none() {
             return;
         }
@@ -638,7 +638,7 @@ impl World {
         }
         let reclaimed = self.sum_of(|stats| stats.reclaimed);
         self.phase = Phase::Reclaiming(Reclaiming { reclaimed, ..Reclaiming::default() });
-        self.pause_reclaims(false);
+        self.pause_tombstone_gc(false);
         self.after(self.gc_interval_ns(), Event::Reclaimed);
         true
     }
@@ -661,13 +661,13 @@ impl World {
         state.quiet = if is_quiet { state.quiet + 1 } else { 0 };
         state.reclaimed = reclaimed;
         if state.quiet >= 2 || state.intervals >= MAX_INTERVALS {
-            return self.pause_reclaims(true);
+            return self.pause_tombstone_gc(true);
         }
         self.after(self.gc_interval_ns(), Event::Reclaimed);
     }
 
     /// Checks the owners' records after the tombstone GC rounds, and records removed ones, which must not come back.
-    fn check_reclaims(&mut self, key: u16, held: &[(u16, Seen)]) {
+    fn check_tombstone_gc(&mut self, key: u16, held: &[(u16, Seen)]) {
         for (owner, seen) in held {
             self.report(p18_reclaim::check(*owner, seen), Some(*owner), Some(key));
         }

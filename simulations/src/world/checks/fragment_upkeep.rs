@@ -73,12 +73,12 @@ impl World {
             let intervals = u64::from(state.looks);
             // Holders of an aborted upload need a tombstone GC round, which they can request only in this phase.
             if state.looks == LOOKS / 3 {
-                self.pause_reclaims(false);
+                self.pause_tombstone_gc(false);
             }
             return self.after(intervals * INTERVAL_NS, Event::Maintained);
         }
         if state.looks > LOOKS / 3 {
-            self.pause_reclaims(true);
+            self.pause_tombstone_gc(true);
         }
         self.report(checked, None, None);
         self.restart_bulk(false);

@@ -351,7 +351,7 @@ impl World {
         let kept = kept.unwrap_or_else(|| Kept::new(store, view.epoch.clone()));
         let seed = node.draw(Purpose::EngineSeed);
         let mut engine = Engine::new(node.id, node.engine_options, seed, view).resume(kept);
-        if self.reclaims_paused {
+        if self.tombstone_gc_paused {
             let (kind, paused) = (TaskKind::Reclaims, true);
             engine.handle(node.now(self.schedule.now_ns()), Input::TaskPaused { kind, paused });
         }

@@ -42,7 +42,7 @@ impl Engine {
                 let range = RecordsRange { class, partition, after, through };
                 Box::new(RebuildPage::new(asker, range, scope, held, sync_first))
             }
-            question => Box::new(ExchangeAnswer { asker, question }),
+            question => Box::new(AntiEntropyAnswer { asker, question }),
         };
         self.start(now, machine, None, Kind::Replica);
     }
@@ -74,12 +74,12 @@ impl Asker {
 
 /// Serves one anti-entropy request.
 #[derive(Clone)]
-struct ExchangeAnswer {
+struct AntiEntropyAnswer {
     asker: Asker,
     question: Question,
 }
 
-impl ExchangeAnswer {
+impl AntiEntropyAnswer {
     /// Validates the question, and returns the store request that answers it.
     fn request(&self, turn: &mut Turn<'_>) -> Result<StoreRequest, Refusal> {
         let token = turn.token;
@@ -182,9 +182,9 @@ fn offered(result: Result<Option<EncodedSet>, ReadError>, clock: &Clock, digest:
     Answer::Offered { set: held.filter(|_| gives), wants }
 }
 
-impl Writes<AntiEntropy> for ExchangeAnswer {}
+impl Writes<AntiEntropy> for AntiEntropyAnswer {}
 
-impl Machine for ExchangeAnswer {
+impl Machine for AntiEntropyAnswer {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.request(turn) {
             Ok(request) => {
