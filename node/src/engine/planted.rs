@@ -206,6 +206,10 @@ planted_bugs! {
     AsksKeeperAlone = "154-asks-keeper-alone",
     /// Bug 160: a get that finds nothing counts the owners that it has not asked.
     UnaskedOwnersCount = "160-unasked-owners-count",
+    /// Bug 161: a streaming checkpoint counts all complete partitions, although concurrent walks complete them out of order.
+    CheckpointSkipsSlowWalk = "161-checkpoint-skips-slow-walk",
+    /// Bug 162: an owner reports an offered record as held if it has any record of that key.
+    OfferIgnoresDigest = "162-offer-ignores-digest",
 }
 
 impl Planted {

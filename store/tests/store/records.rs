@@ -2,18 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_protocol::{Change, EncodedSet, RecordKey, Replaces};
+use kvorum_antientropy::walk::Held;
+use kvorum_protocol::{Change, EncodedSet, RecordKey, Replaces, SetDigest};
 use kvorum_ring::{ClassId, PartitionId};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
-use kvorum_store::{Named, RecordsPage, RecordsRange, ShardOptions, StoreRequest, limits};
+use kvorum_store::{Fetch, Named, RecordsPage, RecordsRange, ShardOptions, StoreRequest, limits};
 
+use crate::scrub::{flip, place, reopened};
 use crate::support::{self, Store, key, update};
 
 fn page(store: &mut Store, partition: u32, after: Option<Named>) -> RecordsPage {
     let (class, partition, through) = (ClassId(0), PartitionId(partition), None);
-    let range = RecordsRange { class, partition, after, through };
-    let token = store.submit(|token| StoreRequest::Records { token, range });
+    list(store, RecordsRange { class, partition, after, through }, Fetch::Lacking(Held::default()))
+}
+
+fn list(store: &mut Store, range: RecordsRange, fetch: Fetch) -> RecordsPage {
+    let token = store.submit(|token| StoreRequest::Records { token, range, fetch });
     store.settle();
     store.outcome(token).records.expect("a page").expect("it can be read")
 }
@@ -80,10 +85,63 @@ fn a_page_of_large_records_is_short_and_ends_where_it_is_told() {
     assert_eq!(first.records.len(), 2, "as many as fit, and the one that is over");
     let (class, partition, after) = (ClassId(0), PartitionId(0), None);
     let range = RecordsRange { class, partition, after, through: first.through.clone() };
-    let token = store.submit(|token| StoreRequest::Records { token, range });
-    store.settle();
-    let again = store.outcome(token).records.unwrap().unwrap();
+    let again = list(&mut store, range, Fetch::Lacking(Held::default()));
     assert_eq!((again.records, again.through), (first.records, None), "all that was asked for");
+}
+
+/// The page of the only key in `reopened(1)`.
+fn only_page(store: &mut Store, fetch: Fetch) -> RecordsPage {
+    let RecordKey { class, partition, .. } = key("k0");
+    list(store, RecordsRange { class, partition, after: None, through: None }, fetch)
+}
+
+#[test]
+fn only_records_that_a_peer_lacks_are_read() {
+    let (_, _, mut store) = reopened(1);
+    let listed = only_page(&mut store, Fetch::Digests);
+    assert_eq!((listed.digests.len(), listed.read_bytes), (1, 0));
+    let held = |digest| Fetch::Lacking(Held::new([(key("k0").key_hash(), digest)].into_iter()));
+    assert_eq!(only_page(&mut store, held(listed.digests[0].digest)), listed);
+    let sent = only_page(&mut store, held(SetDigest([0; 16])));
+    assert_eq!(sent.records[0].1.digest(), listed.digests[0].digest);
+}
+
+#[test]
+fn the_index_is_not_trusted_during_a_rebuild_or_after_damage_was_found() {
+    let suspicions: [fn(_) -> _; 2] = [
+        |token| StoreRequest::BeginRefilling { token },
+        |token| StoreRequest::Read { token, key: key("k0") },
+    ];
+    for suspicion in suspicions {
+        let (files, disk, mut store) = reopened(1);
+        flip(&files, place(&disk, &key("k0")), "main");
+        assert_eq!(only_page(&mut store, Fetch::Digests).digests.len(), 1);
+        store.submit(suspicion);
+        store.settle();
+        let page = only_page(&mut store, Fetch::Digests);
+        assert_eq!((page.digests, page.damaged), (vec![], vec![key("k0")]));
+    }
+}
+
+#[test]
+fn a_record_is_released_by_its_digest_in_the_index_and_stays_removed() {
+    for is_same in [false, true] {
+        let (files, disk, mut store) = reopened(1);
+        let mut digest = only_page(&mut store, Fetch::Digests).digests[0].digest;
+        match is_same {
+            // Reading the record would fail now.
+            true => flip(&files, place(&disk, &key("k0")), "main"),
+            false => digest.0[0] ^= 1,
+        }
+        store.at_once = true;
+        let token = store.submit(|token| StoreRequest::Release { token, key: key("k0"), digest });
+        store.settle();
+        assert_eq!(store.outcome(token).durable, is_same);
+        store.close();
+        drop(store);
+        let mut store = Store::open(&files, &disk, ShardOptions::small(), 3).unwrap();
+        assert_eq!(store.get("k0").is_empty(), is_same);
+    }
 }
 
 #[test]

@@ -25,7 +25,7 @@ fn scrub(store: &mut Store) -> u64 {
 }
 
 /// A reopened store with `keys` keys, none of which is in the table.
-fn reopened(keys: usize) -> (SimFiles, MemoryDisk, Store) {
+pub(crate) fn reopened(keys: usize) -> (SimFiles, MemoryDisk, Store) {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
     for number in 0..keys {
@@ -38,11 +38,11 @@ fn reopened(keys: usize) -> (SimFiles, MemoryDisk, Store) {
     (files, disk, store)
 }
 
-fn place(disk: &MemoryDisk, key: &RecordKey) -> Location {
+pub(crate) fn place(disk: &MemoryDisk, key: &RecordKey) -> Location {
     disk.entry(&key.to_index_bytes()).expect("the index names it")
 }
 
-fn flip(files: &SimFiles, place: Location, kind: &str) {
+pub(crate) fn flip(files: &SimFiles, place: Location, kind: &str) {
     let name = format!("{}.{kind}", place.segment);
     assert!(files.flip(&name, u64::from(place.offset + place.length / 2), 4));
 }

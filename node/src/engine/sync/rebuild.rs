@@ -131,7 +131,7 @@ impl Engine {
                 Kind::Background,
             );
         }
-        if let Some(walked) = self.rebuild.take_checkpoint(now) {
+        if let Some(walked) = self.rebuild.take_checkpoint(now, self.options.planted) {
             let checkpoint = Checkpoint { attempt: self.rebuild.attempt, walked };
             self.start(now, Box::new(checkpoint), None, Kind::Background);
         }
@@ -389,15 +389,15 @@ impl Rebuild {
     }
 
     /// The streaming progress, if a checkpoint is due.
-    fn take_checkpoint(&mut self, now: Now) -> Option<Vec<Walked>> {
+    fn take_checkpoint(&mut self, now: Now, planted: Option<Planted>) -> Option<Vec<Walked>> {
         if self.reason != Some(Reason::Copying) || now.mono_ns < self.checkpoint_ns {
             return None;
         }
         self.checkpoint_ns = now.after_ms(self.shrink.interval_ms(limits::BOOKMARK_MS));
-        let walked = |(node, owner): (&NodeId, &SourceProgress)| Walked {
-            node: *node,
-            first: owner.first,
-            count: owner.in_order() as u32,
+        let walked = |(node, source): (&NodeId, &SourceProgress)| {
+            let is_planted = Planted::CheckpointSkipsSlowWalk.is_armed(planted);
+            let count = if is_planted { source.progress().0 } else { source.in_order() };
+            Walked { node: *node, first: source.first, count: count as u32 }
         };
         Some(self.others.iter().map(walked).collect())
     }

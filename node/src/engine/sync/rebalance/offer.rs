@@ -13,6 +13,7 @@ use kvorum_store::{Fetch, Now, RecordsRange, StoreEvent, StoreRequest};
 use crate::engine::Engine;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
 use crate::engine::sync::rebuild::page::effort;
 use crate::peer_message::{OfferedPage, PeerMessage};
 
@@ -91,7 +92,9 @@ impl Machine for OfferAnswer {
                 self.owed += effort(&page);
                 for held in &page.digests {
                     let hash = held.key.key_hash().0;
-                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == held.digest) {
+                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == held.digest)
+                        || turn.has_planted(Planted::OfferIgnoresDigest)
+                    {
                         self.lacking.remove(&hash);
                     }
                 }
