@@ -618,7 +618,12 @@ impl World {
         let began_in = self.arrival(attempt).map_or(0, |arrival| arrival.epoch);
         for value in &done.values {
             let Some(version) = oracle.version_of(shadow(value.dot)) else { continue };
-            let has_it = |owner: &&u16| self.holders.ever(**owner, row.key).contains(version);
+            // Recovery syncs the writes that it finds, although they were never reported durable.
+            let has_it = |owner: &&u16| {
+                let recovered = self.recovered.get(&(**owner, row.key));
+                self.holders.ever(**owner, row.key).contains(version)
+                    || recovered.is_some_and(|versions| versions.contains(version))
+            };
             let checks = self.epochs_since(began_in).map(|epoch| {
                 self.replica_sets_in(epoch, row.key, u8::MAX).iter().try_for_each(
                     |ReplicaSet { owners, .. }| {

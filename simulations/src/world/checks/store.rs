@@ -385,7 +385,11 @@ impl World {
         let node = &self.nodes[usize::from(number)];
         let mut keys: Vec<u16> = (0..self.plan.topology.keys).collect();
         let is_large = self.plan.large.is_some();
-        keys.retain(|key| is_large || !self.holders.now(number, *key).is_empty());
+        keys.retain(|key| {
+            is_large
+                || !self.holders.now(number, *key).is_empty()
+                || !self.holders.perhaps(number, *key).is_empty()
+        });
         // Until the record has been read, assume that any applied version may have survived.
         for key in keys.iter().filter(|_| !opened.report.created) {
             let perhaps = self.holders.perhaps(number, *key);
