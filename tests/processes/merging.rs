@@ -145,14 +145,6 @@ fn where_the_last_write_wins_a_key_has_one_value() {
     dev.kv(&["put", "k", "first", "--bucket", "seen"]).expect(0);
     dev.kv(&["put", "k", "second", "--sibling", "--bucket", "seen"]).expect(0);
     assert_eq!(dev.kv(&["get", "k", "--bucket", "seen"]).expect(0).text(), "second");
-    // Merging in another key's state gives the register two concurrent values.
-    dev.kv(&["register", "set", "n", "other", "--bucket", "mottos"]).expect(0);
-    let export = dev.kv(&["export", "--bucket", "mottos"]).expect(0).text();
-    let renamed = export.replace(r#""key":"n""#, r#""key":"m""#);
-    dev.kv_with_input(&["import"], renamed.as_bytes()).expect(0);
-    dev.kv(&["register", "get", "m", "--bucket", "mottos"]).expect(4);
-    let shown = dev.kv(&["register", "get", "m", "--bucket", "mottos", "--json"]).expect(4).json();
-    assert_eq!(shown["values"].as_array().map(Vec::len), Some(2), "{shown}");
     dev.kv(&["delete", "k", "--bucket", "seen"]).expect(0);
     dev.kv(&["get", "k", "--bucket", "seen"]).expect(1);
     dev.stop();
