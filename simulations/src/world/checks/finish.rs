@@ -440,12 +440,12 @@ impl World {
     /// Compares an owner's Merkle leaves of a partition with the leaves computed from its records.
     fn check_leaves(&mut self, number: u16, asked: u64, leaves: Option<&[Sum; LEAVES]>) {
         // A tree is computed on first use, and a sole owner has no peer that would have requested it.
-        let is_first_look = match self.phase {
+        let is_first_look = || match self.phase {
             Phase::Comparing(Comparison::Exchanged) => self.pairs() == 0,
             Phase::Comparing(Comparison::Started) => true,
             _ => false,
         };
-        if leaves.is_none() && is_first_look {
+        if leaves.is_none() && is_first_look() {
             return;
         }
         let partition = PartitionId((OWN_TOKENS + asked - LEAVES_TOKENS) as u32);
