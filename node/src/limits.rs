@@ -230,7 +230,10 @@ pub const TASK_MEMORY_MS: u64 = 6_000;
 pub const RATE_MS: u64 = 2_000;
 
 /// The cost of reading, merging or removing one record of a page, on top of its size. It counts against [`STEP_BYTES`].
-pub const LOOKUP_BYTES: usize = 128;
+pub const LOOKUP_BYTES: usize = 256;
+
+/// The fixed cost of a page: a round trip, a job for a reader thread, and often a sync.
+pub const PAGE_COST_BYTES: usize = 2 * STEP_BYTES as usize;
 
 /// The cost of listing one record from the index: its key hash and its digest.
 pub const DIGEST_BYTES: usize = 32;

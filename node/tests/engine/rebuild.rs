@@ -11,6 +11,11 @@ use crate::cluster::{Cluster, Settings, key, node_id, values, view_of};
 
 const KEYS: usize = 60;
 
+/// A value whose record costs about one step of background work.
+fn value() -> String {
+    "v".repeat(8_000)
+}
+
 fn pass(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 50 {
         cluster.pass_ms(50);
@@ -22,7 +27,7 @@ fn wiped(settings: Settings) -> (Cluster, Vec<Key>) {
     let mut cluster = Cluster::with(3, settings);
     let keys: Vec<Key> = (0..KEYS).map(|number| key(&format!("key{number}"))).collect();
     for key in &keys {
-        cluster.put(1, key, "value", Replaces::Latest);
+        cluster.put(1, key, &value(), Replaces::Latest);
     }
     cluster.delete(1, &keys[0], Replaces::Latest);
     cluster.settle();
@@ -74,7 +79,7 @@ pub(crate) fn unknown_upload(planted: Option<Planted>) -> [Verdict; 2] {
         let judged = Judged { number, key, upload: Actor(9), thoroughly: false, work };
         assert_eq!(is_refilling(&cluster), number == 1);
         cluster.tell(1, Input::Judge(judged));
-        pass(&mut cluster, 6_000);
+        pass(&mut cluster, 12_000);
         cluster.verdicts.remove(&number).expect("it was found out")
     })
 }
@@ -119,7 +124,7 @@ fn an_owner_that_is_away_is_waited_for() {
     pass(&mut cluster, 2_000);
     assert!(!is_refilling(&cluster));
     assert_eq!(cluster.nodes[0].engine.stats().refilled, 0);
-    assert_eq!(values(&cluster.strict_get(0, &keys[1])), ["value"]);
+    assert_eq!(values(&cluster.strict_get(0, &keys[1])), [value()]);
 }
 
 #[test]

@@ -339,7 +339,7 @@ impl Turn<'_> {
     /// Pays the scheduler for the bytes of work that are `owed`, once they add up to a step, or says when to ask again.
     pub(crate) fn pay(&mut self, (kind, peer): TaskName, owed: &mut usize) -> Result<(), u64> {
         let step = self.shrink.size(limits::STEP_BYTES as usize);
-        if *owed >= step || *owed > 0 && self.scheduler.is_paused(kind) {
+        if *owed >= step || self.scheduler.is_paused(kind) {
             self.begin_step(kind, peer)?;
             self.charge(kind, owed.saturating_sub(step));
             *owed %= step;

@@ -148,14 +148,10 @@ impl Scheduler {
     fn interval_ns(&self, now: Now, kind: TaskKind) -> u64 {
         let since_ns = now.mono_ns.saturating_sub(limits::ASKED_LATELY_MS * NS_PER_MS);
         let active = self.lanes.iter().filter(|(_, lane)| lane.asked_ns >= since_ns);
-        let (own, all) = if self.pace.options.weighted {
-            let paid_ns = now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS);
-            let others = active.filter(|(other, lane)| **other != kind && lane.next_ns > paid_ns);
-            (weight(kind), weight(kind) + others.map(|(other, _)| weight(*other)).sum::<u64>())
-        } else {
-            (1, active.count().max(1) as u64)
-        };
-        (1_000_000_000 * all / own).checked_div(self.pace.per_s()).unwrap_or(u64::MAX)
+        let paid_ns = now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS);
+        let others = active.filter(|(other, lane)| **other != kind && lane.next_ns > paid_ns);
+        let all = weight(kind) + others.map(|(other, _)| weight(*other)).sum::<u64>();
+        (1_000_000_000 * all / weight(kind)).checked_div(self.pace.per_s()).unwrap_or(u64::MAX)
     }
 
     /// Charges the latest step of a kind for its bytes. A large step counts as several.
@@ -322,9 +318,6 @@ pub struct PaceOptions {
     pub samples: u32,
     /// Milliseconds without client work after which the maximum rate applies. 0 disables this.
     pub idle_ms: u64,
-    /// Whether work that restores redundancy gets a larger share, and unused shares go to other work. Otherwise all recently active kinds
-    /// get equal shares.
-    pub weighted: bool,
 }
 
 impl Default for PaceOptions {
@@ -338,7 +331,6 @@ impl Default for PaceOptions {
             look_ms: limits::LOOK_MS,
             samples: limits::LATENCY_SAMPLES,
             idle_ms: limits::PACE_IDLE_MS,
-            weighted: true,
         }
     }
 }
@@ -355,7 +347,6 @@ impl PaceOptions {
             look_ms: 20,
             samples: 4,
             idle_ms: 0,
-            weighted: false,
         }
     }
 

@@ -35,7 +35,8 @@ pub(crate) struct RebuildPage {
 
 /// The cost of listing and reading a page, in bytes to pay to the scheduler.
 pub(crate) fn effort(page: &RecordsPage) -> usize {
-    page.read_bytes
+    limits::PAGE_COST_BYTES
+        + page.read_bytes
         + page.records.len() * limits::LOOKUP_BYTES
         + page.digests.len() * limits::DIGEST_BYTES
 }

@@ -68,8 +68,6 @@ impl RebuildWalk {
         match step {
             WalkStep::Own(class, partition, after) => {
                 self.report_progress(turn);
-                // Without a debt, a paused walk would not be stopped.
-                self.owed += usize::from(turn.scheduler.is_paused(self.kind));
                 if let Err(at_ns) = turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
                     return self.pause_until(turn, at_ns);
                 }
