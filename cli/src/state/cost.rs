@@ -13,14 +13,17 @@ use serde::Serialize;
 
 use crate::state::survey::{Load, Survey};
 
-/// Records per second that a node receives or hands over: the rate of a rebuild while clients use 40 % of the cluster's capacity.
-pub(crate) const RECORDS_PER_S: u64 = 2_500;
+/// Records per second that a node receives or hands over: the rate of small records at the default floor.
+pub(crate) const RECORDS_PER_S: u64 = 12_000;
+
+/// Partitions per second that a node compares with three others at that floor, however few records they have.
+const PARTITIONS_PER_S: u64 = 170;
 
 /// Bytes per second of large records and fragments that a node receives or hands over: the rate of fragment reconstruction.
 pub(crate) const BYTES_PER_S: u64 = 40 << 20;
 
 /// The duration of a change without data, which is the time to agree on three epochs.
-const CONSENSUS_TIME: Duration = Duration::from_secs(5);
+const CONSENSUS_TIME: Duration = Duration::from_secs(2);
 
 /// The cost of a change.
 #[derive(Debug, Clone, PartialEq)]
@@ -204,7 +207,12 @@ impl Cost {
             seconds(&records, metric, RECORDS_PER_S).max(seconds(&bytes, metric, BYTES_PER_S))
         };
         let last = seconds(&fragments, |flow| flow.gained.max(flow.dropped), BYTES_PER_S);
-        let time = Duration::from_secs(step(|flow| flow.gained) + step(|flow| flow.dropped) + last);
+        // A cluster with fewer records than partitions is taken to have no clients, and so no throttling.
+        let partitions = nodes.iter().map(|it| it.partitions.before.abs_diff(it.partitions.after));
+        let partitions =
+            partitions.max().unwrap_or(0).min(seconds(&records, |flow| flow.gained, 1));
+        let moving = step(|flow| flow.gained) + step(|flow| flow.dropped) + last;
+        let time = Duration::from_secs(moving + 2 * partitions / PARTITIONS_PER_S);
         Cost {
             moved_records: records.values().map(|flow| flow.gained).sum(),
             moved_bytes: nodes.iter().map(|node| node.incoming_bytes).sum(),
@@ -262,7 +270,7 @@ mod tests {
         assert_eq!((new.record_bytes, new.fragment_bytes), (gib(0, 30), gib(0, 6)));
         assert_eq!((cost.moved_bytes, cost.moved_records), (36 * GIB, 750_000));
         assert_eq!(cost.copies, [Copies { n: 3, lowest: 3, after: 3 }]);
-        assert_eq!(cost.time.as_secs(), 5 + 768 + 256 + 153);
+        assert_eq!(cost.time.as_secs(), 2 + 768 + 256 + 153);
     }
 
     #[test]
