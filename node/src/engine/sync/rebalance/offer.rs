@@ -1,10 +1,13 @@
 //! The owner's side of a handover: reports which records of an offered page it lacks.
 //!
-//! The owner scans the same range of its index, which is much cheaper than looking up each key. It throttles the scan itself, because the
+//! The owner scans the same range in index order, which is much cheaper than looking up each key. It throttles the scan itself, because the
 //! former owner cannot see this node's client load.
+//!
+//! It reads every record. A digest in the index does not prove that the copy is intact, and the former owner may have the last one that is.
 
 use std::collections::BTreeMap;
 
+use kvorum_antientropy::walk::Held;
 use kvorum_protocol::SetDigest;
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
@@ -68,7 +71,9 @@ impl OfferAnswer {
         }
         let token = turn.token;
         turn.store(match self.range.clone() {
-            Some(range) => StoreRequest::Records { token, range, fetch: Fetch::Digests },
+            Some(range) => {
+                StoreRequest::Records { token, range, fetch: Fetch::Lacking(Held::default()) }
+            }
             None => StoreRequest::Sync { token },
         });
         Progress::Waiting
@@ -90,9 +95,9 @@ impl Machine for OfferAnswer {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.owed += effort(&page);
-                for held in &page.digests {
-                    let hash = held.key.key_hash().0;
-                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == held.digest)
+                for (key, set) in &page.records {
+                    let hash = key.key_hash().0;
+                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == set.digest())
                         || turn.has_planted(Planted::OfferIgnoresDigest)
                     {
                         self.lacking.remove(&hash);
