@@ -195,7 +195,7 @@ fn stat(dev: &Dev, key: &str) -> Vec<Value> {
 fn large_values_are_copied_with_their_siblings_and_metadata() {
     let (home, other) = (directory(), directory());
     let (source, target) = (Dev::start(home.path(), 1), Dev::start(other.path(), 1));
-    let films = [random_bytes(1, 2 << 20), random_bytes(2, (4 << 20) + 1)];
+    let films = [random_bytes(1, (2 << 20) + 1_000), random_bytes(2, (4 << 20) + 1)];
     let put = |dev: &Dev, value: &[u8], more: &[&str]| {
         dev.kv_with_input(&[&["put", "film", "-"], more].concat(), value).expect(0);
     };
@@ -205,6 +205,7 @@ fn large_values_are_copied_with_their_siblings_and_metadata() {
     source.kv(&["put", "next", "v"]).expect(0);
     let file = home.path().join("first.jsonl");
     let first = export(&source, &file);
+    assert_eq!(first.matches("{\"piece\"").count(), 9 + 17, "only a last piece is below 256 KiB");
     let piped = |more: &[&str]| {
         target
             .kv_with_input(&[&["import", "--json"], more].concat(), first.as_bytes())

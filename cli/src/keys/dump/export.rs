@@ -305,15 +305,26 @@ impl Export {
                 Ok(reader) => reader,
                 Err(failure) => return Ok(Some((place, failure))),
             };
+            // The size of a read depends on how the value is stored, but equal values must give equal files.
+            let mut unwritten = Vec::new();
             while let Some(read) = self.next(&mut reader).await.transpose() {
                 let Ok(bytes) = read else { return Ok(read.err().map(|failure| (place, failure))) };
-                for piece in bytes.chunks(line::PIECE_BYTES) {
-                    self.sink.line(line::piece(piece)).await?;
-                    self.progress.carry(piece.len());
-                }
+                unwritten.extend_from_slice(&bytes);
+                let whole = unwritten.len() - unwritten.len() % line::PIECE_BYTES;
+                self.write_pieces(&unwritten[..whole]).await?;
+                unwritten.drain(..whole);
             }
+            self.write_pieces(&unwritten).await?;
         }
         Ok(None)
+    }
+
+    async fn write_pieces(&mut self, bytes: &[u8]) -> Outcome<()> {
+        for piece in bytes.chunks(line::PIECE_BYTES) {
+            self.sink.line(line::piece(piece)).await?;
+            self.progress.carry(piece.len());
+        }
+        Ok(())
     }
 
     /// Opens exactly this value, not one that has replaced it.
