@@ -26,7 +26,7 @@ use kvorum_client::{
 };
 use kvorum_protocol::limits::SESSION_BYTES;
 use kvorum_protocol::message::{BatchGetDone, GetDone, MergedDone, PutDone, UpdateDone};
-use kvorum_protocol::{AccessToken, BucketName, MergeRule, RequestError, text};
+use kvorum_protocol::{AccessToken, BucketName, CertificateFault, MergeRule, RequestError, text};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -114,8 +114,8 @@ pub(crate) async fn find_and_connect(
     Ok((found, client))
 }
 
-/// The failure if a node rejects the client's credentials, or the client rejects every node's certificate. Unlike an outage, this is
-/// permanent.
+/// The failure if a node rejects the client's credentials, or the client rejects the cluster's authority or every node's certificate.
+/// Unlike an outage, this is permanent.
 fn rejected(causes: &[(Endpoint, ConnectError)]) -> Option<Failure> {
     let refused = |endpoint: &Endpoint, what: &dyn std::fmt::Display| {
         Failure::new(ExitCode::Refused, format!("{endpoint}: {what}"))
@@ -126,7 +126,10 @@ fn rejected(causes: &[(Endpoint, ConnectError)]) -> Option<Failure> {
         ConnectError::Refused(error @ RequestError::Unauthenticated { .. }) => {
             Some(refused(endpoint, error).advise(explain::CREDENTIALS_ADVICE))
         }
-        ConnectError::OwnCertificate { .. } => Some(refused(endpoint, cause)),
+        ConnectError::OwnCertificate { .. }
+        | ConnectError::NodeCertificate { fault: CertificateFault::ForeignAuthority, .. } => {
+            Some(refused(endpoint, cause))
+        }
         ConnectError::NodeCertificate { .. } if all_nodes => Some(refused(endpoint, cause)),
         _ => None,
     })
@@ -637,7 +640,10 @@ mod tests {
             assert_eq!(failure.code(), ExitCode::Refused);
             assert!(failure.message().contains("kv cert renew"), "{failure}");
         }
-        assert_eq!(rejected(&causes(vec![nodes, down])), None);
+        assert_eq!(rejected(&causes(vec![nodes, down.clone()])), None);
+        let fault = CertificateFault::ForeignAuthority;
+        let foreign = ConnectError::NodeCertificate { fault, detail: "".into() };
+        assert!(rejected(&causes(vec![down, foreign])).is_some(), "all nodes have that authority");
     }
 
     fn options(endpoints: &[&str]) -> ConnectionArguments {

@@ -205,8 +205,11 @@ fn renew(directory: &Path, ca: &Path, valid: Duration) -> Outcome<()> {
     let trusted = read_text(&owner.certificates.join(AUTHORITY_FILE))?;
     let issuer = certificate(&ca.join(AUTHORITY_FILE))?;
     if !CertificateDer::pem_slice_iter(trusted.as_bytes()).flatten().any(|it| it == issuer) {
-        let message = format!("{} is not an authority of {}", ca.display(), directory.display());
-        return Err(Failure::usage(message));
+        let (ca, trusted) = (ca.display(), owner.certificates.join(AUTHORITY_FILE));
+        let message = format!("{} does not list the authority in {ca}", trusted.display());
+        return Err(Failure::usage(message).advise(
+            "Check --ca. To change to a new authority, first append its certificate to that file.",
+        ));
     }
     let now = SystemTime::now();
     let authority = authority(ca, now)?;

@@ -52,7 +52,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     }
     let large = health.large_values();
     if large != Totals::default() {
-        output.line(&large.line(health.expected().all(|node| node.status.is_ok())))?;
+        let is_counted =
+            |node: &NodeHealth| node.status.as_ref().is_ok_and(|it| it.large.is_some());
+        output.line(&large.line(health.expected().all(is_counted)))?;
         Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
     }
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {

@@ -45,9 +45,14 @@ impl Totals {
         let advice = if self.at_risk + self.lost > 0 { "; kv repair ls lists them" } else { "" };
         let risk = match have_all_answered || self.at_risk > 0 {
             true => format!("{at_risk} below full redundancy"),
-            false => "redundancy unknown while a node does not answer".to_owned(),
+            false => "redundancy unknown".to_owned(),
         };
-        format!("large values: {bytes} in {fragments}; {risk}, {lost} lost{advice}")
+        let part = if have_all_answered {
+            ""
+        } else {
+            ", not counting nodes that are down or not upgraded"
+        };
+        format!("large values: {bytes} in {fragments}{part}; {risk}, {lost} lost{advice}")
     }
 }
 

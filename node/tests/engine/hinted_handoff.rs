@@ -91,9 +91,11 @@ fn a_strict_request_counts_owners_only() {
     put.options.strict = true;
     let refused = error(cluster.call(owners[0], Request::Put(put)));
     assert!(matches!(refused, RequestError::Unavailable { needed: 2, got: 1, .. }), "{refused}");
-    cluster.kill(owners[0]);
     let mut get = cluster.get_request(&key);
     get.options.strict = true;
+    let refused = error(cluster.call(owners[0], Request::Get(get.clone())));
+    assert!(matches!(refused, RequestError::Unavailable { needed: 2, got: 1, .. }), "{refused}");
+    cluster.kill(owners[0]);
     let refused = error(cluster.call(fallbacks[0], Request::Get(get)));
     assert!(matches!(refused, RequestError::Unavailable { got: 0, .. }), "{refused}");
     assert_eq!(cluster.hints(), 0);

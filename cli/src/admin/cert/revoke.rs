@@ -232,6 +232,6 @@ fn reason(error: &OperationError) -> String {
                 "it runs an earlier release. Upgrade it, or copy {REVOKED_FILE} to its certificates/"
             )
         }
-        _ => error.to_string(),
+        _ => connect::explain::why_silent(error),
     }
 }

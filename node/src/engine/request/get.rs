@@ -833,7 +833,7 @@ impl Get {
         let error = match causes.len() == owners && causes.iter().all(is_damaged) {
             true => RequestError::Damaged,
             false => {
-                let (needed, got) = (small(quorum.needed()), small(quorum.got()));
+                let (needed, got) = (small(quorum.needed()), small(quorum.possible()));
                 RequestError::Unavailable { needed, got, causes }
             }
         };
