@@ -156,6 +156,7 @@ impl Shared {
     ) -> Result<Reply<T>, OperationError> {
         let begun = Instant::now();
         let nodes = self.nodes(call.purpose);
+        let _in_progress = self.grouping.begin(&call.request);
         let mut state = CallState::new(call, begun, self.attempts);
         let mut in_flight = InFlight::default();
         // When the next attempt begins, if there is to be one.
@@ -226,7 +227,8 @@ impl Shared {
         }
         state.is_bucket_known = is_known(&state.call.request, &topology);
         state.unreachable.clear();
-        for node in state.order(&topology, self.next_spread()) {
+        let grouped = self.grouping.owner(&topology, &state.call.request);
+        for node in state.order(&topology, grouped, self.next_spread()) {
             let Some(node) = topology.node(node) else { continue };
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
             match timeout_at(state.end, reaching).await {
@@ -312,8 +314,8 @@ impl CallState {
     }
 
     /// The candidates for the next attempt, best first.
-    fn order(&self, topology: &Topology, spread: usize) -> Vec<NodeId> {
-        let first = self.attempts.first_coordinator().or(self.call.first);
+    fn order(&self, topology: &Topology, grouped: Option<NodeId>, spread: usize) -> Vec<NodeId> {
+        let first = self.attempts.first_coordinator().or(self.call.first).or(grouped);
         let mut order = topology.order(&self.call.request, first, spread);
         order.retain(|node| !self.attempts.are_in_flight_at(*node));
         order.sort_by_key(|node| self.avoided.iter().position(|avoided| avoided == node));

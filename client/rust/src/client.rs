@@ -23,6 +23,7 @@ use crate::bucket::Bucket;
 use crate::connection::{Connection, NoAnswer};
 use crate::endpoint::{Endpoint, Transport};
 use crate::error::{ConnectError, OpenError, TopologyError};
+use crate::grouping::Grouping;
 use crate::identity::Identity;
 use crate::large::Cut;
 use crate::limits;
@@ -165,6 +166,7 @@ pub(crate) struct Shared {
     refreshing: Arc<AsyncMutex<()>>,
     /// Round-robin counter for requests that any node can serve.
     spread: AtomicUsize,
+    pub(crate) grouping: Grouping,
     /// The topology may be stale: since it was fetched, a node was unreachable or could not reach its peers.
     doubted: AtomicBool,
     /// Set by [`Client::close`] and cleared by the next request. Suspends background refreshes.
@@ -205,6 +207,7 @@ impl Client {
             topology_age: config.topology_age,
             refreshing: Arc::default(),
             spread: AtomicUsize::new(rand::random_range(0..limits::NODES)),
+            grouping: Grouping::new(rand::random(), config.in_flight),
             doubted: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         };
@@ -617,17 +620,19 @@ fn part_of(request: &Request) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use kvorum_protocol::message::{
-        BucketSettings, Get, Nothing, Request, RequestOptions, TopologyNode,
+        BucketSettings, Delete, Get, Nothing, Request, RequestOptions, TopologyNode,
     };
-    use kvorum_protocol::{Key, OperationId};
+    use kvorum_protocol::{Key, OperationId, Replaces};
     use kvorum_ring::{
         ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass,
     };
 
     use super::Topology;
+    use crate::grouping::Grouping;
+    use crate::limits::{GROUP_GETS_FROM, IN_FLIGHT};
 
     fn topology(nodes: u128) -> Topology {
         let member = |id| Member::new(NodeId(id));
@@ -703,6 +708,55 @@ mod tests {
         let request = get("a");
         let last = preferred(&topology, &request)[2];
         assert_eq!(topology.order(&request, Some(last), 0)[0], last);
+    }
+
+    /// The owner that a client chooses with this many operations in progress.
+    fn grouped(
+        client: &Grouping,
+        calls: usize,
+        topology: &Topology,
+        get: &Request,
+    ) -> Option<NodeId> {
+        let _calls: Vec<_> = (0..calls).map(|_| client.begin(get)).collect();
+        client.owner(topology, get)
+    }
+
+    #[test]
+    fn a_busy_client_sends_its_gets_to_one_owner_and_clients_choose_differently() {
+        let (topology, mut chosen) = (topology(3), BTreeSet::new());
+        for seed in 0..64 {
+            let client = Grouping::new(seed, IN_FLIGHT);
+            let owners = ["a", "b", "c", "d"]
+                .map(|key| grouped(&client, GROUP_GETS_FROM, &topology, &get(key)));
+            assert_eq!(owners, [owners[0]; 4]);
+            chosen.extend(owners[0]);
+            for calls in [GROUP_GETS_FROM - 1, IN_FLIGHT + 1] {
+                assert_eq!(grouped(&client, calls, &topology, &get("a")), None);
+            }
+        }
+        assert_eq!(chosen.len(), 3);
+    }
+
+    #[test]
+    fn gets_are_not_grouped_where_another_owner_could_miss_a_write() {
+        let client = Grouping::new(1, IN_FLIGHT);
+        let is_grouped = |topology: &Topology, r| {
+            let mut get = get("a");
+            get.options_mut().expect("options").r = Some(r);
+            grouped(&client, GROUP_GETS_FROM, topology, &get).is_some()
+        };
+        let [healthy, mut degraded, mut weak] = [3; 3].map(topology);
+        degraded.nodes[0].up = false;
+        weak.buckets.values_mut().for_each(|bucket| bucket.w = Some(1));
+        assert!(is_grouped(&healthy, 2) && is_grouped(&weak, 3));
+        assert!(!is_grouped(&healthy, 1) && !is_grouped(&weak, 2) && !is_grouped(&degraded, 2));
+        assert!(!is_grouped(&topology(4), 2), "a fallback may have counted towards W");
+
+        let Request::Get(Get { bucket, key, mut options, .. }) = get("a") else { unreachable!() };
+        options.w = Some(1);
+        let write = Request::Delete(Delete { bucket, key, replaces: Replaces::Latest, options });
+        assert_eq!(grouped(&client, GROUP_GETS_FROM, &healthy, &write), None);
+        assert!(!is_grouped(&healthy, 2), "the client has lowered W");
     }
 
     #[test]

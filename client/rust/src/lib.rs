@@ -40,6 +40,7 @@ pub mod error;
 #[cfg(test)]
 #[path = "../../../tests/fuzz/mod.rs"]
 mod fuzz;
+mod grouping;
 mod identity;
 pub mod large;
 pub mod limits;

@@ -8,6 +8,12 @@ pub const IN_FLIGHT: usize = kvorum_protocol::limits::REQUESTS_IN_FLIGHT;
 /// The highest configurable in-flight limit: about 10 MiB of pending requests.
 pub const IN_FLIGHT_MAX: usize = 100_000;
 
+/// The number of operations in progress from which a client groups its gets by owner. Fewer would rarely share a packet.
+pub const GROUP_GETS_FROM: usize = 16;
+
+/// The number of operations after which a client chooses new owners for its gets: many packets, but a fraction of a second.
+pub const GROUP_OPERATIONS: u64 = 4_096;
+
 /// The capacity of a connection's write queue, in frames. Small, because a write that times out is in doubt once it has been queued.
 pub const WRITE_QUEUE: usize = 128;
 
