@@ -210,7 +210,7 @@ fn every_way_of_moving_data_is_timed_and_verified() {
     let cases = [
         ("replace --rate 50 --in-flight 4", 200..=200, "p99_during_ms"),
         ("join --add 2", 150..=350, "total_seconds"),
-        ("rebuild", 200..=200, "plain_copy_mb_per_s"),
+        ("rebuild --large 1", 200..=200, "plain_copy_mb_per_s"),
         ("catch-up --missed 50", 250..=250, "records"),
     ];
     std::thread::scope(|scope| {

@@ -221,12 +221,12 @@ pub(super) fn key(number: u64) -> String {
     format!("bench/large/{number}")
 }
 
-async fn put(bucket: Bucket, number: u64, value: Bytes) -> Outcome<()> {
+pub(super) async fn put(bucket: Bucket, number: u64, value: Bytes) -> Outcome<()> {
     let stored = bucket.put_from(key(number), value).send().await;
     stored.map(drop).map_err(|error| failed("put", number, &error))
 }
 
-async fn get(bucket: Bucket, number: u64, value: Bytes) -> Outcome<()> {
+pub(super) async fn get(bucket: Bucket, number: u64, value: Bytes) -> Outcome<()> {
     let failed = |error: OperationError| failed("get", number, &error);
     let found = bucket.get(key(number)).any_size().send().await.map_err(failed)?;
     let [version] = &found.values[..] else {

@@ -73,6 +73,9 @@ pub(crate) struct MoveArguments {
     /// For catch-up: new keys to write just before the restart, in addition to the load
     #[arg(long, value_name = "COUNT", default_value = "1000", value_parser = key_count)]
     missed: u64,
+    /// For rebuild: also store this many values of 64 MiB, and wait for the node's fragments
+    #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=100_000))]
+    large: u64,
     /// Run the mixed workload at this percentage of the first cluster's peak [default: no load]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
     part: Option<u32>,
@@ -114,6 +117,9 @@ impl MoveArguments {
         let is_loaded = self.part.is_some() || self.rate.is_some();
         if is_loaded && self.calm < Duration::from_secs(1) {
             return Err(Failure::usage("--calm must be at least 1s to measure a load"));
+        }
+        if self.large > 0 && (self.event != Event::Rebuild || self.nodes != 3) {
+            return Err(Failure::usage("--large needs the event rebuild and three nodes"));
         }
         if self.keys.no_load {
             return Err(Failure::usage("--no-load is not possible: each cluster starts empty"));

@@ -17,7 +17,8 @@ use tokio::time::sleep;
 use crate::lab::bench::arguments::RunArguments;
 use crate::lab::bench::dataset::{Bench, Loading, load};
 use crate::lab::bench::failover::{MAX_KEYS, WARMUP, id_of, owned, read, shown, wipe};
-use crate::lab::bench::movement::watch::{Counter, PARTS, Times, Watch};
+use crate::lab::bench::large;
+use crate::lab::bench::movement::watch::{Counter, PARTS, Times, Watch, fragment_bytes_of};
 use crate::lab::bench::movement::{Event, MoveArguments};
 use crate::lab::bench::site::Site;
 use crate::lab::bench::worker::{KEY_MISSING, Load, Phase, Running, alone};
@@ -40,12 +41,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The size of a file of the plain copy, which is that of a log segment.
 const FILE_BYTES: u64 = 64 << 20;
 
+/// The size of each value of `--large`.
+const LARGE_MIB: u64 = 64;
+
 /// The results of a trial.
 #[derive(Serialize)]
 pub(super) struct Measured {
     /// The records that the receivers lacked; for a catch-up, the writes that the node missed.
     pub(super) records: u64,
-    /// The size of their keys and values.
+    /// The size of their keys and values, and of the fragments that were lost.
     bytes: u64,
     #[serde(flatten)]
     pub(super) times: Times,
@@ -80,7 +84,8 @@ pub(super) async fn measure(
         Bench::prepare(&Site::of(cluster, arguments.place(), output), arguments, output).await?;
     // Wait for all owners, so that no repair is left to do.
     load(&bench, 0..options.keys.count(), Loading::Batches { w: bench.owners() }, output).await?;
-    let mut trial = Trial { cluster, bench, options, output };
+    let mut trial = Trial { cluster, bench, options, fragment_bytes: 0, output };
+    trial.put_large().await?;
     let receivers = trial.receivers().await?;
     let before = trial.calm(rate).await?;
     let client = trial.connect(0).await?;
@@ -103,13 +108,15 @@ pub(super) async fn measure(
     let nodes = trial.running()?;
     let (during, nodes_cpu_seconds) = tokio::join!(stop(running), cpu.sample(&client, &nodes));
 
+    trial.verify_large().await?;
     let (during, verified) = (during?, trial.verify(receivers).await?);
     let keys = options.keys.count();
     let records = match options.event {
         Event::CatchUp => missed,
         _ => verified * keys / keys.clamp(1, MAX_KEYS),
     };
-    let bytes = records * (trial.bench.keys.name(0).len() + trial.bench.value.len()) as u64;
+    let bytes = records * (trial.bench.keys.name(0).len() + trial.bench.value.len()) as u64
+        + trial.fragment_bytes;
     let plain_copy_seconds = trial.plain_copy(bytes).await?;
     Ok(Measured {
         records,
@@ -147,6 +154,8 @@ struct Trial<'a> {
     cluster: &'a mut LocalCluster,
     bench: Arc<Bench>,
     options: &'a MoveArguments,
+    /// The fragments of the node that is to be wiped.
+    fragment_bytes: u64,
     output: Output,
 }
 
@@ -190,6 +199,38 @@ impl Trial<'_> {
             wait_until_ready(self.cluster, &self.cluster.present()).await?;
         }
         Ok(first..first + count)
+    }
+
+    async fn put_large(&self) -> Outcome<()> {
+        if self.options.large == 0 {
+            return Ok(());
+        }
+        let bucket = self.connect(0).await?.bucket_named(self.bench.bucket.clone());
+        let step = Step::begin(self.output, "storing large values", self.options.large);
+        let value = large::random_value(LARGE_MIB);
+        for number in 0..self.options.large {
+            large::put(bucket.clone(), number, value.clone()).await?;
+            step.advance(1);
+        }
+        step.end("");
+        Ok(())
+    }
+
+    /// Reads the large values without one of the two other nodes, which needs every reconstructed fragment.
+    async fn verify_large(&mut self) -> Outcome<()> {
+        if self.options.large == 0 {
+            return Ok(());
+        }
+        self.cluster.kill(0).await?;
+        let bucket = self.connect(VICTIM).await?.bucket_named(self.bench.bucket.clone());
+        let step = Step::begin(self.output, "reading large values", self.options.large);
+        let value = large::random_value(LARGE_MIB);
+        for number in 0..self.options.large {
+            large::get(bucket.clone(), number, value.clone()).await?;
+            step.advance(1);
+        }
+        step.end("");
+        Ok(())
     }
 
     fn load(&self, rate: Option<u64>) -> Load {
@@ -264,6 +305,7 @@ impl Trial<'_> {
 
     /// Kills the node, and returns the number of writes that it has missed by the end of the outage.
     async fn outage(&mut self, client: &Client, rate: Option<u64>) -> Outcome<u64> {
+        self.fragment_bytes = fragment_bytes_of(client, id_of(self.cluster, VICTIM)?).await?;
         self.cluster.kill(VICTIM).await?;
         let others = self.running()?;
         let mut missed = Counter::begin("kvorum_writes_left_behind_total", client, &others).await?;
@@ -295,7 +337,9 @@ impl Trial<'_> {
         let moved = async {
             match self.options.event {
                 Event::Replace | Event::Join => watch.change().await,
-                Event::Rebuild => watch.rebuild(self.options.keys.count()).await,
+                Event::Rebuild => {
+                    watch.rebuild(self.options.keys.count(), self.fragment_bytes).await
+                }
                 Event::CatchUp => watch.catch_up(&self.bench.bucket, &watched).await,
             }
         };
