@@ -427,6 +427,8 @@ pub enum Fetch {
     /// None. Where the log is suspect, records are still read to verify them: in a partition with known damage, and during a rebuild if
     /// they predate it.
     Digests,
+    /// All, but only to verify them: the page lists the digests of the intact ones.
+    Verified,
     /// Those that a peer does not hold.
     Lacking(Held),
 }

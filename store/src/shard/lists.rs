@@ -44,6 +44,7 @@ impl Shard {
     fn verify_through(&self, range: &RecordsRange, fetch: &Fetch) -> u64 {
         let mut doubted = self.doubts.keys.iter().map(|key| (key.class, key.partition));
         match fetch {
+            Fetch::Verified => u64::MAX,
             Fetch::Digests if doubted.any(|of| of == (range.class, range.partition)) => u64::MAX,
             Fetch::Digests if self.refilling => self.before_run,
             Fetch::Digests | Fetch::Lacking(_) => 0,

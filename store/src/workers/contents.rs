@@ -183,7 +183,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         overlay: Vec<ContentsOverlay>,
     ) -> Result<RecordsPage, ReadError> {
         let is_fetched = |key: &RecordKey, digest| match fetch {
-            Fetch::Digests => false,
+            Fetch::Digests | Fetch::Verified => false,
             Fetch::Lacking(held) => !held.contains(key, digest),
         };
         let (keys, more) = self.keys(range, overlay)?;

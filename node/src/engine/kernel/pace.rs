@@ -666,7 +666,10 @@ impl Engine {
 
     /// Sends the store its limits if they have changed.
     pub(crate) fn update_store_limits(&mut self, now: Now) {
-        let upkeep = self.scheduler.upkeep(now);
+        let mut upkeep = self.scheduler.upkeep(now);
+        // A node that hands over all of its records would only rewrite those that it removes next.
+        upkeep.compacts &=
+            self.view.epoch.former().is_none() || self.view.layout().member(self.me).is_some();
         if std::mem::replace(&mut self.upkeep, upkeep) != upkeep {
             self.effects.push_back(Effect::KeepUp(upkeep));
         }

@@ -3,17 +3,18 @@
 //! The owner scans the same range in index order, which is much cheaper than looking up each key. It throttles the scan itself, because the
 //! former owner cannot see this node's client load.
 //!
-//! It reads every record. A digest in the index does not prove that the copy is intact, and the former owner may have the last one that is.
+//! A digest in the index does not prove that the copy is intact, and the former owner may have the last one that is. So a new owner reads
+//! every record. The other owners answer from their index, if each copy that is removed is replaced by such a verified one.
 
 use std::collections::BTreeMap;
 
-use kvorum_antientropy::walk::Held;
 use kvorum_protocol::SetDigest;
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
-use kvorum_store::{Fetch, Now, RecordsRange, StoreEvent, StoreRequest};
+use kvorum_store::{Fetch, Now, RecordDigest, RecordsRange, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
+use crate::engine::cluster::view::ClassPartition;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
@@ -45,8 +46,22 @@ impl Engine {
             let places = Some((0..).take(count).collect());
             return self.send(from.0, from.1, PeerMessage::Lacking { number: from.2, places });
         }
-        let answer = OfferAnswer { from, range, lacking, owed: 0 };
+        let fetch = match self.is_replaced_by_others(from.0, (class, partition)) {
+            true => Fetch::Digests,
+            false => Fetch::Verified,
+        };
+        let answer = OfferAnswer { from, range, fetch, lacking, owed: 0 };
         self.start(now, Box::new(answer), None, Kind::Replica);
+    }
+
+    /// Whether `offerer` is a former owner, this node is not a new one, and there are as many new owners as former ones.
+    fn is_replaced_by_others(&self, offerer: NodeId, (class, partition): ClassPartition) -> bool {
+        let former = self.view.epoch.former().and_then(|it| it.preference(class, partition));
+        former.is_some_and(|former| {
+            former.is_owner(offerer)
+                && former.is_owner(self.me)
+                && self.view.owners(class, partition).len() >= former.owners().count()
+        })
     }
 }
 
@@ -56,6 +71,7 @@ struct OfferAnswer {
     from: Offerer,
     /// The part of the range that has not been read yet.
     range: Option<RecordsRange>,
+    fetch: Fetch,
     /// The offered records that have not been found yet, each with its index in the page.
     lacking: BTreeMap<u128, (u32, SetDigest)>,
     /// Bytes of work that have not been paid to the scheduler yet.
@@ -71,9 +87,7 @@ impl OfferAnswer {
         }
         let token = turn.token;
         turn.store(match self.range.clone() {
-            Some(range) => {
-                StoreRequest::Records { token, range, fetch: Fetch::Lacking(Held::default()) }
-            }
+            Some(range) => StoreRequest::Records { token, range, fetch: self.fetch.clone() },
             None => StoreRequest::Sync { token },
         });
         Progress::Waiting
@@ -95,9 +109,9 @@ impl Machine for OfferAnswer {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.owed += effort(&page);
-                for (key, set) in &page.records {
+                for RecordDigest { key, digest, .. } in &page.digests {
                     let hash = key.key_hash().0;
-                    if self.lacking.get(&hash).is_some_and(|(_, digest)| *digest == set.digest())
+                    if self.lacking.get(&hash).is_some_and(|(_, offered)| offered == digest)
                         || turn.has_planted(Planted::OfferIgnoresDigest)
                     {
                         self.lacking.remove(&hash);
