@@ -61,6 +61,9 @@ pub struct ShardOptions {
     pub compact_segments: usize,
     /// Bytes of a segment that one compaction step reads.
     pub compact_step_bytes: usize,
+    /// Shifts the thresholds of checkpoints and compaction, from 0 to 99. Replicas get the same writes, so with equal thresholds they
+    /// would all be slow at the same moment, and no quorum could hide it.
+    pub stagger_percent: u8,
     /// Bytes of quorum hints. Beyond it they are refused.
     pub bearing_bytes: usize,
     /// Bytes of best-effort hints. Beyond it they are refused.
@@ -104,6 +107,7 @@ impl Default for ShardOptions {
             spread_ms: limits::SPREAD_MS,
             compact_segments: limits::COMPACT_SEGMENTS,
             compact_step_bytes: limits::COMPACT_STEP_BYTES,
+            stagger_percent: 0,
             bearing_bytes: limits::BEARING_BYTES,
             spare_bytes: limits::SPARE_BYTES,
             spare_ms: limits::SPARE_MS,
@@ -138,6 +142,11 @@ pub enum OptionsError {
 }
 
 impl ShardOptions {
+    /// Lowers a threshold by up to an eighth.
+    pub(crate) fn staggered(&self, threshold: u64) -> u64 {
+        threshold - threshold / 800 * u64::from(self.stagger_percent)
+    }
+
     /// Small segments and queues, so that a short run reaches every limit. There is no commit delay, so tests need not advance time.
     pub fn small() -> ShardOptions {
         ShardOptions {

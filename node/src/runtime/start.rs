@@ -324,6 +324,7 @@ fn open_log(
         spare_ms: config.store.spare_hints_minutes * 60_000,
         scrub_bytes_per_s,
         scrub_every_ms,
+        stagger_percent: rand::random_range(0..100),
         ..ShardOptions::default()
     };
     if let Some(DiskSpace { total_bytes, free_bytes }) = DiskSpace::of(&log) {

@@ -11,6 +11,7 @@ use kvorum_ring::{ClassId, PartitionId};
 
 use super::table::{Slot, Table};
 use crate::limits;
+use crate::log::Location;
 
 /// Space, class and partition of a key, as a number in index order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -36,6 +37,8 @@ impl Region {
 pub(crate) struct Backlog {
     regions: BTreeMap<Region, Vec<Slot>>,
     len: usize,
+    /// A copy of each entry's `unindexed_place`, by slot. Visiting the entries instead would cost a checkpoint a cache miss for each key.
+    places: Vec<Option<Location>>,
     /// Backlog keys that have no index entry at all.
     unknown: usize,
     /// The estimated index memory of those keys.
@@ -63,8 +66,26 @@ impl Backlog {
         self.unknown_bytes
     }
 
-    /// Adds a key, unless it is there already.
+    /// Must follow each change of an entry's synced or indexed version.
+    pub(crate) fn update_place(&mut self, table: &Table, slot: Slot) {
+        if self.places.len() <= slot.index() {
+            self.places.resize(slot.index() + 1, None);
+        }
+        self.places[slot.index()] = table.entry(slot).unindexed_place();
+    }
+
+    /// The locations of all synced versions that the index does not reference.
+    pub(crate) fn places(&self, table: &Table) -> impl Iterator<Item = Location> {
+        let of_slots = || self.slots().map(|slot| (slot, table.entry(slot).unindexed_place()));
+        let places = self.places.iter().flatten().copied();
+        debug_assert!(of_slots().all(|(slot, place)| self.places[slot.index()] == place));
+        debug_assert_eq!(of_slots().filter_map(|it| it.1).count(), places.clone().count());
+        places
+    }
+
+    /// Adds a key whose entry has changed, unless it is there already.
     pub(crate) fn note(&mut self, table: &mut Table, slot: Slot) {
+        self.update_place(table, slot);
         let entry = table.entry_mut(slot);
         if entry.noted.is_some() {
             return;

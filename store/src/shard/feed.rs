@@ -291,6 +291,7 @@ impl Shard {
             let forgotten = if is_forgotten { entry.sequence } else { 0 };
             let sequence = sent.map_or(forgotten, |sent| sent.sequence);
             self.update_tree(slot, sequence, digest);
+            self.unindexed.update_place(&self.table, slot);
             let entry = self.table.entry(slot);
             if is_forgotten || entry.is_synced() && !entry.feeds_index() {
                 self.unindexed.settle(&mut self.table, slot);
@@ -406,7 +407,8 @@ impl Shard {
         if self.life != Life::Open {
             return self.checkpoint.retry_at;
         }
-        let regular = || Some(self.checkpoint.since? + self.options.checkpoint_ms * NS_PER_MS);
+        let every_ms = self.options.staggered(self.options.checkpoint_ms);
+        let regular = || Some(self.checkpoint.since? + every_ms * NS_PER_MS);
         match self.is_sweeping() {
             true => self.checkpoint.retry_at.or(self.sweep_deadline()),
             false => self.checkpoint.retry_at.or_else(regular),
@@ -429,7 +431,7 @@ impl Shard {
         let state = &self.checkpoint;
         let waits = state.retry_at.is_some_and(|at| at > self.now.mono_ns);
         let closes = self.life == Life::Closing && self.is_quiet() && self.unindexed.is_empty();
-        let is_large = state.bytes >= self.options.checkpoint_bytes;
+        let is_large = state.bytes >= self.options.staggered(self.options.checkpoint_bytes);
         !waits && (state.demanded || is_large || closes && !state.clean)
     }
 
@@ -486,7 +488,7 @@ impl Shard {
         let mut gone = self.segments.freeable(synced, fed, self.compaction_trusts_index());
         if !gone.is_empty() {
             // A moved marker keeps its sequence, so it can be back in the backlog after it was indexed.
-            for place in self.backlog_places() {
+            for place in self.unindexed.places(&self.table) {
                 gone.remove(&place.segment);
             }
         }
@@ -495,11 +497,7 @@ impl Shard {
 
     /// The locations of all synced versions that the index does not reference.
     pub(super) fn backlog_places(&self) -> Vec<Location> {
-        let entries = self.unindexed.slots().map(|slot| self.table.entry(slot));
-        // Recovery does not need obsolete markers, which are about to leave the index.
-        let listed =
-            entries.filter(|entry| entry.feeds_index() && !matches!(entry.body, Body::Gone));
-        let places = listed.filter_map(|entry| Some(entry.placed()?.location));
+        let places = self.unindexed.places(&self.table);
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::CheckpointForgetsOne) {
             let is_listed = |(number, _): &(usize, Location)| *number != FORGOTTEN;

@@ -226,8 +226,13 @@ impl Segments {
         } else {
             limits::COMPACT_DEAD_SHARE
         };
-        let many = space_is_short || sealed().count() >= options.compact_segments;
-        if many && dead.saturating_mul(share) >= written && deadest.dead() > 0 {
+        // Replicas seal a segment at the same moment, so it counts only once the next one is filled to this shard's share.
+        let unfilled =
+            (100 - usize::from(options.stagger_percent.min(99))) * options.segment_bytes as usize;
+        let is_early = self.room(SegmentKind::Main) * 100 > unfilled;
+        let needed = options.compact_segments + usize::from(is_early);
+        let many = space_is_short || sealed().count() >= needed;
+        if many && dead.saturating_mul(share) >= options.staggered(written) && deadest.dead() > 0 {
             return Some(deadest.extent);
         }
         let short = || sealed().filter(|segment| segment.extent.end < options.segment_bytes / 4);

@@ -19,6 +19,12 @@ use crate::random::{Stream, mix};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Slot(u32);
 
+impl Slot {
+    pub(crate) fn index(self) -> usize {
+        self.0 as usize
+    }
+}
+
 /// What a key holds.
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
@@ -151,6 +157,12 @@ impl Entry {
             Body::Gone => self.indexed.is_some(),
             _ => self.synced.is_some() && self.placed() != self.indexed,
         }
+    }
+
+    /// Where recovery finds the newest synced version, unless the index references it. Recovery does not need obsolete markers.
+    pub(crate) fn unindexed_place(&self) -> Option<Location> {
+        let placed = self.placed().filter(|placed| Some(*placed) != self.indexed)?;
+        (!matches!(self.body, Body::Gone)).then_some(placed.location)
     }
 
     /// Whether it may be evicted: it can be reloaded through the index, and was indexed before job `pinned_from`.

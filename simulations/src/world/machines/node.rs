@@ -862,6 +862,7 @@ fn small_shard(plan: &Plan) -> ShardOptions {
     options.digests_at_once = shrink.size(options.digests_at_once);
     options.fed_early = shrink.size(options.fed_early);
     options.checkpoint_ms = shrink.interval_ms(options.checkpoint_ms);
+    options.stagger_percent = (plan.shrink % 100) as u8;
     options.spread_ms = shrink.interval_ms(options.spread_ms);
     if plan.buggify == 1 {
         options.spare_ms = 300;
