@@ -76,6 +76,8 @@ wire_enum! {
             deadline_ms: u32,
             /// Why it is sent.
             way: Way = Way::Other(0),
+            /// The digest of a record that `set` supersedes. A replica that has this record need not read it.
+            base: Option<Box<SetDigest>> = None,
         },
         /// The answer to [`PeerMessage::Replicate`].
         2 = Replicated {

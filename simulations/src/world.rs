@@ -606,9 +606,9 @@ impl World {
                 StoreWrite::Update { operation, .. } => {
                     self.trace.hash.word((operation.0 >> 64) as u64)
                 }
-                StoreWrite::Merge { set } | StoreWrite::Heal { set } => {
-                    self.trace.hash.bytes(set.encoded())
-                }
+                StoreWrite::Merge { set }
+                | StoreWrite::Supersede { set, .. }
+                | StoreWrite::Heal { set } => self.trace.hash.bytes(set.encoded()),
             }
         }
     }

@@ -230,6 +230,8 @@ pub struct MintedDot {
     pub dot: Dot,
     /// The live versions it replaced, ascending.
     pub replaced: Vec<Dot>,
+    /// The digest of the previous record, if the other replicas can overwrite that record and probably do not have it in memory.
+    pub base: Option<SetDigest>,
 }
 
 /// Why a read failed.

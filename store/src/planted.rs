@@ -54,11 +54,13 @@ pub enum Planted {
     DigestStale,
     /// Bug 116: recovery checkpoints the empty index when it defers the index rebuild to the running shard.
     EmptyIndexTrusted,
+    /// Bug 163: a replica overwrites its record unread, although the coordinator has superseded a different one.
+    OverwritesAnyRecord,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 25] = [
+    pub const ALL: [Planted; 26] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -84,6 +86,7 @@ impl Planted {
         Planted::PutsCoverUploads,
         Planted::DigestStale,
         Planted::EmptyIndexTrusted,
+        Planted::OverwritesAnyRecord,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -114,6 +117,7 @@ impl Planted {
             Planted::PutsCoverUploads => "89-puts-cover-uploads",
             Planted::DigestStale => "115-digest-stale",
             Planted::EmptyIndexTrusted => "116-empty-index-trusted",
+            Planted::OverwritesAnyRecord => "163-overwrites-any-record",
         }
     }
 

@@ -272,6 +272,13 @@ pub enum StoreWrite {
         /// The other node's version set.
         set: EncodedSet,
     },
+    /// Like `Merge`, but a record with the digest `base` is replaced without being read.
+    Supersede {
+        /// The other node's version set. Merging that record into it would change nothing.
+        set: EncodedSet,
+        /// From [`crate::MintedDot::base`].
+        base: SetDigest,
+    },
     /// Corruption repair: the merged records of all other replicas. Afterwards the record is no longer in doubt.
     Heal {
         /// The merged version set.
@@ -288,7 +295,9 @@ impl StoreWrite {
     /// Approximate bytes that it adds to the unsynced total.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            StoreWrite::Merge { set } | StoreWrite::Heal { set } => set.encoded().len(),
+            StoreWrite::Merge { set }
+            | StoreWrite::Supersede { set, .. }
+            | StoreWrite::Heal { set } => set.encoded().len(),
             StoreWrite::Update { change: Change::Value { bytes, .. }, .. } => bytes.len(),
             StoreWrite::Update { change: Change::Stamped(stamping), .. } => stamping.bytes.len(),
             StoreWrite::Update { change: Change::Operation(operation), .. } => operation.bytes(),

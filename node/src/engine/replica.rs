@@ -307,6 +307,10 @@ impl Machine for Replica {
         }
         let token = turn.token;
         let request = match self.message.take().expect("a machine starts once") {
+            PeerMessage::Replicate { key, set, base: Some(base), .. } => {
+                let write = StoreWrite::Supersede { set, base: *base };
+                StoreRequest::Write { token, key, hint: None, write }
+            }
             PeerMessage::Replicate { key, set, .. } | PeerMessage::Deliver { key, set, .. } => {
                 let write = StoreWrite::Merge { set };
                 StoreRequest::Write { token, key, hint: None, write }

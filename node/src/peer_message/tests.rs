@@ -203,6 +203,7 @@ fn every_kind() -> Vec<PeerFrame> {
                 set: set(),
                 deadline_ms: 5,
                 way: Way::Exchange,
+                base: None,
             },
         ),
         replicated(u64::MAX, ReplicateOutcome::Durable, 2),
@@ -296,6 +297,9 @@ fn messages_have_the_bytes_of_the_first_release() {
         if let PeerMessage::Fetched { .. } = frame.message {
             // `transient` was appended: the array is longer by one `false`.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
+        } else if let PeerMessage::Replicate { .. } = frame.message {
+            // Likewise `base`, as a nil.
+            assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc0]].concat());
         } else if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");
         }

@@ -615,7 +615,7 @@ impl World {
 
     fn replicate(&mut self, deadline_ms: u32) -> PeerMessage {
         let (key, set, way) = (self.record(), self.set(), Way::ReadRepair);
-        PeerMessage::Replicate { key, set, deadline_ms, way }
+        PeerMessage::Replicate { key, set, deadline_ms, way, base: None }
     }
 
     fn fetch(&mut self, deadline_ms: u32) -> PeerMessage {
@@ -782,7 +782,9 @@ impl World {
     fn applied(&mut self, token: Token, write: StoreWrite) -> StoreEvent {
         let held = self.set();
         match write {
-            StoreWrite::Merge { set } | StoreWrite::Heal { set } => {
+            StoreWrite::Merge { set }
+            | StoreWrite::Supersede { set, .. }
+            | StoreWrite::Heal { set } => {
                 let set = EncodedSet::new(&held.merge(&set));
                 StoreEvent::Applied { token, set, minted: None, changed: true }
             }
@@ -794,7 +796,11 @@ impl World {
                 match held.mint_about(Actor(actor), replaces, change, operation, about) {
                     Ok(minted) => {
                         let set = EncodedSet::new(&minted.set);
-                        let minted = Some(MintedDot { dot: minted.dot, replaced: minted.replaced });
+                        let minted = Some(MintedDot {
+                            dot: minted.dot,
+                            replaced: minted.replaced,
+                            base: None,
+                        });
                         StoreEvent::Applied { token, set, minted, changed: true }
                     }
                     Err(refusal) => {

@@ -460,7 +460,13 @@ fn bug_02_an_actor_is_not_continued_from_what_fallbacks_hand_back() {
     let hinted = record.clone().in_space(Space::Hinted);
     let first = cluster.nodes[fallbacks[0]].disk.peek(&hinted).expect("the first write");
     let set = kvorum_protocol::EncodedSet::new(&first);
-    let merge = PeerMessage::Replicate { key: record, set, deadline_ms: 1_000, way: Way::Write };
+    let merge = PeerMessage::Replicate {
+        key: record,
+        set,
+        deadline_ms: 1_000,
+        way: Way::Write,
+        base: None,
+    };
     cluster.tell(
         owners[0],
         Input::Peer {

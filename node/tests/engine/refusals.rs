@@ -135,7 +135,7 @@ fn a_full_engine_refuses_at_once_and_recovers() {
 fn replicate(cluster: &Cluster, from: usize, to: usize, deadline_ms: u32) -> Flight {
     let set = EncodedSet::new(&VersionSet::empty());
     let key = cluster.record(&key("k"));
-    let message = PeerMessage::Replicate { key, set, deadline_ms, way: Way::Write };
+    let message = PeerMessage::Replicate { key, set, deadline_ms, way: Way::Write, base: None };
     Flight { from, to, token: 77, epoch: 0, message }
 }
 
@@ -253,8 +253,13 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
     cluster.put(owners[0], &key, "v", Replaces::Latest);
     let record = cluster.record(&key);
     let entries = limits::CLOCK_ENTRIES as u64;
-    let message =
-        |set| PeerMessage::Replicate { key: record.clone(), set, deadline_ms: 9, way: Way::Write };
+    let message = |set| PeerMessage::Replicate {
+        key: record.clone(),
+        set,
+        deadline_ms: 9,
+        way: Way::Write,
+        base: None,
+    };
     let even = message(largest_clock((0..entries).map(|number| 2 * number)));
     let (from, to) = (owners[0], owners[1]);
     let before = cluster.holdings(&key);

@@ -14,7 +14,7 @@ use crate::index::IndexEntry;
 use crate::job::{LoadAtOnce, Loaded, Missing, Need, ReadJob, Reading};
 use crate::limits;
 use crate::log::{Location, Logged};
-use crate::request::{StoreRequest, Token};
+use crate::request::{StoreRequest, StoreWrite, Token};
 
 /// An operation that waits for its key to be loaded.
 #[derive(Clone, Debug)]
@@ -200,7 +200,7 @@ impl Shard {
 
     /// Serves a cache miss: inline if the load does not block and no other operation is queued for the key.
     pub(super) fn serve_cold(&mut self, request: StoreRequest, load: LoadAtOnce<'_>) {
-        if self.release_unread(&request, load) {
+        if self.serve_unread(&request, load) {
             return;
         }
         let key = request.key().expect("only what has a key is looked up");
@@ -222,18 +222,38 @@ impl Shard {
         }
     }
 
-    /// Serves a `Release` without reading the record, if the index has its digest. Returns whether it did.
-    fn release_unread(&mut self, request: &StoreRequest, load: LoadAtOnce<'_>) -> bool {
-        if let StoreRequest::Release { token, key, digest: released } = request
-            && key.space == Space::Owned
+    /// Removes or overwrites a record without reading it, if the index has the digest that the request names. Returns whether it did.
+    fn serve_unread(&mut self, request: &StoreRequest, load: LoadAtOnce<'_>) -> bool {
+        let (key, expected, set) = match request {
+            StoreRequest::Release { key, digest, .. } if !self.lacks_room_for_marker() => {
+                (key, digest, None)
+            }
+            StoreRequest::Write { key, write: StoreWrite::Supersede { set, base }, .. }
+                if !self.doubts.keys.contains(key) =>
+            {
+                (key, base, Some(set))
+            }
+            _ => return false,
+        };
+        if key.space == Space::Owned
             && !self.loads.keys.contains_key(key)
-            && !self.lacks_room_for_marker()
             && let Some(Loaded::Digest { digest, entry }) = load(key, Need::Digest)
-            && digest == *released
+            && (digest == *expected || set.is_some() && self.overwrites_any_record())
         {
-            // Like a damaged record, it is known only by its index entry. The marker replaces it at once.
-            let slot = self.table.insert(damaged(key, &entry));
-            self.remove(Some(*token), Some(slot), key);
+            // Like a damaged record, it is known only by its index entry, and is replaced at once.
+            let slot = self.table.insert(damaged(&key.detached(), &entry));
+            match set {
+                Some(set) => self.overwrite(request.token(), slot, set),
+                None => self.remove(Some(request.token()), Some(slot), key),
+            }
+            return true;
+        }
+        false
+    }
+
+    fn overwrites_any_record(&self) -> bool {
+        #[cfg(feature = "planted")]
+        if self.options.planted == Some(crate::Planted::OverwritesAnyRecord) {
             return true;
         }
         false

@@ -368,7 +368,9 @@ impl Shard {
                     | Change::Finish(_),
                 ..
             } => self.refuses_clients(),
-            StoreWrite::Merge { set } | StoreWrite::Heal { set }
+            StoreWrite::Merge { set }
+            | StoreWrite::Supersede { set, .. }
+            | StoreWrite::Heal { set }
                 if self.space.full && !set.set().is_tombstone() =>
             {
                 let left = self.options.segment_bytes / limits::DELETES_SHARE;
@@ -376,6 +378,7 @@ impl Shard {
             }
             StoreWrite::Update { change: Change::Delete | Change::Abort { .. }, .. }
             | StoreWrite::Merge { .. }
+            | StoreWrite::Supersede { .. }
             | StoreWrite::Heal { .. } => self.lacks_room_for_set(write.bytes()),
         }
     }

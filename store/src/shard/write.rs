@@ -174,7 +174,9 @@ impl Shard {
                 let current = shown.as_ref().or(current);
                 self.mint(slot, current, (replaces, change), operation, about)
             }
-            StoreWrite::Merge { set } => self.merge(slot, &key, current, &set, false),
+            StoreWrite::Merge { set } | StoreWrite::Supersede { set, .. } => {
+                self.merge(slot, &key, current, &set, false)
+            }
             StoreWrite::Heal { set } => self.merge(slot, &key, current, &set, true),
         };
         #[cfg(feature = "planted")]
@@ -258,11 +260,16 @@ impl Shard {
                     MintRefusal::Operation(refusal) => StoreRefusal::Operation(refusal),
                 }
             })?;
+        // Overwriting drops a replica's mark. If two coordinators took turns, each write would then add an actor to the vector clock.
+        let is_continued = matches!(minted.replaced[..], [last] if last.actor == actor);
+        let is_cold = slot.is_some_and(|slot| self.table.entry(slot).noted.is_none());
+        let base = current.filter(|_| is_cold && is_continued && minted.set.overtakes(set));
+        let base = base.map(|record| record.set.digest());
         Ok(Applied {
             set: EncodedSet::bounded(&minted.set).map_err(|_| StoreRefusal::Oversized)?,
             mark: if is_of_upload { mark } else { Some(Mark { actor, run }) },
             in_doubt: self.table.is_in_doubt(slot),
-            minted: Some(MintedDot { dot: minted.dot, replaced: minted.replaced }),
+            minted: Some(MintedDot { dot: minted.dot, replaced: minted.replaced, base }),
             changed: true,
         })
     }
@@ -321,6 +328,14 @@ impl Shard {
             self.note_repaired(key);
         }
         Ok(Applied { set, mark, in_doubt, minted: None, changed: true })
+    }
+
+    /// Replaces a record that `set` supersedes.
+    pub(super) fn overwrite(&mut self, token: Token, slot: Slot, set: &EncodedSet) {
+        let (key, set) = (self.table.entry(slot).key.clone(), set.detached());
+        self.append(Some(slot), EntryBody::Record(Record::new(key, set.clone()).into()));
+        self.events.push_back(StoreEvent::Applied { token, set, minted: None, changed: true });
+        self.await_sync(token, Some(slot));
     }
 
     /// Removes a record and leaves a marker. Without a token, the removal is not acknowledged.

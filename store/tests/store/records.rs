@@ -7,7 +7,9 @@ use kvorum_protocol::{Change, EncodedSet, RecordKey, Replaces, SetDigest};
 use kvorum_ring::{ClassId, PartitionId};
 use kvorum_store::memory_index::MemoryDisk;
 use kvorum_store::sim_files::SimFiles;
-use kvorum_store::{Fetch, Named, RecordsPage, RecordsRange, ShardOptions, StoreRequest, limits};
+use kvorum_store::{
+    Fetch, Named, RecordsPage, RecordsRange, ShardOptions, StoreRequest, StoreWrite, limits,
+};
 
 use crate::scrub::{flip, place, reopened};
 use crate::support::{self, Store, key, update};
@@ -141,6 +143,29 @@ fn a_record_is_released_by_its_digest_in_the_index_and_stays_removed() {
         drop(store);
         let mut store = Store::open(&files, &disk, ShardOptions::small(), 3).unwrap();
         assert_eq!(store.get("k0").is_empty(), is_same);
+    }
+}
+
+#[test]
+fn a_record_is_overwritten_unread_only_if_it_is_the_superseded_one() {
+    let mut other =
+        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 9).unwrap();
+    other.apply("k0", update(Replaces::Latest, support::value("new"), 99));
+    let set = other.get_set("k0").unwrap();
+    for is_same in [false, true] {
+        let (files, disk, mut store) = reopened(1);
+        let own = only_page(&mut store, Fetch::Digests).digests[0].digest;
+        let base = if is_same { own } else { set.digest() };
+        store.at_once = true;
+        // The two records are concurrent, so a store that reads its own keeps both values.
+        let token = store.apply("k0", StoreWrite::Supersede { set: set.clone(), base });
+        store.settle();
+        assert!(store.outcome(token).durable);
+        store.close();
+        drop(store);
+        let mut store = Store::open(&files, &disk, ShardOptions::small(), 3).unwrap();
+        assert!(store.get("k0").contains(&"new".to_owned()));
+        assert_eq!(store.get("k0").len(), if is_same { 1 } else { 2 });
     }
 }
 

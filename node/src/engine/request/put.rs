@@ -311,8 +311,9 @@ impl Put {
     ) -> Progress {
         let Phase::Applying { earlier } = self.phase else { return Progress::Waiting };
         self.note_applied(turn, &set, minted.as_ref(), changed);
+        let base = minted.as_ref().and_then(|minted| minted.base);
         let (dot, replaced, context) = match minted {
-            Some(MintedDot { dot, replaced }) => {
+            Some(MintedDot { dot, replaced, .. }) => {
                 self.forget_replaced(&set);
                 (dot, replaced, exact_context(&self.write.replaces, dot, &set, turn.planted))
             }
@@ -339,7 +340,8 @@ impl Put {
         for node in self.copies.owners().awaited() {
             if node != turn.me {
                 let (key, set, way) = (self.write.place.key.clone(), set.clone(), Way::Write);
-                turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way });
+                let base = base.map(Box::new);
+                turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way, base });
             }
         }
         turn.peers.write(self).earn_stand_in();
@@ -610,7 +612,7 @@ impl Put {
             return;
         }
         let (live, hash) = (set.live(), self.write.place.hash);
-        if let Some(MintedDot { dot, replaced }) = minted {
+        if let Some(MintedDot { dot, replaced, .. }) = minted {
             let mode = match &self.write.replaces {
                 Replaces::Latest => WriteMode::Latest,
                 Replaces::Nothing => WriteMode::Beside,

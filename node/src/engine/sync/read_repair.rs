@@ -164,6 +164,6 @@ pub(crate) fn give(
         turn.merge(key, set);
     } else {
         let deadline_ms = remaining_ms(turn.now, deadline_ns);
-        turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way });
+        turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way, base: None });
     }
 }
