@@ -138,7 +138,7 @@ impl Engine {
             child_results: VecDeque::new(),
             hint_deliveries: BTreeMap::new(),
             scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
-            anti_entropy: AntiEntropy::new(options.exchange_every_ms),
+            anti_entropy: AntiEntropy::new(options.exchange_every_ms, options.missed_keys_bytes),
             damaged: DamagedRecords::new(options.shrink),
             rebuild: Rebuild::new(options.shrink),
             tombstone_gc: TombstoneGc::new(&options),

@@ -161,6 +161,9 @@ pub const EXCHANGE_PATIENCE_MS: u64 = 5_000;
 /// Concurrent anti-entropy repairs per node: enough to keep both owners' disks busy with small records, while clients hardly notice.
 pub const EXCHANGE_REPAIRS: usize = 32;
 
+/// The memory for keys that other owners have missed: about 150,000 keys, which covers a restart under full load.
+pub const MISSED_KEYS_BYTES: usize = 32 << 20;
+
 /// Damaged records queued for corruption repair. At about this many, the store starts a rebuild.
 pub const HEALS: usize = 4_096;
 
@@ -231,6 +234,9 @@ pub const RATE_MS: u64 = 2_000;
 
 /// The cost of reading, merging or removing one record of a page, on top of its size. It counts against [`STEP_BYTES`].
 pub const LOOKUP_BYTES: usize = 256;
+
+/// The cost of sending a record in a message of its own while many others are in flight, on top of its size.
+pub const MESSAGE_COST_BYTES: usize = 1_024;
 
 /// The fixed cost of a page: a round trip, a job for a reader thread, and often a sync.
 pub const PAGE_COST_BYTES: usize = 2 * STEP_BYTES as usize;

@@ -113,6 +113,7 @@ pub fn expand(seed: u64) -> Plan {
         through_codec,
         buggify,
         shrink: shrink(seed),
+        missed_keys_bytes: Stream::new(seed, Purpose::Topology, 23).pick(&[0, 500, 1 << 20]),
         read_all_every_ms: Stream::new(seed, Purpose::Topology, 16).pick(&[0, 10, 1_000, 60_000]),
         heal_at_us,
         final_cut,

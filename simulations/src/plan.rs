@@ -68,6 +68,9 @@ pub struct Plan {
     /// The interval between a node's gets that ask all owners; 0 if every get does.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub read_all_every_ms: u64,
+    /// A node's memory for keys that other owners have missed; 0 disables catch-up.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub missed_keys_bytes: u64,
     /// When all faults end and the healed phase begins.
     pub heal_at_us: u64,
     /// If set, the run ends with a power cut that does this damage to all indexes, and every record is then read again. Before the cut, the

@@ -115,7 +115,7 @@ impl Search<'_> {
 
     /// Removes settings that the failure does not need.
     fn quieten(&mut self) {
-        let changes: [fn(&mut Plan); 18] = [
+        let changes: [fn(&mut Plan); _] = [
             |plan| {
                 (plan.network.loss_ppm, plan.network.duplicate_ppm, plan.network.reorder_ppm) =
                     (0, 0, 0)
@@ -130,6 +130,7 @@ impl Search<'_> {
             |plan| plan.buggify = 0,
             |plan| plan.shrink = 0,
             |plan| plan.read_all_every_ms = 0,
+            |plan| plan.missed_keys_bytes = 0,
             |plan| plan.gossip = None,
             |plan| plan.explain_at_us.clear(),
             |plan| plan.exchange_every_ms = 0,

@@ -14,6 +14,8 @@ pub struct EngineOptions {
     pub max_replica_tasks: usize,
     /// The anti-entropy interval for replicas that are in sync. The default, 0, disables it. A node uses [`limits::EXCHANGE_EVERY_MS`].
     pub exchange_every_ms: u64,
+    /// The memory for keys that other owners have missed. The default, 0, disables catch-up. A node uses [`limits::MISSED_KEYS_BYTES`].
+    pub missed_keys_bytes: usize,
     /// The interval between tombstone GC sweeps. The default, 0, disables them. A node uses [`limits::RECLAIM_EVERY_MS`].
     pub reclaim_every_ms: u64,
     /// The grace period after all owners hold a tombstone; [`limits::RECLAIM_REST_MS`] by default. It must cover a request and its retries,
@@ -47,6 +49,7 @@ impl Default for EngineOptions {
             max_requests: limits::MAX_REQUESTS,
             max_replica_tasks: limits::MAX_REPLICA_TASKS,
             exchange_every_ms: 0,
+            missed_keys_bytes: 0,
             reclaim_every_ms: 0,
             reclaim_rest_ms: limits::RECLAIM_REST_MS,
             reclaim_page: limits::RECLAIM_PAGE,

@@ -27,8 +27,8 @@ use crate::bulk::BulkOptions;
 use crate::config::{Config, StoreConfig};
 use crate::engine::{ClusterView, Engine, EngineOptions, PaceOptions};
 use crate::limits::{
-    ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, READ_ALL_EVERY_MS, RECLAIM_EVERY_MS,
-    STEP_BYTES,
+    ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, MISSED_KEYS_BYTES,
+    READ_ALL_EVERY_MS, RECLAIM_EVERY_MS, STEP_BYTES,
 };
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
 use crate::runtime::clock::Clock;
@@ -214,6 +214,7 @@ fn engine(config: &Config, cluster: &Cluster) -> Engine {
         reclaim_every_ms: RECLAIM_EVERY_MS,
         abandoned_every_ms: ABANDONED_EVERY_MS,
         ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
+        missed_keys_bytes: MISSED_KEYS_BYTES,
         read_all_every_ms: READ_ALL_EVERY_MS,
         planted: handicap::planted(),
         ..EngineOptions::default()

@@ -79,6 +79,29 @@ fn who_came_back_counts_as_uncompared_until_it_holds_what_it_missed() {
 }
 
 #[test]
+fn catch_up_needs_no_exchange_and_leaves_the_keys_beyond_its_limit_to_one() {
+    for (dead, missed_keys_bytes) in [(0, 1 << 20), (2, 1 << 20), (1, 1_000)] {
+        let exchange_every_ms = 20 * EVERY_MS;
+        let engine = EngineOptions { exchange_every_ms, missed_keys_bytes, ..Default::default() };
+        let mut cluster = Cluster::with(3, Settings { engine, ..Settings::default() });
+        let (keys, coordinator) = (keys(40), (dead + 1) % 3);
+        cluster.put(coordinator, &keys[0], "before", Replaces::Latest);
+        cluster.kill(dead);
+        for key in keys.iter().chain(&keys) {
+            cluster.put(coordinator, key, "meanwhile", Replaces::Latest);
+        }
+        cluster.delete(coordinator, &keys[0], Replaces::Latest);
+        cluster.restart(dead);
+        pass(&mut cluster, EVERY_MS);
+        assert_eq!(sum(&cluster, |stats| stats.exchanges), 0);
+        assert_eq!(are_equal(&mut cluster, &keys), missed_keys_bytes > 1_000);
+        pass(&mut cluster, 10 * EVERY_MS);
+        assert!(are_equal(&mut cluster, &keys));
+        assert_eq!(repairs(&cluster), 40, "each key is sent once");
+    }
+}
+
+#[test]
 fn what_a_dead_owner_missed_comes_to_it_once_and_then_nothing_more() {
     for dead in 0..3 {
         let mut cluster = cluster(3);

@@ -103,6 +103,7 @@ impl World {
             exchange_every_ms: 2_000,
             reclaim_every_ms: 1_000,
             reclaim_rest_ms: 500,
+            missed_keys_bytes: 1_000,
             read_all_every_ms: seed % 2 * 60_000,
             ..EngineOptions::default()
         };

@@ -106,6 +106,7 @@ pub(super) fn calm(plan: &mut Plan) {
         buggify: 0,
         shrink: 0,
         read_all_every_ms: 0,
+        missed_keys_bytes: 0,
         index_loss: false,
         exchange_every_ms: 0,
         ask_clock_every_ms: 0,

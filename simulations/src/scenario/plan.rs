@@ -1,7 +1,8 @@
 //! Translates a script into a [timed](crate::plan::Timing) plan, whose nodes use production settings.
 
 use kvorum_node::limits::{
-    ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, HOLDER_AWAY_MS, READ_ALL_EVERY_MS, ROUND_MS,
+    ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, HOLDER_AWAY_MS, MISSED_KEYS_BYTES, READ_ALL_EVERY_MS,
+    ROUND_MS,
 };
 use kvorum_node::runtime::limits::IDLE_TIMEOUT;
 use kvorum_protocol::limits::{PART_BYTES, PIECE_BYTES};
@@ -86,6 +87,7 @@ impl Scenario {
             exchange_every_ms: EXCHANGE_EVERY_MS,
             ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
             read_all_every_ms: READ_ALL_EVERY_MS,
+            missed_keys_bytes: MISSED_KEYS_BYTES as u64,
             // Interrupted uploads are aborted at the end, and holders learn of that only after tombstone GC.
             reclaim: large.map(|_| ReclaimPlan::of_production()),
             over_budget: true,

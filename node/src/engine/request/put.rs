@@ -66,6 +66,7 @@ use crate::engine::request::retry_lookup::{LookupResult, LookupTarget, RetryLook
 use crate::engine::request::route::RequestContext;
 use crate::engine::request::session::KeySession;
 use crate::engine::request::sloppy_quorum::SloppyQuorum;
+use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::limits;
 use crate::peer_message::{PeerHold, PeerMessage, ReplicateOutcome};
 
@@ -481,10 +482,26 @@ impl Put {
             away.retain(|node| !turn.view.epoch.gone.contains(node));
             if !away.is_empty() {
                 self.assign_fallbacks(turn, &away);
+                self.note_missed(turn, &away);
             }
         }
         self.hand_off(turn);
         Progress::Done
+    }
+
+    /// Remembers the key for catch-up, if no fallback can take a hint. An owner with a full disk would only refuse it again.
+    fn note_missed(&self, turn: &mut Turn<'_>, away: &Owners) {
+        let Phase::Replicating(Applied { set, .. }) = &self.phase else { return };
+        let key = &self.write.place.key;
+        if turn.view.fallbacks(key.class, key.partition).iter().any(|it| turn.reaches(*it)) {
+            return;
+        }
+        for failure in self.copies.owners().failures() {
+            let is_away = away.contains(&failure.node) && failure.cause != OwnerCause::DiskFull;
+            if is_away && failure.node != turn.me {
+                turn.anti_entropy.write(self).note_missed(failure.node, key, set);
+            }
+        }
     }
 
     /// Starts hinted handoff if this phase may have stored a hint. Only handoff removes it, even for owners that have the write.
@@ -666,6 +683,7 @@ impl Put {
     }
 }
 
+impl Writes<AntiEntropy> for Put {}
 impl Writes<Peers> for Put {}
 
 impl Machine for Put {

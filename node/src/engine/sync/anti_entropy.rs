@@ -6,22 +6,25 @@
 //!
 //! - **Schedule** ([`AntiEntropy`]). The interval grows with the number of pairs. It is shorter when the peer has come up, and after an
 //!   exchange that found differences or was aborted.
+//! - **Catch-up** (`anti_entropy/catch_up.rs`). Writes that an owner is known to have missed need no exchange.
 //! - **No duplicate work.** A node compares a partition in detail with one peer at a time. A third owner gets "busy" and skips the
 //!   partition.
 //! - **Limits.** There is one exchange per peer and class, which handles one partition at a time. Key repairs have a node-wide concurrency
 //!   limit. A slow or silent peer delays only its own exchange.
 
 pub(crate) mod answer;
+mod catch_up;
+mod pair_repair;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_antientropy::{
-    Answer, End, Exchange, KeyRepair, LeafKey, Leaves, Listed, Question, Refusal, Step, Sum,
+    Answer, End, Exchange, KeyRepair, LeafKey, Leaves, Listed, Question, Refusal, Step,
     limits as exchange,
 };
-use kvorum_protocol::message::{Happened, TaskKind, Way};
-use kvorum_protocol::{Clock, EncodedSet, RecordKey, Space};
+use kvorum_protocol::message::TaskKind;
+use kvorum_protocol::{EncodedSet, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{ContentsKey, ContentsPage, ContentsRange, Now, StoreEvent, StoreRequest};
 
@@ -29,16 +32,18 @@ use crate::engine::Engine;
 use crate::engine::cluster::peers::stretched_ms;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
-use crate::engine::kernel::pace::Scheduler;
 use crate::engine::kernel::registry::Kind;
-use crate::engine::planted::Planted;
-use crate::engine::replica::wrong_place;
+use crate::engine::sync::anti_entropy::catch_up::MissedKeys;
+use crate::engine::sync::anti_entropy::pair_repair::PairRepair;
 use crate::limits;
-use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
+use crate::peer_message::PeerMessage;
 
 impl Engine {
-    /// Starts the exchanges that are due.
+    /// Starts the catch-ups and exchanges that are due.
     pub(crate) fn start_anti_entropy(&mut self, now: Now) {
+        while let Some(catch_up) = self.anti_entropy.missed.take_due(|it| self.peers.is_up(it)) {
+            self.start(now, Box::new(catch_up), None, Kind::Background);
+        }
         while let Some((peer, class)) = self.anti_entropy.take_due(now) {
             let shared = self.anti_entropy.shared(&self.view, class, (self.me, peer));
             if shared.is_empty() {
@@ -89,11 +94,23 @@ pub(crate) struct AntiEntropy {
     next_ns: Option<u64>,
     /// A cache of the partitions shared with each peer, which every request needs.
     shared: BTreeMap<(NodeId, ClassId), Arc<[PartitionId]>>,
+    missed: MissedKeys,
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(every_ms: u64) -> AntiEntropy {
-        AntiEntropy { every_ms, ..AntiEntropy::default() }
+    pub(crate) fn new(every_ms: u64, missed_keys_bytes: usize) -> AntiEntropy {
+        AntiEntropy {
+            every_ms,
+            missed: MissedKeys::new(missed_keys_bytes),
+            ..AntiEntropy::default()
+        }
+    }
+
+    /// Remembers for catch-up that an owner has missed a write.
+    pub(crate) fn note_missed(&mut self, owner: NodeId, key: &RecordKey, set: &EncodedSet) {
+        if self.every_ms > 0 {
+            self.missed.add(owner, key, set);
+        }
     }
 
     /// The partitions of a class that this node owns together with a peer, ascending.
@@ -107,9 +124,10 @@ impl AntiEntropy {
         self.shared.entry((peer, class)).or_insert_with(make).clone()
     }
 
-    /// Clears the cache of shared partitions, because the layout may have changed.
+    /// Clears the shared partitions and the missed keys, because the layout may have changed.
     pub(crate) fn forget_shared(&mut self) {
         self.shared.clear();
+        self.missed.clear();
     }
 
     /// Changes the interval.
@@ -584,187 +602,5 @@ impl Machine for AntiEntropyRound {
             }
             RoundPhase::Repairing { .. } => self.repair_more(turn),
         }
-    }
-}
-
-#[derive(Clone)]
-enum PairPhase {
-    /// The local record is being read.
-    Reading,
-    /// The peer was sent the local vector clock. It replies with any versions that are missing here, and says whether it lacks any.
-    Offered(Option<EncodedSet>),
-    /// The peer's record is being merged. The peer gets the result if it `wants` it.
-    Taking { wants: bool },
-    /// Waiting for the merges to become durable.
-    Syncing { awaits_store: bool, awaits_peer: bool },
-}
-
-/// Synchronises one key between two owners. Each merges the versions that it lacks, so no concurrent write is lost.
-///
-/// The repair fails if it is refused, if neither owner can read the record, or if the merge is too large. The next exchange retries it.
-#[derive(Clone)]
-struct PairRepair {
-    peer: NodeId,
-    key: RecordKey,
-    /// The peer has no record.
-    is_lacking: bool,
-    /// This repair holds the claim on the key. False if another exchange was already repairing it.
-    is_claimed: bool,
-    phase: PairPhase,
-}
-
-impl PairRepair {
-    fn new(peer: NodeId, repair: KeyRepair) -> PairRepair {
-        let KeyRepair { key, is_lacking } = repair;
-        PairRepair { peer, key, is_lacking, is_claimed: false, phase: PairPhase::Reading }
-    }
-
-    fn end(&self, turn: &mut Turn<'_>, outcome: ChildOutcome) -> Progress {
-        let keeps_claim =
-            turn.has_planted(Planted::FailedRepairKeepsClaim) && outcome != ChildOutcome::Done;
-        if self.is_claimed && !keeps_claim {
-            turn.anti_entropy.write(self).end_repair(&self.key);
-        }
-        turn.finish(outcome)
-    }
-
-    fn fail(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.stats.exchange_failures += 1;
-        self.end(turn, ChildOutcome::Failed)
-    }
-
-    /// Fails the repair, and suspends background work towards the overloaded peer.
-    fn spare(&self, turn: &mut Turn<'_>, for_ms: u32) -> Progress {
-        turn.scheduler.write(self).spare(turn.now, self.peer, for_ms);
-        self.fail(turn)
-    }
-
-    /// Offers the local record to the peer. `held` is `None` if the record is absent or unreadable.
-    fn offer(&mut self, turn: &mut Turn<'_>, held: Option<EncodedSet>) -> Progress {
-        if self.is_lacking {
-            // It may have been deleted since it was listed.
-            return self.give(turn, held.filter(|set| !set.is_tombstone()), false);
-        }
-        let clock = held.as_ref().map_or(Clock::EMPTY, |set| set.clock().clone());
-        let digest = Sum(held.as_ref().map_or(0, |set| set.live_digest().0));
-        let question = Box::new(Question::Offer { key: self.key.clone(), clock, digest });
-        turn.send(self.peer, PeerMessage::Ask { number: 0, question });
-        self.phase = PairPhase::Offered(held);
-        Progress::Waiting
-    }
-
-    /// Sends `set` to the peer if there is one. Ends the repair if no write is pending.
-    fn give(
-        &mut self,
-        turn: &mut Turn<'_>,
-        set: Option<EncodedSet>,
-        awaits_store: bool,
-    ) -> Progress {
-        self.phase = PairPhase::Syncing { awaits_store, awaits_peer: set.is_some() };
-        if let Some(set) = set {
-            turn.charge(TaskKind::Exchanges, set.encoded().len());
-            let (key, deadline_ms) = (self.key.clone(), limits::REPAIR_DEADLINE_MS);
-            let way = Way::Exchange;
-            turn.send(self.peer, PeerMessage::Deliver { key, set, deadline_ms, way });
-        }
-        self.sync(turn)
-    }
-
-    fn sync(&self, turn: &mut Turn<'_>) -> Progress {
-        match self.phase {
-            PairPhase::Syncing { awaits_store: false, awaits_peer: false } => {
-                self.end(turn, ChildOutcome::Done)
-            }
-            _ => Progress::Waiting,
-        }
-    }
-
-    fn handle_offered(&mut self, turn: &mut Turn<'_>, answer: Answer) -> Progress {
-        let PairPhase::Offered(held) = &mut self.phase else { return Progress::Waiting };
-        match answer {
-            Answer::Offered { set: None, wants } => {
-                let held = held.take().filter(|_| wants);
-                self.give(turn, held, false)
-            }
-            Answer::Offered { set: Some(set), wants } => {
-                self.phase = PairPhase::Taking { wants };
-                turn.merge(self.key.clone(), set);
-                Progress::Waiting
-            }
-            Answer::Refused { reason: Refusal::Overloaded } => {
-                self.spare(turn, limits::RETRY_AFTER_MS)
-            }
-            _ => self.fail(turn),
-        }
-    }
-}
-
-impl Writes<Scheduler> for PairRepair {}
-impl Writes<AntiEntropy> for PairRepair {}
-
-impl Machine for PairRepair {
-    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // The peer may have listed a key under a partition that it does not belong to.
-        if wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]).is_some() {
-            return self.fail(turn);
-        }
-        self.is_claimed = turn.anti_entropy.write(self).begin_repair(&self.key);
-        if !self.is_claimed {
-            return self.end(turn, ChildOutcome::Done);
-        }
-        turn.wake_at(turn.now.after_ms(limits::EXCHANGE_SILENCE_MS));
-        turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
-        Progress::Waiting
-    }
-
-    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        match (&mut self.phase, event) {
-            (_, StoreEvent::Read { result, .. }) => self.offer(turn, result.unwrap_or_default()),
-            (PairPhase::Taking { wants }, StoreEvent::Applied { set, changed, .. }) => {
-                let wants = *wants;
-                if changed {
-                    turn.stats.exchange_taken += 1;
-                    let live = set.live();
-                    let (from, way) = (self.peer, Way::Exchange);
-                    turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
-                }
-                self.give(turn, Some(set).filter(|_| wants), true)
-            }
-            (PairPhase::Syncing { awaits_store, .. }, StoreEvent::Durable { .. }) => {
-                *awaits_store = false;
-                self.sync(turn)
-            }
-            (_, StoreEvent::Refused { .. }) => self.fail(turn),
-            (_, StoreEvent::Poisoned { .. }) => self.end(turn, ChildOutcome::Failed),
-            _ => Progress::Waiting,
-        }
-    }
-
-    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        match (&mut self.phase, message) {
-            _ if from != self.peer => Progress::Waiting,
-            (_, PeerMessage::Answered { answer, .. }) => self.handle_offered(turn, *answer),
-            (_, PeerMessage::Delivered { outcome: ReplicateOutcome::Refused { reason }, .. }) => {
-                match reason {
-                    ReplicaRefusal::Overloaded { retry_after_ms } => {
-                        self.spare(turn, retry_after_ms)
-                    }
-                    _ => self.fail(turn),
-                }
-            }
-            (PairPhase::Syncing { awaits_peer, .. }, PeerMessage::Delivered { .. }) => {
-                turn.stats.exchange_given += u64::from(std::mem::take(awaits_peer));
-                self.sync(turn)
-            }
-            _ => Progress::Waiting,
-        }
-    }
-
-    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        if node == self.peer { self.fail(turn) } else { Progress::Waiting }
-    }
-
-    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.fail(turn)
     }
 }

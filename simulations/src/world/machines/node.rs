@@ -905,6 +905,7 @@ fn engine_options(plan: &Plan) -> EngineOptions {
         options.events = 16;
     }
     options.ask_clock_every_ms = plan.ask_clock_every_ms;
+    options.missed_keys_bytes = plan.missed_keys_bytes as usize;
     options.read_all_every_ms = plan.read_all_every_ms;
     if plan.buggify > 0 {
         options.pace = PaceOptions::small();
