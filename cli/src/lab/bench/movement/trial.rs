@@ -18,7 +18,7 @@ use crate::lab::bench::arguments::RunArguments;
 use crate::lab::bench::dataset::{Bench, Loading, load};
 use crate::lab::bench::failover::{MAX_KEYS, WARMUP, id_of, owned, read, shown, wipe};
 use crate::lab::bench::large;
-use crate::lab::bench::movement::watch::{Counter, PARTS, Times, Watch, fragment_bytes_of};
+use crate::lab::bench::movement::watch::{Counter, PARTS, Times, Watch, fragments_of};
 use crate::lab::bench::movement::{Event, MoveArguments};
 use crate::lab::bench::site::Site;
 use crate::lab::bench::worker::{KEY_MISSING, Load, Phase, Running, alone};
@@ -84,7 +84,7 @@ pub(super) async fn measure(
         Bench::prepare(&Site::of(cluster, arguments.place(), output), arguments, output).await?;
     // Wait for all owners, so that no repair is left to do.
     load(&bench, 0..options.keys.count(), Loading::Batches { w: bench.owners() }, output).await?;
-    let mut trial = Trial { cluster, bench, options, fragment_bytes: 0, output };
+    let mut trial = Trial { cluster, bench, options, fragments: 0, output };
     trial.put_large().await?;
     let receivers = trial.receivers().await?;
     let before = trial.calm(rate).await?;
@@ -115,8 +115,9 @@ pub(super) async fn measure(
         Event::CatchUp => missed,
         _ => verified * keys / keys.clamp(1, MAX_KEYS),
     };
-    let bytes = records * (trial.bench.keys.name(0).len() + trial.bench.value.len()) as u64
-        + trial.fragment_bytes;
+    let bytes = records * (trial.bench.keys.name(0).len() + trial.bench.value.len()) as u64;
+    // Each of three nodes holds two of six fragments, of which four equal the value in size.
+    let bytes = bytes + options.large * (LARGE_MIB << 20) / 2;
     let plain_copy_seconds = trial.plain_copy(bytes).await?;
     Ok(Measured {
         records,
@@ -155,7 +156,7 @@ struct Trial<'a> {
     bench: Arc<Bench>,
     options: &'a MoveArguments,
     /// The fragments of the node that is to be wiped.
-    fragment_bytes: u64,
+    fragments: u64,
     output: Output,
 }
 
@@ -305,7 +306,7 @@ impl Trial<'_> {
 
     /// Kills the node, and returns the number of writes that it has missed by the end of the outage.
     async fn outage(&mut self, client: &Client, rate: Option<u64>) -> Outcome<u64> {
-        self.fragment_bytes = fragment_bytes_of(client, id_of(self.cluster, VICTIM)?).await?;
+        self.fragments = fragments_of(client, id_of(self.cluster, VICTIM)?).await?;
         self.cluster.kill(VICTIM).await?;
         let others = self.running()?;
         let mut missed = Counter::begin("kvorum_writes_left_behind_total", client, &others).await?;
@@ -337,9 +338,7 @@ impl Trial<'_> {
         let moved = async {
             match self.options.event {
                 Event::Replace | Event::Join => watch.change().await,
-                Event::Rebuild => {
-                    watch.rebuild(self.options.keys.count(), self.fragment_bytes).await
-                }
+                Event::Rebuild => watch.rebuild(self.options.keys.count(), self.fragments).await,
                 Event::CatchUp => watch.catch_up(&self.bench.bucket, &watched).await,
             }
         };

@@ -83,8 +83,8 @@ impl Watch<'_> {
         }
     }
 
-    /// Waits until the node reports the end of its rebuild, which brings at most `keys` keys, and has its `fragment_bytes` again.
-    pub(super) async fn rebuild(&self, keys: u64, fragment_bytes: u64) -> Times {
+    /// Waits until the node reports the end of its rebuild, which brings at most `keys` keys, and has its `fragments` again.
+    pub(super) async fn rebuild(&self, keys: u64, fragments: u64) -> Times {
         loop {
             let held = match self.client.status_of(self.node).await {
                 Ok(status) if !status.node.refilling => break,
@@ -94,11 +94,11 @@ impl Watch<'_> {
             self.pause(held as f64 / keys.max(1) as f64, units::plural(held, "key")).await;
         }
         loop {
-            let held = fragment_bytes_of(self.client, self.node).await.unwrap_or(0);
-            if held >= fragment_bytes {
+            let held = fragments_of(self.client, self.node).await.unwrap_or(0);
+            if held >= fragments {
                 return self.copied();
             }
-            self.pause(held as f64 / fragment_bytes as f64, units::bytes(held)).await;
+            self.pause(held as f64 / fragments as f64, units::plural(held, "fragment")).await;
         }
     }
 
@@ -125,9 +125,9 @@ impl Watch<'_> {
     }
 }
 
-/// The size of a node's fragments.
-pub(super) async fn fragment_bytes_of(client: &Client, node: NodeId) -> Outcome<u64> {
-    Ok(Counter::begin("kvorum_fragment_bytes", client, &[node]).await?.first as u64)
+/// The number of a node's fragments.
+pub(super) async fn fragments_of(client: &Client, node: NodeId) -> Outcome<u64> {
+    Ok(Counter::begin("kvorum_fragments", client, &[node]).await?.first as u64)
 }
 
 /// The increase of a counter, summed over nodes. A node that starts later counts from 0, and one that exits counts until its last sample.
