@@ -211,6 +211,8 @@ impl Engine {
         self.keep(now);
         self.notify_parents(now);
         self.update_store_limits(now);
+        // Keeps the reported limit current while no work asks for it.
+        self.scheduler.pace.check_idle(now);
     }
 
     fn notify_parents(&mut self, now: Now) {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvorum_node::bulk::Policy;
+use kvorum_node::limits::STEPS_LEAST_PER_S;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, Layout, NodeId, PartitionId};
 use serde::Serialize;
@@ -22,6 +23,33 @@ const PARTITIONS_PER_S: u64 = 170;
 /// Bytes per second of large records and fragments that a node receives or hands over: the rate of fragment reconstruction.
 pub(crate) const BYTES_PER_S: u64 = 40 << 20;
 
+/// The rates of an idle node, which its CPU limits: `kv bench move` on two cores.
+const IDLE_RATES: Rates =
+    Rates { records_per_s: 80_000, bytes_per_s: 90 << 20, partitions_per_s: 8_000 };
+
+/// The rates that an estimate assumes for each node.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+pub(crate) struct Rates {
+    pub(crate) records_per_s: u64,
+    pub(crate) bytes_per_s: u64,
+    partitions_per_s: u64,
+}
+
+impl Rates {
+    /// Scales the rates at the default floor to the lowest limit of any node.
+    fn of(survey: &Survey) -> Rates {
+        let limits = survey.loads.values().map(|it| it.steps_per_s.unwrap_or(STEPS_LEAST_PER_S));
+        let steps_per_s = limits.min().unwrap_or(STEPS_LEAST_PER_S);
+        let scaled =
+            |rate: u64, idle| (rate.saturating_mul(steps_per_s) / STEPS_LEAST_PER_S).clamp(1, idle);
+        Rates {
+            records_per_s: scaled(RECORDS_PER_S, IDLE_RATES.records_per_s),
+            bytes_per_s: scaled(BYTES_PER_S, IDLE_RATES.bytes_per_s),
+            partitions_per_s: scaled(PARTITIONS_PER_S, IDLE_RATES.partitions_per_s),
+        }
+    }
+}
+
 /// The duration of a change without data, which is the time to agree on three epochs.
 const CONSENSUS_TIME: Duration = Duration::from_secs(2);
 
@@ -34,6 +62,7 @@ pub(crate) struct Cost {
     /// Includes both records and fragments.
     pub(crate) moved_bytes: u64,
     pub(crate) time: Duration,
+    pub(crate) rates: Rates,
     /// The replica counts of each replication class.
     pub(crate) copies: Vec<Copies>,
 }
@@ -203,20 +232,24 @@ impl Cost {
         let seconds = |flows: &BTreeMap<NodeId, Flow>, metric: fn(&Flow) -> u64, per_s: u64| {
             flows.values().map(metric).max().unwrap_or(0) / per_s
         };
+        let rates = Rates::of(survey);
         let step = |metric| {
-            seconds(&records, metric, RECORDS_PER_S).max(seconds(&bytes, metric, BYTES_PER_S))
+            seconds(&records, metric, rates.records_per_s).max(seconds(
+                &bytes,
+                metric,
+                rates.bytes_per_s,
+            ))
         };
-        let last = seconds(&fragments, |flow| flow.gained.max(flow.dropped), BYTES_PER_S);
-        // A cluster with fewer records than partitions is taken to have no clients, and so no throttling.
+        let last = seconds(&fragments, |flow| flow.gained.max(flow.dropped), rates.bytes_per_s);
         let partitions = nodes.iter().map(|it| it.partitions.before.abs_diff(it.partitions.after));
-        let partitions =
-            partitions.max().unwrap_or(0).min(seconds(&records, |flow| flow.gained, 1));
+        let partitions = partitions.max().unwrap_or(0);
         let moving = step(|flow| flow.gained) + step(|flow| flow.dropped) + last;
-        let time = Duration::from_secs(moving + 2 * partitions / PARTITIONS_PER_S);
+        let time = Duration::from_secs(moving + 2 * partitions / rates.partitions_per_s);
         Cost {
             moved_records: records.values().map(|flow| flow.gained).sum(),
             moved_bytes: nodes.iter().map(|node| node.incoming_bytes).sum(),
             time: CONSENSUS_TIME + time,
+            rates,
             copies: copies(survey, target, is_lost),
             nodes,
         }
@@ -271,6 +304,19 @@ mod tests {
         assert_eq!((cost.moved_bytes, cost.moved_records), (36 * GIB, 750_000));
         assert_eq!(cost.copies, [Copies { n: 3, lowest: 3, after: 3 }]);
         assert_eq!(cost.time.as_secs(), 2 + 768 + 256 + 153);
+    }
+
+    #[test]
+    fn the_node_with_the_lowest_limit_decides_the_rate() {
+        for (lowest, records_per_s) in
+            [(None, 12_000), (Some(2_048), 24_000), (Some(50_000), 80_000)]
+        {
+            let mut survey = survey(3, 1);
+            survey.loads.values_mut().for_each(|load| load.steps_per_s = Some(50_000));
+            survey.loads.get_mut(&NodeId(2)).expect("a load").steps_per_s = lowest;
+            let cost = Cost::of(&survey, &layout_of(&survey, &[1, 2, 3, 4]), |_| false);
+            assert_eq!(cost.rates.records_per_s, records_per_s);
+        }
     }
 
     #[test]

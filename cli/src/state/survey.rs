@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError};
+use kvorum_node::limits::{STEP_BYTES, STEPS_MOST_PER_S};
 use kvorum_protocol::message::{
     BucketSettings, ClusterMember, DiskRoom, LargeValueStatus, MemberState, StatusDone,
 };
@@ -46,6 +47,8 @@ pub(crate) struct Load {
     pub(crate) is_refilling: bool,
     /// The status of its large values; `None` if its release does not report it.
     pub(crate) large: Option<LargeValueStatus>,
+    /// The steps of background work per second to expect: its floor, or its highest limit while it has no clients. `None` if not reported.
+    pub(crate) steps_per_s: Option<u64>,
 }
 
 impl Load {
@@ -53,7 +56,10 @@ impl Load {
         let status = &done.node;
         let figure =
             |name| metrics.and_then(|metrics| metrics.sum(name, &[])).unwrap_or(0.0) as u64;
+        let floor = figure("kvorum_background_floor_bytes_per_second") / STEP_BYTES;
+        let idle = Some(figure("kvorum_background_pace")).filter(|it| *it >= STEPS_MOST_PER_S);
         Load {
+            steps_per_s: (floor > 0).then_some(idle.unwrap_or(floor)),
             records: status.keys.max(status.index_backlog),
             record_bytes: status.live_bytes,
             fragments: figure("kvorum_fragments"),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{Operator, lost};
 use crate::admin::rebalance::loss::Loss;
 use crate::admin::rebalance::plan::{Changes, Plan, id_of, leaving_gateways, plan};
-use crate::state::cost::{BYTES_PER_S, Both, Copies, Cost, NodeCost, RECORDS_PER_S};
+use crate::state::cost::{Both, Copies, Cost, NodeCost};
 use crate::state::large_values::Survival;
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
@@ -147,8 +147,8 @@ fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
             units::rough_duration(cost.time),
         ) + &style.dim(&format!(
             ", at {} records or {} per second per node",
-            units::count(RECORDS_PER_S),
-            units::bytes(BYTES_PER_S),
+            units::count(cost.rates.records_per_s),
+            units::bytes(cost.rates.bytes_per_s),
         )),
     );
     lines.extend(cost.copies.iter().map(|copies| redundancy(copies, cost.copies.len() > 1)));
@@ -224,12 +224,12 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
             "incoming_bytes": node.incoming_bytes, "disk_free_bytes": node.free_bytes,
         })
     };
-    let Cost { nodes, moved_records, moved_bytes, time, copies } = cost;
+    let Cost { nodes, moved_records, moved_bytes, time, rates, copies } = cost;
     json!({
         "plan": id_of(target), "changes": true, "committed": false,
         "layout": survey.cluster.layout.name().to_string(), "target": target.name().to_string(),
         "nodes": nodes.iter().map(node).collect::<Vec<_>>(), "moved_records": moved_records, "moved_bytes": moved_bytes,
-        "seconds": time.as_secs(), "assumes": { "records_per_s": RECORDS_PER_S, "bytes_per_s": BYTES_PER_S },
+        "seconds": time.as_secs(), "assumes": rates,
         "copies": copies, "large_value_tolerance": Survival::of(target, |_| false), "warnings": warnings,
     })
 }

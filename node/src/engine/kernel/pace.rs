@@ -445,7 +445,7 @@ impl Pace {
         self.options.least_per_s = floor;
     }
 
-    fn check_idle(&mut self, now: Now) {
+    pub(crate) fn check_idle(&mut self, now: Now) {
         let quiet_ms = now.mono_ns.saturating_sub(self.served_ns) / NS_PER_MS;
         self.is_idle = self.options.idle_ms > 0 && quiet_ms >= self.options.idle_ms;
     }
