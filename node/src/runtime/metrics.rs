@@ -93,15 +93,21 @@ impl CredentialCounts {
 pub(crate) struct ProcessUse {
     /// Seconds of processor time, in user mode and in the kernel.
     pub(crate) cpu_seconds: f64,
+    /// The share of the thread that took this sample.
+    pub(crate) thread_cpu_seconds: f64,
     /// Resident memory; `None` without `/proc`.
     pub(crate) resident_bytes: Option<u64>,
 }
 
 impl ProcessUse {
     pub(crate) fn now() -> ProcessUse {
-        let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+        let seconds = |clock| {
+            let time = rustix::time::clock_gettime(clock);
+            time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+        };
         ProcessUse {
-            cpu_seconds: time.tv_sec as f64 + time.tv_nsec as f64 / 1e9,
+            thread_cpu_seconds: seconds(rustix::time::ClockId::ThreadCPUTime),
+            cpu_seconds: seconds(rustix::time::ClockId::ProcessCPUTime),
             resident_bytes: resident_bytes(),
         }
     }

@@ -388,6 +388,8 @@ pub(crate) struct Costs {
     pub(crate) all: Cost,
     /// Summed over all nodes.
     pub(crate) cpu_us_per_operation: Option<f64>,
+    /// The share of the busiest main thread, which limits the throughput when there are enough cores.
+    pub(crate) busiest_thread_us_per_operation: Option<f64>,
 }
 
 impl Costs {
@@ -407,10 +409,12 @@ impl Costs {
             all = all.and(span.unwrap_or_default());
         }
         let count = nodes.len();
+        let busiest_thread_us_per_operation =
+            Some(all.busiest_thread * 1e6 / seconds / rate).filter(|it| complete && it.is_normal());
         let all = if complete { all.cost(seconds, count) } else { Cost::default() };
         let cpu_us_per_operation =
             all.cpu_cores.filter(|_| rate > 0.0).map(|cores| cores * 1e6 / rate);
-        Costs { nodes, all, cpu_us_per_operation }
+        Costs { nodes, all, cpu_us_per_operation, busiest_thread_us_per_operation }
     }
 }
 
@@ -418,6 +422,7 @@ impl Costs {
 #[derive(Debug, Clone, Default)]
 struct Span {
     cpu: f64,
+    busiest_thread: f64,
     records: f64,
     syncs: Buckets,
     sync_seconds: f64,
@@ -437,6 +442,7 @@ impl Span {
         let syncs = |metrics: &Metrics| metrics.histogram("kvorum_sync_seconds", COMMIT);
         Span {
             cpu: difference("process_cpu_seconds_total", &[]),
+            busiest_thread: difference("kvorum_main_thread_cpu_seconds_total", &[]),
             records: difference("kvorum_store_records_total", &[]),
             syncs: syncs(after).since(&syncs(before)),
             sync_seconds: difference("kvorum_sync_seconds_sum", COMMIT),
@@ -450,6 +456,7 @@ impl Span {
         let resident = [self.resident, other.resident].into_iter().flatten();
         Span {
             cpu: self.cpu + other.cpu,
+            busiest_thread: self.busiest_thread.max(other.busiest_thread),
             records: self.records + other.records,
             syncs: self.syncs.and(&other.syncs),
             sync_seconds: self.sync_seconds + other.sync_seconds,
@@ -575,6 +582,7 @@ mod tests {
         let end = begin + Duration::from_secs(2);
         let before = "process_cpu_seconds_total 10\nkvorum_store_records_total 5\n";
         let after = "process_cpu_seconds_total 11\nkvorum_store_records_total 905\n\
+            kvorum_main_thread_cpu_seconds_total 0.5\n\
             kvorum_sync_seconds_bucket{purpose=\"commit\",le=\"0.001\"} 100\n\
             kvorum_sync_seconds_bucket{purpose=\"commit\",le=\"+Inf\"} 100\n\
             kvorum_sync_seconds_bucket{purpose=\"other\",le=\"+Inf\"} 7\n";
@@ -586,6 +594,7 @@ mod tests {
         assert_eq!(costs.all.cpu_cores, Some(1.0));
         assert_eq!(costs.nodes["n1"].cpu_cores, Some(0.5));
         assert_eq!(costs.cpu_us_per_operation, Some(1_000.0));
+        assert_eq!(costs.busiest_thread_us_per_operation, Some(250.0));
         assert_eq!(costs.all.syncs_per_second, Some(100.0));
         assert_eq!(costs.all.records_per_sync, Some(9.0));
     }

@@ -50,6 +50,13 @@ fn process(out: &mut Exposition, snapshot: &Snapshot) {
     out.single("kvorum_uptime_seconds", Gauge, help, node.uptime_ms as f64 / 1e3);
     let help = "Processor seconds of this process, in user mode and in the kernel.";
     out.single("process_cpu_seconds_total", Counter, help, snapshot.process.cpu_seconds);
+    let help = "Processor seconds of the thread that serves all small requests.";
+    out.single(
+        "kvorum_main_thread_cpu_seconds_total",
+        Counter,
+        help,
+        snapshot.process.thread_cpu_seconds,
+    );
     if let Some(bytes) = snapshot.process.resident_bytes {
         let help = "Resident memory of this process in bytes.";
         out.single("process_resident_memory_bytes", Gauge, help, number(bytes));
