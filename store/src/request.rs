@@ -458,7 +458,7 @@ pub struct RecordDigest {
 pub struct RecordsPage {
     /// The fetched records, in index order.
     pub records: Vec<(RecordKey, EncodedSet)>,
-    /// The other records, in index order.
+    /// The other records.
     pub digests: Vec<RecordDigest>,
     /// The size of the records that were fetched or verified.
     pub read_bytes: usize,

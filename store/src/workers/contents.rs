@@ -3,7 +3,7 @@
 //! A replica that lost its log needs all records, including tombstones, so those are compared one by one rather than by Merkle trees.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -161,8 +161,14 @@ enum Stored {
     Log(IndexEntry),
 }
 
-/// Records by index key, ascending.
-type Keys = Vec<(Bytes, Stored)>;
+/// The lowest keys of a range.
+struct Listing {
+    /// All index keys in one allocation.
+    names: Bytes,
+    /// Ascending, each with the position of its key in `names`.
+    records: Vec<(Range<usize>, Stored)>,
+    more: bool,
+}
 
 /// The index keys that bound a range: exclusive below, inclusive above.
 fn bounds(range: &RecordsRange) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
@@ -186,41 +192,56 @@ impl<F: Files, I: Index> Reader<F, I> {
             Fetch::Digests | Fetch::Verified => false,
             Fetch::Lacking(held) => !held.contains(key, digest),
         };
-        let (keys, more) = self.keys(range, overlay)?;
-        let mut page = RecordsPage::default();
-        for (place, (bytes, stored)) in keys.iter().enumerate() {
-            let parse = || RecordKey::from_index_bytes(bytes).map_err(|_| ReadError::IndexDamaged);
+        let Listing { names, records, more } = self.list(range, overlay)?;
+        let (mut page, mut reads) = (RecordsPage::default(), Vec::new());
+        page.digests.reserve(records.len());
+        for (place, (name, stored)) in records.iter().enumerate() {
+            let name = names.slice(name.clone());
+            let parse = || RecordKey::from_index_bytes(&name).map_err(|_| ReadError::IndexDamaged);
             let key = parse()?;
-            let known = match stored {
-                Stored::Overlay(record) => Some((record.set.digest(), record.set.encoded().len())),
-                Stored::Log(entry) if entry.sequence <= verify_through => None,
-                Stored::Log(entry) => entry.set_digest.zip(Some(entry.location.length as usize)),
+            let (known, bytes) = match stored {
+                Stored::Overlay(record) => (Some(record.set.digest()), record.set.encoded().len()),
+                Stored::Log(entry) => {
+                    let is_trusted = entry.sequence > verify_through;
+                    (entry.set_digest.filter(|_| is_trusted), entry.location.length as usize)
+                }
             };
-            match known.filter(|(digest, _)| !is_fetched(&key, *digest)) {
-                Some((digest, bytes)) => page.digests.push(RecordDigest { key, digest, bytes }),
-                None => match self.set_of(&key, stored) {
-                    Ok(Some(set)) => {
-                        let bytes = set.encoded().len();
-                        page.read_bytes += bytes;
-                        match known.is_some() || is_fetched(&key, set.digest()) {
-                            true => page.records.push((key, set)),
-                            false => {
-                                page.digests.push(RecordDigest { key, digest: set.digest(), bytes })
-                            }
-                        }
-                    }
-                    Ok(None) => {}
-                    Err(ReadError::Damaged) => page.damaged.push(key),
-                    Err(error) => return Err(error),
-                },
+            match known.filter(|digest| !is_fetched(&key, *digest)) {
+                Some(digest) => page.digests.push(RecordDigest { key, digest, bytes }),
+                None => {
+                    // Try all records before waiting for any, so that the disk reads them in parallel.
+                    let cached = self.cached_set(&key, stored);
+                    reads.push((key, stored, cached, known.is_some()));
+                    page.read_bytes += bytes;
+                }
             }
-            let is_last = place + 1 == keys.len();
+            let is_last = place + 1 == records.len();
             if is_last && more || !is_last && page.read_bytes >= limits::RECORDS_BYTES {
                 page.through = Some(parse().map(|last| (last.bucket, last.key))?);
                 break;
             }
         }
+        for (key, stored, cached, is_lacking) in reads {
+            match cached.map_or_else(|| self.set_of(&key, stored), |set| Ok(Some(set))) {
+                Ok(Some(set)) if is_lacking || is_fetched(&key, set.digest()) => {
+                    page.records.push((key, set));
+                }
+                Ok(Some(set)) => {
+                    let (digest, bytes) = (set.digest(), set.encoded().len());
+                    page.digests.push(RecordDigest { key, digest, bytes });
+                }
+                Ok(None) => {}
+                Err(ReadError::Damaged) => page.damaged.push(key),
+                Err(error) => return Err(error),
+            }
+        }
         Ok(page)
+    }
+
+    fn cached_set(&self, key: &RecordKey, stored: &Stored) -> Option<EncodedSet> {
+        let Stored::Log(entry) = stored else { return None };
+        let Logged::Record(record) = self.read_cached(key, entry)? else { return None };
+        Some(record.set)
     }
 
     /// The contents of a listed record; `None` if it was removed since.
@@ -246,12 +267,11 @@ impl<F: Files, I: Index> Reader<F, I> {
         }
     }
 
-    /// The lowest keys of a range, and whether there are more.
-    fn keys(
+    fn list(
         &self,
         range: &RecordsRange,
         overlay: Vec<ContentsOverlay>,
-    ) -> Result<(Keys, bool), ReadError> {
+    ) -> Result<Listing, ReadError> {
         let (after, through) = bounds(range);
         let prefix = prefix(range.class, range.partition);
         let is_within = |key: &[u8]| {
@@ -259,27 +279,31 @@ impl<F: Files, I: Index> Reader<F, I> {
                 && through.as_deref().is_none_or(|through| key <= through)
         };
         let is_known = |key: &[u8]| overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        let mut keys = Keys::new();
+        let (mut names, mut records) = (Vec::new(), Vec::new());
+        let mut add_name = |key: &[u8]| {
+            names.extend_from_slice(key);
+            names.len() - key.len()..names.len()
+        };
         let start = after.as_deref().unwrap_or(&prefix);
         let scanned = self.index.scan(start, &mut |key, entry| {
             let is_past = through.as_deref().is_some_and(|through| key > through);
-            if !key.starts_with(&prefix) || is_past || keys.len() > limits::RECORDS_KEYS {
+            if !key.starts_with(&prefix) || is_past || records.len() > limits::RECORDS_KEYS {
                 return ControlFlow::Break(());
             }
             if is_within(key) && !entry.is_removed() && !is_known(key) {
-                keys.push((Bytes::copy_from_slice(key), Stored::Log(*entry)));
+                records.push((add_name(key), Stored::Log(*entry)));
             }
             ControlFlow::Continue(())
         });
         scanned.map_err(|_| ReadError::IndexDamaged)?;
         for ContentsOverlay { key, record, .. } in overlay {
             if let Some(record) = record.filter(|_| is_within(&key)) {
-                keys.push((Bytes::copy_from_slice(&key), Stored::Overlay(record)));
+                records.push((add_name(&key), Stored::Overlay(record)));
             }
         }
-        let more = keys.len() > limits::RECORDS_KEYS;
-        keys.sort_by(|left, right| left.0.cmp(&right.0));
-        keys.truncate(limits::RECORDS_KEYS);
-        Ok((keys, more))
+        let more = records.len() > limits::RECORDS_KEYS;
+        records.sort_by_key(|(name, _)| &names[name.clone()]);
+        records.truncate(limits::RECORDS_KEYS);
+        Ok(Listing { names: names.into(), records, more })
     }
 }

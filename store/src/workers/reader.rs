@@ -91,12 +91,16 @@ impl<F: Files, I: Index> Reader<F, I> {
             ControlFlow::Break(loaded) => return Some(loaded),
             ControlFlow::Continue(entry) => entry,
         };
+        Some(Loaded::Found { logged: Box::new(self.read_cached(key, &entry)?), entry })
+    }
+
+    /// Reads a small record if it is in the page cache. Otherwise Linux starts to read it in the background.
+    pub(super) fn read_cached(&self, key: &RecordKey, entry: &IndexEntry) -> Option<Logged> {
         let Location { segment, offset, length } = entry.location;
         let handle = self.handles.get(segment).filter(|_| length <= limits::READ_AT_ONCE_BYTES)?;
         let mut bytes = vec![0; length as usize];
         handle.file.read_at_once(offset.into(), &mut bytes).then_some(())?;
-        let logged = Box::new(named(&handle, bytes.into(), key, &entry)?);
-        Some(Loaded::Found { entry, logged })
+        named(&handle, bytes.into(), key, entry)
     }
 
     pub(super) fn load(&self, key: &RecordKey, need: Need) -> Loaded {
