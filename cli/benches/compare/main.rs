@@ -3,7 +3,8 @@
 //! Absolute results vary with the machine and its load, so compare only the ratios within one run. Each system has three local nodes. After
 //! loading the keys, 64 workers (for puts also 256) overwrite or read uniformly drawn keys, each with one request in flight.
 //!
-//! - **Kvorum** runs under `kv bench run`: N=3 W=2 R=2, an fdatasync before each acknowledgement, and mutual TLS on all connections.
+//! - **Kvorum** runs under `kv bench run`: N=3 W=2 R=2, an fdatasync before each acknowledgement, and mutual TLS on all connections. Gets
+//!   are also measured at R=1, which reads one copy as Redis does.
 //! - **etcd** gets all requests at its leader, which saves a hop. Eight workers share a plaintext HTTP/2 connection, through the library
 //!   that its Rust clients use. A put is synced to the write-ahead log of a majority. A get is linearizable.
 //! - **Redis** gets one plaintext connection per worker. A put is `SET` and `WAIT 1` in one write: synced to the master's append-only
@@ -88,7 +89,10 @@ fn compare(settings: &Settings) -> io::Result<()> {
     for in_flight in [64, 256] {
         let works: &[&str] = if in_flight == 64 { &["put", "get", "mixed"] } else { &["put"] };
         eprintln!("{in_flight} in flight: kvorum");
-        rows.extend(ours::measure(works, in_flight, settings.seconds)?);
+        rows.extend(ours::measure(works, 2, in_flight, settings.seconds)?);
+        if works.contains(&"get") {
+            rows.extend(ours::measure(&["get"], 1, in_flight, settings.seconds)?);
+        }
         eprintln!("{in_flight} in flight: etcd");
         rows.extend(tasks.block_on(&runtime, etcd::measure(works, in_flight, settings.seconds))?);
         eprintln!("{in_flight} in flight: redis");
@@ -117,11 +121,11 @@ fn row_json(row: &Row) -> Value {
 /// Kvorum's results relative to the other systems and to the baseline.
 fn ratios(rows: &[Row]) -> Vec<Value> {
     let mut ratios = Vec::new();
-    for ours in rows.iter().filter(|row| row.system == "kvorum") {
+    for ours in rows.iter().filter(|row| row.system.starts_with("kvorum")) {
         let same = |row: &&Row| row.work == ours.work && row.in_flight == ours.in_flight;
-        for other in rows.iter().filter(|row| row.system != "kvorum").filter(same) {
+        for other in rows.iter().filter(|row| !row.system.starts_with("kvorum")).filter(same) {
             ratios.push(json!({
-                "work": ours.work, "in_flight": ours.in_flight, "to": other.system,
+                "work": ours.work, "in_flight": ours.in_flight, "of": ours.system, "to": other.system,
                 "rate": ours.figures.per_second / other.figures.per_second,
                 "cpu": ours.figures.cpu_us / other.figures.cpu_us,
             }));
@@ -139,14 +143,14 @@ fn ratios(rows: &[Row]) -> Vec<Value> {
 
 fn print(rows: &[Row], ratios: &[Value]) {
     println!(
-        "{:<8} {:<6} {:>9} {:>12} {:>9} {:>9} {:>12}",
+        "{:<10} {:<6} {:>9} {:>12} {:>9} {:>9} {:>12}",
         "system", "work", "in flight", "per second", "p50 ms", "p99 ms", "CPU/op \u{b5}s"
     );
     for row in rows {
         let Figures { per_second, p50_ms, p99_ms, cpu_us } = row.figures;
         let (system, work, in_flight) = (row.system, row.work, row.in_flight);
         println!(
-            "{system:<8} {work:<6} {in_flight:>9} {per_second:>12.0} {p50_ms:>9.2} {p99_ms:>9.2} {cpu_us:>12.1}"
+            "{system:<10} {work:<6} {in_flight:>9} {per_second:>12.0} {p50_ms:>9.2} {p99_ms:>9.2} {cpu_us:>12.1}"
         );
     }
     println!();
@@ -160,7 +164,8 @@ fn print(rows: &[Row], ratios: &[Value]) {
                 rate * 100.0
             ),
             (to, cpu) => println!(
-                "kvorum {work} at {in_flight}: {rate:.2} times the rate of {to}, at {:.2} times its CPU",
+                "{} {work} at {in_flight}: {rate:.2} times the rate of {to}, at {:.2} times its CPU",
+                text("of"),
                 cpu.unwrap_or_default()
             ),
         }

@@ -8,14 +8,15 @@ use serde_json::Value;
 use crate::load::Figures;
 use crate::{KEYS, Row, VALUE_BYTES};
 
-/// Runs the workloads on three nodes.
+/// Runs the workloads on three nodes, with the read quorum `r`.
 pub(crate) fn measure(
     works: &[&'static str],
+    r: u8,
     in_flight: u32,
     seconds: u64,
 ) -> io::Result<Vec<Row>> {
     let output = Command::new(env!("CARGO_BIN_EXE_kv"))
-        .args(["bench", "run", "--json", "--nodes", "3"])
+        .args(["bench", "run", "--json", "--nodes", "3", "--r", &r.to_string()])
         .args(["--keys", &KEYS.to_string(), "--value-bytes", &VALUE_BYTES.to_string()])
         .args(["--in-flight", &in_flight.to_string(), "--time", &format!("{seconds}s")])
         .args(works)
@@ -27,7 +28,7 @@ pub(crate) fn measure(
     let report: Value = serde_json::from_slice(&output.stdout)?;
     let reports = report["workloads"].as_array().cloned().unwrap_or_default();
     let row = |(work, report): (&&'static str, &Value)| Row {
-        system: "kvorum",
+        system: if r == 1 { "kvorum R=1" } else { "kvorum" },
         work,
         in_flight,
         figures: figures(report),
