@@ -11,6 +11,7 @@
 //!
 //! The engine decides how reads and writes behave during a layout change.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -106,6 +107,7 @@ impl Layout {
     ///
     /// The result is deterministic. For the owners in each class it guarantees:
     /// - They are distinct nodes, spread over zones as evenly as the zones' sizes allow.
+    /// - They are on distinct machines. With fewer machines than owners, they are spread evenly over the machines instead of the zones.
     /// - Each node owns its fair share, rounded down or up. Shares are proportional to weight, as far as distinctness and zones allow.
     /// - Each node is first in its fair share of its preference lists, plus at most one.
     ///
@@ -176,6 +178,25 @@ impl Layout {
     /// The members in ascending order of id.
     pub fn members(&self) -> &[Member] {
         &self.members
+    }
+
+    /// Whether any member names its machine.
+    pub fn has_machines(&self) -> bool {
+        self.members.iter().any(|member| member.zone.machine().is_some())
+    }
+
+    /// The number of machines that the selected members run on.
+    pub fn count_machines(&self, is_selected: impl Fn(NodeId) -> bool) -> usize {
+        let members = self.members.iter().filter(|member| is_selected(member.id));
+        members.map(|member| member.zone.machine().ok_or(member.id)).collect::<BTreeSet<_>>().len()
+    }
+
+    /// Whether all owners are spread over zones and machines as [`Layout::plan`] guarantees.
+    pub fn is_spread(&self) -> bool {
+        self.tables.iter().all(|table| {
+            let spread = spread::Spread::new(&self.members, table.owners);
+            table.cells.chunks_exact(table.width).all(|row| spread.is_sound(&row[..table.owners]))
+        })
     }
 
     /// The member of this id, if the node takes part in the layout.

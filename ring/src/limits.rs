@@ -29,3 +29,6 @@ pub const DEFAULT_WEIGHT: u16 = 100;
 
 /// Longest zone name in bytes: the length of a DNS label, which is what operators name racks and zones after.
 pub const MAX_ZONE_BYTES: usize = 63;
+
+/// Longest zone name and machine name together, in bytes: they are encoded as one zone name, with a separator of ten bytes.
+pub const MAX_ZONE_AND_MACHINE_BYTES: usize = MAX_ZONE_BYTES - 10;

@@ -1,4 +1,4 @@
-//! A member of a layout: a node with its zone and weight.
+//! A member of a layout: a node with its zone, machine and weight.
 
 use std::fmt;
 use std::str::FromStr;
@@ -27,15 +27,50 @@ impl Member {
     }
 }
 
+/// Separates the zone's name from the machine's in the text of a [`Zone`].
+const MACHINE_MARK: &str = "._machine.";
+
 /// A failure domain. A partition's owners are in distinct zones if there are enough zones.
+///
+/// It may also name a machine within the zone, whose nodes fail together. Its text is then `ZONE._machine.MACHINE`. That is a valid zone
+/// name, so clients that know nothing of machines can decode and hash every layout.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Zone(Box<str>);
 
 impl Zone {
-    /// The zone's name.
+    /// The whole text, including any machine.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// The zone's name, without the machine.
+    pub fn name(&self) -> &str {
+        self.split().map_or(&self.0, |(name, _)| name)
+    }
+
+    /// The machine's name, which is unique in the cluster. A node without one has a machine to itself.
+    pub fn machine(&self) -> Option<&str> {
+        self.split().map(|(_, machine)| machine)
+    }
+
+    /// The same zone with another machine, or with none. Returns `None` if the machine's name is not valid as a zone's, or if both names
+    /// together exceed [`limits::MAX_ZONE_AND_MACHINE_BYTES`].
+    pub fn with_machine(&self, machine: Option<&str>) -> Option<Zone> {
+        let Some(machine) = machine else { return Some(Zone(self.name().into())) };
+        let zone: Zone = [self.name(), MACHINE_MARK, machine].concat().parse().ok()?;
+        (zone.machine() == Some(machine)).then_some(zone)
+    }
+
+    /// Whether both name the same machine.
+    pub fn shares_machine(&self, other: &Zone) -> bool {
+        self.machine().is_some_and(|machine| other.machine() == Some(machine))
+    }
+
+    fn split(&self) -> Option<(&str, &str)> {
+        self.0
+            .split_once(MACHINE_MARK)
+            .filter(|(name, machine)| !name.is_empty() && !machine.is_empty())
     }
 }
 
@@ -144,5 +179,21 @@ mod tests {
         assert_eq!(Weight::new(0), Err(ValueError::Weight(0)));
         assert_eq!(Weight::new(1_001), Err(ValueError::Weight(1_001)));
         assert_eq!(Weight::new(1_000).map(Weight::get), Ok(1_000));
+    }
+
+    #[test]
+    fn a_machine_is_encoded_as_a_valid_zone_name() {
+        let on = |machine: &str| "a".parse::<Zone>().unwrap().with_machine(Some(machine));
+        let zone = on("m1").unwrap();
+        assert_eq!(
+            (zone.as_str(), zone.name(), zone.machine()),
+            ("a._machine.m1", "a", Some("m1"))
+        );
+        assert!(zone.shares_machine(&zone) && !Zone::default().shares_machine(&Zone::default()));
+        let long = "m".repeat(crate::limits::MAX_ZONE_AND_MACHINE_BYTES);
+        assert_eq!(
+            ["", "a b", &long, &long[1..]].map(|name| on(name).is_some()),
+            [false, false, false, true]
+        );
     }
 }

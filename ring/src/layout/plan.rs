@@ -9,6 +9,9 @@
 //! a zone's share lies between the sums of its nodes' rounded-down and rounded-up shares. Nodes that owned more before are rounded up
 //! first, which saves a move. The largest fractions come next, then the lowest indexes.
 //!
+//! **Machines.** Shares are computed and rounded as if each unit of [`Spread`] were one node with the sum of its nodes' weights. The result
+//! is then divided among those nodes by weight.
+//!
 //! **The first table of a class** follows McNaughton's wrap-around rule. Lay all nodes out on a line, zone by zone, each as long as its
 //! target number of partitions. Cut the line into n equal pieces and stack them: column p owns partition p. No node is longer than a piece,
 //! so none appears twice in a column. A zone of `base` to `base + 1` pieces covers each column that often.
@@ -25,7 +28,7 @@
 //! **Fallbacks** come from the zones with the fewest replicas of the partition, chosen by weighted rendezvous hashing (Thaler and
 //! Ravishankar, 1998). This spreads a failed node's load over the cluster, and a membership change alters few lists. A small machine alone
 //! in its zone would become the fallback for the whole cluster. So a node is skipped once it has [`CROWD`] times its fair share of a list
-//! position, unless no other node is left.
+//! position, unless no other node is left. Before all that, the machines with the fewest nodes in the list are preferred.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -156,8 +159,10 @@ impl Fraction {
 
 /// The fair shares of all members and zones.
 struct Shares {
-    /// By member index.
-    nodes: Vec<Fraction>,
+    /// By unit index; zero at the other member indexes.
+    units: Vec<Fraction>,
+    /// By member index: the member's fraction of its unit's weight.
+    within_unit: Vec<Fraction>,
     /// By zone index: the sum over the zone's members.
     zones: Vec<Fraction>,
 }
@@ -212,16 +217,23 @@ impl Level {
 /// The fair shares of `owners` copies of each of `partitions` partitions.
 fn fair_shares(members: &[Member], spread: &Spread, partitions: u64, owners: usize) -> Shares {
     let mut weights: Vec<Vec<u64>> = vec![Vec::new(); spread.zones()];
-    for (index, member) in members.iter().enumerate() {
-        weights[spread.zone_of(index as u16)].push(u64::from(member.weight.get()));
+    let mut units = vec![0; members.len()];
+    for (member, index) in members.iter().zip(0..) {
+        units[spread.unit_of(index)] += u64::from(member.weight.get());
+    }
+    for (weight, unit) in units.iter().zip(0..).filter(|(weight, _)| **weight > 0) {
+        weights[spread.zone_of(unit)].push(*weight);
     }
     weights.iter_mut().for_each(|zone| zone.sort_unstable_by(|left, right| right.cmp(left)));
     let levels = zone_levels(&weights, spread, partitions, partitions * owners as u64);
-    let share = |(index, member): (usize, &Member)| {
-        levels[spread.zone_of(index as u16)].share(u64::from(member.weight.get()))
+    let share = |(weight, unit): (&u64, u16)| levels[spread.zone_of(unit)].share(*weight);
+    let within_unit = |(member, index): (&Member, u16)| Fraction {
+        numerator: member.weight.get().into(),
+        denominator: units[spread.unit_of(index)],
     };
     Shares {
-        nodes: members.iter().enumerate().map(share).collect(),
+        units: units.iter().zip(0..).map(share).collect(),
+        within_unit: members.iter().zip(0..).map(within_unit).collect(),
         zones: levels.iter().zip(&weights).map(|(level, weights)| level.sum(weights)).collect(),
     }
 }
@@ -269,20 +281,27 @@ fn zone_levels(weights: &[Vec<u64>], spread: &Spread, cap: u64, slots: u64) -> V
 
 /// Each member's target number of partitions, summing to `slots`. `held` is the current number (initially zero).
 fn round_shares(shares: &Shares, spread: &Spread, slots: u64, held: &[u32]) -> Vec<u32> {
-    let mut held_by_zone = vec![0u64; spread.zones()];
-    for (index, held) in held.iter().enumerate() {
-        held_by_zone[spread.zone_of(index as u16)] += u64::from(*held);
+    let held: Vec<u64> = held.iter().map(|held| u64::from(*held)).collect();
+    let (mut held_by_zone, mut held_by_unit) = (vec![0; spread.zones()], vec![0; held.len()]);
+    let mut members_of = vec![Vec::new(); held.len()];
+    for (held, member) in held.iter().zip(0..) {
+        held_by_zone[spread.zone_of(member)] += held;
+        held_by_unit[spread.unit_of(member)] += held;
+        members_of[spread.unit_of(member)].push(usize::from(member));
     }
     let every_zone: Vec<usize> = (0..spread.zones()).collect();
     let zone_targets = round(&every_zone, &shares.zones, &held_by_zone, slots);
 
-    let mut targets = vec![0; held.len()];
-    let held: Vec<u64> = held.iter().map(|held| u64::from(*held)).collect();
+    let (mut targets, mut nodes) = (vec![0; held.len()], shares.within_unit.clone());
     for (zone, total) in zone_targets.into_iter().enumerate() {
-        let members: Vec<usize> =
+        let units: Vec<usize> =
             (0..held.len()).filter(|index| spread.zone_of(*index as u16) == zone).collect();
-        for (member, target) in members.iter().zip(round(&members, &shares.nodes, &held, total)) {
-            targets[*member] = target as u32;
+        for (unit, total) in units.iter().zip(round(&units, &shares.units, &held_by_unit, total)) {
+            let members = &members_of[*unit];
+            members.iter().for_each(|member| nodes[*member].numerator *= total);
+            for (member, target) in members.iter().zip(round(members, &nodes, &held, total)) {
+                targets[*member] = target as u32;
+            }
         }
     }
     targets
@@ -320,7 +339,7 @@ fn first_replica_sets(
 
 fn wrap_around(targets: &[u32], spread: &Spread, partitions: usize, owners: usize) -> Vec<u16> {
     let mut order: Vec<u16> = (0..targets.len() as u16).collect();
-    order.sort_by_key(|member| (spread.zone_of(*member), *member));
+    order.sort_by_key(|member| (spread.zone_of(*member), spread.unit_of(*member), *member));
     let line = order
         .iter()
         .flat_map(|member| std::iter::repeat_n(*member, targets[usize::from(*member)] as usize));
@@ -504,13 +523,15 @@ fn choose_fallbacks(
         let row = &mut table.cells[start..start + table.width];
         let costs: Vec<u64> = members.iter().map(|member| cost(member, partition)).collect();
         for place in 0..places {
-            let copies = copies_by_zone(row, spread);
+            let copies = copies_by(row, spread.zones(), |member| spread.zone_of(member));
+            let on_machine = copies_by(row, members.len(), |member| spread.machine_of(member));
             let taken = &mut taken[place * members.len()..(place + 1) * members.len()];
             let chosen = (0..members.len() as u16)
                 .filter(|member| !row.contains(member))
                 .min_by_key(|member| {
                     let index = usize::from(*member);
                     (
+                        on_machine[spread.machine_of(*member)],
                         taken[index] >= most[index],
                         copies[spread.zone_of(*member)],
                         costs[index],
@@ -524,9 +545,10 @@ fn choose_fallbacks(
     }
 }
 
-fn copies_by_zone(row: &[u16], spread: &Spread) -> Vec<u8> {
-    let mut copies = vec![0; spread.zones()];
-    row.iter().filter(|cell| **cell != HOLE).for_each(|cell| copies[spread.zone_of(*cell)] += 1);
+/// Counts a row's nodes in each failure domain.
+fn copies_by(row: &[u16], domains: usize, domain_of: impl Fn(u16) -> usize) -> Vec<u8> {
+    let mut copies = vec![0; domains];
+    row.iter().filter(|cell| **cell != HOLE).for_each(|cell| copies[domain_of(*cell)] += 1);
     copies
 }
 
