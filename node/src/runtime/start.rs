@@ -377,7 +377,12 @@ fn start_bulk(
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
     let (scrub_bytes_per_s, scrub_every_ms) = scrub_pace(config);
-    let options = BulkOptions { scrub_bytes_per_s, scrub_every_ms, ..BulkOptions::default() };
+    let options = BulkOptions {
+        scrub_bytes_per_s,
+        scrub_every_ms,
+        planted: handicap::planted(),
+        ..BulkOptions::default()
+    };
     let (me, mut fragment_options) = (config.node.id, FragmentOptions::default());
     DiskSpace::of(&path).inspect(|disk| fragment_options.fit_to_disk(disk.total_bytes));
     let probed = Arc::clone(&files);
