@@ -191,6 +191,20 @@ impl Config {
     }
 }
 
+/// The node directories directly inside a machine's directory, sorted. Empty if the directory cannot be read.
+pub fn node_directories(machine: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(machine).into_iter().flatten().flatten();
+    let mut nodes: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+    // An unreadable directory may be a node's, whose start should then report the error.
+    nodes.retain(|node| {
+        node.is_dir()
+            && !node.ends_with("lost+found")
+            && node.join(CONFIG_FILE).try_exists().unwrap_or(true)
+    });
+    nodes.sort();
+    nodes
+}
+
 impl Default for StoreConfig {
     fn default() -> StoreConfig {
         StoreConfig {

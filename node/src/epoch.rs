@@ -114,6 +114,16 @@ impl Epoch {
         self.target().or(self.former())
     }
 
+    /// Whether a member of either layout names its machine.
+    pub(crate) fn has_machines(&self) -> bool {
+        self.layout.has_machines() || self.other().is_some_and(|layout| layout.has_machines())
+    }
+
+    /// The machine of a member of either layout, if it names one.
+    pub(crate) fn machine_of(&self, node: NodeId) -> Option<&str> {
+        self.layout.member(node).or_else(|| self.other()?.member(node))?.zone.machine()
+    }
+
     /// The phase as reported to clients.
     pub fn told_phase(&self) -> ChangePhase {
         match self.phase {

@@ -17,8 +17,11 @@ use crate::config::{
 };
 use crate::identity::{CERTIFICATE_VALID, ClusterAuthority, IssueError, PublicKey, make_key};
 
-/// The version of the file format.
-const FORMAT: u32 = 1;
+/// The latest version of the file format. It is written only if a node names its machine, which releases that read only 1 must refuse.
+const FORMAT: u32 = 2;
+
+/// The first line of an invitation. A machine's file is the concatenation of its nodes' invitations.
+const HEADING: &str = "# An invitation to a Kvorum cluster, for kv node join.";
 
 /// An invitation could not be parsed. The message quotes none of the text, because that may hold a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -97,8 +100,10 @@ impl Invitation {
             let NodeAddresses { peers, clients, admin } = addresses;
             Host { node: Guest { id, name, zone, weight }, peers, clients, admin }
         };
+        let has_machines = guest.zone.machine().is_some()
+            || cluster.members.iter().any(|it| it.zone.machine().is_some());
         Ok(Invitation {
-            format: FORMAT,
+            format: if has_machines { FORMAT } else { 1 },
             cluster: cluster.name,
             partitions: cluster.partitions,
             node: guest,
@@ -130,6 +135,20 @@ impl Invitation {
         toml::from_str(&text).or(Err(InvitationError::Malformed))
     }
 
+    /// Reads one invitation, or the concatenated invitations of one machine's nodes.
+    ///
+    /// # Errors
+    /// [`InvitationError`].
+    pub fn parse_all(text: &str) -> Result<Vec<Invitation>, InvitationError> {
+        if text.matches(HEADING).count() < 2 {
+            return Ok(vec![Invitation::parse(text)?]);
+        }
+        let all =
+            text.split(HEADING).skip(1).map(Invitation::parse).collect::<Result<Vec<_>, _>>()?;
+        let is_one_machine = all.iter().all(|one| one.node.zone.shares_machine(&all[0].node.zone));
+        is_one_machine.then_some(all).ok_or(InvitationError::Malformed)
+    }
+
     /// Renders the invitation file.
     pub fn render(&self) -> String {
         let secret = match self.certificates.key {
@@ -137,7 +156,7 @@ impl Invitation {
             None => "It works only in the directory in which kv node request created the key.",
         };
         let body = toml::to_string(self).expect("texts and numbers are TOML");
-        format!("# An invitation to a Kvorum cluster, for kv node join.\n# {secret}\n{body}")
+        format!("{HEADING}\n# {secret}\n{body}")
     }
 
     /// The invited node.
@@ -240,7 +259,7 @@ mod tests {
         let error = |text: &str| Invitation::parse(text).err();
         assert_eq!(error(&text[..text.len() - 20]), Some(InvitationError::Malformed));
         assert_eq!(error(""), Some(InvitationError::Malformed));
-        assert_eq!(error("format = 2"), Some(InvitationError::Format(2)));
+        assert_eq!(error("format = 3"), Some(InvitationError::Format(3)));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 mod changes;
 mod episodes;
 mod large;
+mod machines;
 
 use crate::plan::{
     Action, ClockPlan, ContextChoice, DetectorPlan, DiskErrorKind, DiskPlan, Fault, GossipPlan,
@@ -105,6 +106,7 @@ pub fn expand(seed: u64) -> Plan {
         rule: rule(seed),
         topology,
         spares: 0,
+        machines: Vec::new(),
         network,
         disk,
         detector,
@@ -135,11 +137,11 @@ pub fn expand(seed: u64) -> Plan {
     plan
 }
 
-/// Turns some plans into a scripted failure (an *episode*). May also add large values and layout changes.
+/// Turns some plans into a scripted failure (an *episode*). May also add large values, machines and layout changes.
 fn specialise(plan: &mut Plan) {
     let is_episode = episodes::replace_plan(plan);
     let is_large_episode = large::store(plan);
-    if !is_episode && !is_large_episode {
+    if !is_episode && !is_large_episode && !machines::group(plan) {
         changes::operate(plan);
     }
 }

@@ -58,6 +58,10 @@ pub struct Holders {
     durable: BTreeMap<(u16, u16), Copies>,
     /// The versions that each node has ever held durably, including those that it has since lost or handed over.
     ever: BTreeMap<(u16, u16), Copies>,
+    /// The versions in each node's hint since it last removed that hint, or was wiped.
+    undelivered: BTreeMap<(u16, u16), Bits>,
+    /// The versions in the undelivered hints that wipes have destroyed.
+    wiped_hints: BTreeMap<(u16, u16), Bits>,
     /// Copies that were corrupted. They do not count until they are rewritten, whatever their node reports.
     rotten: BTreeSet<(u16, u16)>,
     /// Records written over corrupted ones and not yet repaired. Reads report them as in doubt, even after a restart.
@@ -82,7 +86,23 @@ impl Holders {
             self.durable.entry((node, key)).or_default().add(shelf, versions);
         }
         self.ever.entry((node, key)).or_default().add(shelf, versions);
+        if shelf == Shelf::Hinted {
+            self.undelivered.entry((node, key)).or_default().union_with(versions);
+        }
         self.note_synced(node, key, versions);
+    }
+
+    /// Records that `node` has delivered its hint of `key` to all its owners, and removed it.
+    pub(crate) fn end_hint(&mut self, node: u16, key: u16) {
+        self.undelivered.remove(&(node, key));
+    }
+
+    /// The versions of `key` that `node` was given as an owner, or would still hold as a hint if no disk had failed.
+    pub(crate) fn without_faults(&self, node: u16, key: u16) -> Bits {
+        let mut held = self.ever_on(node, key, Shelf::Owned);
+        self.wiped_hints.get(&(node, key)).inspect(|hinted| held.union_with(hinted));
+        self.undelivered.get(&(node, key)).inspect(|hinted| held.union_with(hinted));
+        held
     }
 
     /// Records that `versions` of `key` have reached the disk of `node`, or may have.
@@ -253,6 +273,9 @@ impl Holders {
 
     /// Records that `node` has lost all its copies.
     pub fn wipe(&mut self, node: u16) {
+        for (place, hinted) in self.undelivered.range_mut((node, 0)..=(node, u16::MAX)) {
+            self.wiped_hints.entry(*place).or_default().union_with(&std::mem::take(hinted));
+        }
         self.durable.retain(|(holder, _), _| *holder != node);
         // The node may have recovered these versions after a crash, and reported them to peers as durable.
         for (place, perhaps) in self.perhaps.range_mut((node, 0)..=(node, u16::MAX)) {

@@ -46,6 +46,9 @@ pub struct Plan {
     /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub spares: u16,
+    /// The number of each node's machine. A node without one has a machine to itself.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub machines: Vec<Option<u8>>,
     /// The links' behaviour outside of faults.
     pub network: NetworkPlan,
     /// How disks behave.

@@ -14,6 +14,7 @@ mod record;
 mod results;
 mod script;
 
+use kvorum_ring::Zone;
 use serde::{Deserialize, Serialize};
 
 pub use action::{Change, Deed};
@@ -23,7 +24,7 @@ pub use results::{Figures, Moment, moments};
 pub use script::{Incident, Request, Script};
 
 /// The scenarios that come with the program, by name.
-pub const BUILT_IN: [(&str, &str); 16] = [
+pub const BUILT_IN: [(&str, &str); 18] = [
     ("rolling-restart", include_str!("../scenarios/rolling-restart.toml")),
     ("rolling-upgrade", include_str!("../scenarios/rolling-upgrade.toml")),
     ("zone-lost", include_str!("../scenarios/zone-lost.toml")),
@@ -37,6 +38,8 @@ pub const BUILT_IN: [(&str, &str); 16] = [
     ("join-and-replace", include_str!("../scenarios/join-and-replace.toml")),
     ("large-values-under-loss", include_str!("../scenarios/large-values-under-loss.toml")),
     ("resumed-puts", include_str!("../scenarios/resumed-puts.toml")),
+    ("machine-lost", include_str!("../scenarios/machine-lost.toml")),
+    ("large-values-lose-a-machine", include_str!("../scenarios/large-values-lose-a-machine.toml")),
     ("replace-disks", include_str!("../scenarios/replace-disks.toml")),
     ("large-values-lose-a-zone", include_str!("../scenarios/large-values-lose-a-zone.toml")),
     (
@@ -80,7 +83,7 @@ pub struct Scenario {
 pub struct Node {
     /// The name by which steps refer to it.
     pub name: String,
-    /// Its failure zone.
+    /// Its failure zone, as the text of a [`Zone`], which may also name its machine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     /// Its relative share of the partitions.
@@ -89,6 +92,19 @@ pub struct Node {
     /// Whether it is a gateway node, which holds no partitions until a step joins it. Scenario files may write `gateway`.
     #[serde(default, alias = "gateway", skip_serializing_if = "std::ops::Not::not")]
     pub door: bool,
+}
+
+impl Node {
+    /// Its zone's name, without the machine.
+    fn zone_name(&self) -> Option<&str> {
+        let text = self.zone.as_deref()?;
+        Some(text.parse().map_or(text, |zone: Zone| &text[..zone.name().len()]))
+    }
+
+    /// Its machine, if it names one.
+    fn machine(&self) -> Option<String> {
+        self.zone.as_ref()?.parse::<Zone>().ok()?.machine().map(str::to_owned)
+    }
 }
 
 /// An open-loop workload: requests begin at random times, even if earlier ones are pending.

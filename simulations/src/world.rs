@@ -681,6 +681,11 @@ pub(crate) fn nodes_by_preference(topology: &Topology) -> Option<Vec<u16>> {
     Some(nodes)
 }
 
+fn on_machine(zone: &Zone, machine: Option<u8>) -> Zone {
+    zone.with_machine(machine.map(|number| format!("m{number}")).as_deref())
+        .expect("the names are short")
+}
+
 /// The view that all nodes have of the cluster at first. Node ids ascend with the nodes' numbers.
 fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Option<ClusterView> {
     let timing = plan.and_then(|plan| plan.lifelike.as_ref());
@@ -689,15 +694,20 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         (1..=u128::from(topology.nodes)).map(|number| NodeId(number << 64 | 0x5eed)).collect();
     let replicas = topology.replicas.min(u8::try_from(topology.nodes).ok()?);
     let class = ReplicationClass::new(ClassId::default(), replicas).ok()?;
+    let machine = |number: usize| *plan?.machines.get(number)?;
     let member = |(number, id): (usize, &NodeId)| {
         let placing = timing.and_then(|it| it.placings.get(number)).copied().unwrap_or_default();
         let weight = placing.weight.and_then(|weight| Weight::new(weight).ok());
         let zone = placing
             .zone
-            .or((number as u8).checked_rem(zones))
+            .or(machine(number).unwrap_or(number as u8).checked_rem(zones))
             .map(actors::operators::zone)
             .unwrap_or_default();
-        Member { id: *id, zone, weight: weight.unwrap_or_default() }
+        Member {
+            id: *id,
+            zone: on_machine(&zone, machine(number)),
+            weight: weight.unwrap_or_default(),
+        }
     };
     let input = LayoutInput {
         lineage: 1,
@@ -718,7 +728,7 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         .map(|(id, number): (&NodeId, u32)| MemberView {
             id: *id,
             name: format!("n{number}"),
-            zone: Zone::default(),
+            zone: on_machine(&Zone::default(), machine(number as usize)),
             weight: Weight::default(),
             features: Features::KNOWN,
             peer_addr: format!("n{number}:1"),

@@ -3,6 +3,9 @@
 //! A value survives what its bucket survives: the loss of N / 2 nodes, and with three zones or more the loss of any one zone. That is the
 //! *minimum*, without which no part is acknowledged. On six nodes or more a part is spread so that any two may be lost; that is its *full*
 //! redundancy, which background work restores after an outage.
+//!
+//! A value that survives the loss of a zone survives that of a machine in it. With fewer than three zones, named machines take the place of
+//! the zones, and "zone" in this module then means a machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +32,7 @@ const CODINGS: [(u8, u8); 3] = [(4, 2), (3, 2), (2, 2)];
 pub struct Tolerance {
     /// The number of simultaneous node failures tolerated.
     pub nodes: usize,
-    /// Whether all nodes of one zone may be lost.
+    /// Whether all nodes of one zone may be lost, or of one machine if [`Policy::is_by_machine`].
     pub zone: bool,
 }
 
@@ -41,20 +44,39 @@ pub struct Policy {
     /// The tolerance at full redundancy.
     pub full: Tolerance,
     /// The zone of each node; empty unless a zone failure must be tolerated.
-    zones: BTreeMap<NodeId, Zone>,
+    zones: BTreeMap<NodeId, String>,
+    is_by_machine: bool,
 }
 
 impl Policy {
     /// The policy for a bucket with replication factor `copies`. Removed nodes do not count.
     pub fn new(layout: &Layout, is_gone: impl Fn(NodeId) -> bool, copies: u8) -> Policy {
         let members = layout.members().iter().filter(|member| !is_gone(member.id));
-        let mut zones: BTreeMap<NodeId, Zone> =
-            members.map(|member| (member.id, member.zone.clone())).collect();
+        let names: BTreeSet<&str> = members.clone().map(|member| member.zone.name()).collect();
+        let is_by_machine = names.len() < ZONES_FOR_ONE && layout.has_machines();
+        let mut zones: BTreeMap<NodeId, String> =
+            members.map(|it| (it.id, domain(it.id, &it.zone, is_by_machine))).collect();
         let (members, zone) = (zones.len(), count_zones(zones.values()) >= ZONES_FOR_ONE);
         zones.retain(|_, _| zone);
         let nodes = usize::from(copies / 2).min(members.saturating_sub(1));
         let full = if members >= NODES_FOR_TWO { nodes.max(2) } else { nodes };
-        Policy { minimum: Tolerance { nodes, zone }, full: Tolerance { nodes: full, zone }, zones }
+        Policy {
+            minimum: Tolerance { nodes, zone },
+            full: Tolerance { nodes: full, zone },
+            zones,
+            is_by_machine,
+        }
+    }
+
+    /// Whether machines take the place of zones in this policy.
+    pub fn is_by_machine(&self) -> bool {
+        self.is_by_machine
+    }
+
+    /// Whether a value at full redundancy survives the loss of these nodes.
+    pub fn tolerates(&self, lost: &[NodeId]) -> bool {
+        let is_one_zone = lost.iter().all(|node| self.zones.get(node) == self.zones.get(&lost[0]));
+        lost.len() <= self.full.nodes || self.full.zone && is_one_zone
     }
 
     /// The policy for a bucket class. While a member runs an older release, its rules apply, because it would otherwise undo migrations.
@@ -63,7 +85,12 @@ impl Policy {
         let class = view.layout().classes().find(|other| other.id() == class && is_current);
         let copies = class.map_or(DEFAULT_REPLICAS, |class| class.n());
         let mut policy = Policy::new(view.layout(), |node| view.epoch.gone.contains(&node), copies);
-        if !is_current || Planted::ZonesIgnored.is_armed(planted) {
+        let bug = if policy.is_by_machine {
+            Planted::FragmentsIgnoreMachines
+        } else {
+            Planted::ZonesIgnored
+        };
+        if !is_current || bug.is_armed(planted) {
             (policy.minimum.zone, policy.full.zone) = (false, false);
             policy.zones.clear();
         }
@@ -71,7 +98,10 @@ impl Policy {
         for member in view.members.iter().filter(|_| policy.full.zone) {
             let former = view.epoch.former().and_then(|former| former.member(member.id));
             let zone = former.map_or(&member.zone, |former| &former.zone);
-            policy.zones.entry(member.id).or_insert_with(|| zone.clone());
+            policy
+                .zones
+                .entry(member.id)
+                .or_insert_with(|| domain(member.id, zone, policy.is_by_machine));
         }
         policy
     }
@@ -100,7 +130,7 @@ impl Policy {
             });
             failures = extended.collect();
         }
-        let mut by_zone: BTreeMap<&Zone, Vec<NodeId>> = BTreeMap::new();
+        let mut by_zone: BTreeMap<&String, Vec<NodeId>> = BTreeMap::new();
         for node in nodes.iter().filter(|_| tolerance.zone) {
             self.zones.get(node).inspect(|zone| by_zone.entry(*zone).or_default().push(*node));
         }
@@ -152,7 +182,13 @@ impl Policy {
     }
 }
 
-fn count_zones<'a>(zones: impl Iterator<Item = &'a Zone>) -> usize {
+/// The name of a node's zone, or of its machine.
+fn domain(node: NodeId, zone: &Zone, is_by_machine: bool) -> String {
+    let name = if is_by_machine { zone.machine() } else { Some(zone.name()) };
+    name.map_or_else(|| node.to_string(), str::to_owned)
+}
+
+fn count_zones<'a>(zones: impl Iterator<Item = &'a String>) -> usize {
     zones.collect::<BTreeSet<_>>().len()
 }
 

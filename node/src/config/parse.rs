@@ -9,6 +9,7 @@ use std::str::FromStr;
 use kvorum_gossip::facts::NodeAddresses;
 use kvorum_protocol::limits::FLOOR_MIB_PER_S;
 use kvorum_protocol::text;
+use kvorum_ring::limits::MAX_ZONE_AND_MACHINE_BYTES;
 use kvorum_ring::{NodeId, PartitionCount, Weight, Zone};
 use serde::{Deserialize, Deserializer, de::Error};
 
@@ -106,6 +107,7 @@ struct Member {
     admin: String,
     #[serde(default)]
     zone: Zone,
+    machine: Option<String>,
     #[serde(default)]
     weight: Weight,
 }
@@ -203,7 +205,15 @@ fn checked_name(key: &'static str, name: String) -> Result<String, Invalid> {
 fn checked_members(members: Vec<Member>) -> Result<Vec<MemberConfig>, Invalid> {
     let mut names = BTreeSet::new();
     let mut checked = Vec::with_capacity(members.len());
-    for Member { id, name, peers, clients, admin, zone, weight } in members {
+    for Member { id, name, peers, clients, admin, zone, machine, weight } in members {
+        let zone = match machine {
+    None => zone,
+    Some(name) => zone.with_machine(Some(&name)).ok_or_else(|| {
+        toml::de::Error::custom(format!(
+            "machine = \"{name}\": a zone and its machine together have at most {MAX_ZONE_AND_MACHINE_BYTES} characters from a-z A-Z 0-9 - _ ."
+        ))
+    })?,
+};
         let name = checked_name("members: name", name)?;
         let address = |key, address: String| match is_host_and_port(&address) {
             true => Ok(address),

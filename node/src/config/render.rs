@@ -143,6 +143,11 @@ fn newer_setting(key: &str, value: u64, default: u64) -> String {
 
 fn render_member(member: &MemberConfig, out: &mut String) {
     let MemberConfig { id, name, addresses, zone, weight } = member;
+    // Earlier releases reject this key, and so never take a machine for a zone.
+    let machine = zone.machine().map_or(String::new(), |machine| {
+        format!("# The machine that it shares with other nodes. It never changes.\nmachine = \"{machine}\"\n")
+    });
+    let zone = zone.name();
     let text = format_args!(
         r#"[[members]]
 id = "{id}"
@@ -152,7 +157,7 @@ clients = {clients}
 admin = {admin}
 # The failure domain, such as a rack or a room. The replicas of a key are placed in different zones if there are enough.
 zone = "{zone}"
-# The node's share of the data, relative to the others: 1 to 1000.
+{machine}# The node's share of the data, relative to the others: 1 to 1000.
 weight = {weight}
 
 "#,

@@ -210,6 +210,12 @@ planted_bugs! {
     CheckpointSkipsSlowWalk = "161-checkpoint-skips-slow-walk",
     /// Bug 162: an owner reports an offered record as held if it has any record of that key.
     OfferIgnoresDigest = "162-offer-ignores-digest",
+    /// Bug 170: a fallback counts towards W on a machine that already has a counted copy.
+    MachineCountsTwice = "170-machine-counts-twice",
+    /// Bug 171: a fallback on one owner's machine counts for another owner, so hinted handoff can bring two copies onto one machine.
+    HandoffJoinsCopies = "171-handoff-joins-copies",
+    /// Bug 172: fragments are placed without regard to machines.
+    FragmentsIgnoreMachines = "172-fragments-ignore-machines",
 }
 
 impl Planted {

@@ -225,7 +225,7 @@ pub enum JoinError {
     },
     /// A member has not announced support for epochs.
     #[error(
-        "{name} has not yet run a release that can change members: upgrade it to this release, or if it is gone for good run \
+        "{name} has not yet run a release that can admit this node: upgrade it to this release, or if it is gone for good run \
          `kv cluster lost {name}`; then start this node again"
     )]
     OldMember {

@@ -319,7 +319,7 @@ fn open_log(
         leaf_key,
         segment_bytes: u32::try_from(config.store.segment_mib * MIB).unwrap_or(u32::MAX),
         table_bytes: bytes_of(config.store.table_mib),
-        index_limit_bytes: index_limit_bytes(&config.store),
+        index_limit_bytes: index_limit_bytes(config, directory.root()),
         bearing_bytes: bytes_of(config.store.bearing_hints_mib),
         spare_bytes: bytes_of(config.store.spare_hints_mib),
         spare_ms: config.store.spare_hints_minutes * 60_000,

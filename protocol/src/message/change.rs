@@ -191,8 +191,8 @@ crate::wire_enum! {
             /// The node's name.
             node: String,
         },
-        /// The layout is undecodable or changes the partitions or classes, or a replication factor is out of range.
-        #[error("the layout is invalid, or does not match the cluster's partitions and replication classes")]
+        /// The layout is undecodable or changes the partitions, classes or machines, or a replication factor is out of range.
+        #[error("the layout is invalid, or does not match the cluster's partitions, replication classes and machines")]
         7 = BadLayout,
         /// A bucket's quorum would exceed the number of owners.
         #[error("bucket {bucket} needs {needed} owners")]

@@ -45,8 +45,11 @@ impl Features {
     /// The node places large values by zone and by the bucket's N, and reports their redundancy. An older node would move fragments back.
     pub const REDUNDANCY: Features = Features(16);
 
+    /// The node treats a machine as a failure domain. An older node would count two copies on one machine towards a write quorum.
+    pub const MACHINES: Features = Features(32);
+
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

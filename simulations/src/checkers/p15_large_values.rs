@@ -19,6 +19,17 @@ pub type Holdings = BTreeMap<u16, BTreeSet<u8>>;
 /// The zone of each member.
 pub type Zones = BTreeMap<u16, Zone>;
 
+/// The failure domains that the guarantee refers to: the zones, or the machines if some are named and there are fewer than three zones.
+pub(crate) fn domains(members: &Zones) -> Zones {
+    let is_by_machine = members.values().any(|zone| zone.machine().is_some())
+        && members.values().map(Zone::name).collect::<BTreeSet<_>>().len() < 3;
+    let domain = |(node, zone): (&u16, &Zone)| {
+        let name = if is_by_machine { zone.machine() } else { Some(zone.name()) };
+        (*node, name.unwrap_or(&format!("n{node}")).parse().expect("the name is valid"))
+    };
+    members.iter().map(domain).collect()
+}
+
 /// The redundancy guarantee of a part: it survives the loss of any `nodes` nodes, or of any one zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Promise {

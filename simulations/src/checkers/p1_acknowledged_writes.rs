@@ -54,6 +54,15 @@ pub fn check_strict_read(oracle: &KeyOracle, owed: &Bits, seen: &Seen) -> Result
     }
 }
 
+/// Checks that the copies of an acknowledged write are on as many machines as its quorum promises.
+pub fn check_machines(write: WriteId, machines: usize, needed: usize) -> Result<(), Violation> {
+    Property::P1.check(machines >= needed, || {
+        format!(
+            "write {write} is acknowledged, but its copies are on {machines} of {needed} machines"
+        )
+    })
+}
+
 fn first_lost(oracle: &KeyOracle, owed: &Bits, known: &Bits) -> Option<WriteId> {
     owed.iter().map(|write| write as WriteId).find(|write| !oracle.write_is_in(*write, known))
 }

@@ -14,7 +14,7 @@ use crate::streams::{Purpose, Stream};
 const CHANGE_US: u64 = 1_200_000;
 
 /// The maximum number of nodes in a plan with changes.
-const MOST_NODES: u16 = 7;
+pub(super) const MOST_NODES: u16 = 7;
 
 /// Enough operator retries to outlast the previous change.
 const RETRIES: u8 = 12;

@@ -116,6 +116,7 @@ pub(super) fn calm(plan: &mut Plan) {
         sessions: None,
         over_budget: false,
         reach: Vec::new(),
+        machines: Vec::new(),
         large: None,
         ..plan.clone()
     };

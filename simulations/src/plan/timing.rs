@@ -69,6 +69,7 @@ impl Plan {
             rule: Rule::Siblings,
             topology,
             spares: 0,
+            machines: Vec::new(),
             network: NetworkPlan {
                 minimum_us: network_us - network_us / 4,
                 mean_us: network_us / 4,

@@ -190,8 +190,11 @@ impl Roster {
             names => {
                 let mut nodes = Vec::new();
                 for name in names.split(',') {
-                    let is_meant =
-                        |node: &Node| node.name == name || node.zone.as_deref() == Some(name);
+                    let is_meant = |node: &Node| {
+                        node.name == name
+                            || node.zone_name() == Some(name)
+                            || node.machine().as_deref() == Some(name)
+                    };
                     let meant = (0..).zip(&self.nodes).filter(|(_, node)| is_meant(node));
                     let meant: Vec<u16> = meant.map(|(number, _)| number).collect();
                     if meant.is_empty() {
@@ -275,7 +278,7 @@ impl Roster {
         if usize::from(node) == self.nodes.len() {
             check_name(name)?;
             let size = |zone: &&str| {
-                self.nodes.iter().filter(|node| node.zone.as_deref() == Some(zone)).count()
+                self.nodes.iter().filter(|node| node.zone_name() == Some(zone)).count()
             };
             let smallest = zones(&self.nodes).into_iter().min_by_key(size);
             let zone = smallest.filter(|_| old.is_none()).map(str::to_owned);
@@ -283,7 +286,10 @@ impl Roster {
         }
         if let Some(old) = old {
             let heir = &mut self.nodes[usize::from(node)];
-            (heir.zone, heir.weight) = (heir.zone.take().or(old.zone), heir.weight.or(old.weight));
+            (heir.zone, heir.weight) = (
+                heir.zone.take().or(old.zone_name().map(str::to_owned)),
+                heir.weight.or(old.weight),
+            );
         }
         self.members.push(node);
         Ok(node)
@@ -292,7 +298,7 @@ impl Roster {
 
 /// The zones of these nodes, each once.
 pub(super) fn zones(nodes: &[Node]) -> Vec<&str> {
-    let mut zones: Vec<&str> = nodes.iter().filter_map(|node| node.zone.as_deref()).collect();
+    let mut zones: Vec<&str> = nodes.iter().filter_map(Node::zone_name).collect();
     zones.sort_unstable();
     zones.dedup();
     zones

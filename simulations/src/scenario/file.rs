@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use kvorum_protocol::limits::{DEADLINE_MAX_MS, INLINE_VALUE_BYTES};
 use kvorum_ring::limits::MAX_PARTITIONS;
-use kvorum_ring::{PartitionCount, Weight};
+use kvorum_ring::{PartitionCount, Weight, Zone};
 use serde::Deserialize;
 use toml::Spanned;
 
@@ -47,6 +47,7 @@ struct ScenarioText {
     about: String,
     nodes: Option<i64>,
     zones: Option<i64>,
+    nodes_per_machine: Option<i64>,
     #[serde(default)]
     node: Vec<Node>,
     partitions: Option<i64>,
@@ -289,15 +290,24 @@ fn nodes(file: &mut ScenarioText) -> Result<Vec<Node>, ScenarioError> {
     if nodes.is_empty() {
         let count = within("nodes", file.nodes.unwrap_or(5), 1..=limits::MAX_NODES)?;
         let zones = file.zones.map(|zones| within("zones", zones, 1..=count)).transpose()?;
+        let size = file
+            .nodes_per_machine
+            .map(|size| within("nodes_per_machine", size, 1..=count))
+            .transpose()?;
+        let zone = |number: u16| zones.map(|zones| format!("zone{}", number % zones + 1));
+        let on_machine = |machine: u16| {
+            let zone: Zone = zone(machine).and_then(|zone| zone.parse().ok()).unwrap_or_default();
+            zone.with_machine(Some(&format!("m{}", machine + 1))).map(String::from)
+        };
         let node = |number: u16| Node {
             name: format!("n{}", number + 1),
-            zone: zones.map(|zones| format!("zone{}", number % zones + 1)),
+            zone: size.map_or(zone(number), |size| on_machine(number / size)),
             weight: None,
             door: false,
         };
         return Ok((0..count).map(node).collect());
     }
-    if file.nodes.or(file.zones).is_some() {
+    if file.nodes.or(file.zones).or(file.nodes_per_machine).is_some() {
         return wrong("node", "give either `nodes` and `zones`, or a [[node]] for each");
     }
     within("node", nodes.len() as i64, 1..=limits::MAX_NODES)?;

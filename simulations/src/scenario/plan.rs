@@ -82,6 +82,7 @@ impl Scenario {
                 Kind::Counter => Rule::Counter,
             },
             spares: nodes - self.founders() as u16,
+            machines: self.machine_numbers(),
             gossip: Some(GossipPlan { node: 0, dies: false }),
             heal_at_us: begins_at_us + self.time_us + 1,
             exchange_every_ms: EXCHANGE_EVERY_MS,
@@ -138,9 +139,21 @@ impl Scenario {
         zones(&self.nodes).into_iter().chain(later).collect()
     }
 
+    /// Each node's machine, numbered by its first node. Empty if no node names one.
+    fn machine_numbers(&self) -> Vec<Option<u8>> {
+        let names: Vec<Option<String>> = self.nodes.iter().map(super::Node::machine).collect();
+        let first = |name| names.iter().position(|other| other.is_some() && other == name);
+        let has_machines = names.iter().any(Option::is_some);
+        names
+            .iter()
+            .filter(|_| has_machines)
+            .map(|name| first(name).map(|node| node as u8))
+            .collect()
+    }
+
     fn placing(&self, node: u16, zones: &[&str]) -> Placement {
         let node = &self.nodes[usize::from(node)];
-        Placement { zone: node.zone.as_ref().map(|zone| number(zone, zones)), weight: node.weight }
+        Placement { zone: node.zone_name().map(|zone| number(zone, zones)), weight: node.weight }
     }
 
     fn actions(&self, incident: &Incident, zones: &[&str]) -> Vec<(u64, Action)> {

@@ -85,6 +85,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("161-checkpoint-skips-slow-walk", 61),
     ("162-offer-ignores-digest", 33),
     ("163-overwrites-any-record", 105),
+    ("170-machine-counts-twice", 558),
+    ("171-handoff-joins-copies", 1033),
+    ("172-fragments-ignore-machines", 120),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91 and 154. Bug 112 needs a single-member cluster and a precisely timed
@@ -140,7 +143,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 110, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 113, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -17,6 +17,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         rule: Rule::Siblings,
         topology: Topology { nodes: 3, replicas: 3, partitions: 1, keys, clients },
         spares: 0,
+        machines: Vec::new(),
         network: NetworkPlan {
             minimum_us: 100,
             mean_us: 100,

@@ -71,7 +71,7 @@ class Running(ChangeRefusal):
 class BadLayout(ChangeRefusal):
     """The layout does not fit the cluster, or a number of copies is out of range."""
 
-    _text = "the layout is invalid, or does not match the cluster's partitions and replication classes"
+    _text = "the layout is invalid, or does not match the cluster's partitions, replication classes and machines"
 
 
 @dataclass(frozen=True)

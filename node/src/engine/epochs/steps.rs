@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, ChangeStep, Features, RequestError};
-use kvorum_ring::{Layout, NodeId, ReplicationClass};
+use kvorum_ring::{Layout, Member, NodeId, ReplicationClass};
 
 use crate::engine::epochs::paxos::{CarriedOut, Proposal};
 use crate::engine::kernel::machine::Machine;
@@ -31,7 +31,8 @@ impl RequestContext<'_> {
         };
         let asked = asked.map_err(|reason| RequestError::ChangeRefused { reason })?;
         let Some(wanted) = asked.map(Arc::new) else { return Ok(Box::new(CarriedOut)) };
-        self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS)?;
+        let machines = if wanted.has_machines() { Features::MACHINES } else { Features::NONE };
+        self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS | machines)?;
         Ok(Box::new(Proposal::new(&self.view.epoch, wanted, Some(order), deadline_ns)))
     }
 
@@ -57,8 +58,22 @@ impl RequestContext<'_> {
         if let Some(member) = target.members().iter().find(|member| !stays(member.id)) {
             return Err(ChangeRefusal::NoMember { node: self.view.name_of(member.id) });
         }
+        self.check_machines(&target)?;
         self.check_buckets(&target)?;
         Ok(Some(epoch.moving_to(target)))
+    }
+
+    /// Refuses a layout that changes a node's machine, or does not keep the owners apart. A `kv` that takes machines for zones plans those.
+    fn check_machines(&self, target: &Layout) -> Result<(), ChangeRefusal> {
+        let keeps_machine = |member: &Member| {
+            let placed = self.view.layout().member(member.id).map(|it| &it.zone);
+            let zone = placed.or(self.view.member(member.id).map(|it| &it.zone));
+            zone.is_some_and(|zone| zone.machine() == member.zone.machine())
+        };
+        let is_spread = !target.has_machines() || target.is_spread();
+        (is_spread && target.members().iter().all(keeps_machine))
+            .then_some(())
+            .ok_or(ChangeRefusal::BadLayout)
     }
 
     /// Refuses to shrink the cluster below the R or W of any bucket.

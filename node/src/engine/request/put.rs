@@ -159,6 +159,9 @@ impl Put {
             true => SloppyQuorum::new(owners, write.sloppy),
             false => SloppyQuorum::at_fallback(owners, context.me, context.fallbacks(&write.place)),
         };
+        copies.epoch = Some(context.view.epoch.clone())
+            .filter(|_| !Planted::MachineCountsTwice.is_armed(context.planted));
+        copies.ignores_handoff = Planted::HandoffJoinsCopies.is_armed(context.planted);
         copies.counts_twice = Planted::FallbackCountsTwice.is_armed(context.planted);
         Put {
             is_operation: matches!(write.change, Change::Operation(_)),
@@ -526,7 +529,7 @@ impl Put {
         let key = &self.write.place.key;
         let fallbacks = turn.view.fallbacks(key.class, key.partition);
         let others = fallbacks.iter().filter(|node| **node != turn.me && turn.reaches(**node));
-        self.copies.could_reach(others.count())
+        self.copies.could_reach(self.copies.further_machines(turn.me, others.copied()))
     }
 
     /// When to check for silent owners.

@@ -9,13 +9,20 @@
 //!
 //! While two layouts are active, a fallback still replaces only one owner. It counts in each replica set that contains that owner.
 //!
+//! A fallback does not count on a machine that already has a counted copy. On an owner's machine it counts only for that owner: otherwise
+//! another fallback could count for that owner, and its handoff would leave both copies on one machine. A fallback that does not count
+//! still stores its hint.
+//!
 //! The caller decides which owners are missing. A missing owner that acknowledges later still counts.
+
+use std::sync::Arc;
 
 use kvorum_protocol::message::{OwnerCause, OwnerFailure};
 use kvorum_ring::NodeId;
 use smallvec::SmallVec;
 
 use crate::engine::cluster::quorum::{Owners, Quorum};
+use crate::epoch::Epoch;
 
 /// A fallback that was asked to store a hint.
 #[derive(Clone, Debug)]
@@ -74,6 +81,12 @@ pub(crate) struct SloppyQuorum {
     sloppy: bool,
     /// `None` until the write needs a fallback.
     fallbacks: Option<Box<Fallbacks>>,
+    /// The coordinator, if it is a fallback.
+    coordinator: Option<NodeId>,
+    /// The source of the nodes' machines. Without it, each node has its own.
+    pub(crate) epoch: Option<Arc<Epoch>>,
+    /// A planted bug: a fallback on an owner's machine counts for any owner.
+    pub(crate) ignores_handoff: bool,
     /// A planted bug: a fallback counts for every owner that it holds the write for.
     pub(crate) counts_twice: bool,
 }
@@ -81,12 +94,21 @@ pub(crate) struct SloppyQuorum {
 impl SloppyQuorum {
     /// For a coordinator that is an owner.
     pub(crate) fn new(owners: Quorum, sloppy: bool) -> SloppyQuorum {
-        SloppyQuorum { owners, sloppy, fallbacks: None, counts_twice: false }
+        SloppyQuorum {
+            owners,
+            sloppy,
+            fallbacks: None,
+            coordinator: None,
+            epoch: None,
+            ignores_handoff: false,
+            counts_twice: false,
+        }
     }
 
     /// For a coordinator that is one of the `fallbacks`.
     pub(crate) fn at_fallback(owners: Quorum, me: NodeId, fallbacks: Owners) -> SloppyQuorum {
         let mut copies = SloppyQuorum::new(owners, true);
+        copies.coordinator = Some(me);
         let untried = fallbacks.into_iter().filter(|node| *node != me).collect();
         copies.fallbacks =
             Some(Box::new(Fallbacks { untried, assigned: Vec::new(), own: Some(None) }));
@@ -122,14 +144,51 @@ impl SloppyQuorum {
         // Match the fallbacks with the fewest targets first, since the others have more choice.
         let mut assigned: SmallVec<[&Fallback; 3]> = fallbacks.assigned.iter().collect();
         assigned.sort_by_key(|one| one.held);
-        let own = (fallbacks.own == Some(Some(Ok(())))).then_some(&missing[..]);
-        for held in assigned.iter().map(|one| &one.targets[..one.held]).chain(own) {
+        let own = self.coordinator.filter(|_| fallbacks.own == Some(Some(Ok(()))));
+        let hints = assigned.iter().map(|one| (one.node, &one.targets[..one.held]));
+        let mut hints: SmallVec<[_; 4]> = hints.chain(own.map(|me| (me, &missing[..]))).collect();
+        // A fallback on an owner's machine has no choice at all.
+        hints.sort_by_key(|(node, _)| !self.shares_machine(*node, &missing));
+        let mut counted = self.owners.counted();
+        for (node, held) in hints {
             let free = missing.iter().filter(|it| held.contains(it) && !taken.contains(it));
+            let free = free.filter(|owner| self.may_count(node, **owner, &counted));
             let most = if self.counts_twice { usize::MAX } else { 1 };
             let free: Owners = free.take(most).copied().collect();
+            counted.extend((!free.is_empty()).then_some(node));
             taken.extend(free);
         }
         taken
+    }
+
+    /// Whether a node is on the machine of one of the `others`.
+    fn shares_machine(&self, node: NodeId, others: &[NodeId]) -> bool {
+        let machine = |node| self.epoch.as_ref()?.machine_of(node);
+        machine(node).is_some_and(|own| others.iter().any(|other| machine(*other) == Some(own)))
+    }
+
+    /// Whether the machines allow a fallback to count for an owner, beside the copies on the `counted` nodes.
+    fn may_count(&self, fallback: NodeId, owner: NodeId, counted: &[NodeId]) -> bool {
+        let shares = |others: &[NodeId]| self.shares_machine(fallback, others);
+        !shares(counted)
+            && (shares(&[owner]) || !shares(&self.owners.all()) || self.ignores_handoff)
+    }
+
+    /// The number of machines that these fallbacks add to those of the coordinator and the awaited owners.
+    pub(crate) fn further_machines(
+        &self,
+        me: NodeId,
+        fallbacks: impl Iterator<Item = NodeId>,
+    ) -> usize {
+        let mut nodes = self.owners.awaited();
+        nodes.push(me);
+        let before = nodes.len();
+        for node in fallbacks {
+            if !self.shares_machine(node, &nodes) {
+                nodes.push(node);
+            }
+        }
+        nodes.len() - before
     }
 
     /// The number of durable copies that count towards W.
@@ -242,32 +301,52 @@ impl SloppyQuorum {
         all: impl FnOnce() -> Owners,
         reaches: impl Fn(NodeId) -> bool,
     ) -> Vec<(NodeId, Vec<NodeId>)> {
-        let fallbacks = self.fallbacks.get_or_insert_with(|| {
+        let mut fallbacks = self.fallbacks.take().unwrap_or_else(|| {
             Box::new(Fallbacks { untried: all(), assigned: Vec::new(), own: None })
         });
-        let mut asked = Owners::new();
+        let (mut asked, mut missed) = (Owners::new(), Owners::from_slice(missed));
+        // A coordinating fallback already counts for the owner on its machine.
+        missed.sort_by_key(|owner| self.shares_machine(*owner, self.coordinator.as_slice()));
         for owner in missed {
-            if fallbacks.assigned.iter().any(|one| one.covers(*owner)) {
-                continue;
+            let Some(node) = self.choose(&fallbacks, owner, &reaches) else { continue };
+            fallbacks.untried.retain(|other| *other != node);
+            match fallbacks.assigned.iter_mut().find(|one| one.node == node) {
+                Some(fallback) => fallback.targets.push(owner),
+                None => {
+                    let targets = Owners::from_slice(&[owner]);
+                    let (held, failed, is_overdue) = (0, None, false);
+                    fallbacks.assigned.push(Fallback { node, targets, held, failed, is_overdue });
+                }
             }
-            let willing = |one: &&mut Fallback| {
-                one.failed.is_none() && !one.is_overdue && !one.targets.contains(owner)
-            };
-            if let Some(next) = fallbacks.untried.iter().position(|node| reaches(*node)) {
-                let (node, targets) =
-                    (fallbacks.untried.remove(next), Owners::from_slice(&[*owner]));
-                let (held, failed, is_overdue) = (0, None, false);
-                fallbacks.assigned.push(Fallback { node, targets, held, failed, is_overdue });
-                asked.push(node);
-            } else if fallbacks.own.is_none()
-                && let Some(first) = fallbacks.assigned.iter_mut().find(willing)
-            {
-                first.targets.push(*owner);
-                asked.push(first.node);
-            }
+            asked.push(node);
         }
-        let assigned = fallbacks.assigned.iter().filter(|one| asked.contains(&one.node));
-        assigned.map(|one| (one.node, one.targets.to_vec())).collect()
+        let assigned = self.fallbacks.insert(fallbacks).assigned.iter();
+        assigned
+            .filter(|one| asked.contains(&one.node))
+            .map(|one| (one.node, one.targets.to_vec()))
+            .collect()
+    }
+
+    /// The fallback to ask for an owner, unless it has one. Prefers a fallback that would count.
+    fn choose(
+        &self,
+        fallbacks: &Fallbacks,
+        owner: NodeId,
+        reaches: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        if fallbacks.assigned.iter().any(|one| one.covers(owner)) {
+            return None;
+        }
+        let untried = || fallbacks.untried.iter().copied().filter(|node| reaches(*node));
+        let active =
+            || fallbacks.assigned.iter().filter(|one| one.failed.is_none() && !one.is_overdue);
+        let willing = || active().filter(|one| !one.targets.contains(&owner)).map(|one| one.node);
+        let used: Owners = active().map(|one| one.node).chain(self.coordinator).collect();
+        untried()
+            .find(|node| self.may_count(*node, owner, &used))
+            .or_else(|| willing().find(|node| self.shares_machine(*node, &[owner])))
+            .or_else(|| untried().next())
+            .or_else(|| willing().next().filter(|_| fallbacks.own.is_none()))
     }
 }
 

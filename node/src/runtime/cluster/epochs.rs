@@ -31,7 +31,8 @@ impl Cluster {
     /// Records the features in a peer's greeting. Its member entry keeps all features even after a downgrade. An older release must still
     /// block layout changes, and its rules for large values must apply.
     pub(crate) fn greeted(&mut self, peer: NodeId, features: Features) {
-        let lacking = (Features::EPOCHS | Features::REDUNDANCY).0 & !features.0;
+        let lacking =
+            (Features::EPOCHS | Features::REDUNDANCY | Features::MACHINES).0 & !features.0;
         if self.lacking_features.insert(peer, lacking).unwrap_or(0) != lacking {
             self.show_view(&self.view.epoch.clone());
         }

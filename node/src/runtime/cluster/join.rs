@@ -20,7 +20,13 @@ impl Cluster {
             }
             // An older member would refuse the new node's connections, and could not take part in a layout change.
             let members = &self.view.members;
-            if let Some(old) = members.iter().find(|it| !it.features.contains(Features::EPOCHS)) {
+            let machines = guest.zone.machine().map_or(Features::NONE, |_| Features::MACHINES);
+            if self.view.epoch.has_machines() && !guest.features.contains(Features::MACHINES) {
+                return Answer::OldMember { name: guest.name.clone() };
+            }
+            if let Some(old) =
+                members.iter().find(|it| !it.features.contains(Features::EPOCHS | machines))
+            {
                 return Answer::OldMember { name: old.name.clone() };
             }
             // Writing the entry now reserves the name, and tells the peers where to dial.

@@ -29,6 +29,12 @@ use crate::runtime::tls::Current;
 /// Prefix of a join connection's initial id. Older releases ignore it, and refuse the node as a non-member.
 const JOIN_MARK: [u8; 8] = *b"kv join\0";
 
+/// The cluster's name in a node's join request. If the node names its machine, the name has a suffix that no cluster's name can have. A
+/// release without machines therefore refuses the node before it has changed anything.
+fn requested_cluster(cluster: &str, member: &MemberFact) -> String {
+    [cluster, member.zone.machine().map_or("", |_| " with machines")].concat()
+}
+
 kvorum_protocol::wire_struct! {
     /// The invited node's request.
     struct JoinRequest {
@@ -63,7 +69,7 @@ kvorum_protocol::wire_enum! {
         2 = NotNow,
         /// Another node has its name.
         3 = NameTaken,
-        /// A member has not announced support for epochs.
+        /// A member has not announced support for epochs, or for machines where they are named.
         4 = OldMember {
             /// The member's name.
             name: String,
@@ -89,7 +95,7 @@ pub(super) async fn answer(
     let (mut send, mut receive) = connection.accept_bi().await.or(Err(CloseCode::Protocol))?;
     let join_request: JoinRequest =
         read_message(&mut receive, limits::GREETING_BYTES).await.ok_or(CloseCode::Protocol)?;
-    if join_request.cluster != cluster {
+    if join_request.cluster != requested_cluster(cluster, &join_request.member) {
         return Err(CloseCode::OtherCluster);
     }
     if join_request.member.id != peer {
@@ -135,7 +141,10 @@ pub(crate) async fn ask_to_join(
     let joiner = Rc::new(Joiner {
         endpoint: endpoint.clone(),
         security: security.clone(),
-        join_request: JoinRequest { cluster: config.cluster.name.clone(), member },
+        join_request: JoinRequest {
+            cluster: requested_cluster(&config.cluster.name, &member),
+            member,
+        },
         troubles: RefCell::default(),
     });
     let others = config.cluster.members.iter().filter(|member| member.id != config.node.id);
@@ -181,6 +190,7 @@ impl Joiner {
             read_message(&mut receive, limits::WELCOME_BYTES).await
         };
         let name = self.join_request.member.name.clone();
+        let has_machine = self.join_request.member.zone.machine().is_some();
         let refused = match timeout(limits::JOIN_WITHIN, exchange).await.ok()? {
             Some(Answer::Welcome { welcome }) => return Some(Ok(welcome)),
             Some(Answer::NotNow) => return None,
@@ -188,7 +198,10 @@ impl Joiner {
             Some(Answer::OldMember { name }) => JoinError::OldMember { name }.into(),
             None => match connection.close_reason()? {
                 reason if CloseCode::Gone.is_reason_of(&reason) => RunError::Gone { name },
-                reason if CloseCode::NotAMember.is_reason_of(&reason) => {
+                reason
+                    if CloseCode::NotAMember.is_reason_of(&reason)
+                        || has_machine && CloseCode::OtherCluster.is_reason_of(&reason) =>
+                {
                     JoinError::OldMember { name: member.name }.into()
                 }
                 reason => {

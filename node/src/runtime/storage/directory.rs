@@ -84,6 +84,10 @@ impl Directory {
         self.root.join(METADATA_FILE)
     }
 
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
     pub(crate) fn epoch_path(&self) -> PathBuf {
         self.root.join(EPOCH_FILE)
     }

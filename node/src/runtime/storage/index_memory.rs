@@ -10,7 +10,7 @@ use std::path::Path;
 
 use kvorum_store::ShardStats;
 
-use crate::config::StoreConfig;
+use crate::config::{Config, StoreConfig, node_directories};
 use crate::runtime::limits;
 
 const MIB: u64 = 1 << 20;
@@ -18,9 +18,27 @@ const MIB: u64 = 1 << 20;
 /// The store's value for no limit.
 const UNLIMITED: u64 = u64::MAX;
 
-/// The index size at which the store refuses new keys.
-pub(crate) fn index_limit_bytes(store: &StoreConfig) -> u64 {
-    limit_within(store, memory_bytes(|path| fs::read_to_string(path).ok()))
+/// The index size at which the store refuses new keys. The nodes of a machine get equal shares of its memory.
+pub(crate) fn index_limit_bytes(config: &Config, directory: &Path) -> u64 {
+    let memory = memory_bytes(|path| fs::read_to_string(path).ok());
+    limit_within(&config.store, memory.map(|bytes| bytes / nodes_of_machine(config, directory)))
+}
+
+/// Counts this machine's nodes in the directories beside this node's. If it is alone there, counts those in its settings.
+fn nodes_of_machine(config: &Config, directory: &Path) -> u64 {
+    let zone = &config.me().zone;
+    if zone.machine().is_none() {
+        return 1;
+    }
+    let directory = std::path::absolute(directory).unwrap_or_default();
+    let beside = directory.parent().map(node_directories).unwrap_or_default();
+    let beside = beside.iter().filter_map(|node| Config::load(node).ok());
+    match beside.filter(|other| other.me().zone.shares_machine(zone)).count() {
+        0 | 1 => {
+            config.cluster.members.iter().filter(|it| it.zone.shares_machine(zone)).count() as u64
+        }
+        nodes => nodes as u64,
+    }
 }
 
 /// The limit for status replies and metrics, where 0 means unlimited.

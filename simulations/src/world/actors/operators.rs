@@ -206,7 +206,15 @@ impl World {
             (!wanted.leave.contains(&number) && !self.budget.failed.contains(&number))
                 .then_some(member)
         };
-        let members: Vec<Member> = staying.filter_map(|one| member(one.id)).collect();
+        let mut members: Vec<Member> = staying.filter_map(|one| member(one.id)).collect();
+        // A machine is in the zone of its first node.
+        let mut zones = std::collections::BTreeMap::new();
+        for member in &mut members {
+            if let Some(machine) = self.machine_of(self.number_of(member.id)) {
+                let zone = zones.entry(machine).or_insert_with(|| member.zone.clone());
+                member.zone = crate::world::on_machine(zone, Some(machine));
+            }
+        }
         if members == present.members() {
             return None;
         }

@@ -30,8 +30,12 @@ pub(crate) struct Replacement {
 }
 
 impl World {
-    /// The zone of each member of a layout.
+    /// The failure domain of each member of a layout.
     pub(crate) fn zones_in(&self, layout: &Layout) -> Zones {
+        p15_large_values::domains(&self.members_of(layout))
+    }
+
+    fn members_of(&self, layout: &Layout) -> Zones {
         let members = layout.members().iter();
         members.map(|member| (self.number_of(member.id), member.zone.clone())).collect()
     }
@@ -102,8 +106,9 @@ impl World {
     /// Checks a node that still reports its values as safe in a new epoch. If the epoch requires more redundancy, the values must have it.
     pub(crate) fn check_new_tolerance(&mut self, number: u16, earlier: &Epoch, epoch: &Epoch) {
         let [(before, _), (promise, zones)] = [earlier, epoch].map(|epoch| {
-            let mut zones = self.zones_in(&epoch.layout);
+            let mut zones = self.members_of(&epoch.layout);
             zones.retain(|node, _| !self.is_gone(epoch, *node));
+            let zones = p15_large_values::domains(&zones);
             let copies = epoch.layout.classes().next().map_or(0, |class| class.n());
             (Promise::of(&zones, copies.into()), zones)
         });

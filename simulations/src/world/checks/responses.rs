@@ -165,6 +165,7 @@ impl World {
         };
         self.report(checked, Some(number), Some(key));
         self.check_replica_sets(number, write);
+        self.check_machines(number, key);
         self.report(self.check_quorum(write, (owners, fallbacks)), Some(number), Some(key));
     }
 

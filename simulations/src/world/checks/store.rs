@@ -440,11 +440,15 @@ impl World {
         let shelf = shelf_of(record);
         let is_again =
             |one: &Pending| (one.key, one.shelf) == (key, shelf) && one.released.is_none();
-        if !process.shard.holds_hint(record) || process.pending.iter().any(is_again) {
+        let is_removed = !process.shard.holds_hint(record);
+        if is_removed || process.pending.iter().any(is_again) {
             // With a write pending, the remaining copy is uncertain and does not count.
             self.holders.let_go(number, key, shelf);
             self.lose_uploads(number, Some(key));
             self.log(Some(number), Some(key), || "has removed its copy".to_owned());
+        }
+        if is_removed && shelf == Shelf::Hinted {
+            self.check_handoff(number, key);
         }
     }
 

@@ -1,10 +1,13 @@
 //! Which copies count towards a sloppy quorum.
 
+use std::sync::Arc;
+
 use kvorum_protocol::message::OwnerCause;
-use kvorum_ring::NodeId;
+use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass, Zone};
 
 use super::SloppyQuorum;
 use crate::engine::cluster::quorum::{Owners, Quorum};
+use crate::epoch::Epoch;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -144,4 +147,33 @@ fn a_fallback_that_does_not_answer_for_long_is_replaced_and_counts_when_it_does(
     copies.assign_fallbacks(&[B, C], fallbacks, |_| true);
     copies.count(D, 2);
     assert_eq!(copies.at_fallbacks(), 2);
+}
+
+/// The copies that count when the owners in `up` and all assigned fallbacks have the write. Each letter is the machine of A, B, ...
+fn got_on(machines: &str, up: &[NodeId], missed: &[NodeId]) -> usize {
+    let member = |(machine, id): (char, u128)| Member {
+        zone: Zone::default().with_machine(Some(&machine.to_string())).unwrap(),
+        ..Member::new(NodeId(id))
+    };
+    let members = machines.chars().zip(1..).map(member).collect();
+    let (partitions, classes) =
+        (PartitionCount::new(1).unwrap(), vec![ReplicationClass::default()]);
+    let layout =
+        Layout::plan(LayoutInput { lineage: 0, version: 1, partitions, classes, members }, None);
+    let mut copies = copies(up, true);
+    copies.epoch = Some(Arc::new(Epoch::first(Arc::new(layout.unwrap()))));
+    up.iter().for_each(|owner| copies.count(*owner, 0));
+    for (node, targets) in copies.assign_fallbacks(missed, fallbacks, |_| true) {
+        copies.count(node, targets.len() as u8);
+    }
+    copies.got()
+}
+
+#[test]
+fn counted_copies_are_on_distinct_machines_before_and_after_handoff() {
+    assert_eq!(got_on("abcaa", &[A], &[B, C]), 1);
+    assert_eq!(got_on("abcdd", &[A], &[B, C]), 2);
+    assert_eq!(got_on("abccb", &[A], &[B, C]), 3, "each owner gets the fallback on its machine");
+    assert_eq!(got_on("abcca", &[A], &[B, C]), 2, "D is asked for B first, and counts for C");
+    assert_eq!(got_on("abcaa", &[], &[B, C]), 0, "a hint for A could join these copies");
 }
