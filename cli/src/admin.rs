@@ -6,5 +6,6 @@ pub(crate) mod cert;
 pub(crate) mod create;
 pub(crate) mod init;
 pub(crate) mod invite;
+pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod rebalance;

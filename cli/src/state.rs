@@ -3,6 +3,7 @@
 pub(crate) mod cost;
 pub(crate) mod health;
 pub(crate) mod large_values;
+pub(crate) mod machines;
 pub(crate) mod metrics;
 pub(crate) mod progress;
 pub(crate) mod refusal;

@@ -32,6 +32,7 @@ mod kv;
 mod large;
 mod lifecycle;
 mod listings;
+mod machines;
 mod memory;
 mod merging;
 mod metrics;

@@ -22,6 +22,11 @@ pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// The first of three free ports below the ephemeral range. No two calls return the same ports.
 pub(crate) fn free_base() -> u16 {
+    free_bases(1)
+}
+
+/// Like [`free_base`], for this many nodes with consecutive ports.
+pub(crate) fn free_bases(nodes: u16) -> u16 {
     static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     let is_free = |port| {
         TcpListener::bind(("127.0.0.1", port)).is_ok()
@@ -29,8 +34,9 @@ pub(crate) fn free_base() -> u16 {
     };
     until("three free ports in a row", || {
         let base = 10_000 + rand::random::<u16>() % 7_000 * 3;
-        let is_new = TAKEN.lock().expect("no holder panicked").insert(base);
-        (is_new && (base..base + 3).all(is_free)).then_some(base)
+        let mut taken = TAKEN.lock().expect("no holder panicked");
+        let is_new = (0..nodes).all(|node| taken.insert(base + 3 * node));
+        (is_new && (base..base + 3 * nodes).all(is_free)).then_some(base)
     })
 }
 

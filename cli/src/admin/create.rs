@@ -7,6 +7,7 @@
 //! OUT/n1/kvorum.toml           every setting of the node, commented
 //! OUT/n1/context.keys          the keys that seal contexts, the same for all nodes (0600)
 //! OUT/n1/certificates/         authority.pem, node.pem, node.key (0600)
+//! OUT/m1/m1-1/                 the same for each node of a machine
 //! OUT/client/config.toml       for ~/.config/kvorum/, with authority.pem, client.pem, client.key (0600)
 //! OUT/authority/               the CA's key (0600): keep it off the nodes
 //! ```
@@ -74,7 +75,7 @@ pub(crate) fn create(creation: &Creation, out: &Path) -> Outcome<Vec<CreatedNode
     sorted.sort_by_key(|member| member.id);
     for (member, spec) in members.iter().zip(&creation.nodes) {
         let config = config(creation, member, spec, &sorted)?;
-        let directory = place.join(&member.name);
+        let directory = place.join(spec.directory());
         write_node(&directory, &config, &authority, &context_keys, now).map_err(not_written)?;
     }
     let client = place.join(CLIENT_DIRECTORY);
@@ -98,6 +99,13 @@ fn members(creation: &Creation) -> Outcome<Vec<MemberConfig>> {
         }
         if !names.insert(&spec.name) {
             return Err(Failure::usage(format!("two nodes are called {}", spec.name)));
+        }
+    }
+    for machine in creation.nodes.iter().filter_map(|spec| spec.zone.machine()) {
+        if reserved.contains(&machine) || names.contains(&machine.to_owned()) {
+            return Err(Failure::usage(format!(
+                "the machine name {machine} is taken by a node or another directory: choose a different name"
+            )));
         }
     }
     for (position, spec) in creation.nodes.iter().enumerate() {

@@ -11,6 +11,7 @@ use kvorum_ring::{Weight, Zone};
 use serde_json::{Value, json};
 
 use crate::admin::create::{AUTHORITY_DIRECTORY, CLIENT_DIRECTORY, Creation, create};
+use crate::admin::machine;
 use crate::admin::rebalance::ChangeVerb;
 use crate::connect::Environment;
 use crate::terminal::encoding::quoted;
@@ -35,6 +36,7 @@ const INIT_EXAMPLES: &str = "\
 Examples:
   kv cluster init --node n1=10.0.0.1:7400 --node n2=10.0.0.2:7400 --node n3=10.0.0.3:7400 --out cluster
   kv cluster init --node a=host-a:7400,zone=rack1 --node b=host-b:7400,zone=rack2,weight=200 --out cluster
+  kv cluster init --node m1=db1:7400,nodes=4 --node m2=db2:7400,nodes=4 --node m3=db3:7400,nodes=4 --out cluster
   kv cluster init --node 'n1=[fd00::1]:7400' --node 'n2=[fd00::2]:7400' --node 'n3=[fd00::3]:7400' --out cluster
 ";
 
@@ -42,6 +44,8 @@ Examples:
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArguments {
     /// A node: NAME=HOST:PORT[,zone=ZONE][,weight=WEIGHT]; it uses PORT for peers (UDP), PORT+1 for clients and PORT+2 for admin
+    ///
+    /// With ,nodes=COUNT it is a machine that runs the nodes NAME-1, NAME-2 and so on. Each has the weight and the next three ports.
     #[arg(long = "node", value_name = "NODE", required = true)]
     pub(crate) nodes: Vec<NodeSpec>,
     /// The output directory, which must be new or empty
@@ -67,12 +71,19 @@ pub(crate) struct NodeSpec {
     pub(crate) zone: Zone,
     /// Its share of the partitions, relative to the other nodes.
     pub(crate) weight: Weight,
+    /// Set for a machine with this many nodes, and for each of those nodes.
+    pub(crate) nodes: Option<u16>,
 }
 
 /// The number of consecutive ports that a node uses: peers, clients, admin.
-const PORTS: u16 = 3;
+pub(crate) const PORTS: u16 = 3;
 
 impl NodeSpec {
+    /// The node's directory within the output directory. The nodes of a machine are inside the machine's directory.
+    pub(crate) fn directory(&self) -> PathBuf {
+        Path::new(self.nodes.and(self.zone.machine()).unwrap_or_default()).join(&self.name)
+    }
+
     /// The host, in brackets if it is an IPv6 address.
     pub(crate) fn bracketed_host(&self) -> String {
         if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() }
@@ -93,7 +104,8 @@ impl NodeSpec {
         (overlap && self.machine() == other.machine()).then_some(later)
     }
 
-    fn machine(&self) -> String {
+    /// The host in a canonical spelling.
+    pub(crate) fn machine(&self) -> String {
         let host = self.host.parse::<IpAddr>().map(|address| address.to_canonical().to_string());
         match self.is_here() {
             true => "localhost".to_owned(),
@@ -137,6 +149,7 @@ impl FromStr for NodeSpec {
             port_base: endpoint.port,
             zone: Zone::default(),
             weight: Weight::default(),
+            nodes: None,
         };
         let mut names = BTreeSet::new();
         for field in fields {
@@ -153,7 +166,12 @@ impl FromStr for NodeSpec {
                         weight.parse().map_err(|_| "the weight must be a number".to_owned())?;
                     spec.weight = Weight::new(number).map_err(|error| format!("{error}"))?;
                 }
-                _ => return Err(format!("'{field}' is neither zone=ZONE nor weight=WEIGHT")),
+                Some(("nodes", count)) => spec.nodes = Some(machine::node_count(count)?),
+                _ => {
+                    return Err(format!(
+                        "'{field}' is not zone=ZONE, weight=WEIGHT or nodes=COUNT"
+                    ));
+                }
             }
         }
         Ok(spec)
@@ -165,7 +183,7 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
     let creation = Creation {
         name: options.name.clone(),
         partitions: options.partitions,
-        nodes: options.nodes.clone(),
+        nodes: machine::expand(&options.nodes)?,
         is_local: false,
         store: StoreConfig::default(),
     };
@@ -173,8 +191,9 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
     if output.is_json() {
         let nodes: Vec<Value> = created
             .iter()
-            .map(|node| {
-                let directory = options.out.join(&node.name).display().to_string();
+            .zip(&creation.nodes)
+            .map(|(node, spec)| {
+                let directory = options.out.join(spec.directory()).display().to_string();
                 json!({ "name": node.name, "id": node.id.to_string(), "directory": directory })
             })
             .collect();
@@ -199,8 +218,8 @@ const HOME: &str = "/var/lib/kvorum";
 fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path>) -> String {
     let at = |name: &str| quoted(out.join(name).as_os_str().as_encoded_bytes());
     let nodes = &options.nodes;
-    let mut text =
-        format!("cluster {} of {} nodes, in {}\n", options.name, nodes.len(), out.display());
+    let count: usize = nodes.iter().map(|node| usize::from(node.nodes.unwrap_or(1))).sum();
+    let mut text = format!("cluster {} of {count} nodes, in {}\n", options.name, out.display());
     let (here, elsewhere): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.is_here());
     let mut step = 1..;
     let mut number = || step.next().unwrap_or_default();
@@ -227,7 +246,7 @@ fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path
         }
     }
     text.push_str("   Ports to open:\n");
-    for node in nodes {
+    for node in &machine::expand(nodes).unwrap_or_default() {
         let (name, peers, clients) = (&node.name, node.port_base, node.port_base + 1);
         text.push_str(&format!(
             "   - {name}: UDP {peers} for nodes, TCP and UDP {clients} for clients\n"

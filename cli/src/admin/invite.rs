@@ -19,19 +19,20 @@ use kvorum_protocol::message::TopologyNode;
 use kvorum_ring::{NodeId, Weight, Zone};
 use serde_json::json;
 
-use crate::admin::cert;
 use crate::admin::init::node_name;
+use crate::admin::{cert, machine};
 use crate::connect::connect_with;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{is_standard, read_text};
-use crate::terminal::output::Output;
+use crate::terminal::output::{Output, units};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kv cluster invite n4 --zone rack2 --ca cluster/authority --out n4.join
   kv cluster invite n5 --weight 200 --ca cluster/authority --request n5.request --out n5.join
+  kv cluster invite m4 --nodes 4 --ca cluster/authority --out m4.join
 
 The invitation contains the node's private key, unless you give --request. Copy it to the new machine, and run there:
   kv node join n4.join --at 10.0.0.4:7400 /var/lib/kvorum
@@ -52,6 +53,12 @@ pub(crate) struct InviteArguments {
     /// Its share of the data, relative to other nodes: 1 to 1000 [default: 100]
     #[arg(long, value_name = "WEIGHT", value_parser = weight)]
     weight: Option<Weight>,
+    /// NAME is a new machine: invite this many nodes for it, called NAME-1, NAME-2 and so on
+    #[arg(long, value_name = "COUNT", value_parser = machine::node_count, conflicts_with_all = ["request", "machine"])]
+    nodes: Option<u16>,
+    /// The machine that the new node shares with other nodes
+    #[arg(long, value_name = "MACHINE", value_parser = node_name)]
+    machine: Option<String>,
     /// The output of kv node request: certify that public key instead of generating a key pair
     #[arg(long, value_name = "FILE")]
     request: Option<PathBuf>,
@@ -71,7 +78,7 @@ fn weight(text: &str) -> Result<Weight, String> {
 pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<ExitCode> {
     let now = SystemTime::now();
     let authority = cert::authority(&options.ca, now)?;
-    let key = options.request.as_deref().map(requested_key).transpose()?;
+    let mut key = options.request.as_deref().map(requested_key).transpose()?;
     let revoked = Some(options.ca.join(REVOKED_FILE)).filter(|list| list.exists());
     let revoked = revoked.as_deref().map(read_text).transpose()?;
     let identity = cert::identity(&authority, now)?;
@@ -84,16 +91,28 @@ pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<Ex
         )),
         _ => failure,
     })?;
-    let guest = Guest {
-        id: NodeId(rand::random()),
-        name: options.name.clone(),
-        zone: options.zone.clone().unwrap_or_default(),
-        weight: options.weight.unwrap_or_default(),
+    let (names, machine) = match options.nodes {
+        Some(count) => {
+            (machine::node_names(&options.name, count).collect(), Some(options.name.as_str()))
+        }
+        None => (vec![options.name.clone()], options.machine.as_deref()),
     };
-    let cluster = cluster(&client.topology(), &guest.name)?;
-    let invitation = Invitation::new(cluster, (guest, key), (&authority, revoked), now);
-    let out = options.out.as_deref().filter(|path| !is_standard(path));
-    hand_out(&invitation.map_err(|error| cert::refused(&error))?, out, output)?;
+    let zone = machine::in_zone(&options.zone.clone().unwrap_or_default(), machine)?;
+    let cluster = cluster(&client.topology());
+    check_names(&cluster, &options.name, &names, machine)?;
+    let mut invitations = Vec::new();
+    for name in names {
+        let weight = options.weight.unwrap_or_default();
+        let guest = Guest { id: NodeId(rand::random()), name, zone: zone.clone(), weight };
+        let invitation = Invitation::new(
+            cluster.clone(),
+            (guest, key.take()),
+            (&authority, revoked.clone()),
+            now,
+        );
+        invitations.push(invitation.map_err(|error| cert::refused(&error))?);
+    }
+    hand_out(options, &invitations, output)?;
     Ok(ExitCode::Success)
 }
 
@@ -103,13 +122,33 @@ fn requested_key(path: &Path) -> Outcome<PublicKey> {
     })
 }
 
-/// The current cluster configuration. Fails if a member already has this name.
-fn cluster(topology: &Topology, name: &str) -> Outcome<ClusterConfig> {
-    if topology.nodes.iter().any(|node| node.name == name) {
-        let message = format!("the cluster already has a node called {name}");
-        return Err(Failure::new(ExitCode::Refused, message)
-            .advise("Choose another name, even if the new node will replace that one."));
+/// Checks that the new names are free. Nodes and machines share one namespace, because commands accept either.
+fn check_names(
+    cluster: &ClusterConfig,
+    new: &str,
+    nodes: &[String],
+    machine: Option<&str>,
+) -> Outcome<()> {
+    if nodes.iter().any(|node| machine == Some(node)) {
+        return Err(Failure::usage("a node and its machine need different names"));
     }
+    let is_new = |name: &str| name == new || nodes.iter().any(|node| node == name);
+    for MemberConfig { name, zone, .. } in &cluster.members {
+        let (kind, name) = match zone.machine() {
+            _ if is_new(name) || machine == Some(name) => ("node", name.as_str()),
+            Some(name) if is_new(name) => ("machine", name),
+            _ => continue,
+        };
+        let message = format!("the cluster already has a {kind} called {name}");
+        return Err(Failure::new(ExitCode::Refused, message).advise(format!(
+            "Choose another name, even if the new {kind} will replace that one."
+        )));
+    }
+    Ok(())
+}
+
+/// The current cluster configuration.
+fn cluster(topology: &Topology) -> ClusterConfig {
     let member = |node: &TopologyNode| MemberConfig {
         id: node.id,
         name: node.name.clone(),
@@ -121,17 +160,26 @@ fn cluster(topology: &Topology, name: &str) -> Outcome<ClusterConfig> {
         zone: node.zone.parse().unwrap_or_default(),
         weight: Weight::new(node.weight).unwrap_or_default(),
     };
-    Ok(ClusterConfig {
+    ClusterConfig {
         name: topology.cluster.clone(),
         partitions: topology.layout.partitions(),
         joined: true,
         members: topology.nodes.iter().map(member).collect(),
-    })
+    }
 }
 
-fn hand_out(invitation: &Invitation, out: Option<&Path>, output: Output) -> Outcome<()> {
-    let (text, Guest { id, name, .. }) = (invitation.render(), invitation.guest());
-    let mut document = json!({ "name": name, "id": id.to_string() });
+fn hand_out(options: &InviteArguments, invitations: &[Invitation], output: Output) -> Outcome<()> {
+    let (name, out) = (&options.name, options.out.as_deref().filter(|path| !is_standard(path)));
+    let text: String = invitations.iter().map(Invitation::render).collect();
+    let guests: Vec<&Guest> = invitations.iter().map(Invitation::guest).collect();
+    let nodes: Vec<_> =
+        guests.iter().map(|it| json!({ "name": it.name, "id": it.id.to_string() })).collect();
+    let (mut document, invited) = match options.nodes {
+        Some(count) => {
+            (json!({ "name": name, "nodes": nodes }), units::plural(count.into(), "node"))
+        }
+        None => (nodes[0].clone(), guests[0].id.to_string()),
+    };
     match out {
         Some(path) => {
             write_private(path, text.as_bytes())
@@ -150,7 +198,7 @@ fn hand_out(invitation: &Invitation, out: Option<&Path>, output: Output) -> Outc
         output.raw(text.as_bytes())?;
     }
     output.remark(&format!(
-        "{name} is invited as {id}. Copy the invitation to its machine, and run there:\n  \
+        "{name} is invited as {invited}. Copy the invitation to its machine, and run there:\n  \
          kv node join {name}.join --at HOST:PORT /var/lib/kvorum"
     ));
     Ok(())

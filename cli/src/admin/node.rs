@@ -1,6 +1,7 @@
 //! `kv node`: runs a node from its directory, and sets up its logging. [`join`] creates the directory of an invited node.
 
 mod join;
+mod supervisor;
 pub(crate) mod temporary;
 
 use std::fmt::Write;
@@ -61,7 +62,7 @@ Examples:
 /// Arguments of `kv node start`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct StartArguments {
-    /// The node's directory, created by kv cluster init or kv node join
+    /// The node's directory, created by kv cluster init or kv node join; or a machine's directory, to run all its nodes
     pub(crate) dir: PathBuf,
     /// Listen on this port and the next two, instead of the ports in kvorum.toml
     ///
@@ -132,6 +133,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs the node until it is told to stop.
 pub(crate) fn run_node(options: &StartArguments, output: Output) -> Outcome<ExitCode> {
+    if let Some(nodes) = supervisor::nodes_in(&options.dir)? {
+        return supervisor::run(options, nodes, output);
+    }
     let config = settings(options, output)?;
     begin(&config.log)?;
     options.bug.in_engine()?.into_iter().for_each(plant);

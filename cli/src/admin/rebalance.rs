@@ -72,7 +72,7 @@ pub(crate) enum ChangeVerb {
     /// Replace a node, running or dead, with a new one
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
-        /// The node to replace
+        /// The node or machine to replace
         old: String,
         /// The new node; it inherits the partitions, and by default the zone and weight
         new: String,
@@ -156,6 +156,7 @@ const JOIN_EXAMPLES: &str = "\
 Examples:
   kv cluster join n4                 prints the plan, and asks for confirmation
   kv cluster join n4 n5 --zone rack2 --yes --wait
+  kv cluster join m4 --nodes 4       all nodes of the machine m4
 
 A node has to be invited and running first: docs/operate/cluster.md.
 ";
@@ -169,6 +170,7 @@ const REPLACE_EXAMPLES: &str = "\
 Examples:
   kv cluster replace n2 n4 --wait
   kv cluster replace n2 n4 --lost    n2 is dead
+  kv cluster replace m2 m4 --nodes 4 --wait    all nodes of the machines m2 and m4
 ";
 
 const WEIGHT_EXAMPLES: &str = "\
@@ -215,13 +217,21 @@ pub(crate) struct PlaceArguments {
     /// The new node's weight, from 1 to 1000 [default: from its invitation]
     #[arg(long, value_name = "WEIGHT", value_parser = weight)]
     weight: Option<Weight>,
+    /// For a new machine: wait until this many of its nodes have started
+    #[arg(long = "nodes", value_name = "COUNT", value_parser = crate::admin::machine::node_count)]
+    machine_nodes: Option<u16>,
 }
 
 impl PlaceArguments {
     fn of(&self, nodes: &[String]) -> Changes {
         let zones = nodes.iter().filter_map(|node| Some((node.clone(), self.zone.clone()?)));
         let weights = nodes.iter().filter_map(|node| Some((node.clone(), self.weight?)));
-        Changes { zones: zones.collect(), weights: weights.collect(), ..Changes::default() }
+        Changes {
+            zones: zones.collect(),
+            weights: weights.collect(),
+            machine_nodes: self.machine_nodes,
+            ..Changes::default()
+        }
     }
 }
 
@@ -248,7 +258,7 @@ pub(crate) struct ChangeArguments {
 
 impl From<ChangeArguments> for Changes {
     fn from(ChangeArguments { join, leave, replace, weight, zone }: ChangeArguments) -> Changes {
-        Changes { join, leave, replace, weights: weight, zones: zone }
+        Changes { join, leave, replace, weights: weight, zones: zone, machine_nodes: None }
     }
 }
 

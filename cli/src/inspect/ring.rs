@@ -9,6 +9,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::connect::connect;
+use crate::state::machines::label;
 use crate::state::progress::{Progress, Role};
 use crate::state::survey::{is_gone, members_if_available};
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
@@ -137,7 +138,7 @@ fn ownership(topology: &Topology, class: ReplicationClass) -> Ownership {
         Share {
             name: topology.name_of(member.id),
             id: member.id.to_string(),
-            zone: member.zone.to_string(),
+            zone: member.zone.name().to_owned(),
             weight: member.weight.get(),
             owned,
             first: leads.count() as u32,
@@ -293,7 +294,7 @@ fn preference_table(
             (position + 1).to_string(),
             role,
             style.name(&topology.name_of(*node)),
-            known.map(|node| node.zone.clone()).unwrap_or_default(),
+            known.map(|node| label(&node.zone)).unwrap_or_default(),
             known.map(|node| node.client_address.clone()).unwrap_or_default(),
         ]);
     }

@@ -11,6 +11,7 @@ use crate::connect::connect;
 use crate::inspect::tasks;
 use crate::state::health::{Health, NodeHealth, Trouble};
 use crate::state::large_values::{Survival, Totals};
+use crate::state::machines::MachineTolerance;
 use crate::state::progress::{Progress, Role};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
@@ -50,6 +51,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(memory) = index_memory(&health) {
         output.line(&memory)?;
     }
+    if let Some(tolerance) = machine_tolerance(&topology, &health) {
+        output.line(&tolerance.line())?;
+    }
     let large = health.large_values();
     if large != Totals::default() {
         let is_counted =
@@ -78,16 +82,28 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
         "state": state(health.code()), "partitions": health.partitions, "nodes": nodes,
         "change": health.progress.as_ref().map(Progress::phase),
         "large_values": health.large_values(), "large_value_tolerance": survival(topology, health),
+        "machine_tolerance": machine_tolerance(topology, health),
+    })
+}
+
+fn is_lost(health: &Health, node: kvorum_ring::NodeId) -> bool {
+    health.nodes.iter().any(|it| it.id == node && it.troubles.contains(&Trouble::Lost))
+}
+
+/// A node that is being rebuilt counts as lost, because it may lack writes that it acknowledged.
+fn machine_tolerance(topology: &Topology, health: &Health) -> Option<MachineTolerance> {
+    let answers = || health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let is_rebuilt = |node| answers().any(|it| it.node.node == node && it.node.refilling);
+    MachineTolerance::of(&topology.layout, &topology.buckets, |node| {
+        is_lost(health, node) || is_rebuilt(node)
     })
 }
 
 /// The fault tolerance of large values. Empty while a node runs a release that places fragments by other rules.
 fn survival(topology: &Topology, health: &Health) -> Vec<Survival> {
     let mut answers = health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
-    let is_lost =
-        |id| health.nodes.iter().any(|it| it.id == id && it.troubles.contains(&Trouble::Lost));
     match answers.all(|status| status.large.is_some()) {
-        true => Survival::of(&topology.layout, is_lost),
+        true => Survival::of(&topology.layout, |node| is_lost(health, node)),
         false => Vec::new(),
     }
 }

@@ -372,6 +372,7 @@ fn create_new(plan: &Plan, members: Vec<InitialMember>, directory: &Path) -> Out
         port_base: *base,
         zone,
         weight,
+        nodes: None,
     });
     let creation = Creation {
         name: "dev".to_owned(),

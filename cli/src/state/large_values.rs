@@ -64,6 +64,9 @@ pub(crate) struct Survival {
     pub(crate) nodes: usize,
     /// Whether values also survive the loss of any one zone, as an alternative to `nodes` nodes.
     pub(crate) zone: bool,
+    /// Whether they survive the loss of any one machine. Absent if no node names its machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) machine: Option<bool>,
     /// The most space that a new value takes, as a multiple of its size.
     pub(crate) space: f64,
 }
@@ -82,18 +85,25 @@ impl Survival {
                 Some(coding.fragments() as f64 / f64::from(coding.data))
             });
             let Tolerance { nodes, zone } = policy.full;
-            Survival { n, nodes, zone, space: spaces.fold(1.0, f64::max) }
+            let (machine, zone) =
+                (layout.has_machines().then_some(zone), zone && !policy.is_by_machine());
+            Survival { n, nodes, zone, machine, space: spaces.fold(1.0, f64::max) }
         };
         copies.map(survival).collect()
     }
 
     /// One line per entry, such as `large values survive the loss of any one node; new ones take 1.5 times their size`.
     pub(crate) fn lines(all: &[Survival]) -> Vec<String> {
-        let line = |Survival { n, nodes, zone, space }: &Survival| {
+        let line = |Survival { n, nodes, zone, machine, space }: &Survival| {
             let whose =
                 if all.len() > 1 { format!(" in buckets with n = {n}") } else { String::new() };
             let nodes = ["no node", "any one node", "any two nodes"][(*nodes).min(2)];
-            let zone = if *zone { " or any one zone" } else { "" };
+            let zone = match machine {
+                _ if *zone => " or any one zone",
+                Some(true) => " or any one machine",
+                Some(false) => ", but not of a machine",
+                None => "",
+            };
             let space = (space * 100.0).round() / 100.0;
             format!(
                 "large values{whose} survive the loss of {nodes}{zone}; new ones take {space} times their size"

@@ -1,6 +1,7 @@
 //! The reasons for refusing a membership change, with advice for the operator. A refusal leaves the cluster unchanged.
 
 use kvorum_protocol::BucketName;
+use kvorum_ring::limits::MAX_ZONE_AND_MACHINE_BYTES;
 use kvorum_ring::{LayoutError, NodeId};
 
 use crate::terminal::exit_code::ExitCode;
@@ -26,6 +27,14 @@ pub(crate) enum Refusal {
     Placed { name: String },
     #[error("{name} has left the cluster or is leaving it, and cannot rejoin")]
     Gone { name: String },
+    #[error("the nodes of machine {machine} would be in different zones")]
+    SplitMachine { machine: String },
+    #[error(
+        "the names of machine {machine} and its zone together exceed {MAX_ZONE_AND_MACHINE_BYTES} characters"
+    )]
+    LongNames { machine: String },
+    #[error("only {known} of the {wanted} nodes of {machine} have started")]
+    Incomplete { machine: String, known: usize, wanted: u16 },
     #[error("another change is under way")]
     Busy,
     #[error("the change needs {}, which cannot be reached", names.join(", "))]
@@ -59,7 +68,7 @@ impl Refusal {
     pub(crate) fn timeouts_to_pass(&self) -> u32 {
         match self {
             Refusal::Reached { .. } => 6,
-            Refusal::Unknown { .. } => 3,
+            Refusal::Incomplete { .. } | Refusal::Unknown { .. } => 3,
             Refusal::Down { .. } | Refusal::OldRelease { .. } | Refusal::FragmentsLack { .. } => 1,
             _ => 0,
         }
@@ -70,11 +79,13 @@ impl Refusal {
             Refusal::Unknown { .. }
             | Refusal::Ambiguous { .. }
             | Refusal::Twice { .. }
+            | Refusal::SplitMachine { .. }
+            | Refusal::LongNames { .. }
             | Refusal::NotPlaced { .. }
             | Refusal::Gateway { .. }
             | Refusal::NothingToInherit { .. }
             | Refusal::Placed { .. } => ExitCode::Usage,
-            Refusal::Down { .. } => ExitCode::Unavailable,
+            Refusal::Incomplete { .. } | Refusal::Down { .. } => ExitCode::Unavailable,
             _ => ExitCode::Refused,
         }
     }
@@ -133,7 +144,12 @@ impl Refusal {
                 format!("Otherwise: kv cluster lost {} --force-recovery", lost.join(" ")),
                 format!("With --force-recovery {FORCED_RECOVERY}"),
             ],
-            Refusal::Twice { .. } | Refusal::NobodyLeft | Refusal::Layout(_) => Vec::new(),
+            Refusal::SplitMachine { .. } => one("Set the zone for the machine, not for its nodes."),
+            Refusal::LongNames { .. }
+            | Refusal::Incomplete { .. }
+            | Refusal::Twice { .. }
+            | Refusal::NobodyLeft
+            | Refusal::Layout(_) => Vec::new(),
         }
     }
 }

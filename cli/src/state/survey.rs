@@ -10,7 +10,7 @@ use kvorum_protocol::message::{
     BucketSettings, ClusterMember, DiskRoom, LargeValueStatus, MemberState, StatusDone,
 };
 use kvorum_protocol::{BucketName, RequestError};
-use kvorum_ring::NodeId;
+use kvorum_ring::{NodeId, Zone};
 use tokio::time::{sleep, timeout};
 
 use crate::connect::{explain, together};
@@ -116,6 +116,35 @@ impl Survey {
                 Err(Refusal::Ambiguous { name: name.to_owned(), ids })
             }
         }
+    }
+
+    /// The names of a machine's nodes, sorted: those for which `is_likely` holds, or else all. Any other name is returned as it is.
+    pub(crate) fn nodes_of(&self, name: &str, is_likely: impl Fn(NodeId) -> bool) -> Vec<String> {
+        let members = || self.cluster.members.iter();
+        let is_on = |it: &&ClusterMember| {
+            it.zone.parse().is_ok_and(|zone: Zone| zone.machine() == Some(name))
+        };
+        let mut nodes: Vec<NodeId> = members().filter(is_on).map(|member| member.id).collect();
+        if nodes.is_empty()
+            || members().any(|it| it.name == name && (!is_gone(it) || self.is_placed(it.id)))
+        {
+            return vec![name.to_owned()];
+        }
+        if nodes.iter().any(|node| is_likely(*node)) {
+            nodes.retain(|node| is_likely(*node));
+        }
+        // The name of a removed node may be in use on another machine.
+        let unique = |node: NodeId| {
+            let name = self.cluster.name_of(node);
+            if members().filter(|it| it.name == name).count() == 1 {
+                name
+            } else {
+                node.to_string()
+            }
+        };
+        let mut names: Vec<String> = nodes.into_iter().map(unique).collect();
+        names.sort();
+        names
     }
 
     /// Whether a node is a member of the current layout. It may be lost.

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use kvorum_gossip::facts::NodeAddresses;
-use kvorum_node::config::{Config, ListenConfig, LogConfig};
+use kvorum_node::config::{CONFIG_FILE, Config, ListenConfig, LogConfig, node_directories};
 use kvorum_node::invitation::Invitation;
 use kvorum_node::provision::{self, ProvisionError};
 use serde_json::json;
 
-use crate::admin::init::NodeSpec;
+use crate::admin::init::{NodeSpec, PORTS};
+use crate::admin::machine;
 use crate::admin::node::{LogFormat, StartArguments, run_node};
 use crate::terminal::encoding::quoted;
 use crate::terminal::exit_code::ExitCode;
@@ -44,7 +45,7 @@ pub(crate) struct JoinArguments {
     /// The file written by kv cluster invite; - for standard input
     #[arg(value_name = "INVITATION")]
     invitation: PathBuf,
-    /// The node's directory; created if it does not exist
+    /// The node's directory, or its machine's if the invitation names one; created if it does not exist
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The address at which others reach this node; it uses PORT for peers (UDP), PORT+1 for clients and PORT+2 for admin
@@ -84,12 +85,26 @@ fn place(text: &str) -> Result<NodeSpec, String> {
 
 /// Creates the node's directory from the invitation, and runs the node unless `--no-start` was given.
 pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode> {
-    let invitation = read(&options.invitation)?;
-    let config = settings(&invitation, &options.at)?;
-    provision::write_invited(&options.dir, &invitation, &config).map_err(not_written)?;
+    let invitations = read(&options.invitation)?;
+    let guest = invitations[0].guest();
+    let machine = guest.zone.machine();
+    if machine.is_some() && options.dir.join(CONFIG_FILE).exists() {
+        return Err(not_written(ProvisionError::InUse(options.dir.clone())));
+    }
+    let mut nodes = Vec::new();
+    for (invitation, index) in invitations.iter().zip(0..) {
+        let config = settings(invitation, &machine::address(&options.at, index)?)?;
+        let directory =
+            machine.map_or(options.dir.clone(), |_| options.dir.join(&config.node.name));
+        check_neighbours(&options.dir, &config, &invitations)?;
+        nodes.push((directory, config));
+    }
+    for ((directory, config), invitation) in nodes.iter().zip(&invitations) {
+        provision::write_invited(directory, invitation, config).map_err(not_written)?;
+    }
     if !options.no_start {
         let start = StartArguments {
-            dir: options.dir.clone(),
+            dir: if nodes.len() == 1 { nodes[0].0.clone() } else { options.dir.clone() },
             port_base: None,
             log_level: options.log_level.clone(),
             log_format: options.log_format,
@@ -100,15 +115,37 @@ pub(crate) fn join(options: &JoinArguments, output: Output) -> Outcome<ExitCode>
         };
         return run_node(&start, output);
     }
-    let (name, id) = (&config.node.name, config.node.id.to_string());
+    let name = machine.filter(|_| nodes.len() > 1).unwrap_or(&guest.name);
     if output.is_json() {
-        let directory = options.dir.display().to_string();
-        output.json(&json!({ "name": name, "id": id, "directory": directory }))?;
+        let node = |(directory, Config { node, .. }): &(PathBuf, Config)| json!({ "name": node.name, "id": node.id.to_string(), "directory": directory.display().to_string() });
+        output.json(&match &nodes[..] {
+            [one] => node(one),
+            all => json!({ "name": name, "nodes": Vec::from_iter(all.iter().map(node)) }),
+        })?;
     } else {
         let directory = quoted(options.dir.as_os_str().as_encoded_bytes());
         output.line(&format!("{name} joins at its first start: kv node start {directory}"))?;
     }
     Ok(ExitCode::Success)
+}
+
+/// Checks that the other nodes in a machine's directory are of the same machine, and use other ports.
+fn check_neighbours(directory: &Path, config: &Config, invited: &[Invitation]) -> Outcome<()> {
+    let zone = &config.me().zone;
+    let others = node_directories(directory).into_iter().filter(|_| zone.machine().is_some());
+    for other in others.filter_map(|node| Config::load(&node).ok()) {
+        let problem = match other.listen.peers.port().abs_diff(config.listen.peers.port()) {
+            _ if invited.iter().any(|one| one.guest().id == other.node.id) => continue,
+            _ if !other.me().zone.shares_machine(zone) => {
+                "belongs to another machine: use an empty directory"
+            }
+            ..PORTS => "uses the same ports: give another port in --at",
+            _ => continue,
+        };
+        let message = format!("{} in {} {problem}", other.node.name, directory.display());
+        return Err(Failure::new(ExitCode::Refused, message));
+    }
+    Ok(())
 }
 
 /// Generates the key pair unless it exists, and prints the public key.
@@ -121,9 +158,10 @@ pub(crate) fn request(options: &RequestArguments, output: Output) -> Outcome<Exi
     Ok(ExitCode::Success)
 }
 
-fn read(path: &Path) -> Outcome<Invitation> {
+fn read(path: &Path) -> Outcome<Vec<Invitation>> {
     let text = read_text(path)?;
-    Invitation::parse(&text).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+    Invitation::parse_all(&text)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
 fn settings(invitation: &Invitation, at: &NodeSpec) -> Outcome<Config> {

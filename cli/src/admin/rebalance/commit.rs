@@ -12,6 +12,7 @@ use crate::admin::rebalance::loss::Loss;
 use crate::admin::rebalance::plan::{Changes, Plan, id_of, leaving_gateways, plan};
 use crate::state::cost::{Both, Copies, Cost, NodeCost};
 use crate::state::large_values::Survival;
+use crate::state::machines::{MachineTolerance, label};
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
 use crate::terminal::exit_code::ExitCode;
@@ -152,6 +153,8 @@ fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
         )),
     );
     lines.extend(cost.copies.iter().map(|copies| redundancy(copies, cost.copies.len() > 1)));
+    let machines = MachineTolerance::of(target, &survey.buckets, |_| false);
+    lines.extend(machines.map(|it| format!("afterwards {}", it.line())));
     if survey.has_large_values() {
         lines.extend(
             Survival::lines(&Survival::of(target, |_| false))
@@ -198,7 +201,7 @@ fn table(layout: &Layout, Plan { target, cost, .. }: &Plan, style: Style) -> Tab
         };
         let mut row = vec![
             style.name(&node.name),
-            arrow(old.zone.to_string(), new.zone.to_string()),
+            arrow(label(old.zone.as_str()), label(new.zone.as_str())),
             arrow(old.weight.to_string(), new.weight.to_string()),
             arrow(units::count(node.partitions.before), units::count(node.partitions.after)),
             bytes(node.record_bytes),
@@ -219,7 +222,8 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
         let member = target.member(node.id).or(survey.cluster.layout.member(node.id));
         json!({
             "name": node.name, "id": node.id.to_string(), "lost": node.is_lost,
-            "zone": member.map(|member| member.zone.as_str()), "weight": member.map(|member| member.weight.get()),
+            "zone": member.map(|member| member.zone.name()), "weight": member.map(|member| member.weight.get()),
+            "machine": member.and_then(|member| member.zone.machine()),
             "partitions": node.partitions, "record_bytes": node.record_bytes, "fragment_bytes": node.fragment_bytes,
             "incoming_bytes": node.incoming_bytes, "disk_free_bytes": node.free_bytes,
         })
@@ -231,5 +235,6 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
         "nodes": nodes.iter().map(node).collect::<Vec<_>>(), "moved_records": moved_records, "moved_bytes": moved_bytes,
         "seconds": time.as_secs(), "assumes": rates,
         "copies": copies, "large_value_tolerance": Survival::of(target, |_| false), "warnings": warnings,
+        "machine_tolerance": MachineTolerance::of(target, &survey.buckets, |_| false),
     })
 }

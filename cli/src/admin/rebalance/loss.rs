@@ -9,7 +9,7 @@ use kvorum_node::bulk::Policy;
 use kvorum_protocol::BucketName;
 use kvorum_protocol::message::BucketSettings;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
-use kvorum_ring::{ClassId, Layout, Member, NodeId, Preference};
+use kvorum_ring::{ClassId, Layout, NodeId, Preference};
 
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
@@ -43,8 +43,8 @@ impl Loss {
     /// One of the nodes is still reachable, or the others cannot agree.
     pub(crate) fn of(survey: &Survey, names: &[String], anew: bool) -> Result<Loss, Refusal> {
         let mut nodes = BTreeSet::new();
-        for name in names {
-            let member = survey.named(name, |node| survey.is_placed(node))?;
+        for name in names.iter().flat_map(|name| survey.nodes_of(name, |_| true)) {
+            let member = survey.named(&name, |node| survey.is_placed(node))?;
             let name = member.name.clone();
             match member {
                 _ if survey.is_gone(member.id) => continue,
@@ -70,12 +70,9 @@ impl Loss {
         let is_starting =
             |node| survey.loads.get(&node).and_then(|it| it.large).is_some_and(|it| it.is_starting);
         let is_empty = |node| is_lost(node) || is_starting(node) && !nodes.is_empty();
-        let tolerance = Policy::new(layout, |_| false, DEFAULT_REPLICAS).full;
+        let policy = Policy::new(layout, |_| false, DEFAULT_REPLICAS);
         let unreadable = rows(layout, ClassId(0)).filter(|row| {
-            let lost: Vec<&Member> =
-                row.nodes().filter(|it| is_empty(*it)).filter_map(|it| layout.member(it)).collect();
-            lost.len() > tolerance.nodes
-                && !(tolerance.zone && lost.iter().all(|it| it.zone == lost[0].zone))
+            !policy.tolerates(&Vec::from_iter(row.nodes().filter(|it| is_empty(*it))))
         });
         let large_value_partitions = if survey.has_large_values() { unreadable.count() } else { 0 };
         Ok(Loss { nodes, buckets, large_value_partitions })

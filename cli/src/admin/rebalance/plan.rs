@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvorum_protocol::message::{ChangePhase, ClusterMember, MemberState};
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, Weight, Zone};
 
+use crate::admin::machine::in_zone;
 use crate::state::cost::Cost;
 use crate::state::progress::Role;
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
 use crate::terminal::output::units;
 
-/// The changes that the operator asks for. Nodes are given by name or id.
+/// The changes that the operator asks for. Nodes are given by name or id, or by their machine's name.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changes {
     pub(crate) join: Vec<String>,
@@ -23,6 +24,8 @@ pub(crate) struct Changes {
     pub(crate) replace: Vec<(String, String)>,
     pub(crate) weights: Vec<(String, Weight)>,
     pub(crate) zones: Vec<(String, Zone)>,
+    /// The number of nodes that each joining machine must have.
+    pub(crate) machine_nodes: Option<u16>,
 }
 
 /// A feasible layout change.
@@ -80,7 +83,13 @@ pub(crate) fn plan(
 
 /// The leaving nodes, if the request only removes gateway nodes.
 pub(crate) fn leaving_gateways(survey: &Survey, changes: &Changes) -> Option<BTreeSet<NodeId>> {
-    let Changes { join, leave, replace, weights, zones } = changes;
+    let Changes { join, leave, replace, weights, zones, .. } = changes;
+    let leave: Vec<String> = leave
+        .iter()
+        .flat_map(|name| {
+            survey.nodes_of(name, |node| !survey.is_gone(node) || survey.is_placed(node))
+        })
+        .collect();
     let others = join.len() + replace.len() + weights.len() + zones.len();
     let gateway = |name: &String| {
         let member = survey.named(name, |node| survey.is_placed(node)).ok()?;
@@ -109,28 +118,84 @@ impl<'a> Draft<'a> {
     }
 
     fn apply(&mut self, changes: &Changes) -> Result<(), Refusal> {
+        let survey = self.survey;
+        let placed = |name: &String| survey.nodes_of(name, |node| survey.is_placed(node));
+        let started = |name: &String| {
+            let nodes = survey.nodes_of(name, |node| !survey.is_gone(node));
+            survey.named(&nodes[0], |node| !survey.is_placed(node) && !survey.is_gone(node))?;
+            match changes.machine_nodes.filter(|wanted| nodes.len() < usize::from(*wanted)) {
+                Some(wanted) => {
+                    Err(Refusal::Incomplete { machine: name.clone(), known: nodes.len(), wanted })
+                }
+                None => Ok(nodes),
+            }
+        };
+        let (mut leave, mut join) =
+            (Vec::from_iter(changes.leave.iter().flat_map(placed)), Vec::new());
         for (old, new) in &changes.replace {
-            self.replace(old, new)?;
+            let (old, new) = (placed(old), started(new)?);
+            old.iter().zip(&new).try_for_each(|(old, new)| self.replace(old, new))?;
+            leave.extend(old.iter().skip(new.len()).cloned());
+            join.extend(new.into_iter().skip(old.len()));
         }
-        for name in &changes.leave {
+        for name in &leave {
             let leaver = self.leaves(name)?;
             self.members.remove(&leaver.id);
         }
         for name in &changes.join {
-            let joiner = self.joins(name)?;
-            self.members.entry(joiner.id).or_insert_with(|| invited(joiner));
+            join.extend(started(name)?);
         }
+        for name in &join {
+            let joiner = invited(self.joins(name)?);
+            let joiner = self.with_zone(joiner, &Zone::default())?;
+            self.members.entry(joiner.id).or_insert(joiner);
+        }
+        self.set_weights_and_zones(changes)?;
+        let mut zones = BTreeMap::new();
+        for Member { zone, .. } in self.members.values() {
+            if let Some(machine) = zone.machine()
+                && *zones.entry(machine).or_insert(zone) != zone
+            {
+                return Err(Refusal::SplitMachine { machine: machine.to_owned() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a node that was invited without a zone the zone of its machine, or else `inherited`.
+    fn with_zone(&self, mut member: Member, inherited: &Zone) -> Result<Member, Refusal> {
+        if member.zone.name() == Zone::default().name() {
+            let beside =
+                self.members.values().find(|other| other.zone.shares_machine(&member.zone));
+            member.zone =
+                in_zone(beside.map_or(inherited, |other| &other.zone), member.zone.machine())?;
+        }
+        Ok(member)
+    }
+
+    /// Repeats a machine's setting for each of its nodes.
+    fn by_node<T: Clone>(&self, settings: &[(String, T)]) -> Vec<(String, T)> {
+        let nodes = |name| self.survey.nodes_of(name, |node| self.members.contains_key(&node));
+        settings
+            .iter()
+            .flat_map(|(name, value)| nodes(name).into_iter().map(|node| (node, value.clone())))
+            .collect()
+    }
+
+    fn set_weights_and_zones(&mut self, changes: &Changes) -> Result<(), Refusal> {
+        let (new_weights, new_zones) =
+            (self.by_node(&changes.weights), self.by_node(&changes.zones));
         let (mut weights, mut zones) = (BTreeMap::new(), BTreeMap::new());
-        for (name, weight) in &changes.weights {
+        for (name, weight) in &new_weights {
             let member = self.stays(name)?;
             member.weight = *weight;
             if weights.insert(member.id, weight).is_some_and(|earlier| earlier != weight) {
                 return Err(Refusal::Twice { name: name.clone() });
             }
         }
-        for (name, zone) in &changes.zones {
+        for (name, zone) in &new_zones {
             let member = self.stays(name)?;
-            member.zone = zone.clone();
+            member.zone = in_zone(zone, member.zone.machine())?;
             if zones.insert(member.id, zone).is_some_and(|earlier| earlier != zone) {
                 return Err(Refusal::Twice { name: name.clone() });
             }
@@ -152,10 +217,7 @@ impl<'a> Draft<'a> {
                 });
             }
         };
-        let mut replacement = invited(new);
-        if replacement.zone == Zone::default() {
-            replacement.zone = former.zone;
-        }
+        let mut replacement = self.with_zone(invited(new), &former.zone)?;
         if replacement.weight == Weight::default() {
             replacement.weight = former.weight;
         }
@@ -295,6 +357,9 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
         });
     }
     warnings.extend(zone_warnings(survey, target));
+    if target.has_machines() {
+        warnings.extend(machine_warnings(survey, target, cost));
+    }
     for node in &cost.nodes {
         if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
             warnings.push(format!("{} will fill more than half of its free disk space", node.name));
@@ -303,10 +368,38 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
     warnings
 }
 
+/// Warns of nodes that share a host but not a machine, and of machines that lack space if their nodes share a disk.
+fn machine_warnings(survey: &Survey, target: &Layout, cost: &Cost) -> BTreeSet<String> {
+    let (mut warnings, mut hosts, mut incoming) =
+        (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+    for node in &cost.nodes {
+        let Some((placed, member)) = target.member(node.id).zip(survey.cluster.member(node.id))
+        else {
+            continue;
+        };
+        let machine = placed.zone.machine().unwrap_or(&node.name);
+        let host = member.client_address.rsplit_once(':').map_or("", |(host, _)| host);
+        let first = *hosts.entry(host).or_insert(machine);
+        if first != machine {
+            warnings.insert(format!(
+                "{first} and {machine} are both on {host}, but count as separate machines"
+            ));
+        }
+        let bytes = incoming.entry(machine).or_insert(0);
+        *bytes += node.incoming_bytes;
+        if node.free_bytes.is_some_and(|free| free < *bytes + *bytes / 10) {
+            warnings.insert(format!(
+                "{machine} lacks disk space for this change if its nodes share a disk"
+            ));
+        }
+    }
+    warnings
+}
+
 /// Warns of too few zones, and of new nodes without a zone. A cluster that does not use zones gets no warnings.
 fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
     let zones = |layout: &Layout| -> BTreeSet<Zone> {
-        layout.members().iter().map(|member| member.zone.clone()).collect()
+        layout.members().iter().filter_map(|member| member.zone.with_machine(None)).collect()
     };
     let (before, after) = (zones(&survey.cluster.layout), zones(target));
     let most = target.classes().map(|class| usize::from(class.n())).max().unwrap_or(0);
@@ -319,7 +412,8 @@ fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
         ));
     }
     if after.contains(&Zone::default()) && !before.contains(&Zone::default()) {
-        let unzoned = target.members().iter().filter(|member| member.zone == Zone::default());
+        let unzoned =
+            target.members().iter().filter(|member| member.zone.name() == Zone::default().name());
         let names = survey.names(unzoned.map(|member| member.id)).join(", ");
         warnings.push(format!(
             "no zone was named for {names}, and the default zone counts as a separate one: give --zone"
@@ -518,5 +612,30 @@ mod tests {
         assert!(planned(&survey, &leave(&["n1"])).warnings.is_empty());
         assert!(planned(&survey, &leave(&["n3"])).warnings[0].contains("apart in 2 zones"));
         assert!(planned(&survey, &join(&["n5"])).warnings[0].contains("no zone was named for n5"));
+    }
+
+    #[test]
+    fn a_machine_is_replaced_and_changes_its_zone_as_a_whole() {
+        let mut survey = with_zones(6, 3, &["a._machine.m1", "b._machine.m2", "c._machine.m3"]);
+        (7..=9).for_each(|node| member(&mut survey, node).zone = "default._machine.m4".to_owned());
+        let target = planned(&survey, &replace("m2", "m4")).target;
+        let zone =
+            |layout: &Layout, node| layout.member(NodeId(node)).map(|it| it.zone.to_string());
+        assert!((7..=9).all(|node| zone(&target, node).as_deref() == Some("b._machine.m4")));
+        assert_eq!((zone(&target, 2), zone(&target, 5)), (None, None));
+        assert_eq!(owned(&target, 1), owned(&survey.cluster.layout, 1));
+        let early = Changes { machine_nodes: Some(4), ..join(&["m4"]) };
+        assert!(matches!(refused(&survey, &early), Refusal::Incomplete { known: 3, .. }));
+        let moved = |name: &str| Changes {
+            zones: vec![(name.to_owned(), "d".parse().expect("a zone"))],
+            ..Changes::default()
+        };
+        assert_eq!(
+            zone(&planned(&survey, &moved("m1")).target, 4).as_deref(),
+            Some("d._machine.m1")
+        );
+        assert!(matches!(refused(&survey, &moved("n1")), Refusal::SplitMachine { .. }));
+        (survey.cluster.other, survey.cluster.phase) = (Some(target), ChangePhase::Copying);
+        assert!(matches!(plan(&survey, &replace("m2", "m4"), &BTreeSet::new()), Ok(None)));
     }
 }

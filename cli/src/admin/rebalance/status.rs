@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::POLL_INTERVAL;
 use super::commit::arrow;
 use crate::connect::{Environment, Origin, connect, find, together};
+use crate::state::machines;
 use crate::state::progress::{Moves, NodeProgress, Progress, Role, Wait};
 use crate::state::survey::{is_gone, members};
 use crate::terminal::args::ConnectionArguments;
@@ -232,7 +233,7 @@ fn table(progress: &Progress, style: Style) -> Table {
                 true => style.good("up"),
                 false => style.bad("down"),
             },
-            zone,
+            machines::label(&zone),
             weight.to_string(),
             arrow(units::count(node.partitions.before), units::count(node.partitions.after)),
             node.work(),
@@ -253,6 +254,7 @@ fn place(progress: &Progress, NodeProgress { member, .. }: &NodeProgress) -> (St
 pub(crate) fn document(client: &Client, progress: &Progress) -> Value {
     let node = |node: &NodeProgress| {
         let ((zone, weight), member) = (place(progress, node), &node.member);
+        let (zone, machine) = machines::split(&zone);
         let duty = member.duty.as_ref().map(|duty| {
             json!({
                 "done": duty.done, "partitions_done": duty.partitions_done, "partitions": duty.partitions,
@@ -263,7 +265,7 @@ pub(crate) fn document(client: &Client, progress: &Progress) -> Value {
         });
         json!({
             "name": member.name, "id": member.id.to_string(), "role": node.role.name(), "up": member.up,
-            "zone": zone, "weight": weight, "clients": member.client_address, "can_change": member.can_change,
+            "zone": zone, "machine": machine, "weight": weight, "clients": member.client_address, "can_change": member.can_change,
             "partitions": node.partitions, "waited_for": node.wait.map(Wait::name), "duty": duty,
         })
     };

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use kvorum_simulations::scenario::{Deed, Expect, Figures, Incident, Kind, Scenario, Work};
 
 use crate::lab::answer::run::{Run, Span, moment, time};
+use crate::state::machines::label;
 use crate::terminal::output::units::{bytes, count, percent, plural};
 
 /// The maximum number of incidents listed in the timeline.
@@ -17,7 +18,7 @@ pub(super) fn setting(scenario: &Scenario) -> String {
         node.zone.iter().for_each(|zone| zones.entry(zone).or_default().push(&node.name));
     }
     let zones: Vec<String> =
-        zones.iter().map(|(zone, nodes)| format!("{zone}: {}", nodes.join(" "))).collect();
+        zones.iter().map(|(zone, nodes)| format!("{}: {}", label(zone), nodes.join(" "))).collect();
     let zones = if zones.is_empty() { String::new() } else { format!(" ({})", zones.join(", ")) };
     let (keys, size) = (u64::from(workload.keys), bytes(workload.value_bytes.into()));
     let keys = match workload.kind {
