@@ -86,13 +86,17 @@ const SEEDS: &[(&str, u64)] = &[
     ("162-offer-ignores-digest", 33),
     ("163-overwrites-any-record", 105),
     ("170-machine-counts-twice", 558),
-    ("171-handoff-joins-copies", 1033),
     ("172-fragments-ignore-machines", 120),
 ];
 
-/// Bugs that random seeds hardly ever expose. Saved plans cover 91 and 154. Bug 112 needs a single-member cluster and a precisely timed
-/// wipe, and is scripted in `changes.rs`.
-const BY_HAND: &[&str] = &["91-old-row-drops", "112-refill-own-row", "154-asks-keeper-alone"];
+/// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
+/// timed wipe, and is scripted in `changes.rs`.
+const BY_HAND: &[&str] = &[
+    "91-old-row-drops",
+    "112-refill-own-row",
+    "154-asks-keeper-alone",
+    "171-handoff-joins-copies",
+];
 
 /// The maximum number of events in a plan that counts as readable.
 const READABLE: usize = 30;
