@@ -46,6 +46,21 @@ fn a_machine_that_is_lost_while_a_node_is_down_is_replaced_without_losing_a_valu
 }
 
 #[test]
+fn revoking_a_machines_invitation_revokes_all_its_nodes() {
+    let mut site = Site::make(1);
+    site.start_node("n1");
+    site.patiently(&["status"]);
+    let invitation = site.invite("m", &["--nodes", "2"]);
+    let at = format!("127.0.0.1:{}", free_bases(2));
+    kv(&site, &format!("node join {invitation} --at {at} m --no-start")).expect(0);
+    kv(&site, &format!("cert revoke {invitation} --ca cluster/authority")).expect(0);
+    for node in ["m-1", "m-2"] {
+        let run = kv(&site, &format!("cert renew m/{node} --ca cluster/authority"));
+        assert!(run.code != Some(0) && run.stderr.contains("revoked"), "{run:?}");
+    }
+}
+
+#[test]
 fn conflicting_machines_are_refused() {
     let site = Site::make(1);
     for (nodes, told) in [

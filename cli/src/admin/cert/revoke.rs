@@ -17,6 +17,7 @@ use kvorum_protocol::RequestError;
 use kvorum_protocol::message::ArgumentKind;
 use kvorum_ring::NodeId;
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -27,6 +28,7 @@ use crate::state::health;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::read_text;
 use crate::terminal::output::{Output, units};
 
 pub(super) const EXAMPLES: &str = "\
@@ -62,7 +64,7 @@ struct Revocation<'a> {
     options: &'a RevokeArguments,
     ca: PathBuf,
     authority: ClusterAuthority,
-    certificate: CertificateDer<'static>,
+    certificates: &'a [CertificateDer<'static>],
 }
 
 /// The result by node name: `None` if the node enforces the revocation, otherwise the reason why that is unconfirmed.
@@ -74,15 +76,13 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
         true => owner(whose).map(|owner| owner.certificates.join(owner.certificate))?,
         false => whose.to_owned(),
     };
-    let certificate = certificate(&path)?;
-    PeerName::of(std::slice::from_ref(&certificate))
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+    let certificates = certificates(&path)?;
     let under =
-        |(ca, authority)| Revocation { options, ca, authority, certificate: certificate.clone() };
+        |(ca, authority)| Revocation { options, ca, authority, certificates: &certificates };
     let revocation = under((ca.clone(), authority(ca, SystemTime::now())?));
     let former = predecessor(ca, SystemTime::now()).map(under);
     let both = || former.iter().chain([&revocation]);
-    if !both().any(|it| it.authority.has_issued(&certificate)) {
+    if !certificates.iter().all(|one| both().any(|it| it.authority.has_issued(one))) {
         let message = format!("{} is not the authority of {}", ca.display(), path.display());
         return Err(Failure::usage(message));
     }
@@ -114,6 +114,18 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
     Ok(if options.require_all && !is_enforced { ExitCode::Degraded } else { ExitCode::Success })
 }
 
+/// The certificates in a file, except those of authorities. A machine's invitation has one for each node.
+fn certificates(path: &Path) -> Outcome<Vec<CertificateDer<'static>>> {
+    let name_of = |one: &CertificateDer<'static>| PeerName::of(std::slice::from_ref(one));
+    name_of(&certificate(path)?)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+    let pem = read_text(path)?;
+    Ok(CertificateDer::pem_slice_iter(pem.as_bytes())
+        .flatten()
+        .filter(|it| name_of(it).is_ok())
+        .collect())
+}
+
 fn print((path, list): (&Path, &Path), report: &Outcome<Report>, output: Output) -> Outcome<()> {
     let (path, list) = (path.display(), list.display());
     output.line(&format!("{path} is on the revocation list {list}"))?;
@@ -143,11 +155,11 @@ fn print((path, list): (&Path, &Path), report: &Outcome<Report>, output: Output)
 }
 
 impl Revocation<'_> {
-    /// Adds the certificate and the entries of the `known` lists to the authority's revocation list on disk.
+    /// Adds the certificates and the entries of the `known` lists to the authority's revocation list on disk.
     fn write_list(&self, known: &[Bytes]) -> Outcome<Bytes> {
         let (ca, now) = (&self.ca, SystemTime::now());
-        provision::revoke(ca, &self.authority, &self.certificate, known, now)
-            .map_err(|error| refused(&error))
+        let add = |_, certificate| provision::revoke(ca, &self.authority, certificate, known, now);
+        self.certificates.iter().try_fold(Bytes::new(), add).map_err(|error| refused(&error))
     }
 
     /// Connects with a fresh certificate, because the operator's own may be the one to revoke.
@@ -204,7 +216,7 @@ impl Revocation<'_> {
 
     fn is_listed_in(&self, lists: &[Bytes]) -> bool {
         let mut lists = lists.iter().filter_map(|der| self.authority.own_list(der));
-        lists.any(|list| list.names(&self.certificate))
+        lists.any(|list| self.certificates.iter().all(|it| list.names(it)))
     }
 }
 
