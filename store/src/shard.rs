@@ -332,6 +332,9 @@ impl Shard {
                 if result == Err(ReadError::IndexDamaged) {
                     self.index_is_damaged();
                 }
+                for key in result.iter().flat_map(|page| &page.damaged) {
+                    self.rewrite_cached(key);
+                }
                 self.events.push_back(StoreEvent::Records { token, result });
             }
             Finished::Tombstones { token, range, result } => {

@@ -430,7 +430,22 @@ impl Shard {
         if !is_there {
             return;
         }
-        match &entry.body {
+        self.scrub.progress.found += u64::from(!matches!(entry.body, Body::Gone));
+        self.rewrite(slot, key);
+    }
+
+    /// Rewrites a record that a listing found corrupt, if the table has it. Merging an intact copy from a peer would change nothing.
+    pub(in crate::shard) fn rewrite_cached(&mut self, key: &RecordKey) {
+        if let Some(slot) = self.table.find(key).filter(|_| !self.is_rebuilding())
+            && self.table.entry(slot).noted.is_none()
+            && !self.table.entry(slot).moving
+        {
+            self.rewrite(slot, key);
+        }
+    }
+
+    fn rewrite(&mut self, slot: Slot, key: &RecordKey) {
+        match &self.table.entry(slot).body {
             Body::Record(record) if !self.lacks_room_for_set(record.set.encoded().len()) => {
                 let record = record.clone();
                 self.is_saved();
@@ -439,10 +454,8 @@ impl Shard {
             Body::Removed { .. } if !self.lacks_room_for_marker() => {
                 self.append(Some(slot), EntryBody::removal(key));
             }
-            Body::Record(_) | Body::Removed { .. } | Body::Damaged => {}
-            Body::Gone => return,
+            Body::Record(_) | Body::Removed { .. } | Body::Damaged | Body::Gone => {}
         }
-        self.scrub.progress.found += 1;
     }
 
     /// A partition's tree was recomputed.
