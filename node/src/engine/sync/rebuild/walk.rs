@@ -135,6 +135,8 @@ impl RebuildWalk {
 
     /// Retries the page after a pause, because the local store or the source has refused it.
     fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // The pause throttles the retry. If it also took a step, retries could starve the pages that this node owes to the source.
+        self.owed = 0;
         let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_REST_MS));
         self.pause_until(turn, at_ns)
     }
