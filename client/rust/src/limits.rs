@@ -110,6 +110,10 @@ pub const TRANSFER_DEADLINE_GROWTH: u32 = 4;
 /// Attempts to upload one part. Individual requests have their own retries, so a part is resent only if its holders fail or time out.
 pub const PART_ATTEMPTS: u32 = 4;
 
+/// The pause before a part or a finish is first repeated. It grows fourfold, so that the attempts outlast the few seconds in which a
+/// restarted node does not reach all of its peers.
+pub const UPLOAD_PAUSE: Duration = Duration::from_millis(200);
+
 /// Attempts to finish an upload, when parts must be resent or the response is lost.
 pub const FINISH_ATTEMPTS: u32 = 4;
 

@@ -28,6 +28,7 @@ from kvorum.errors import (
     PartsMissing,
     TooLarge,
     Unauthenticated,
+    Unavailable,
 )
 from kvorum.session import Session
 from kvorum.source import Given, Source
@@ -52,6 +53,9 @@ FINISH_ATTEMPTS = 4
 
 UPLOADS_COMPARED = 8
 """The maximum number of a key's interrupted uploads that are compared with a file. More than two are rare."""
+
+_PAUSE_S = 0.2
+"""The pause before a part or a finish is first repeated. It grows fourfold, to outlast a restarted node's reconnection."""
 
 _ABORT_S = 1.0
 """The deadline for aborting an upload. If that fails, the cluster aborts it after 30 days."""
@@ -221,6 +225,8 @@ class _Upload:
         except KvorumError as error:
             if attempts == 1 or isinstance(error, _FATAL):
                 raise
+            if isinstance(error, Unavailable):
+                await asyncio.sleep(_PAUSE_S * 4 ** (PART_ATTEMPTS - attempts))
         # Its holders may only have been slow.
         self._deadline = extended(self._deadline)
         return await self._part(number, attempts - 1)
@@ -274,6 +280,7 @@ class _Upload:
                 may_succeed = missing or (attempt == 1 and not error.not_applied)
                 if attempt == FINISH_ATTEMPTS or not may_succeed:
                     raise
+                await asyncio.sleep(_PAUSE_S * 4 ** (attempt - 1))
                 # The parts of a slow holder count as missing, too. A longer deadline may find those that cannot be sent again.
                 self._deadline = extended(self._deadline)
                 asks_only = attempt == 1 and not all(self._source.has(number * PART_BYTES) for number in missing)

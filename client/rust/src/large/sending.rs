@@ -108,6 +108,9 @@ impl<'a> Sending<'a> {
                 {
                     tracing::debug!(%error, number, attempt, "a part is sent again");
                     self.report_progress(0);
+                    if error.class() == ErrorClass::Unavailable {
+                        pause_after(attempt).await;
+                    }
                     self.put.settings.deadline = extended(self.put.settings.deadline);
                     attempt += 1;
                 }
@@ -221,6 +224,7 @@ impl<'a> Sending<'a> {
             if attempt == limits::FINISH_ATTEMPTS || !can_resend && attempt > 1 {
                 return Err(error.into());
             }
+            pause_after(attempt).await;
             // The parts of a slow holder count as missing, too. A longer deadline may find them.
             settings.deadline = extended(settings.deadline);
             missing.retain(|_| can_resend);
@@ -241,6 +245,10 @@ impl<'a> Sending<'a> {
     fn report_progress(&mut self, stored: u64) {
         (self.put.watcher)(Progress::Stored { bytes: self.bytes + stored });
     }
+}
+
+async fn pause_after(attempt: u32) {
+    tokio::time::sleep(limits::UPLOAD_PAUSE * 4_u32.pow(attempt - 1)).await;
 }
 
 /// Whether a new placement might succeed.

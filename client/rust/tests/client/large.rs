@@ -760,6 +760,23 @@ async fn slow_holders_get_a_longer_deadline() {
 }
 
 #[tokio::test]
+async fn a_part_and_a_finish_are_repeated_only_after_a_pause() {
+    let unreachable = unavailable(6, 4, &[(1, OwnerCause::Unreachable)]);
+    for (before, error) in [(2, unreachable), (4, RequestError::PartsMissing { numbers: vec![0] })]
+    {
+        let stage = Stage::open(1).await;
+        let usual = std::iter::repeat_n(Reaction::Usual, before);
+        stage.cluster.nodes[0].script(usual.chain([Reaction::Fail(error)]));
+        let begun = tokio::time::Instant::now();
+        stage.bucket.put("k", bytes(PIECE)).send().await.expect("stored");
+        assert!(
+            begun.elapsed() >= kvorum_client::limits::UPLOAD_PAUSE,
+            "nodes need time to reconnect"
+        );
+    }
+}
+
+#[tokio::test]
 async fn an_end_that_misses_a_part_of_a_stream_is_asked_for_once_more() {
     let stage = Stage::open(1).await;
     let missing = Reaction::Fail(RequestError::PartsMissing { numbers: vec![0] });
