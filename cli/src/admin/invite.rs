@@ -197,9 +197,11 @@ fn hand_out(options: &InviteArguments, invitations: &[Invitation], output: Outpu
     if out.is_none() {
         output.raw(text.as_bytes())?;
     }
+    let file =
+        out.and_then(Path::file_name).map_or(format!("{name}.join"), |it| it.display().to_string());
     output.remark(&format!(
         "{name} is invited as {invited}. Copy the invitation to its machine, and run there:\n  \
-         kv node join {name}.join --at HOST:PORT /var/lib/kvorum"
+         kv node join {file} --at HOST:PORT /var/lib/kvorum"
     ));
     Ok(())
 }

@@ -52,7 +52,9 @@ impl Totals {
         } else {
             ", not counting nodes that are down or not upgraded"
         };
-        format!("large values: {bytes} in {fragments}{part}; {risk}, {lost} lost{advice}")
+        // Nodes estimate the size every few seconds.
+        let size = if self.bytes > 0 { format!("{bytes} in ") } else { String::new() };
+        format!("large values: {size}{fragments}{part}; {risk}, {lost} lost{advice}")
     }
 }
 

@@ -208,7 +208,8 @@ pub enum RunError {
 pub enum JoinError {
     /// No member listed in the settings accepted or refused the request.
     #[error(
-        "cannot join: no member accepted the request ({}). Check that UDP is open both ways, and the members' addresses in kvorum.toml",
+        "cannot join: no member accepted the request ({}). If the certificate is refused, get a new invitation. Otherwise check that UDP \
+         is open both ways, and the members' addresses in kvorum.toml",
         troubles.join("; ")
     )]
     Unanswered {
