@@ -369,7 +369,11 @@ impl World {
         let wall_ms = |node: &u16| self.nodes[usize::from(*node)].now(now_ns).wall_ms;
         let epoch = self.epoch_of(number);
         let owners_ms: Vec<u64> = self.owners_in(epoch, key).iter().map(wall_ms).collect();
-        let fallbacks_ms: Vec<u64> = self.others_in(epoch, key).iter().map(wall_ms).collect();
+        // During a hand-over, the nodes of the former layout are no longer fallbacks.
+        let (_, current) = self.preference_list(&epoch.layout, key);
+        let mut fallbacks = self.others_in(epoch, key);
+        fallbacks.retain(|node| epoch.former().is_none() || current.contains(node));
+        let fallbacks_ms: Vec<u64> = fallbacks.iter().map(wall_ms).collect();
         let most_ms = limits::CLOCK_SKEW_MS + SLACK_MS;
         // A retry gets its timestamp before it looks up earlier attempts, which may take half of its timeout.
         let ages_ms = (0..=(now_ns - invoked_ns) / 1_000_000).step_by(100);
