@@ -97,6 +97,11 @@ impl Holders {
         self.undelivered.remove(&(node, key));
     }
 
+    /// The versions that the hint of `key` on `node` may contain. Those that a wipe has destroyed are not among them.
+    pub(crate) fn undelivered(&self, node: u16, key: u16) -> Bits {
+        self.undelivered.get(&(node, key)).cloned().unwrap_or_default()
+    }
+
     /// The versions of `key` that `node` was given as an owner, or would still hold as a hint if no disk had failed.
     pub(crate) fn without_faults(&self, node: u16, key: u16) -> Bits {
         let mut held = self.ever_on(node, key, Shelf::Owned);

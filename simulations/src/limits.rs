@@ -123,3 +123,6 @@ pub const MODEL_TRIALS: u32 = 200_000;
 
 /// The longest round trip allowed in a latency file. Above it, nodes consider each other unresponsive.
 pub const MAX_ROUND_TRIP_US: u64 = 2_000_000;
+
+/// The events per second that a cluster may spend on polling while a layout change waits for a blocked link.
+pub const POLLING_EVENTS_PER_S: u64 = 1_000;

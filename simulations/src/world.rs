@@ -373,7 +373,7 @@ impl World {
         self.plan.events = plan;
         self.schedule_explanations();
         self.begin_watch();
-        let most_events = self.most_events();
+        let mut most_events = self.most_events();
         self.schedule.push(self.plan.heal_at_us * 1_000, 0, Event::Heal);
         while self.violation.is_none() {
             if self.schedule.len() == self.background {
@@ -387,6 +387,11 @@ impl World {
                 self.current = (fired.number, fired.cause);
                 self.events += 1;
                 self.count_idle_ticks(&fired.event);
+                if matches!(fired.event, Event::Heal) {
+                    // A slow link stays blocked until its messages have arrived, and nodes poll meanwhile.
+                    let blocked_ns = self.network.free_ns().saturating_sub(self.schedule.now_ns());
+                    most_events += blocked_ns / 1_000_000_000 * limits::POLLING_EVENTS_PER_S;
+                }
                 self.take_turn(fired.event).into_iter().for_each(|now| self.handle_event(now));
                 self.report(p19_liveness::check_rest(self.events, most_events), None, None);
             }

@@ -484,7 +484,7 @@ impl World {
         // Former owners count too, because they have handed the record over.
         let as_owner = |node| self.holders.ever_on(node, key, Shelf::Owned);
         let ever: Vec<_> = (0..self.plan.topology.nodes).map(as_owner).collect();
-        let held = self.holders.ever_on(number, key, Shelf::Hinted);
+        let held = self.holders.undelivered(number, key);
         let rows = self
             .epochs
             .chosen
