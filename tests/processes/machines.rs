@@ -55,7 +55,7 @@ fn revoking_a_machines_invitation_revokes_all_its_nodes() {
     kv(&site, &format!("node join {invitation} --at {at} m --no-start")).expect(0);
     kv(&site, &format!("cert revoke {invitation} --ca cluster/authority")).expect(0);
     for node in ["m-1", "m-2"] {
-        let run = kv(&site, &format!("cert renew m/{node} --ca cluster/authority"));
+        let run = kv(&site, &format!("cert renew --dir m/{node} --ca cluster/authority"));
         assert!(run.code != Some(0) && run.stderr.contains("revoked"), "{run:?}");
     }
 }
