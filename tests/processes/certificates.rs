@@ -8,6 +8,7 @@ use kvorum_node::provision::{AUTHORITY_KEY_FILE, renew_certificate};
 use serde_json::Value;
 
 use crate::joining::copy;
+use crate::kv;
 use crate::metrics::{connect, request};
 use crate::site::{NODES, Site};
 use crate::until::{repeat_during, until};
@@ -194,4 +195,15 @@ fn unusable_files_and_a_revoked_certificate_show_in_status_readiness_and_metrics
     assert!(trouble("certificate_refused").contains("is revoked"));
     let (status, _, body) = page("/readyz");
     assert!(status.contains("503") && body.contains("is revoked") && is_unusable("in_use"));
+}
+
+#[test]
+fn a_certificate_from_a_pipe_is_revoked() {
+    let site = Site::start(1);
+    let pem = fs::read(site.directory("client").join("client.pem")).unwrap();
+    let revoke = ["cert", "revoke", "/dev/stdin", "--ca", "cluster/authority", "--timeout", "60s"];
+    kv::run(site.command(&revoke), b"no certificate").expect(2);
+    kv::run(site.command(&revoke), &pem).expect(0);
+    let run = site.cert("renew --dir client --ca authority");
+    assert!(run.code != Some(0) && run.stderr.contains("revoked"), "{run:?}");
 }

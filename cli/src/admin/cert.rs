@@ -160,7 +160,10 @@ fn owner(directory: &Path) -> Outcome<Owner> {
 }
 
 fn certificate(path: &Path) -> Outcome<CertificateDer<'static>> {
-    let pem = read_text(path)?;
+    first_certificate(&read_text(path)?, path)
+}
+
+fn first_certificate(pem: &str, path: &Path) -> Outcome<CertificateDer<'static>> {
     CertificateDer::from_pem_slice(pem.as_bytes())
         .map_err(|_| Failure::usage(format!("{}: not a PEM certificate", path.display())))
 }

@@ -22,7 +22,9 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::{authority, certificate, first_client_config, identity, owner, predecessor, refused};
+use super::{
+    authority, first_certificate, first_client_config, identity, owner, predecessor, refused,
+};
 use crate::connect::{self, Environment, connect_with};
 use crate::state::health;
 use crate::terminal::args::ConnectionArguments;
@@ -117,9 +119,9 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
 /// The certificates in a file, except those of authorities. A machine's invitation has one for each node.
 fn certificates(path: &Path) -> Outcome<Vec<CertificateDer<'static>>> {
     let name_of = |one: &CertificateDer<'static>| PeerName::of(std::slice::from_ref(one));
-    name_of(&certificate(path)?)
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
     let pem = read_text(path)?;
+    name_of(&first_certificate(&pem, path)?)
+        .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
     Ok(CertificateDer::pem_slice_iter(pem.as_bytes())
         .flatten()
         .filter(|it| name_of(it).is_ok())
