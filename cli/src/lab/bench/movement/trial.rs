@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvorum_client::Client;
+use kvorum_client::{Bucket, Client};
 use kvorum_protocol::message::GetDone;
 use kvorum_ring::{NodeId, Weight, Zone};
 use serde::Serialize;
@@ -206,15 +206,7 @@ impl Trial<'_> {
         if self.options.large == 0 {
             return Ok(());
         }
-        let bucket = self.connect(0).await?.bucket_named(self.bench.bucket.clone());
-        let step = Step::begin(self.output, "storing large values", self.options.large);
-        let value = large::random_value(LARGE_MIB);
-        for number in 0..self.options.large {
-            large::put(bucket.clone(), number, value.clone()).await?;
-            step.advance(1);
-        }
-        step.end("");
-        Ok(())
+        self.for_each_large("storing large values", 0, large::put).await
     }
 
     /// Reads the large values without one of the two other nodes, which needs every reconstructed fragment.
@@ -223,11 +215,20 @@ impl Trial<'_> {
             return Ok(());
         }
         self.cluster.kill(0).await?;
-        let bucket = self.connect(VICTIM).await?.bucket_named(self.bench.bucket.clone());
-        let step = Step::begin(self.output, "reading large values", self.options.large);
+        self.for_each_large("reading large values", VICTIM, large::get).await
+    }
+
+    async fn for_each_large<F: Future<Output = Outcome<()>>>(
+        &self,
+        title: &str,
+        node: usize,
+        request: fn(Bucket, u64, Bytes) -> F,
+    ) -> Outcome<()> {
+        let bucket = self.connect(node).await?.bucket_named(self.bench.bucket.clone());
+        let step = Step::begin(self.output, title, self.options.large);
         let value = large::random_value(LARGE_MIB);
         for number in 0..self.options.large {
-            large::get(bucket.clone(), number, value.clone()).await?;
+            request(bucket.clone(), number, value.clone()).await?;
             step.advance(1);
         }
         step.end("");
