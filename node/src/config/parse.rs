@@ -207,13 +207,13 @@ fn checked_members(members: Vec<Member>) -> Result<Vec<MemberConfig>, Invalid> {
     let mut checked = Vec::with_capacity(members.len());
     for Member { id, name, peers, clients, admin, zone, machine, weight } in members {
         let zone = match machine {
-    None => zone,
-    Some(name) => zone.with_machine(Some(&name)).ok_or_else(|| {
-        toml::de::Error::custom(format!(
-            "machine = \"{name}\": a zone and its machine together have at most {MAX_ZONE_AND_MACHINE_BYTES} characters from a-z A-Z 0-9 - _ ."
-        ))
-    })?,
-};
+            None => zone,
+            Some(name) => zone.with_machine(Some(&name)).ok_or_else(|| {
+                toml::de::Error::custom(format!(
+                    "machine = \"{name}\": a zone and its machine together have at most {MAX_ZONE_AND_MACHINE_BYTES} characters from a-z A-Z 0-9 - _ ."
+                ))
+            })?,
+        };
         let name = checked_name("members: name", name)?;
         let address = |key, address: String| match is_host_and_port(&address) {
             true => Ok(address),
