@@ -371,6 +371,16 @@ impl Record {
         writer.encoded(self.surplus.encoded());
     }
 
+    /// Decodes only the key at the start of a record, and returns it with the offset at which it ends.
+    ///
+    /// # Errors
+    /// If the key is corrupt.
+    pub fn decode_key(mut bytes: Bytes) -> Result<(RecordKey, usize), DecodeError> {
+        let mut reader = Reader::new(bytes.split_off(bytes.len().min(1)));
+        let mut fields = reader.open()?;
+        Ok((reader.field(&mut fields)?, 1 + reader.position()))
+    }
+
     /// Decodes bytes that hold one record and nothing else. Values are slices of them.
     ///
     /// # Errors

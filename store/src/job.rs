@@ -271,7 +271,7 @@ pub(crate) enum Indexing {
         existing: Arc<BTreeSet<SegmentId>>,
     },
     /// The last step of a rebuild: recompute the index's checksum and totals.
-    Recount,
+    Recount { newest: u64 },
 }
 
 /// A change of one index entry. The indexer encodes it.

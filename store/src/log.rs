@@ -21,6 +21,7 @@
 //! store. This rejects stale bytes in a reused file, misdirected writes, and values that imitate a frame.
 
 pub(crate) mod committer;
+pub(crate) mod corrupt;
 pub(crate) mod scan;
 
 use std::collections::BTreeMap;
@@ -398,7 +399,14 @@ pub(crate) fn append_frame(
 
 /// The frame at the start of `bytes`, which start at `offset` of the segment; `None` when there is no valid one.
 pub(crate) fn parse_frame<'a>(bytes: &'a [u8], key: &SegmentKey, offset: u32) -> Option<Frame<'a>> {
-    let (checksum, covered) = bytes.split_first_chunk::<MAGIC_OFFSET>()?;
+    let frame = parse_unverified(bytes, key, offset)?;
+    let (checksum, covered) = bytes[..frame.length() as usize].split_at(MAGIC_OFFSET);
+    (key.checksum(covered) == checksum).then_some(frame)
+}
+
+/// Like [`parse_frame`], but ignores the checksum.
+fn parse_unverified<'a>(bytes: &'a [u8], key: &SegmentKey, offset: u32) -> Option<Frame<'a>> {
+    let covered = bytes.get(MAGIC_OFFSET..)?;
     let header = covered.first_chunk::<{ FRAME_HEADER_BYTES - MAGIC_OFFSET }>()?;
     if header[..4] != key.magic || le_u32(&header[4..8]) != offset || header[13..16] != [0; 3] {
         return None;
@@ -406,9 +414,6 @@ pub(crate) fn parse_frame<'a>(bytes: &'a [u8], key: &SegmentKey, offset: u32) ->
     let length = le_u32(&header[8..12]) as usize;
     let kind = FrameKind::from_byte(header[12])?;
     let covered = covered.get(..header.len().checked_add(length)?)?;
-    if key.checksum(covered) != *checksum {
-        return None;
-    }
     let mut sequence = [0; 8];
     sequence.copy_from_slice(&header[16..24]);
     Some(Frame {

@@ -228,6 +228,8 @@ fn rebuild<F: Files, I: Index>(
         let counts = honours_markers || !found.logged.is_removal();
         if counts { reindex.add(found) } else { Ok(()) }
     })?;
+    let newest = start.manifest.synced_sequence;
+    reindex.add_corrupt(&tail.corrupt, newest).map_err(ReplayError::Index)?;
     let batch = tail.last_batch.max(sentinel.batch);
     let (sum, _) = reindex.finish(batch).map_err(ReplayError::Index)?;
     Ok((Sentinel { batch, sum, ..sentinel }, tail))

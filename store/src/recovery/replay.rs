@@ -14,6 +14,7 @@ use crate::files::{File, FileError, Files};
 use crate::index::IndexError;
 use crate::limits;
 use crate::log::committer::SegmentExtent;
+use crate::log::corrupt::{CorruptRecord, identify};
 use crate::log::scan::{Found, Piece, read_bytes, walk};
 use crate::log::{
     BatchHeader, FileName, Handles, Location, SEGMENT_HEADER_BYTES, SegmentHeader, SegmentId,
@@ -59,6 +60,8 @@ pub(super) struct Tail {
     pub(super) last_sequence: u64,
     pub(super) damaged_bytes: u64,
     pub(super) damaged_batches: u64,
+    /// The corrupt records before the checkpoint. For later ones, the log still has the previous version.
+    pub(super) corrupt: Vec<CorruptRecord>,
     /// The unproven part has a gap followed by valid frames. Bytes after the last frame are ignored, because a reused file has stale data
     /// there.
     ragged: bool,
@@ -157,7 +160,7 @@ impl Tail {
         let bytes = read_bytes(&handle, part.from, end)?;
         let mut current: Option<(u64, u32)> = None;
         let mut recent: Vec<Recent> = Vec::new();
-        let mut failed = None;
+        let (mut failed, mut gaps) = (None, Vec::new());
         let reached = walk(part.id, &handle.key, part.from, &bytes, &mut |piece| match piece {
             Piece::Batch { offset, header } => {
                 recent.clear();
@@ -175,7 +178,7 @@ impl Tail {
             }
             Piece::Gap { offset, length } => {
                 if offset < part.proven {
-                    self.damaged_bytes += u64::from(length);
+                    gaps.push(offset..offset + length);
                 } else {
                     self.ragged = true;
                 }
@@ -184,7 +187,11 @@ impl Tail {
         if let Some(error) = failed {
             return Err(ReplayError::Index(error));
         }
-        self.damaged_bytes += u64::from(part.proven.saturating_sub(reached.max(part.from)));
+        gaps.push(reached.max(part.from)..part.proven);
+        for gap in gaps {
+            self.damaged_bytes += gap.len() as u64;
+            self.corrupt.extend(identify((part.id, &handle.key), (part.from, &bytes), gap));
+        }
         self.recent.append(&mut recent);
         if part.open_ended {
             self.open_ended.insert(part.id);

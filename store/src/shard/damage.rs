@@ -264,7 +264,8 @@ impl Shard {
         let Rebuilding::Running(rebuild) = &mut self.rebuilding else { return None };
         let existing = Arc::clone(&rebuild.existing);
         let segment = rebuild.left.pop_front();
-        Some(segment.map_or(Indexing::Recount, |segment| Indexing::Reindex { segment, existing }))
+        let end = Indexing::Recount { newest: self.commits.newest };
+        Some(segment.map_or(end, |segment| Indexing::Reindex { segment, existing }))
     }
 
     /// Handles the result of reindexing one segment.

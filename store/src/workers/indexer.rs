@@ -13,13 +13,14 @@ use kvorum_protocol::{RecordKey, Space};
 use super::contents;
 use crate::files::Files;
 use crate::index::{
-    EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexKey, Sentinel, digested_entry,
+    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexKey, Sentinel, digested_entry,
     record_entry, removal_entry,
 };
 use crate::job::{
     CheckpointError, CountedTree, Done, Finished, HintedKey, IndexChange, IndexJob, Indexed,
     Indexing, NewEntry, RebuildError, Recounted, Reindexed, Verified,
 };
+use crate::log::corrupt::{CorruptRecord, identify};
 use crate::log::scan::{Found, Piece, read_bytes, walk};
 use crate::log::{Handles, Logged, SEGMENT_HEADER_BYTES, SegmentId, SegmentKind};
 use crate::manifest::{Manifest, Partition, SavedTrees, Sealed};
@@ -37,6 +38,8 @@ pub struct Indexer<F: Files, I: Index> {
     /// Whether a rebuild honours removal markers: always, except under the planted bug.
     honours_markers: bool,
     verifying: Option<Verifying>,
+    /// The corrupt records that the running rebuild has found.
+    corrupt: Vec<CorruptRecord>,
 }
 
 impl<F: Files, I: Index> Indexer<F, I> {
@@ -47,7 +50,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
         honours_markers: bool,
     ) -> Indexer<F, I> {
         let (batch, verifying) = (IndexBatch::default(), None);
-        Indexer { handles, index, sentinel, batch, honours_markers, verifying }
+        Indexer { handles, index, sentinel, batch, honours_markers, verifying, corrupt: Vec::new() }
     }
 
     /// Runs one job.
@@ -65,7 +68,7 @@ impl<F: Files, I: Index> Indexer<F, I> {
             Indexing::Reindex { segment, existing } => {
                 Finished::Reindexed(self.reindex(segment, &existing))
             }
-            Indexing::Recount => Finished::Recounted(self.recount()),
+            Indexing::Recount { newest } => Finished::Recounted(self.recount(newest)),
         })
     }
 
@@ -181,26 +184,32 @@ impl<F: Files, I: Index> Indexer<F, I> {
         let mut reindex = Reindex::new(&*index, existing, self.sentinel);
         let handle = self.handles.open(id, kind).map_err(RebuildError::File)?;
         let bytes = read_bytes(&handle, SEGMENT_HEADER_BYTES, end).map_err(RebuildError::File)?;
-        let (mut damaged, mut failed) = (0, None);
+        let (mut gaps, mut failed) = (Vec::new(), None);
         let reached =
             walk(id, &handle.key, SEGMENT_HEADER_BYTES, &bytes, &mut |piece| match piece {
                 Piece::Entry(found) if self.honours_markers || !found.logged.is_removal() => {
                     failed = failed.or(reindex.add(&found).err());
                 }
-                Piece::Gap { length, .. } => damaged += length,
+                Piece::Gap { offset, length } => gaps.push(offset..offset + length),
                 Piece::Entry(_) | Piece::Batch { .. } => {}
             });
         if let Some(error) = failed {
             return Err(RebuildError::Index(error));
         }
-        damaged += end.saturating_sub(reached);
+        gaps.push(reached..end);
+        let damaged = gaps.iter().map(|gap| gap.len() as u32).sum();
+        for gap in gaps {
+            self.corrupt.extend(identify((id, &handle.key), (SEGMENT_HEADER_BYTES, &bytes), gap));
+        }
         let (sum, repaired) = reindex.finish(self.sentinel.batch).map_err(RebuildError::Index)?;
         self.sentinel.sum = sum;
         Ok(Reindexed { repaired, damaged })
     }
 
-    /// Recomputes the index's checksum, because the old one includes the lost entries.
-    fn recount(&mut self) -> Result<Recounted, IndexError> {
+    /// Ends a rebuild. It recomputes the index's checksum, because the old one includes the lost entries.
+    fn recount(&mut self, newest: u64) -> Result<Recounted, IndexError> {
+        Reindex::new(&*self.index, &BTreeSet::new(), self.sentinel)
+            .add_corrupt(&std::mem::take(&mut self.corrupt), newest)?;
         let (sum, live) = count(&*self.index, |_, _| {})?;
         self.sentinel.sum = sum;
         self.index.apply(&IndexBatch { changes: Vec::new(), sentinel: self.sentinel })?;
@@ -309,6 +318,26 @@ impl<'a, I: Index> Reindex<'a, I> {
             None => drop(self.newest.insert(key.into(), index_entry(found))),
         }
         if self.newest.len() >= GATHERED { self.flush() } else { Ok(()) }
+    }
+
+    /// Points the index at corrupt records instead of older ones, so that their keys read as corrupt until they are repaired. Call it
+    /// after all valid entries were added. `newest` is the highest possible sequence.
+    pub(crate) fn add_corrupt(
+        &mut self,
+        records: &[CorruptRecord],
+        newest: u64,
+    ) -> Result<(), IndexError> {
+        self.flush()?;
+        for record in records.iter().filter(|it| it.key.space == Space::Owned) {
+            let (key, sequence) = (record.key.to_index_bytes(), record.sequence);
+            let is_older = |old: IndexEntry| !old.is_removed() && old.sequence < sequence;
+            if sequence <= newest && self.index.get(&key)?.is_some_and(is_older) {
+                let empty = removal_entry(SegmentId::default(), sequence, record.location);
+                self.put(key.into(), IndexEntry { state: EntryState::Record, ..empty });
+                self.flush()?;
+            }
+        }
+        Ok(())
     }
 
     /// Adds an entry that is known to be the newest of its key.

@@ -346,3 +346,33 @@ fn a_directory_of_another_shard_is_refused() {
     let size = files.open(&segments(&files)[0]).unwrap().len().unwrap();
     assert!(size > 0);
 }
+
+#[test]
+fn an_index_rebuild_does_not_fall_back_from_a_corrupt_record_to_an_older_one() {
+    let (files, disk, mut store) = written(2);
+    let mut places = Vec::new();
+    for name in ["k0", "k1"] {
+        store.put(name, "newest");
+        store.settle();
+        places.push((name, store.opened.shard.place_of(&key(name)).unwrap()));
+    }
+    store.close();
+    let segment = segments(&files).pop().unwrap();
+    for (name, place) in places {
+        let bits = (0..place.length).map(|byte| (byte, 1 << (byte % 8)));
+        let flips = bits.chain([(place.length - 30, 0xff)]);
+        // During startup, and in the background.
+        for ((byte, mask), rebuilt_first_bytes) in flips.flat_map(|it| [(it, u64::MAX), (it, 0)]) {
+            let (files, disk) = (files.snapshot().kill(), disk.snapshot());
+            disk.crash(IndexDamage::Empty, 1);
+            assert!(files.flip(&segment, (place.offset + byte).into(), mask));
+            let options = ShardOptions { rebuilt_first_bytes, ..options() };
+            let mut store = Store::open(&files, &disk, options, 2).unwrap();
+            store.settle();
+            assert_eq!(store.digest(name).0, Err(ReadError::Damaged), "{name}, byte {byte}");
+            store.put(name, "again");
+            store.settle();
+            assert_eq!(store.get(name), ["again"]);
+        }
+    }
+}
