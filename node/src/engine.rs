@@ -276,8 +276,9 @@ impl Engine {
         let (foreground, retried) =
             (Foreground::of_request(&arrival.request), arrival.request.retried());
         let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
-        let context =
-            RequestContext { now, me, view, peers, clocks, planted: self.options.planted };
+        let may_be_outdated = view.epoch.number == 0 && self.rebuild.awaits_first_answer();
+        let planted = self.options.planted;
+        let context = RequestContext { now, me, view, peers, clocks, may_be_outdated, planted };
         match self.request_room().and_then(|()| context.admit(arrival)) {
             Ok(machine) => {
                 self.start_measured(now, machine, Some(origin), (Kind::Request, foreground));

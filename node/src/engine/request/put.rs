@@ -153,7 +153,10 @@ impl Put {
         context: &RequestContext<'_>,
         request: Relay,
     ) -> Put {
-        let mut owners = write.place.quorum(write.w, |node| context.reaches(node));
+        // A wiped node may have forgotten that it is no owner any more, and the session's reads would never ask it.
+        let needs_peer = write.session.is_some() && context.may_be_outdated;
+        let w = if needs_peer { write.w.max(write.place.n().min(2)) } else { write.w };
+        let mut owners = write.place.quorum(w, |node| context.reaches(node));
         owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(context.planted);
         let mut copies = match write.place.owners.contains(&context.me) {
             true => SloppyQuorum::new(owners, write.sloppy),

@@ -52,6 +52,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) view: &'a Arc<ClusterView>,
     pub(crate) peers: &'a Peers,
     pub(crate) clocks: &'a Clocks,
+    /// This node has lost its disk, and no peer has confirmed its epoch since.
+    pub(crate) may_be_outdated: bool,
     pub(crate) planted: Option<Planted>,
 }
 

@@ -292,6 +292,11 @@ impl Rebuild {
         !self.is_rebuilding() || self.answers.contains_key(&source)
     }
 
+    /// Whether a rebuild is running, and no source has answered it yet.
+    pub(crate) fn awaits_first_answer(&self) -> bool {
+        self.is_rebuilding() && self.answers.is_empty()
+    }
+
     /// Records a source's page, and restarts the walks if the source may have lost data. `rebuild` identifies the source's own rebuild.
     fn note_answer(&mut self, source: NodeId, rebuild: Option<u64>) {
         let is_first = !self.has_answered(source);
