@@ -422,8 +422,8 @@ impl World {
     /// Counts consecutive ticks after healing. Background work that waits for ever is a violation.
     fn count_idle_ticks(&mut self, event: &Event) {
         self.idle_ticks = match event {
-            // Tombstone GC rounds tick for ever. Their phase has its own time limit.
-            Event::Tick { .. } if matches!(self.phase, Phase::Reclaiming(_)) => 0,
+            // Tombstone GC rounds tick for ever. The phases that run them have their own time limits.
+            Event::Tick { .. } if self.phase.collects_tombstones() => 0,
             // A slow link may still deliver the awaited message.
             Event::Tick { .. } if self.network.free_ns() > self.schedule.now_ns() => {
                 self.idle_ticks

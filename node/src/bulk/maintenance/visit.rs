@@ -13,7 +13,7 @@
 //!     └─ misplaced fragments: migrate them, even if the upload's state is undecided (`migrate.rs`)
 //! ```
 //!
-//! A leaving node therefore never waits for a decision on whether its fragments are needed. Less urgent parts are deferred (`round.rs`).
+//! A leaving node therefore waits for that decision only if a part lacks fragments. Less urgent parts are deferred (`round.rs`).
 //! Remaining work is recorded in the backlog, and a new epoch ends the visit.
 
 use std::collections::{BTreeMap, BTreeSet};

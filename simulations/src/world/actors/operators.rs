@@ -18,6 +18,7 @@ use kvorum_protocol::message::{
 use kvorum_ring::{Layout, LayoutInput, Member, Weight, Zone};
 
 use crate::checkers::p10_epochs::{self, Standing};
+use crate::limits;
 use crate::plan::{Move, Operator, Step};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
@@ -257,6 +258,13 @@ impl World {
         if seconds == 0 {
             return self.report(checked, None, None);
         }
+        // A leaving node may keep fragments until the owners agree on their upload, which can take anti-entropy.
+        if seconds == limits::SETTLE_WITHIN_S * 2 / 3
+            && newest.is_resting()
+            && self.plan.large.is_some()
+        {
+            self.anti_entropy_every(1_000);
+        }
         // An idle node learns of a missed epoch only with its next message. A status request causes one.
         let is_idle = standings.iter().all(|standing| standing.rests);
         let step = step.or(is_idle.then(|| Step::Move(Move::default())));
@@ -273,6 +281,11 @@ impl World {
         if let Some(lost) = self.budget.failed.iter().find(|node| !self.is_gone(epoch, **node)) {
             return Some(Step::Lose { lost: *lost, anew: self.budget.is_forced, back_us: None });
         }
+        // A forced recovery can start from an epoch in which a removed node is still leaving.
+        let mut leaving = epoch.leaving.iter().map(|node| self.number_of(*node));
+        if let Some(lost) = leaving.find(|it| epoch.lineage() > 0 && self.epochs.off.contains(it)) {
+            return Some(Step::Lose { lost, anew: false, back_us: None });
+        }
         if epoch.is_stuck() {
             return Some(Step::Cancel);
         }
@@ -282,6 +295,9 @@ impl World {
 
     /// The cluster is stable in this epoch. Stops the removed nodes that have not learned of their removal.
     fn end_settling(&mut self, epoch: &Arc<Epoch>) {
+        if self.exchange_every_ms > 0 {
+            self.anti_entropy_every(0);
+        }
         self.follow(epoch);
         for node in &epoch.gone {
             self.switch_off(self.number_of(*node));

@@ -317,7 +317,7 @@ impl World {
     }
 
     /// Sets the anti-entropy interval of all engines; 0 disables anti-entropy.
-    fn anti_entropy_every(&mut self, every_ms: u64) {
+    pub(crate) fn anti_entropy_every(&mut self, every_ms: u64) {
         self.exchange_every_ms = every_ms;
         for number in 0..self.plan.topology.nodes {
             if self.nodes[usize::from(number)].is_awake() {

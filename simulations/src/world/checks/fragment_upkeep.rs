@@ -28,6 +28,19 @@ pub(crate) type Live = BTreeMap<(Actor, PartId), Part>;
 pub(crate) struct Maintenance {
     pub(crate) found: Records,
     looks: u32,
+    /// Tombstone GC is running.
+    collects: bool,
+}
+
+impl Phase {
+    /// Whether tombstone GC runs in this phase after healing.
+    pub(crate) fn collects_tombstones(&self) -> bool {
+        match self {
+            Phase::Reclaiming(_) => true,
+            Phase::Maintenance(state) => state.collects,
+            _ => false,
+        }
+    }
 }
 
 /// The parts that a record's manifests refer to.
@@ -57,7 +70,7 @@ impl World {
 
     /// Begins the phase. `found` are the owners' records.
     pub(crate) fn begin_maintenance(&mut self, found: Records) -> bool {
-        self.phase = Phase::Maintenance(Maintenance { found, looks: 0 });
+        self.phase = Phase::Maintenance(Maintenance { found, looks: 0, collects: false });
         self.restart_bulk(true);
         self.after(INTERVAL_NS, Event::Maintained);
         true
@@ -73,11 +86,12 @@ impl World {
             let intervals = u64::from(state.looks);
             // Holders of an aborted upload need a tombstone GC round, which they can request only in this phase.
             if state.looks == LOOKS / 3 {
+                state.collects = true;
                 self.pause_tombstone_gc(false);
             }
             return self.after(intervals * INTERVAL_NS, Event::Maintained);
         }
-        if state.looks > LOOKS / 3 {
+        if std::mem::take(&mut state.collects) {
             self.pause_tombstone_gc(true);
         }
         self.report(checked, None, None);
