@@ -271,7 +271,9 @@ pub(crate) enum Indexing {
         existing: Arc<BTreeSet<SegmentId>>,
     },
     /// The last step of a rebuild: recompute the index's checksum and totals.
-    Recount { newest: u64 },
+    Recount {
+        newest: u64,
+    },
 }
 
 /// A change of one index entry. The indexer encodes it.

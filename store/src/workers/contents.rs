@@ -13,11 +13,11 @@ use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
 use super::Reader;
 use crate::event::ReadError;
-use crate::files::Files;
+use crate::files::{File, Files};
 use crate::index::{Index, IndexEntry, IndexError};
 use crate::job::{ContentsOverlay, Loaded, Need, TombstoneOverlay};
 use crate::limits;
-use crate::log::Logged;
+use crate::log::{Location, Logged, parse_frame};
 use crate::request::{
     ContentsKey, ContentsPage, ContentsRange, Fetch, Named, RecordDigest, RecordsPage,
     RecordsRange, TombstonePage, TombstoneRange,
@@ -161,6 +161,15 @@ enum Stored {
     Log(IndexEntry),
 }
 
+impl Stored {
+    fn entry(&self) -> Option<&IndexEntry> {
+        match self {
+            Stored::Overlay(_) => None,
+            Stored::Log(entry) => Some(entry),
+        }
+    }
+}
+
 /// The lowest keys of a range.
 struct Listing {
     /// All index keys in one allocation.
@@ -199,19 +208,18 @@ impl<F: Files, I: Index> Reader<F, I> {
             let name = names.slice(name.clone());
             let parse = || RecordKey::from_index_bytes(&name).map_err(|_| ReadError::IndexDamaged);
             let key = parse()?;
-            let (known, bytes) = match stored {
-                Stored::Overlay(record) => (Some(record.set.digest()), record.set.encoded().len()),
-                Stored::Log(entry) => {
-                    let is_trusted = entry.sequence > verify_through;
-                    (entry.set_digest.filter(|_| is_trusted), entry.location.length as usize)
+            let (known, is_trusted, bytes) = match stored {
+                Stored::Overlay(it) => (Some(it.set.digest()), true, it.set.encoded().len()),
+                Stored::Log(it) => {
+                    (it.set_digest, it.sequence > verify_through, it.location.length as usize)
                 }
             };
             match known.filter(|digest| !is_fetched(&key, *digest)) {
-                Some(digest) => page.digests.push(RecordDigest { key, digest, bytes }),
-                None => {
-                    // Try all records before waiting for any, so that the disk reads them in parallel.
-                    let cached = self.cached_set(&key, stored);
-                    reads.push((key, stored, cached, known.is_some()));
+                Some(digest) if is_trusted => {
+                    page.digests.push(RecordDigest { key, digest, bytes });
+                }
+                unverified => {
+                    reads.push((key, stored, unverified, known.is_some() && unverified.is_none()));
                     page.read_bytes += bytes;
                 }
             }
@@ -221,8 +229,15 @@ impl<F: Files, I: Index> Reader<F, I> {
                 break;
             }
         }
-        for (key, stored, cached, is_lacking) in reads {
-            match cached.map_or_else(|| self.set_of(&key, stored), |set| Ok(Some(set))) {
+        let entries: Vec<_> = reads.iter().map(|(_, stored, ..)| stored.entry()).collect();
+        let payloads = self.cached_payloads(&entries);
+        for ((key, stored, unverified, is_lacking), payload) in reads.into_iter().zip(payloads) {
+            if let (Some(digest), Some(payload)) = (unverified, &payload) {
+                page.digests.push(RecordDigest { key, digest, bytes: payload.len() });
+                continue;
+            }
+            let cached = payload.and_then(|it| Record::decode(it).ok()).filter(|it| it.key == key);
+            match cached.map_or_else(|| self.set_of(&key, stored), |it| Ok(Some(it.set))) {
                 Ok(Some(set)) if is_lacking || is_fetched(&key, set.digest()) => {
                     page.records.push((key, set));
                 }
@@ -238,10 +253,35 @@ impl<F: Files, I: Index> Reader<F, I> {
         Ok(page)
     }
 
-    fn cached_set(&self, key: &RecordKey, stored: &Stored) -> Option<EncodedSet> {
-        let Stored::Log(entry) = stored else { return None };
-        let Logged::Record(record) = self.read_cached(key, entry)? else { return None };
-        Some(record.set)
+    /// The payloads of the entries' frames, as far as they are intact and in the page cache. The disk starts to read the others in
+    /// parallel. Frames are read in log order, and adjacent ones at once.
+    fn cached_payloads(&self, entries: &[Option<&IndexEntry>]) -> Vec<Option<Bytes>> {
+        let mut payloads = vec![None; entries.len()];
+        let listed = entries.iter().zip(&mut payloads);
+        let mut sorted: Vec<_> = listed
+            .filter_map(|(entry, payload)| entry.map(|it| (it.location, it.sequence, payload)))
+            .collect();
+        sorted.sort_unstable_by_key(|(location, ..)| *location);
+        let end = |at: Location| at.offset.saturating_add(at.length);
+        let touch = |left: Location, right: Location| {
+            left.segment == right.segment && end(left) == right.offset
+        };
+        for run in sorted.chunk_by_mut(|left, right| touch(left.0, right.0)) {
+            let (first, last) = (run[0].0, run[run.len() - 1].0);
+            let Some(handle) = self.handles.get(first.segment) else { continue };
+            let mut bytes = vec![0; (end(last) - first.offset) as usize];
+            if !handle.file.read_at_once(first.offset.into(), &mut bytes) {
+                continue;
+            }
+            let bytes = Bytes::from(bytes);
+            for (at, sequence, payload) in run {
+                let rest = &bytes[(at.offset - first.offset) as usize..];
+                let frame = parse_frame(rest, &handle.key, at.offset);
+                let frame = frame.filter(|frame| frame.sequence == *sequence);
+                **payload = frame.map(|frame| bytes.slice_ref(frame.payload));
+            }
+        }
+        payloads
     }
 
     /// The contents of a listed record; `None` if it was removed since.
@@ -279,7 +319,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 && through.as_deref().is_none_or(|through| key <= through)
         };
         let is_known = |key: &[u8]| overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        let (mut names, mut records) = (Vec::new(), Vec::new());
+        let (mut names, mut records) = (Vec::new(), Vec::with_capacity(limits::RECORDS_KEYS / 2));
         let mut add_name = |key: &[u8]| {
             names.extend_from_slice(key);
             names.len() - key.len()..names.len()

@@ -13,8 +13,8 @@ use kvorum_protocol::{RecordKey, Space};
 use super::contents;
 use crate::files::Files;
 use crate::index::{
-    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexKey, Sentinel, digested_entry,
-    record_entry, removal_entry,
+    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexError, IndexKey, Sentinel,
+    digested_entry, record_entry, removal_entry,
 };
 use crate::job::{
     CheckpointError, CountedTree, Done, Finished, HintedKey, IndexChange, IndexJob, Indexed,

@@ -95,7 +95,7 @@ impl<F: Files, I: Index> Reader<F, I> {
     }
 
     /// Reads a small record if it is in the page cache. Otherwise Linux starts to read it in the background.
-    pub(super) fn read_cached(&self, key: &RecordKey, entry: &IndexEntry) -> Option<Logged> {
+    fn read_cached(&self, key: &RecordKey, entry: &IndexEntry) -> Option<Logged> {
         let Location { segment, offset, length } = entry.location;
         let handle = self.handles.get(segment).filter(|_| length <= limits::READ_AT_ONCE_BYTES)?;
         let mut bytes = vec![0; length as usize];

@@ -109,6 +109,34 @@ fn only_records_that_a_peer_lacks_are_read() {
 }
 
 #[test]
+fn a_corrupt_record_is_found_among_adjacent_ones_that_are_read_at_once() {
+    let names = (0..).map(|number| format!("k{number}"));
+    let names: Vec<_> =
+        names.filter(|it| key(it).partition == key("k0").partition).take(5).collect();
+    for (corrupt, value) in names.iter().flat_map(|name| [(name, "odd"), (name, "even")]) {
+        let (files, disk) = (SimFiles::new(), MemoryDisk::new());
+        let mut store = Store::open(
+            &files,
+            &disk,
+            ShardOptions { segment_bytes: 1 << 20, ..ShardOptions::small() },
+            1,
+        )
+        .unwrap();
+        for name in &names {
+            store.put(name, value);
+        }
+        store.close();
+        let mut store = Store::open(&files, &disk, ShardOptions::small(), 2).unwrap();
+        let mut intact = only_page(&mut store, Fetch::Verified).digests;
+        intact.retain(|it| it.key != key(corrupt));
+        flip(&files, place(&disk, &key(corrupt)), "main");
+        let page = only_page(&mut store, Fetch::Verified);
+        assert_eq!((page.digests.len(), page.damaged), (4, vec![key(corrupt)]));
+        assert!(page.digests.iter().zip(intact).all(|(found, it)| found.digest == it.digest));
+    }
+}
+
+#[test]
 fn the_index_is_not_trusted_during_a_rebuild_or_after_damage_was_found() {
     let suspicions: [fn(_) -> _; 2] = [
         |token| StoreRequest::BeginRefilling { token },

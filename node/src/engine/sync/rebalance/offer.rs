@@ -6,8 +6,6 @@
 //! A digest in the index does not prove that the copy is intact, and the former owner may have the last one that is. So a new owner reads
 //! every record. The other owners answer from their index, if each copy that is removed is replaced by such a verified one.
 
-use std::collections::BTreeMap;
-
 use kvorum_protocol::SetDigest;
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
@@ -39,9 +37,10 @@ impl Engine {
         let range = Some(RecordsRange { class, partition, after, through });
         let count = records.len();
         let places = records.into_iter().zip(0..);
-        let lacking: BTreeMap<_, _> =
-            places.map(|((hash, it), place)| (hash, (place, it))).collect();
-        if lacking.len() < count {
+        let mut offered: Vec<_> =
+            places.map(|((hash, it), place)| (hash, it, Some(place))).collect();
+        offered.sort_unstable_by_key(|(hash, ..)| *hash);
+        if offered.windows(2).any(|pair| pair[0].0 == pair[1].0) {
             // Two keys have the same hash and cannot be distinguished, so request all records.
             let places = Some((0..).take(count).collect());
             return self.send(from.0, from.1, PeerMessage::Lacking { number: from.2, places });
@@ -50,7 +49,7 @@ impl Engine {
             true => Fetch::Digests,
             false => Fetch::Verified,
         };
-        let answer = OfferAnswer { from, range, fetch, lacking, owed: 0 };
+        let answer = OfferAnswer { from, range, fetch, offered, owed: 0 };
         self.start(now, Box::new(answer), None, Kind::Replica);
     }
 
@@ -72,8 +71,8 @@ struct OfferAnswer {
     /// The part of the range that has not been read yet.
     range: Option<RecordsRange>,
     fetch: Fetch,
-    /// The offered records that have not been found yet, each with its index in the page.
-    lacking: BTreeMap<u128, (u32, SetDigest)>,
+    /// The offered records by key hash. Each has its index in the page until it is found here.
+    offered: Vec<(u128, SetDigest, Option<u32>)>,
     /// Bytes of work that have not been paid to the scheduler yet.
     owed: usize,
 }
@@ -111,10 +110,12 @@ impl Machine for OfferAnswer {
                 self.owed += effort(&page);
                 for RecordDigest { key, digest, .. } in &page.digests {
                     let hash = key.key_hash().0;
-                    if self.lacking.get(&hash).is_some_and(|(_, offered)| offered == digest)
-                        || turn.has_planted(Planted::OfferIgnoresDigest)
-                    {
-                        self.lacking.remove(&hash);
+                    let Ok(at) = self.offered.binary_search_by_key(&hash, |it| it.0) else {
+                        continue;
+                    };
+                    let (_, offered, place) = &mut self.offered[at];
+                    if offered == digest || turn.has_planted(Planted::OfferIgnoresDigest) {
+                        *place = None;
                     }
                 }
                 let rest = self.range.take().filter(|range| page.through != range.through);
@@ -122,9 +123,8 @@ impl Machine for OfferAnswer {
                 self.range = rest.map(|(range, last)| RecordsRange { after: Some(last), ..range });
                 self.proceed(turn)
             }
-            StoreEvent::Durable { .. } => {
-                self.answer(turn, Some(self.lacking.values().map(|(place, _)| *place).collect()))
-            }
+            StoreEvent::Durable { .. } => self
+                .answer(turn, Some(self.offered.iter().filter_map(|(.., place)| *place).collect())),
             StoreEvent::Poisoned { .. } => Progress::Done,
             _ => self.answer(turn, None),
         }
