@@ -1,7 +1,7 @@
 //! Fragment reconstruction: computes the missing fragments of a part from the others, and writes them to their target nodes.
 //!
 //! Each piece is read through the normal read path and erasure-coded again. The new fragments are sealed only if the pieces together match
-//! the part's hash. The task replies only if it has sealed a fragment.
+//! the part's hash. The next piece is read while the previous one is written. The task replies only if it has sealed a fragment.
 
 use bytes::Bytes;
 use kvorum_protocol::message::{GetRange, Nothing, Request, RequestOptions, Response, TaskKind};
@@ -23,6 +23,8 @@ pub(crate) struct Reconstruct {
     moves: Vec<Move>,
     /// The hashes of the pieces that were written.
     pieces: Vec<ContentHash>,
+    /// A piece that was read, and waits until the previous one is written.
+    next: Option<Bytes>,
     is_sealing: bool,
 }
 
@@ -35,7 +37,8 @@ impl Reconstruct {
         // A fragment that is to be stored twice is copied afterwards.
         moves.sort_unstable();
         moves.dedup_by_key(|(index, _)| *index);
-        Reconstruct { key, upload, number, part, moves, pieces: Vec::new(), is_sealing: false }
+        let (pieces, next) = (Vec::new(), None);
+        Reconstruct { key, upload, number, part, moves, pieces, next, is_sealing: false }
     }
 
     /// The number of the current request for a fragment. It changes with each step, so that duplicate replies are ignored.
@@ -43,15 +46,28 @@ impl Reconstruct {
         (self.pieces.len() as u32 + u32::from(self.is_sealing)) << u8::BITS | u32::from(index)
     }
 
-    /// Reads the next piece, or seals after the last one.
+    fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.read(turn);
+        self.advance(turn)
+    }
+
+    /// Writes the next piece if it was read, or seals after the last one. No write is in flight.
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.wait_long();
         let Part { coding, length, hash, .. } = self.part;
-        let piece = self.pieces.len() as u32;
-        if piece == coding.pieces(length) {
+        if self.pieces.len() as u32 == coding.pieces(length) {
             // After a mismatch, the unsealed fragments expire.
             let is_right = ContentHash::of_part(&self.pieces) == hash;
             return if is_right { self.seal(turn) } else { Progress::Done };
+        }
+        self.next.take().map_or(Progress::Waiting, |bytes| self.write(turn, &bytes))
+    }
+
+    /// Requests the next piece, if there is one.
+    fn read(&self, turn: &mut Turn<'_>) {
+        let (Part { coding, length, .. }, piece) = (self.part, self.pieces.len() as u32);
+        if piece == coding.pieces(length) {
+            return;
         }
         let RecordKey { bucket, key, .. } = self.key.clone();
         let (offset, part) = (piece * coding.piece_bytes, self.part);
@@ -60,7 +76,6 @@ impl Reconstruct {
         let upload = self.upload;
         let range = GetRange { bucket, key, upload, part, offset, length, options };
         turn.request = Some(Request::GetRange(range));
-        Progress::Waiting
     }
 
     fn write(&mut self, turn: &mut Turn<'_>, bytes: &Bytes) -> Progress {
@@ -78,7 +93,11 @@ impl Reconstruct {
             let write = FragmentWrite { head, piece, piece_length, piece_hash, bytes };
             turn.ask(node, self.number_of((index, node)), BulkMessage::Write(write));
         }
-        if self.moves.is_empty() { Progress::Done } else { Progress::Waiting }
+        if self.moves.is_empty() {
+            return Progress::Done;
+        }
+        self.read(turn);
+        Progress::Waiting
     }
 
     fn seal(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -98,7 +117,7 @@ impl Task for Reconstruct {
     /// Checks first that the value was not replaced. Reconstruction would otherwise restore fragments that others have just collected.
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         if Planted::MendedUnasked.is_armed(turn.options.planted) {
-            return self.advance(turn);
+            return self.begin(turn);
         }
         let (key, upload) = (self.key.clone(), self.upload);
         let work = Some((TaskKind::Mendings, self.part.length as usize));
@@ -110,16 +129,19 @@ impl Task for Reconstruct {
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
         match verdict {
             Verdict::Value { manifest, .. } if manifest.parts.contains(&self.part) => {
-                self.advance(turn)
+                self.begin(turn)
             }
-            Verdict::Open => self.advance(turn),
+            Verdict::Open => self.begin(turn),
             _ => Progress::Done,
         }
     }
 
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         match response {
-            Response::Range(range) => self.write(turn, &range.bytes),
+            Response::Range(range) => {
+                self.next = Some(range.bytes);
+                if turn.open.is_empty() { self.advance(turn) } else { Progress::Waiting }
+            }
             // The next round retries.
             _ => Progress::Done,
         }
