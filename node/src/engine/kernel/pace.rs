@@ -473,7 +473,8 @@ impl Pace {
     /// Starts a rest if one is due. During a rest, returns its end in monotonic nanoseconds.
     pub(crate) fn rests_until(&mut self, now: Now) -> Option<u64> {
         let PaceOptions { rest_every_ms, rest_ms, .. } = self.options;
-        let into_ms = now.wall_ms.checked_rem(rest_every_ms)?;
+        // Without client work there is no baseline to measure.
+        let into_ms = now.wall_ms.checked_rem(rest_every_ms).filter(|_| !self.is_idle)?;
         if into_ms < rest_ms && now.mono_ns >= self.next_rest_ns {
             self.rest_from_ns = now.mono_ns;
             self.rest_until_ns = now.after_ms(rest_ms - into_ms);
@@ -817,6 +818,15 @@ mod tests {
 
     /// The largest page that costs 16 steps.
     const PAGE: usize = 16 * limits::STEP_BYTES as usize - 1;
+
+    #[test]
+    fn only_a_node_with_client_work_rests() {
+        let mut tasks = Scheduler::new(PaceOptions::default(), false);
+        let now = at(limits::REST_EVERY_MS);
+        assert_eq!(tasks.begin(now, (TaskKind::Moves, None)), Ok(()));
+        tasks.pace.note(now, Foreground::Read, now.mono_ns);
+        assert_eq!(tasks.begin(now, (TaskKind::Moves, None)), Err(now.after_ms(limits::REST_MS)));
+    }
 
     #[test]
     fn work_that_restores_redundancy_goes_first_and_nothing_starves() {
