@@ -20,6 +20,7 @@ mod peers;
 mod stats;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -37,7 +38,7 @@ use kvorum_store::{DamageNotice, Shard, StoreEvent};
 pub(crate) use members::seed;
 use tokio::sync::watch;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
 use crate::bulk::{Bulk, BulkEffect, BulkInput};
 use crate::engine::pace::Foreground;
@@ -141,6 +142,7 @@ impl Driver {
     /// Why the process must end.
     pub(crate) async fn run(mut self, mut inbox: Inbox) -> Result<(), RunError> {
         self.turn(|driver, now| driver.parts.membership.tick(now.mono_ns));
+        let mut timer = pin!(sleep_until(self.parts.clock.instant(self.next_deadline())));
         loop {
             if let Some(error) = self.failed.take() {
                 self.end(&mut inbox).await;
@@ -150,8 +152,9 @@ impl Driver {
                 self.end(&mut inbox).await;
                 return Ok(());
             }
-            let deadline = self.next_deadline().map(|deadline| self.parts.clock.instant(deadline));
-            let first = inbox.next(deadline).await;
+            // Unlike a new timer, one that is postponed takes no lock and no system call.
+            timer.as_mut().reset(self.parts.clock.instant(self.next_deadline()));
+            let first = inbox.next(&mut timer).await;
             self.let_read().await;
             self.parts.admission.turn_begins();
             let mut more = false;
@@ -167,8 +170,10 @@ impl Driver {
         }
     }
 
-    /// During a burst, lets connections drain their sockets, where admission control cannot see the requests.
+    /// Lets the connections read once, so that one turn and its packets serve all that have data. During a burst they drain their sockets,
+    /// where admission control cannot see the requests.
     async fn let_read(&self) {
+        yield_now().await;
         for _ in 0..limits::READS_PER_TURN {
             if !self.parts.admission.is_bursting() {
                 return;
@@ -460,14 +465,13 @@ impl Driver {
         self.continue_stop(now);
     }
 
-    fn next_deadline(&self) -> Option<u64> {
+    fn next_deadline(&self) -> u64 {
         let Parts { engine, shard, membership, cluster, .. } = &self.parts;
         let stop = self.stopping.as_ref().map(Stopping::deadline_ns);
-        let cluster = Some(cluster.next_deadline());
-        [engine.next_deadline(), shard.next_deadline(), membership.next_deadline(), cluster, stop]
+        [engine.next_deadline(), shard.next_deadline(), membership.next_deadline(), stop]
             .into_iter()
             .flatten()
-            .min()
+            .fold(cluster.next_deadline(), u64::min)
     }
 
     /// Records a fatal error. Only the first one is returned from `run`.

@@ -3,7 +3,6 @@
 use std::io;
 
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
 
 use crate::runtime::bulk::BulkReport;
 use crate::runtime::http::Question;
@@ -44,13 +43,7 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// Waits for the next event. Rare events have priority so that a flood cannot starve them, and completions precede new work.
-    pub(crate) async fn next(&mut self, deadline: Option<Instant>) -> Event {
-        let due = async {
-            match deadline {
-                Some(deadline) => sleep_until(deadline).await,
-                None => std::future::pending().await,
-            }
-        };
+    pub(crate) async fn next(&mut self, due: impl Future<Output = ()>) -> Event {
         tokio::select! {
             biased;
             Ok(()) = self.stop.changed() => Event::Stop,
@@ -85,6 +78,8 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use std::future::pending;
+
     use kvorum_ring::NodeId;
     use tokio::sync::{mpsc, watch};
 
@@ -139,8 +134,8 @@ mod tests {
             assert!(flood.try_send(message()).is_ok());
         }
         assert!(file.try_send(Ok(())).is_ok() && signal.send(true).is_ok());
-        let first = [inbox.next(None).await, inbox.next(None).await];
+        let first = [inbox.next(pending()).await, inbox.next(pending()).await];
         assert!(matches!(first, [Event::Stop, Event::Saved(Ok(()))]));
-        assert!(matches!(inbox.next(None).await, Event::Peer(_)));
+        assert!(matches!(inbox.next(pending()).await, Event::Peer(_)));
     }
 }
