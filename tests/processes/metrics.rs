@@ -1,6 +1,7 @@
 //! The admin port: it serves valid Prometheus text, the metrics reflect the requests made, and access beyond loopback needs a certificate.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -234,7 +235,7 @@ fn beyond_loopback_metrics_need_a_certificate_of_the_cluster() {
     site.cert("create prometheus --for metrics --ca authority").expect(0);
     let scraped = ask_as("metrics.kvorum.internal", tls(&scraper, Some(&scraper)), "/metrics");
     assert_eq!(scraped.expect("an answer").0, "HTTP/1.1 200 OK");
-    std::fs::copy(ours.join("config.toml"), scraper.join("config.toml")).expect("copied");
+    fs::copy(ours.join("config.toml"), scraper.join("config.toml")).expect("copied");
     let status = ["status", "--timeout", "3s", "--config", "cluster/prometheus/config.toml"];
     assert_ne!(site.kv(&status).code, Some(0), "it opens nothing else");
 
@@ -249,4 +250,30 @@ fn beyond_loopback_metrics_need_a_certificate_of_the_cluster() {
         assert!(told.iter().all(Result::is_err), "without a certificate: {told:?}");
         assert!(request(connect(admin), path).is_err(), "in the clear");
     }
+}
+
+#[test]
+fn a_node_that_has_lost_its_whole_directory_is_not_ready_without_its_fragments() {
+    let mut site = Site::start(3);
+    fs::write(site.home().join("large"), vec![7; 2_000_000]).expect("written");
+    site.patiently(&["put", "large", "--file", "large"]);
+    site.is_healthy();
+    site.kv(&["tasks", "pause", "reconstruction"]).expect(0);
+    site.kill("n1");
+    for name in ["log", "index", "facts", "STARTS"] {
+        let path = site.directory("n1").join(name);
+        fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)).expect("removed");
+    }
+    site.start_node("n1");
+    site.is_logged("n1", "rebuild finished");
+    let reason = || {
+        let ours = site.directory("client");
+        let name = ServerName::try_from("metrics.kvorum.internal").expect("a DNS name");
+        let client = rustls::ClientConnection::new(tls(&ours, Some(&ours)), name).expect("TLS");
+        let stream = rustls::StreamOwned::new(client, connect(site.base("n1") + 2));
+        request(stream, "/readyz").expect("an answer").2
+    };
+    assert!(reason().starts_with("checking fragments"), "{}", reason());
+    site.patiently(&["tasks", "resume"]);
+    until("n1 is ready", || reason().starts_with("ready").then_some(()));
 }

@@ -4,8 +4,10 @@
 //! started. Each member checks all values of which it holds fragments, and reports how many are unchecked or under repair. The node polls
 //! until both counts are 0. Lost values and those that wait for a third node do not count, because this node cannot help them.
 //!
-//! A node that has become ready stays ready. Otherwise, a returning node would take all nodes that started in its absence out of the load
-//! balancer.
+//! A node that has lost its cluster metadata knows only the initial members, and not their features, until a peer has sent it the rest.
+//!
+//! After its first seconds, a node that has become ready stays ready. Otherwise, a returning node would take all nodes that started in its
+//! absence out of the load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +30,8 @@ pub(crate) struct Startup {
     /// The node has started with fragments, so its disk is not new.
     had_fragments: bool,
     began_ns: Option<u64>,
+    /// When the first peer came up, in milliseconds since the start.
+    connected_ms: Option<u64>,
     next_ns: u64,
     /// The last report of each member.
     reports: BTreeMap<NodeId, Backlog>,
@@ -47,6 +51,7 @@ impl Startup {
             run,
             had_fragments,
             began_ns: None,
+            connected_ms: None,
             next_ns: 0,
             reports: BTreeMap::new(),
             done: BTreeSet::new(),
@@ -101,7 +106,15 @@ impl Startup {
             trusts_sample && self.reports.get(node).is_some_and(|report| report.repairing == 0)
         };
         let has_waited = passed_ms >= limits::STARTUP_CONNECT_MS && !peers.up.is_empty();
-        self.is_ready |= self.awaited.iter().all(is_clear) && (away.is_empty() || has_waited);
+        // Features that have not arrived look like those of the first release, so the wait for them is limited.
+        self.connected_ms = self.connected_ms.or((!peers.up.is_empty()).then_some(passed_ms));
+        let knows_members = view.members.iter().all(|it| it.features != Features::NONE)
+            || self.connected_ms.is_some_and(|ms| passed_ms >= ms + limits::STARTUP_CONNECT_MS);
+        let is_final = self.is_ready && passed_ms >= limits::STARTUP_CONNECT_MS;
+        self.is_ready = is_final
+            || knows_members
+                && self.awaited.iter().all(is_clear)
+                && (away.is_empty() || has_waited);
         if now.mono_ns < self.next_ns && !has_more {
             return Vec::new();
         }

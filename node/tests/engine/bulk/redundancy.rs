@@ -141,6 +141,25 @@ fn a_wiped_node_is_ready_only_when_every_value_has_its_full_redundancy_again() {
 }
 
 #[test]
+fn a_node_that_has_also_lost_its_metadata_is_not_ready_without_its_share() {
+    for is_sole_initial_member in [false, true] {
+        let mut nodes = Nodes::new(3);
+        let part = nodes.store_value(1)[0];
+        let mut derived = ClusterView::clone(&nodes.view);
+        derived.members[1..].iter_mut().for_each(|member| member.features = Features::NONE);
+        derived.members.truncate(if is_sole_initial_member { 1 } else { 3 });
+        let current = std::mem::replace(&mut nodes.view, Arc::new(derived));
+        nodes.wipe(0);
+        assert_eq!(nodes.nodes[0].machine.is_ready(), is_sole_initial_member);
+        nodes.view = Arc::clone(&current);
+        nodes.tell(0, BulkInput::View(current));
+        assert!(!nodes.nodes[0].machine.is_ready());
+        nodes.pass(SOON, None);
+        assert!(nodes.nodes[0].machine.is_ready() && nodes.bears(&part) == 1);
+    }
+}
+
+#[test]
 fn a_node_that_was_down_during_a_put_is_not_ready_without_its_share() {
     let mut nodes = Nodes::new(6);
     nodes.kill(5);
