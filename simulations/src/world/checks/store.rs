@@ -494,7 +494,11 @@ impl World {
         // A version that was superseded within the hint is already gone, so the drop does not lose it.
         let is_replaced =
             |version| held.iter().any(|later| oracle.versions()[later].past.contains(version));
-        let held = held.iter().filter(|version| {
+        // A lost owner's hint is delivered to the remaining owners. A later hint that repeats the version owes them nothing.
+        let owners = self.owners_in(&self.view.epoch, key);
+        let delivered = self.holders.held_by_all(&owners, key);
+        let held = held.iter().filter(|version| !delivered.contains(*version));
+        let held = held.filter(|version| {
             let write = oracle.versions()[*version].write;
             self.holders.has_counted(number, write) && !is_replaced(*version)
         });
