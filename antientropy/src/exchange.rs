@@ -474,6 +474,11 @@ impl Transfer {
         let Some(set) = held.filter(|set| !set.is_empty()) else {
             return Transfer { gives: false, wants: is_live };
         };
+        if set.agreement().is_some() {
+            // Only the ballots tell which record is newer.
+            let differs = set.live_digest().0 != digest.0;
+            return Transfer { gives: differs, wants: differs };
+        }
         if clock.is_empty() {
             return Transfer { gives: !set.is_tombstone(), wants: false };
         }

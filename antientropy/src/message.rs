@@ -3,6 +3,7 @@
 //! Each question is self-contained, so the responder is stateless. Tags are never reused, and fields are only appended.
 
 use bytes::Bytes;
+use kvorum_protocol::version::Floor;
 use kvorum_protocol::{BucketName, Clock, EncodedSet, Key, RecordKey, wire_enum, wire_newtype};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
@@ -128,6 +129,8 @@ wire_enum! {
             /// Set while the responder is itself being rebuilt, so the page may lack records. Each rebuild has its own number. Older
             /// releases never set it.
             rebuild: Option<u64> = None,
+            /// Stands for the tombstones of `consensus` buckets that the responder has removed.
+            floor: Floor = Floor::default(),
         },
     }
 }

@@ -8,7 +8,7 @@ use clap_complete::{Shell, generate};
 use crate::admin::{auth, bucket, cert, init, invite, node, rebalance};
 use crate::inspect::{diag, hints, repair, ring, stats, status, tasks, tombstones, top, why};
 use crate::keys::dump::{export, import};
-use crate::keys::{conflicts, crdt, delete, delete_prefix, get, ls, put, stat, uploads};
+use crate::keys::{conflicts, crdt, delete, delete_prefix, get, lock, ls, put, stat, uploads};
 use crate::lab::{bench, chaos, demo, dev, sim};
 use crate::terminal::encoding::inert;
 use crate::terminal::exit_code::ExitCode;
@@ -146,6 +146,9 @@ pub(crate) enum Verb {
     /// List keys in order (also: list)
     #[command(alias = "list", after_help = ls::LIST_EXAMPLES)]
     Ls(ls::ListArguments),
+    /// Run a command while holding a lock
+    #[command(after_help = lock::LOCK_EXAMPLES)]
+    Lock(lock::LockArguments),
     /// List and abort interrupted uploads of large values
     #[command(subcommand)]
     Uploads(uploads::UploadsVerb),
@@ -261,6 +264,7 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Delete(delete::DeleteVerb::Prefix(options)) => {
             wait(delete_prefix::run(&options, output))
         }
+        Verb::Lock(options) => wait(lock::run(&options, output)),
         Verb::Ls(options) => wait(ls::run(&options, output)),
         Verb::Uploads(verb) => wait(uploads::run(verb, output)),
         Verb::Export(options) => wait(export::run(&options, output)),

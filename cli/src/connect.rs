@@ -407,9 +407,24 @@ pub(crate) async fn check_rule(
     }
 }
 
+/// Checks that a bucket supports conditions, before a value is uploaded in vain.
+///
+/// # Errors
+/// A usage failure that says how to create such a bucket.
+pub(crate) fn check_consensus(client: &Client, bucket: &BucketName) -> Outcome<()> {
+    let rule = client.topology().buckets.get(bucket).map(|settings| settings.rule);
+    let Some(rule) = rule.filter(|rule| *rule != MergeRule::Consensus) else { return Ok(()) };
+    let what = format!(
+        "{bucket} has the rule {}, but conditions and locks need the rule consensus",
+        rule.name()
+    );
+    Err(Failure::usage(what)
+        .advise("Create such a bucket with: kv bucket create NAME --rule consensus"))
+}
+
 fn wrong_verb(bucket: &BucketName, rule: MergeRule, access: Access) -> Failure {
     let (read, write) = match rule {
-        MergeRule::Siblings | MergeRule::LossyLww => ("get", "put"),
+        MergeRule::Siblings | MergeRule::LossyLww | MergeRule::Consensus => ("get", "put"),
         MergeRule::Counter => ("counter get", "counter add"),
         MergeRule::Set => ("set get", "set add"),
         MergeRule::Map => ("map get", "map set"),

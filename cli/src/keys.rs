@@ -6,6 +6,7 @@ pub(crate) mod delete;
 pub(crate) mod delete_prefix;
 pub(crate) mod dump;
 pub(crate) mod get;
+pub(crate) mod lock;
 pub(crate) mod ls;
 mod partial;
 pub(crate) mod put;

@@ -498,6 +498,7 @@ impl Engine {
             }
             PeerMessage::Replicate { .. }
             | PeerMessage::Hold { .. }
+            | PeerMessage::Accept { .. }
             | PeerMessage::Deliver { .. }
             | PeerMessage::Fetch { .. }
             | PeerMessage::Scan { .. } => self.serve(now, (from, token), message),
@@ -525,6 +526,7 @@ impl Engine {
             | PeerMessage::Reclaimed { .. }
             | PeerMessage::Delivered { .. }
             | PeerMessage::Fetched { .. }
+            | PeerMessage::Accepted { .. }
             | PeerMessage::Explained { .. }
             | PeerMessage::NotExplained { .. }
             | PeerMessage::Forwarded { .. }
@@ -594,6 +596,7 @@ impl Engine {
             }
             StoreEvent::Refilling { run } => {
                 self.tombstone_gc.promises.lose();
+                self.turn_all(now, |machine, turn| machine.on_loss(turn, None));
                 self.begin_rebuild(now, run);
             }
             StoreEvent::Damage(notice) => {

@@ -11,7 +11,7 @@
 //! members, and no node serves a request from an earlier epoch than its own.
 //!
 //! Some steps wait for no member and do not reset migration progress: recording that a member is lost or has left, recording a member's new
-//! store, and adding a replication factor to the layout.
+//! store, adding a replication factor to the layout, and allowing `consensus` buckets.
 //!
 //! This module defines the values. The engine chooses epochs and acts on them (`engine/epochs/`).
 
@@ -49,6 +49,8 @@ pub struct Epoch {
     pub leaving: BTreeSet<NodeId>,
     /// Each voter's store id. A member whose store id has changed may have forgotten a Paxos promise.
     pub stores: BTreeMap<NodeId, u128>,
+    /// Set once `consensus` buckets are allowed: how often since then half or more of some replica set was declared lost.
+    pub consensus: Option<u32>,
 }
 
 /// The phase of a layout change.
@@ -80,6 +82,7 @@ impl Epoch {
             gone: BTreeSet::new(),
             leaving: BTreeSet::new(),
             stores: BTreeMap::new(),
+            consensus: None,
         }
     }
 
@@ -156,18 +159,22 @@ impl Epoch {
 
     /// Whether the change cannot finish, because at least half of some partition's owners in the new layout are gone.
     pub fn is_stuck(&self) -> bool {
-        let Some(target) = self.target() else { return false };
-        if self.present(target).count() == target.members().len() {
+        self.target().is_some_and(|target| self.lacks_majority(target))
+    }
+
+    /// Whether at least half of some partition's owners are gone.
+    fn lacks_majority(&self, layout: &Layout) -> bool {
+        if self.present(layout).count() == layout.members().len() {
             return false;
         }
         let lacks_majority = |class, partition| {
-            target.preference(class, partition).is_some_and(|row| {
+            layout.preference(class, partition).is_some_and(|row| {
                 2 * row.owners().filter(|node| self.gone.contains(node)).count()
                     >= row.owners().len()
             })
         };
-        target.classes().any(|class| {
-            target.partitions().partitions().any(|partition| lacks_majority(class.id(), partition))
+        layout.classes().any(|class| {
+            layout.partitions().partitions().any(|partition| lacks_majority(class.id(), partition))
         })
     }
 
@@ -221,6 +228,9 @@ impl Epoch {
         next.gone.extend(nodes);
         next.leaving.retain(|node| !nodes.contains(node));
         next.stores.retain(|node, _| !nodes.contains(node));
+        next.consensus = self.consensus.map(|losses| {
+            losses.saturating_add((anew || next.lacks_majority(&next.layout)).into())
+        });
         next
     }
 
@@ -252,6 +262,7 @@ kvorum_protocol::wire_struct! {
         gone: Vec<NodeId>,
         leaving: Vec<NodeId>,
         stores: Vec<(NodeId, u128)>,
+        consensus: Option<u32> = None,
     }
 }
 
@@ -267,6 +278,7 @@ impl Wire for Epoch {
             gone: self.gone.iter().copied().collect(),
             leaving: self.leaving.iter().copied().collect(),
             stores: self.stores.iter().map(|(node, store)| (*node, *store)).collect(),
+            consensus: self.consensus,
         };
         encoded.write(writer);
     }
@@ -299,6 +311,7 @@ impl Wire for Epoch {
             gone: encoded.gone.into_iter().collect(),
             leaving: encoded.leaving.into_iter().collect(),
             stores: encoded.stores.into_iter().collect(),
+            consensus: encoded.consensus,
         })
     }
 }

@@ -20,6 +20,18 @@ pub const HEARD_FORWARDS: usize = 4_096;
 /// How often a request may be forwarded. The second hop covers the moment in which two nodes have different layouts. More could only loop.
 pub const MAX_HOPS: u8 = 2;
 
+/// How often the backoff of a coordinator doubles while higher ballots preempt its own. The unit is the duration of its last round.
+pub const BALLOT_BACKOFF_DOUBLINGS: u32 = 5;
+
+/// How long a get in a `consensus` bucket waits for the digests of a bare majority before it asks all owners, in milliseconds.
+pub const DIGEST_PATIENCE_MS: u64 = 20;
+
+/// How far revisions jump when a majority of some replica set is declared lost: more than a key's writes in years.
+pub const REVISIONS_SKIPPED: u64 = 1 << 40;
+
+/// The gets that one listing runs at once to decide its keys.
+pub const LIST_GETS: usize = 128;
+
 /// Scans per page of a listing. Only long runs of tombstones need more than a few per node. At the limit, a short page is returned with a
 /// continuation token.
 pub const MAX_LIST_SCANS: usize = 4_096;

@@ -18,6 +18,7 @@ use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
 use kvorum_protocol::message::request::Request;
 use kvorum_protocol::message::response::Response;
 use kvorum_protocol::message::{Duty, Testimony, Way};
+use kvorum_protocol::version::Floor;
 use kvorum_protocol::{
     BucketName, Dot, EncodedSet, Key, RecordKey, SetDigest, Upload, wire_enum, wire_struct,
 };
@@ -274,6 +275,26 @@ wire_enum! {
             /// The indexes of the missing records in the page; `None` if they cannot be determined now.
             places: Option<Vec<u32>>,
         },
+        /// CASPaxos: merge this record of a `consensus` bucket, and report the result. A prepare is a record without a state.
+        70 = Accept {
+            /// Distinguishes the rounds of one machine.
+            round: u32,
+            /// The record.
+            key: RecordKey,
+            /// What to merge.
+            set: EncodedSet,
+            /// Milliseconds left.
+            deadline_ms: u32,
+        },
+        /// The answer to [`PeerMessage::Accept`].
+        71 = Accepted {
+            /// Echoes the request's `round`.
+            round: u32,
+            /// Whether the merged record is durable on an owner that may vote.
+            outcome: ReplicateOutcome,
+            /// The merged record, if it differs from the one that was sent.
+            held: Option<EncodedSet>,
+        },
     }
 }
 
@@ -315,6 +336,8 @@ wire_enum! {
             partition: PartitionId,
             /// All participants.
             settled: Vec<Settled>,
+            /// Raise your floor to this, durably, before you answer.
+            floor: Floor = Floor::default(),
         },
         /// Remove these tombstones, unless the record has changed.
         4 = Drop {
@@ -395,6 +418,7 @@ impl PeerMessage {
             | PeerMessage::Forward { .. }
             | PeerMessage::Scan { .. }
             | PeerMessage::Hold { .. }
+            | PeerMessage::Accept { .. }
             | PeerMessage::Deliver { .. }
             | PeerMessage::Ask { .. }
             | PeerMessage::AskClock
@@ -402,6 +426,7 @@ impl PeerMessage {
             PeerMessage::Prune { .. } => false,
             PeerMessage::Replicated { .. }
             | PeerMessage::Fetched { .. }
+            | PeerMessage::Accepted { .. }
             | PeerMessage::Forwarded { .. }
             | PeerMessage::Stamped { .. }
             | PeerMessage::Scanned { .. }

@@ -18,6 +18,7 @@ use crate::message::why::{
 };
 use crate::version::{Actor, Clock, Dot};
 
+mod consensus;
 #[cfg(test)]
 mod tests;
 
@@ -178,6 +179,8 @@ pub enum Reason {
     },
     /// The layout may have changed since the write, so its coordinator may not have known this owner.
     OwnersChanged,
+    /// In a `consensus` bucket: the owner has not voted for the newest state, which needs only a majority or was never chosen.
+    NotVoted,
     /// According to the coordinator's report, the owner should have the write. This indicates a bug.
     Unexplained,
 }
@@ -289,10 +292,13 @@ pub enum WaitsFor {
 /// Compares the replica reports and explains each difference.
 pub fn explain(done: &WhyDone) -> Explanation {
     let reports = Reports { done };
-    let merged = Merged::of(&reports);
     let mut findings = reports.about_nodes();
-    findings.extend(reports.contradictions());
-    let behind = reports.behind(&merged);
+    let (merged, behind) = reports.by_ballots().unwrap_or_else(|| {
+        findings.extend(reports.contradictions());
+        let merged = Merged::of(&reports);
+        let behind = reports.behind(&merged);
+        (merged, behind)
+    });
     let verdict = reports.verdict(&merged, &findings, &behind);
     findings.extend(behind.into_iter().map(Finding::Behind));
     findings.extend(reports.hints());

@@ -42,6 +42,19 @@ pub const SIBLING_BYTES: usize = 4 * 1024 * 1024;
 /// it arrives within this many later writes and within [`RETRY_WINDOW_MS`].
 pub const SUPERSEDED_IDS: usize = 8;
 
+/// Operations whose outcomes a key of a `consensus` bucket remembers, at 25 bytes each. A later retry ends as "outcome unknown".
+pub const CONSENSUS_OPERATIONS: usize = 16;
+
+/// Open uploads of one key in a `consensus` bucket. Every write of the key carries all of them.
+pub const CONSENSUS_UPLOADS: usize = 1_000;
+
+/// How far the time in an operation id may be ahead of cluster time, in milliseconds. It is below the grace period of tombstones, so a
+/// client with a fast clock affects only the keys that it writes.
+pub const OPERATION_AHEAD_MS: u64 = 60_000;
+
+/// How far the time in an operation id may always be ahead of the highest time that its key has seen, in microseconds.
+pub const OPERATION_STEP_US: u64 = 1_000_000;
+
 /// Length of one client frame, without its four length bytes: room for a batch of inline values, or for the siblings of one key. A reader
 /// refuses a longer one before it allocates.
 pub const CLIENT_FRAME_BYTES: usize = 16 * 1024 * 1024;

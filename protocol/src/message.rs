@@ -49,8 +49,8 @@ pub use upload::{
     UploadedParts,
 };
 pub use why::{
-    Happened, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum, LogPlace,
-    PeerSight, Testimony, Way, Why, WhyDone, WriteMode,
+    Happened, KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum,
+    LogPlace, PeerSight, Testimony, Way, Why, WhyDone, WriteMode,
 };
 
 /// The released name of [`Replaces`] in a request.

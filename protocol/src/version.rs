@@ -7,9 +7,13 @@
 //!
 //! Creating a version with a new dot is called *minting*. Each upload has its own actor, so the record tracks its state (`upload.rs`).
 //!
+//! The records of `consensus` buckets merge by Paxos ballots instead (`consensus.rs`).
+//!
 //! This module uses no randomness, wall clock or node id. [`choose_actor`] decides when a node may reuse an actor.
 
 mod clock;
+mod conditional;
+mod consensus;
 mod mint;
 mod set;
 mod upload;
@@ -17,6 +21,8 @@ mod upload;
 pub(crate) use mint::Content;
 
 pub use clock::{Actor, Clock, Dot, OperationId};
+pub use conditional::{ConditionalWrite, Decision};
+pub use consensus::{Agreement, Ballot, Floor};
 pub use mint::{
     Change, Mark, MintRefusal, Minted, Replaces, Run, Stamping, choose_actor, mark_after_merge,
 };

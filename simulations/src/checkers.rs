@@ -18,6 +18,8 @@ pub mod p22_determinism;
 pub mod p23_one_effect;
 pub mod p24_explanations;
 pub mod p25_expiry;
+pub mod p26_linearizability;
+pub mod p27_votes;
 pub mod p2_convergence;
 pub mod p3_siblings;
 pub mod p4_domination;

@@ -7,6 +7,7 @@
 //! Draw each new setting from its own random stream, so that existing seeds keep their other settings.
 
 mod changes;
+mod consensus;
 mod episodes;
 mod large;
 mod machines;
@@ -137,8 +138,11 @@ pub fn expand(seed: u64) -> Plan {
     plan
 }
 
-/// Turns some plans into a scripted failure (an *episode*). May also add large values, machines and layout changes.
+/// Turns some plans into a scripted failure (an *episode*). May also add large values, machines, layout changes and consensus.
 fn specialise(plan: &mut Plan) {
+    if consensus::is_chosen(plan.seed) {
+        return consensus::convert(plan);
+    }
     let is_episode = episodes::replace_plan(plan);
     let is_large_episode = large::store(plan);
     if !is_episode && !is_large_episode && !machines::group(plan) {

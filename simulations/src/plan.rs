@@ -130,6 +130,8 @@ pub enum Rule {
     Set,
     /// Last write wins. Puts and deletes replace the latest value.
     LossyLww,
+    /// Contexts stand for conditions, and `Nothing` for "if absent". Uploads have no fragments, and a `Read` also looks up their states.
+    Consensus,
 }
 
 impl Rule {
@@ -515,7 +517,9 @@ impl Plan {
             let fits = match event.action.bare() {
                 Action::Operation(operation) => {
                     operation.node < topology.nodes
-                        && (self.large.is_some() || !operation.is_large())
+                        && (self.large.is_some()
+                            || self.rule == Rule::Consensus
+                            || !operation.is_large())
                         && operation.client < topology.clients
                         && operation.keys().iter().all(|key| *key < topology.keys)
                         && operation.after().is_none_or(|key| key < topology.keys)

@@ -24,7 +24,7 @@ pub use results::{Figures, Moment, moments};
 pub use script::{Incident, Request, Script};
 
 /// The scenarios that come with the program, by name.
-pub const BUILT_IN: [(&str, &str); 18] = [
+pub const BUILT_IN: [(&str, &str); 19] = [
     ("rolling-restart", include_str!("../scenarios/rolling-restart.toml")),
     ("rolling-upgrade", include_str!("../scenarios/rolling-upgrade.toml")),
     ("zone-lost", include_str!("../scenarios/zone-lost.toml")),
@@ -32,6 +32,7 @@ pub const BUILT_IN: [(&str, &str); 18] = [
     ("slow-disk", include_str!("../scenarios/slow-disk.toml")),
     ("full-disk", include_str!("../scenarios/full-disk.toml")),
     ("wiped-node", include_str!("../scenarios/wiped-node.toml")),
+    ("compare-and-set", include_str!("../scenarios/compare-and-set.toml")),
     ("wrong-clock", include_str!("../scenarios/wrong-clock.toml")),
     ("overload", include_str!("../scenarios/overload.toml")),
     ("flapping", include_str!("../scenarios/flapping.toml")),
@@ -143,6 +144,8 @@ pub enum Kind {
     Counter,
     /// An erasure-coded value. Clients transfer it through a node, because steps affect only the links between nodes.
     Large,
+    /// A value in a `consensus` bucket. About half of the puts are conditional on the revision in the key's last reply.
+    Consensus,
 }
 
 /// Hardware latencies, if the scenario sets them.
@@ -183,6 +186,6 @@ impl Scenario {
 
     /// Whether every read has to show the writes that were acknowledged before it began.
     pub const fn forbids_stale_reads(&self) -> bool {
-        self.strict && self.r + self.w > self.n
+        self.strict && self.r + self.w > self.n || matches!(self.workload.kind, Kind::Consensus)
     }
 }

@@ -175,7 +175,8 @@ fn keep_within(action: &mut Action, nodes: u16) -> bool {
     }
 }
 
-fn merge_event_keys(event: &mut PlanEvent, keys: u16) {
+/// Maps the keys of an event onto the first `keys` keys.
+pub(crate) fn merge_event_keys(event: &mut PlanEvent, keys: u16) {
     if let Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. }) =
         event.action.bare_mut()
     {

@@ -51,6 +51,10 @@ pub enum Property {
     P24,
     /// A value expires at the requested time, even if one clock is wrong.
     P25,
+    /// Each key of a `consensus` bucket is linearizable, and its revisions increase.
+    P26,
+    /// Every answer for such a key is based on a chosen state, and later states continue it.
+    P27,
     /// The code did not panic.
     Crash,
 }
@@ -113,6 +117,8 @@ impl Property {
             Self::P23 => "an operation takes effect once",
             Self::P24 => "every difference between replicas is explained correctly",
             Self::P25 => "a value lives for its time to live",
+            Self::P26 => "keys with consensus are linearizable",
+            Self::P27 => "such a key answers only from a chosen state",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -140,7 +146,9 @@ impl Property {
             | Self::P17
             | Self::P23
             | Self::P24
-            | Self::P25 => FailureClass::Safety,
+            | Self::P25
+            | Self::P26
+            | Self::P27 => FailureClass::Safety,
         }
     }
 }

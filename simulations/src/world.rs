@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_node::engine::{ClusterView, Input, MemberView};
+use kvorum_node::epoch::Epoch;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::codec::{Wire, Writer};
 use kvorum_protocol::message::{Features, Request, Response};
@@ -245,6 +246,9 @@ pub(crate) struct World {
     history: History,
     oracle: Vec<KeyOracle>,
     holders: Holders,
+    /// Take the place of the oracle and the holders in a `consensus` bucket.
+    registers: actors::conditions::Registers,
+    acceptors: checks::votes::Acceptors,
     transfers: Transfers,
     fragments: Fragments,
     /// The versions that each node recovered at its last start, by node and key, even if they were never reported durable.
@@ -338,6 +342,8 @@ impl World {
             history: History::default(),
             oracle: vec![KeyOracle::default(); keys.len()],
             holders: Holders::default(),
+            registers: Default::default(),
+            acceptors: Default::default(),
             transfers: Transfers::default(),
             fragments: Fragments::default(),
             recovered: BTreeMap::new(),
@@ -396,6 +402,7 @@ impl World {
                 self.report(p19_liveness::check_rest(self.events, most_events), None, None);
             }
         }
+        self.check_registers();
         let record = self.take_record();
         self.sum_up();
         Verdict {
@@ -526,9 +533,9 @@ impl World {
     /// Adds a message to the trace's text.
     fn log_message(&mut self, from: u16, to: u16, message: &PeerMessage, sent: bool) {
         let key = match message {
-            PeerMessage::Replicate { key, .. } | PeerMessage::Fetch { key, .. } => {
-                Self::number_of_key(&key.key).ok()
-            }
+            PeerMessage::Replicate { key, .. }
+            | PeerMessage::Accept { key, .. }
+            | PeerMessage::Fetch { key, .. } => Self::number_of_key(&key.key).ok(),
             _ => None,
         };
         let name = format!("{message:?}");
@@ -611,9 +618,7 @@ impl World {
                 StoreWrite::Update { operation, .. } => {
                     self.trace.hash.word((operation.0 >> 64) as u64)
                 }
-                StoreWrite::Merge { set }
-                | StoreWrite::Supersede { set, .. }
-                | StoreWrite::Heal { set } => self.trace.hash.bytes(set.encoded()),
+                _ => write.set().into_iter().for_each(|set| self.trace.hash.bytes(set.encoded())),
             }
         }
     }
@@ -621,6 +626,7 @@ impl World {
     fn digest_event(&mut self, number: u16, event: &StoreEvent) {
         let (kind, token) = match event {
             StoreEvent::Applied { token, .. } => (10, token.0),
+            StoreEvent::Voted { token, .. } => (39, token.0),
             StoreEvent::Durable { token } => (11, token.0),
             StoreEvent::Read { token, .. } => (12, token.0),
             StoreEvent::Digest { token, .. } => (38, token.0),
@@ -646,7 +652,9 @@ impl World {
         self.digest_place(number, kind);
         self.trace.hash.word(token);
         match event {
-            StoreEvent::Applied { set, .. } | StoreEvent::Read { result: Ok(Some(set)), .. } => {
+            StoreEvent::Applied { set, .. }
+            | StoreEvent::Voted { set, .. }
+            | StoreEvent::Read { result: Ok(Some(set)), .. } => {
                 self.trace.hash.bytes(set.encoded());
             }
             _ => {}
@@ -746,6 +754,7 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         Rule::Counter => MergeRule::Counter,
         Rule::Set => MergeRule::Set,
         Rule::LossyLww => MergeRule::LossyLww,
+        Rule::Consensus => MergeRule::Consensus,
     };
     // Each request sets its own quorum, but a strict write may not go below the bucket's w.
     let w = timing.map(|timing| timing.w).filter(|w| (1..=replicas / 2).contains(w));
@@ -755,7 +764,10 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         cluster_name: "simulated".to_owned(),
         members,
         gone: Vec::new(),
-        epoch: Arc::new(kvorum_node::epoch::Epoch::first(layout)),
+        epoch: Arc::new(Epoch {
+            consensus: (rule == MergeRule::Consensus).then_some(0),
+            ..Epoch::first(layout)
+        }),
         buckets: BTreeMap::from([(bucket(), settings)]),
         context_keys: ContextKeys { current: [7; 32], previous: None },
     })

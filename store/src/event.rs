@@ -2,6 +2,7 @@
 
 use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::mergeable::OperationRefusal;
+use kvorum_protocol::version::Decision;
 use kvorum_protocol::{Clock, Dot, EncodedSet, RecordKey, Run, SetDigest};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
@@ -24,6 +25,17 @@ pub enum StoreEvent {
         minted: Option<MintedDot>,
         /// Whether the record changed. An update that minted always changes it.
         changed: bool,
+    },
+    /// The answer to [`crate::StoreWrite::Vote`]. The vote counts once `Durable` has followed.
+    Voted {
+        /// The request's token.
+        token: Token,
+        /// The key's version set after the step.
+        set: EncodedSet,
+        /// The outcome of the client's write, if the store holds the ballot.
+        decision: Option<Decision>,
+        /// The store may have lost earlier votes for the key. So this one does not count, and nothing was proposed.
+        abstains: bool,
     },
     /// The applied write is durable, with everything it depends on.
     Durable {
@@ -196,6 +208,7 @@ impl StoreEvent {
     pub fn token(&self) -> Option<Token> {
         match self {
             StoreEvent::Applied { token, .. }
+            | StoreEvent::Voted { token, .. }
             | StoreEvent::Durable { token }
             | StoreEvent::Read { token, .. }
             | StoreEvent::Digest { token, .. }

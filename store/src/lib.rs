@@ -66,7 +66,7 @@ pub use options::{OptionsError, ShardOptions};
 pub use planted::Planted;
 pub use recovery::{IndexFate, IndexFault, OpenError, Opened, RecoveryReport, give_up_spare, open};
 pub use request::{
-    ContentsKey, ContentsPage, ContentsRange, Fetch, Hint, Named, Obsolete, RecordDigest,
+    ContentsKey, ContentsPage, ContentsRange, Fetch, Hint, Named, Obsolete, Proposal, RecordDigest,
     RecordsPage, RecordsRange, ScanPage, ScanRange, ScannedKey, StoreRequest, StoreWrite, Token,
     TombstonePage, TombstoneRange, Wanted,
 };

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvorum_antientropy::Leaves;
 use kvorum_antientropy::walk::Held;
+use kvorum_protocol::version::{Ballot, ConditionalWrite, Floor};
 use kvorum_protocol::{
     About, BucketName, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Run,
     SetDigest, Space, Upload,
@@ -284,6 +285,26 @@ pub enum StoreWrite {
         /// The merged version set.
         set: EncodedSet,
     },
+    /// A Paxos step for a key of a `consensus` bucket. Answered by `Voted` instead of `Applied`.
+    Vote {
+        /// A record to merge first.
+        set: Option<EncodedSet>,
+        /// What to do next, if this node coordinates.
+        proposal: Option<Box<Proposal>>,
+    },
+}
+
+/// A coordinator's step. If this store holds the record's ballot, it computes the next state. Otherwise it promises a new ballot.
+#[derive(Clone, Debug)]
+pub struct Proposal {
+    /// A ballot of this store that a majority has promised.
+    pub won: Option<Ballot>,
+    /// The client's write; `None` for a read.
+    pub write: Option<ConditionalWrite>,
+    /// The node's floor.
+    pub floor: Floor,
+    /// Cluster time, in milliseconds since 1970.
+    pub wall_ms: u64,
 }
 
 impl StoreWrite {
@@ -292,23 +313,36 @@ impl StoreWrite {
         StoreWrite::Update { replaces, change, operation, about: About::default() }
     }
 
-    /// Approximate bytes that it adds to the unsynced total.
-    pub(crate) fn bytes(&self) -> usize {
+    /// The version set from another node, if there is one.
+    pub fn set(&self) -> Option<&EncodedSet> {
         match self {
             StoreWrite::Merge { set }
             | StoreWrite::Supersede { set, .. }
-            | StoreWrite::Heal { set } => set.encoded().len(),
-            StoreWrite::Update { change: Change::Value { bytes, .. }, .. } => bytes.len(),
-            StoreWrite::Update { change: Change::Stamped(stamping), .. } => stamping.bytes.len(),
-            StoreWrite::Update { change: Change::Operation(operation), .. } => operation.bytes(),
-            StoreWrite::Update { change: Change::Finish(finish), .. } => {
-                finish.manifest.record_bytes()
-            }
-            StoreWrite::Update {
-                change: Change::Delete | Change::Begin { .. } | Change::Abort { .. },
-                ..
-            } => 0,
+            | StoreWrite::Heal { set } => Some(set),
+            StoreWrite::Vote { set, .. } => set.as_ref(),
+            StoreWrite::Update { .. } => None,
         }
+    }
+
+    /// The client's change, if this node coordinates one.
+    pub(crate) fn change(&self) -> Option<&Change> {
+        match self {
+            StoreWrite::Update { change, .. } => Some(change),
+            StoreWrite::Vote { proposal, .. } => Some(&proposal.as_ref()?.write.as_ref()?.change),
+            _ => None,
+        }
+    }
+
+    /// Approximate bytes that it adds to the unsynced total.
+    pub(crate) fn bytes(&self) -> usize {
+        let changed = match self.change() {
+            Some(Change::Value { bytes, .. }) => bytes.len(),
+            Some(Change::Stamped(stamping)) => stamping.bytes.len(),
+            Some(Change::Operation(operation)) => operation.bytes(),
+            Some(Change::Finish(finish)) => finish.manifest.record_bytes(),
+            Some(Change::Delete | Change::Begin { .. } | Change::Abort { .. }) | None => 0,
+        };
+        changed.max(self.set().map_or(0, |set| set.encoded().len()))
     }
 }
 

@@ -23,6 +23,7 @@ pub(crate) mod space;
 pub(crate) mod table;
 mod tombstones;
 pub(crate) mod trees;
+mod vote;
 mod write;
 
 use std::collections::VecDeque;

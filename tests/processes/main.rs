@@ -14,6 +14,7 @@ mod certificates;
 mod changes;
 #[cfg(target_os = "linux")]
 mod clocks;
+mod consensus;
 #[cfg(target_os = "linux")]
 mod containers;
 mod crashes;
@@ -31,7 +32,9 @@ mod joining;
 mod kv;
 mod large;
 mod lifecycle;
+mod linearizability;
 mod listings;
+mod locks;
 mod machines;
 mod memory;
 mod merging;

@@ -512,7 +512,7 @@ fn fuzz_answers_of_exchanges() {
     let key = owner.key(0);
     let records = vec![(key.clone(), EncodedSet::new(owner.held(&key).unwrap()))];
     samples.extend([
-        Answer::Records { records, through: None, rebuild: Some(1) },
+        Answer::Records { records, through: None, rebuild: Some(1), floor: Default::default() },
         Answer::Refused { reason: Refusal::Busy },
     ]);
     // One exchange that waits for each kind of answer.

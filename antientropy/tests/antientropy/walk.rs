@@ -137,5 +137,13 @@ fn questions_and_answers_of_a_release_without_rebuild_reports_are_read() {
         "{question:?}"
     );
     let answer = decode(Bytes::from_static(&[0x93, 7, 0x90, 0xc0]));
-    assert_eq!(answer, Ok(Answer::Records { records: Vec::new(), through: None, rebuild: None }));
+    assert_eq!(
+        answer,
+        Ok(Answer::Records {
+            records: Vec::new(),
+            through: None,
+            rebuild: None,
+            floor: Default::default()
+        })
+    );
 }

@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::Row;
-use crate::grpc::{Channel, field, fields};
+use crate::grpc::{Channel, field, fields, number_field};
 use crate::load::{self, Connection};
 use crate::processes::{Processes, eventually, free_ports};
 
@@ -84,6 +84,24 @@ impl Connection for Etcd {
         field(&mut request, 1, key.as_bytes());
         field(&mut request, 2, value);
         self.channel.call("/etcdserverpb.KV/Put", request).await.map(drop)
+    }
+
+    async fn swap(&mut self, key: &str, revision: u64, value: &[u8]) -> io::Result<u64> {
+        let [mut compare, mut put, mut operation, mut request] = [const { Vec::new() }; 4];
+        // The target 2 is the key's `mod_revision`.
+        number_field(&mut compare, 2, 2);
+        field(&mut compare, 3, key.as_bytes());
+        number_field(&mut compare, 6, revision);
+        field(&mut put, 1, key.as_bytes());
+        field(&mut put, 2, value);
+        field(&mut operation, 2, &put);
+        field(&mut request, 1, &compare);
+        field(&mut request, 2, &operation);
+        let answer = self.channel.call("/etcdserverpb.KV/Txn", request).await?;
+        let of = |message, wanted| fields(message).find(|it| it.0 == wanted).map(|it| it.1);
+        let succeeded = of(&answer, 2).filter(|it| it.number == 1);
+        let revision = succeeded.and(of(&answer, 1)).and_then(|header| of(header.bytes, 3));
+        revision.map(|it| it.number).ok_or_else(|| io::Error::other("etcd refused a condition"))
     }
 
     async fn get(&mut self, key: &str, bytes: usize) -> io::Result<()> {

@@ -64,13 +64,22 @@ impl Channel {
 /// Appends a field of bytes.
 pub(crate) fn field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.push(number << 3 | 2);
-    let mut left = bytes.len();
+    push_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Appends a numeric field.
+pub(crate) fn number_field(out: &mut Vec<u8>, number: u8, value: u64) {
+    out.push(number << 3);
+    push_varint(out, value);
+}
+
+fn push_varint(out: &mut Vec<u8>, mut left: u64) {
     while left >= 0x80 {
         out.push(left as u8 | 0x80);
         left >>= 7;
     }
     out.push(left as u8);
-    out.extend_from_slice(bytes);
 }
 
 /// A field's value: bytes, or a number.

@@ -1,6 +1,6 @@
 //! A closed loop over any connection that can put and get.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -29,6 +29,10 @@ pub(crate) trait Connection: 'static {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<()>;
     /// Reads a value of `bytes` bytes, and fails when there is none.
     async fn get(&mut self, key: &str, bytes: usize) -> io::Result<()>;
+    /// Writes a value if the key has this revision, or with 0 if it has none. Returns the new revision, and fails if the condition does.
+    async fn swap(&mut self, _key: &str, _revision: u64, _value: &[u8]) -> io::Result<u64> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 }
 
 /// How long a load runs before it is measured.
@@ -44,6 +48,22 @@ fn name(key: u64) -> String {
     format!("bench/{key:012}")
 }
 
+/// The revision of each key if writes are conditional, and otherwise empty.
+type Revisions = Rc<[Cell<u64>]>;
+
+async fn write(
+    connection: &mut impl Connection,
+    key: u64,
+    value: &[u8],
+    revisions: &Revisions,
+) -> io::Result<()> {
+    let Some(revision) = revisions.get(key as usize) else {
+        return connection.put(&name(key), value).await;
+    };
+    revision.set(connection.swap(&name(key), revision.get(), value).await?);
+    Ok(())
+}
+
 /// Writes all keys, then runs each workload on them.
 pub(crate) async fn measure<C: Connection>(
     system: &'static str,
@@ -56,7 +76,9 @@ pub(crate) async fn measure<C: Connection>(
     SmallRng::seed_from_u64(1).fill_bytes(&mut value);
     let value: Rc<[u8]> = value.into();
     let in_flight = connections.len() as u32;
-    connections = load(connections, &value).await?;
+    let revisions: Revisions =
+        vec![Cell::new(0); if works.contains(&"cas") { KEYS as usize } else { 0 }].into();
+    connections = load(connections, &value, &revisions).await?;
     let mut rows = Vec::new();
     for work in works {
         let from = Instant::now() + WARMUP;
@@ -66,7 +88,14 @@ pub(crate) async fn measure<C: Connection>(
         let mut workers = JoinSet::new();
         for (worker, connection) in connections.drain(..).enumerate() {
             let (value, tally) = (Rc::clone(&value), Rc::clone(&tally));
-            workers.spawn_local(run(connection, work, worker as u64, value, tally));
+            workers.spawn_local(run(
+                connection,
+                work,
+                (worker as u64, in_flight.into()),
+                value,
+                Rc::clone(&revisions),
+                tally,
+            ));
         }
         tokio::time::sleep_until(from.into()).await;
         let (cpu, begun) = (nodes.cpu_seconds()?, Instant::now());
@@ -89,14 +118,18 @@ pub(crate) async fn measure<C: Connection>(
     Ok(rows)
 }
 
-async fn load<C: Connection>(connections: Vec<C>, value: &Rc<[u8]>) -> io::Result<Vec<C>> {
+async fn load<C: Connection>(
+    connections: Vec<C>,
+    value: &Rc<[u8]>,
+    revisions: &Revisions,
+) -> io::Result<Vec<C>> {
     let step = connections.len();
     let mut workers = JoinSet::new();
     for (worker, mut connection) in connections.into_iter().enumerate() {
-        let value = Rc::clone(value);
+        let (value, revisions) = (Rc::clone(value), Rc::clone(revisions));
         workers.spawn_local(async move {
             for key in (worker as u64..KEYS).step_by(step) {
-                connection.put(&name(key), &value).await?;
+                write(&mut connection, key, &value, &revisions).await?;
             }
             io::Result::Ok(connection)
         });
@@ -111,16 +144,21 @@ async fn load<C: Connection>(connections: Vec<C>, value: &Rc<[u8]>) -> io::Resul
 async fn run<C: Connection>(
     mut connection: C,
     work: &'static str,
-    worker: u64,
+    (worker, workers): (u64, u64),
     value: Rc<[u8]>,
+    revisions: Revisions,
     tally: Rc<RefCell<Tally>>,
 ) -> io::Result<C> {
     let mut random = SmallRng::seed_from_u64(worker);
     let until = tally.borrow().until;
     loop {
-        let key = name(random.random_range(0..KEYS));
+        let key = match work {
+            // Each key belongs to one worker, which knows its revision.
+            "cas" => random.random_range(0..(KEYS - worker).div_ceil(workers)) * workers + worker,
+            _ => random.random_range(0..KEYS),
+        };
         let is_put = match work {
-            "put" => true,
+            "put" | "cas" => true,
             "get" => false,
             _ => random.random(),
         };
@@ -129,9 +167,9 @@ async fn run<C: Connection>(
             return Ok(connection);
         }
         if is_put {
-            connection.put(&key, &value).await?;
+            write(&mut connection, key, &value, &revisions).await?;
         } else {
-            connection.get(&key, value.len()).await?;
+            connection.get(&name(key), value.len()).await?;
         }
         let ended = Instant::now();
         let mut tally = tally.borrow_mut();

@@ -5,6 +5,8 @@
 //!
 //! - **Kvorum** runs under `kv bench run`: N=3 W=2 R=2, an fdatasync before each acknowledgement, and mutual TLS on all connections. Gets
 //!   are also measured at R=1, which reads one copy as Redis does.
+//! - **Kvorum CAS** is a `consensus` bucket. The workload `cas` makes each write conditional on the revision of the previous one. In etcd
+//!   that is a transaction.
 //! - **etcd** gets all requests at its leader, which saves a hop. Eight workers share a plaintext HTTP/2 connection, through the library
 //!   that its Rust clients use. A put is synced to the write-ahead log of a majority. A get is linearizable.
 //! - **Redis** gets one plaintext connection per worker. A put is `SET` and `WAIT 1` in one write: synced to the master's append-only
@@ -15,6 +17,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads clocks and starts processes")]
 
+mod consensus;
 mod etcd;
 mod grpc;
 mod load;
@@ -92,6 +95,16 @@ fn compare(settings: &Settings) -> io::Result<()> {
         rows.extend(ours::measure(works, 2, in_flight, settings.seconds)?);
         if works.contains(&"get") {
             rows.extend(ours::measure(&["get"], 1, in_flight, settings.seconds)?);
+        }
+        if in_flight == 64 {
+            eprintln!("{in_flight} in flight: conditional writes");
+            rows.extend(tasks.block_on(
+                &runtime,
+                consensus::measure(&["cas", "get"], in_flight, settings.seconds),
+            )?);
+            rows.extend(
+                tasks.block_on(&runtime, etcd::measure(&["cas"], in_flight, settings.seconds))?,
+            );
         }
         eprintln!("{in_flight} in flight: etcd");
         rows.extend(tasks.block_on(&runtime, etcd::measure(works, in_flight, settings.seconds))?);

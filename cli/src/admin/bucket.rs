@@ -62,6 +62,7 @@ Examples:
   kv bucket create ledger --n 5               five copies of each key: two machines may fail
   kv bucket create sessions --ttl 12h         kv put --ttl overrides it for one value
   kv bucket create visits --rule counter      kv counter add, instead of kv put
+  kv bucket create locks --rule consensus     compare-and-set and kv lock; needs a majority of the owners
   kv bucket create seen --rule lossy-lww      last write wins, by the nodes' clocks
 ";
 
@@ -154,12 +155,16 @@ async fn create(
     let made = client.create_bucket(options.name.clone(), settings).await;
     let made = made.map_err(|error| {
         let failure = failed(&client, &format!("create bucket {}", options.name), &error);
+        let option = match rule {
+            MergeRule::Consensus => "--rule consensus".to_owned(),
+            _ => format!("--n {n}"),
+        };
         match &error.kind {
             ErrorKind::Answered {
                 error: RequestError::ChangeRefused { .. } | RequestError::OldNode { .. },
                 ..
             } => failure.advise(format!(
-                "The first bucket with --n {n} changes the layout. kv cluster status shows what blocks that."
+                "The first bucket with {option} changes the layout. kv cluster status shows what blocks that."
             )),
             _ => failure,
         }

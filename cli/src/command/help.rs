@@ -14,6 +14,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "get",
             "stat",
             "delete",
+            "lock",
             "ls",
             "conflicts",
             "uploads",

@@ -116,6 +116,9 @@ fn with_details(failure: Failure, error: &OperationError) -> Failure {
 /// The failure of a write, with the command that repeats it under the same operation id when its outcome is in doubt.
 pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
     let failure = operation(doing, error, topology);
+    if let Some(revision) = error.failed_at_revision() {
+        return failure.detail("revision", revision);
+    }
     if failure.code() != ExitCode::Unknown {
         return failure;
     }

@@ -297,6 +297,9 @@ fn reason(report: &KeyReport<'_>, lack: &Lack, name: &str) -> String {
             format!("no node that answered has this write in its history; {}", suspects.join("; "))
         }
         Reason::OwnersChanged => "the layout has changed since it was written".to_owned(),
+        Reason::NotVoted => {
+            format!("{name} has not voted for it; gets ask a majority, so they are never stale")
+        }
         Reason::Unexplained => "nothing explains this: please report it with kv diag".to_owned(),
     }
 }

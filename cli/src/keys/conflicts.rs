@@ -425,7 +425,7 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
     output.detail(|| {
         format!("{} replaced by one", units::plural(reply.replaced.len() as u64, "sibling"))
     });
-    put::report(&client, &reply, "resolution", output)
+    put::report(&client, &options.key.bucket, &reply, "resolution", output)
 }
 
 /// Finds a sibling by its dot, or by its 1-based number in the list.

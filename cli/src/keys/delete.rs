@@ -10,7 +10,7 @@ use kvorum_client::{Client, OperationError};
 use kvorum_protocol::{BucketName, Context, Key, OperationId};
 use kvorum_ring::KeyHash;
 
-use crate::connect::{SessionFile, Write, connect, explain};
+use crate::connect::{SessionFile, Write, check_consensus, connect, explain};
 use crate::keys::get::{each_key, failed, merge};
 use crate::keys::put;
 use crate::terminal::args::{KeysArguments, ReplacesArguments, WriteArguments};
@@ -43,7 +43,7 @@ pub(crate) struct PrefixArguments {
 #[command(next_help_heading = "Many keys")]
 struct PrefixOptions {
     /// Delete all keys with this prefix, after showing their number and asking for confirmation
-    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["context", "operation", "base64_key"])]
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with_all = ["context", "if_revision", "operation", "base64_key"])]
     prefix: Option<OsString>,
     /// Do not ask for confirmation; required when there is no terminal
     #[arg(long, requires = "prefix")]
@@ -110,12 +110,17 @@ impl DeleteArguments {
     /// The context of the versions to delete. Without one, the latest versions are deleted.
     ///
     /// # Errors
-    /// `--context` was given with several keys.
+    /// `--context` or `--if-revision` was given with several keys.
     pub(crate) fn context(&self) -> Outcome<Option<&Context>> {
         match &self.replaces.context {
             Some(_) if self.keys.keys.len() > 1 => Err(Failure::usage(
                 "--context works with only one key, because each key has its own context",
             )),
+            None if self.keys.keys.len() > 1 && self.replaces.if_revision.is_some() => {
+                Err(Failure::usage(
+                    "--if-revision works with only one key, because each key has its own revisions",
+                ))
+            }
             context => Ok(context.as_ref()),
         }
     }
@@ -127,12 +132,17 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
     let mut session = SessionFile::open(&options.write.session)?;
     let client = connect(&options.write.connection, output).await?;
     let KeysArguments { keys, bucket: name } = &options.keys;
+    if options.replaces.if_revision.is_some() {
+        check_consensus(&client, name)?;
+    }
     let bucket = client.bucket_named(name.clone());
     // Each key's operation id is derived from this one, so a single id is enough to retry the whole command.
     let command = options.write.operation.unwrap_or_else(Client::draw_operation);
     let request = |key: &Key| {
         let operation = if keys.len() == 1 { command } else { of_key(command, name, key) };
         let request = bucket.delete(key.to_bytes()).with(&options.write).operation(operation);
+        let request =
+            options.replaces.if_revision.into_iter().fold(request, DeleteRequest::if_revision);
         context.into_iter().cloned().fold(request, DeleteRequest::context)
     };
     let failure = |key, error| {
@@ -142,13 +152,13 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
     if let [key] = &keys[..] {
         let reply = session.send(request(key)).await.map_err(|error| failure(key, error))?;
         session.save()?;
-        return put::report(&client, &reply, "delete", output);
+        return put::report(&client, name, &reply, "delete", output);
     }
     each_key(keys, session, output, request, |key, reply| {
         Ok(match reply.map_err(|error| failure(key, error)) {
             Ok(reply) => {
                 let mut document = key_json(key);
-                merge(&mut document, put::report_json(&client, &reply));
+                merge(&mut document, put::report_json(&client, name, &reply));
                 put::remark(&client, &reply, "delete", output);
                 (document, None)
             }
@@ -160,7 +170,7 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
 
 /// Derives one key's operation id from the command's id, so that a retry of the command uses the same ids.
 fn of_key(command: OperationId, bucket: &BucketName, key: &Key) -> OperationId {
-    OperationId(command.0 ^ KeyHash::of(bucket.as_bytes(), key.as_bytes()).0)
+    OperationId(command.0 ^ KeyHash::of(bucket.as_bytes(), key.as_bytes()).0).at(command.time_us())
 }
 
 #[cfg(test)]

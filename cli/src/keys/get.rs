@@ -150,7 +150,9 @@ pub(crate) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
             explain::read(&format!("get {}", key_text(key)), &error, &client.topology())
         })?;
         remark(&client, &read, output);
-        Ok(Found { key, bucket: name, read })
+        let revision = client.topology().is_consensus(name).then(|| read.revision());
+        revision.inspect(|revision| output.detail(|| format!("revision {revision}")));
+        Ok(Found { key, bucket: name, read, revision })
     };
     if let [key] = &keys[..] {
         let found = found(key, session.send(request(key)).await)?;
@@ -317,6 +319,8 @@ struct Found<'a> {
     key: &'a Key,
     bucket: &'a BucketName,
     read: Reply<GetDone>,
+    /// Set in a `consensus` bucket.
+    revision: Option<u64>,
 }
 
 /// The JSON document of a key that could not be read or written.
@@ -369,6 +373,7 @@ impl Found<'_> {
             json!({ "owners": read.owners, "fallbacks": read.fallbacks, "needed": read.needed });
         let about = json!({ "context": context, "complete": read.complete, "answered": answered });
         merge(&mut document, about);
+        merge(&mut document, json!({ "revision": self.revision }));
         let values = match choose(&read.values, selection) {
             Chosen::One(value) => value_json(value),
             _ => {

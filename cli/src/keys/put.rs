@@ -13,10 +13,12 @@ use kvorum_client::large::{Progress, PutFromRequest};
 use kvorum_client::{Bucket, Client, Config, ErrorKind, OperationError, PutError};
 use kvorum_protocol::limits::PART_BYTES;
 use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone, RequestError};
-use kvorum_protocol::{About, Context, Key};
+use kvorum_protocol::{About, BucketName, Context, Key};
 use serde_json::{Value, json};
 
-use crate::connect::{Access, SessionFile, Write, check_rule, connect_with, explain};
+use crate::connect::{
+    Access, SessionFile, Write, check_consensus, check_rule, connect_with, explain,
+};
 use crate::keys::transfer::ByteProgress;
 use crate::terminal::args::{KeyArguments, ReplacesArguments, RouteArguments, WriteArguments, ttl};
 use crate::terminal::encoding::{key_text, quoted};
@@ -35,6 +37,7 @@ Examples:
   kv put cart eggs --sibling                     adds a sibling and replaces nothing
   kv put cart milk,eggs --resolve                reads the siblings and replaces exactly those
   kv put greeting hello --operation 000102030405060708090a0b0c0d0e0f --retry
+  kv put job/7 me --bucket locks --if-absent     prints the revision; needs a bucket with --rule consensus
   kv put code 4711 --ttl 10m                     expires after ten minutes
   kv put photo --file cat.jpg --content-type image/jpeg --tag year=2024 --tag place=Lisbon
   kv put greeting hello --session mine           kv get --session mine returns this value or a newer one
@@ -53,11 +56,14 @@ pub(crate) struct PutArguments {
     file: Option<PathBuf>,
     #[command(flatten)]
     replaces: ReplacesArguments,
+    /// In a consensus bucket: only if the key has no value, and otherwise exit 4
+    #[arg(long, conflicts_with_all = ["context", "resolve", "sibling", "if_revision"])]
+    if_absent: bool,
     /// Add the value as a sibling instead of replacing the current values
-    #[arg(long, conflicts_with_all = ["context", "resolve"])]
+    #[arg(long, conflicts_with_all = ["context", "resolve", "if_revision"])]
     sibling: bool,
     /// Read the key first, and replace all siblings that the read returns
-    #[arg(long, conflicts_with = "context")]
+    #[arg(long, conflicts_with_all = ["context", "if_revision"])]
     resolve: bool,
     /// Time to live: 90s, 12h, 30d or never [default: from the bucket]
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
@@ -123,6 +129,8 @@ pub(crate) enum Replacing {
     Nothing,
     /// The versions returned by a read just before the write.
     WhatIsRead,
+    /// The value with this revision.
+    Revision(u64),
 }
 
 impl PutArguments {
@@ -140,7 +148,8 @@ impl PutArguments {
             Some(context) => Replacing::Context(context.clone()),
             None if self.sibling => Replacing::Nothing,
             None if self.resolve => Replacing::WhatIsRead,
-            None => Replacing::Latest,
+            None if self.if_absent => Replacing::Revision(0),
+            None => self.replaces.if_revision.map_or(Replacing::Latest, Replacing::Revision),
         }
     }
 }
@@ -154,6 +163,9 @@ pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
     let client = connect_with(&options.write.connection, output, route).await?;
     let KeyArguments { key, bucket } = &options.key;
     check_rule(&client, bucket, Access::Write, |rule| !rule.is_mergeable()).await?;
+    if let Replacing::Revision(_) = options.replacing() {
+        check_consensus(&client, bucket)?;
+    }
     let bucket = client.bucket_named(bucket.clone());
     let request = store(&bucket, key, content, source.bytes(), output).about(about);
     let mut request = request.with(&options.write);
@@ -162,6 +174,7 @@ pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
     }
     let request = match options.replacing() {
         Replacing::Latest => request,
+        Replacing::Revision(revision) => request.if_revision(revision),
         Replacing::Nothing => request.sibling(),
         Replacing::Context(context) => request.context(context),
         Replacing::WhatIsRead => {
@@ -175,7 +188,10 @@ pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
         failed(&format!("put {}", key_text(key)), &error, Some(&source), &client)
     })?;
     session.save()?;
-    report(&client, &reply, "put", output)
+    if client.topology().is_consensus(bucket.name()) && !output.is_json() {
+        output.line(&reply.revision().to_string())?;
+    }
+    report(&client, bucket.name(), &reply, "put", output)
 }
 
 /// The context of all siblings that a read returned. A write with it replaces exactly those.
@@ -201,18 +217,19 @@ fn context_of(
 /// Prints that a write is durable, and what it replaced.
 pub(super) fn report(
     client: &Client,
+    bucket: &BucketName,
     reply: &Reply<PutDone>,
     verb: &str,
     output: Output,
 ) -> Outcome<ExitCode> {
     remark(client, reply, verb, output);
     if output.is_json() {
-        output.json(&report_json(client, reply))?;
+        output.json(&report_json(client, bucket, reply))?;
     }
     Ok(ExitCode::Success)
 }
 
-pub(super) fn report_json(client: &Client, reply: &Reply<PutDone>) -> Value {
+pub(super) fn report_json(client: &Client, bucket: &BucketName, reply: &Reply<PutDone>) -> Value {
     let replaced: Vec<String> = reply.replaced.iter().map(ToString::to_string).collect();
     json!({
         "operation": reply.operation.to_string(), "context": reply.context.as_ref().map(ToString::to_string),
@@ -221,6 +238,7 @@ pub(super) fn report_json(client: &Client, reply: &Reply<PutDone>) -> Value {
         },
         "coordinator": client.topology().name_of(reply.node), "attempts": reply.attempts,
         "retry_checked": reply.retry_checked,
+        "revision": client.topology().is_consensus(bucket).then(|| reply.revision()),
     })
 }
 

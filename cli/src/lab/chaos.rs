@@ -11,6 +11,7 @@ mod durability;
 mod ledger;
 mod load;
 mod operator;
+mod registers;
 mod relay;
 mod site;
 mod state;
@@ -73,6 +74,9 @@ pub(crate) struct RunArguments {
     /// Write an HTML report to this file
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     html: Option<PathBuf>,
+    /// Write the operations of a consensus workload to this file as JSON, for another linearizability checker
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
+    history: Option<PathBuf>,
     #[command(flatten)]
     bug: BugArguments,
 }
@@ -82,10 +86,15 @@ pub(crate) async fn run(options: &RunArguments, output: Output) -> Outcome<ExitC
     let from = options.from.as_deref().map(|program| {
         program.canonicalize().map_err(|error| Failure::file("find", program, &error))
     });
-    let setup =
-        Setup { seed: options.seed, from: from.transpose()?, planted: options.bug.in_engine()? };
+    let setup = Setup {
+        seed: options.seed,
+        from: from.transpose()?,
+        planted: options.bug.in_engine()?,
+        history: options.history.clone(),
+    };
     all.iter().try_for_each(|named| setup.check(named))?;
     check_writable(html)?;
+    check_writable(setup.history.as_deref())?;
     let mut signals = Signals::watch()?;
     let mut answers = Vec::new();
     for named in &all {
@@ -127,6 +136,7 @@ async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Outpu
     };
     drop(tasks);
     let mut cluster = director.into_cluster();
+    state.registers.borrow().check().unwrap_or_else(|violation| state.report(violation));
     let violation = state.violation.take();
     let log =
         violation.iter().flat_map(|it| it.node).flat_map(|node| end_of(&cluster.log(node.into())));
@@ -135,6 +145,7 @@ async fn play(named: &Named, setup: &Setup, signals: &mut Signals, output: Outpu
     let stopped = cluster.stop(std::future::ready(())).await;
     let record = Record { violation, last_events, refusal: state.refusal.take(), ..played? };
     stopped?;
+    setup.history.iter().try_for_each(|path| state.registers.borrow().save(path))?;
     match record.violation.as_ref().zip(kept) {
         None => step.end("done"),
         Some((violation, kept)) => {
@@ -205,8 +216,10 @@ async fn create_bucket(client: &Client, state: &RunState) -> Outcome<()> {
         Kind::Register | Kind::Large => MergeRule::Siblings,
         Kind::Set => MergeRule::Set,
         Kind::Counter => MergeRule::Counter,
+        Kind::Consensus => MergeRule::Consensus,
     };
-    let settings = BucketSettings { rule, r: Some(r), w: Some(w), ..BucketSettings::default() };
+    let [r, w] = [r, w].map(|it| Some(it).filter(|_| rule != MergeRule::Consensus));
+    let settings = BucketSettings { rule, r, w, ..BucketSettings::default() };
     let settings = settings.with_n(n).map_err(|error| Failure::usage(error.to_string()))?;
     let mut attempts = 1;
     while let Err(error) = client.create_bucket(state.bucket.clone(), settings.clone()).await {

@@ -202,7 +202,12 @@ impl Health {
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
         let mut reachability = Reachability::of(&answers);
-        reachability.taking.retain(|node| !is_gone(node));
+        // A node does not vote in `consensus` buckets until it is rebuilt.
+        let needs_votes = topology.buckets.keys().any(|bucket| topology.is_consensus(bucket));
+        let abstains = |node: &NodeId| {
+            needs_votes && matches!(answers.get(node), Some(Ok(status)) if status.node.refilling)
+        };
+        reachability.taking.retain(|node| !is_gone(node) && !abstains(node));
         let partitions =
             Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &reachability);
         let names = |nodes: Vec<NodeId>| {

@@ -135,6 +135,9 @@ pub(crate) struct ReplacesArguments {
     /// A context from kv get --json. Replaces exactly the values of that read; "none" replaces nothing
     #[arg(long, value_name = "CONTEXT", value_parser = context)]
     pub(crate) context: Option<Context>,
+    /// In a consensus bucket: only if the value has this revision, and otherwise exit 4; 0 stands for no value
+    #[arg(long, value_name = "REVISION", conflicts_with = "context")]
+    pub(crate) if_revision: Option<u64>,
 }
 
 pub(crate) fn context(text: &str) -> Result<Context, &'static str> {

@@ -25,6 +25,8 @@ pub(crate) enum ExitCode {
     Damaged = 7,
     /// `--session`: no reachable replica is as recent as the session.
     SessionUnmet = 8,
+    /// `kv lock`: the lease ended while the command ran.
+    LockLost = 9,
     /// `kv status`: every partition has its quorum, but an owner is missing or a node is in trouble.
     Degraded = 10,
     /// `kv status`: for some partition no owner reaches a majority of the owners.
@@ -54,7 +56,7 @@ pub(crate) enum ExitCode {
 
 impl ExitCode {
     /// All codes in ascending order, for the help text and for tests.
-    pub(crate) const ALL: [ExitCode; 21] = [
+    pub(crate) const ALL: [ExitCode; 22] = [
         ExitCode::Success,
         ExitCode::NotFound,
         ExitCode::Usage,
@@ -64,6 +66,7 @@ impl ExitCode {
         ExitCode::Unknown,
         ExitCode::Damaged,
         ExitCode::SessionUnmet,
+        ExitCode::LockLost,
         ExitCode::Degraded,
         ExitCode::BelowQuorum,
         ExitCode::SomeSilent,
@@ -95,6 +98,7 @@ impl ExitCode {
             ExitCode::Unknown => "unknown",
             ExitCode::Damaged => "damaged",
             ExitCode::SessionUnmet => "session_unmet",
+            ExitCode::LockLost => "lock_lost",
             ExitCode::Degraded => "degraded",
             ExitCode::BelowQuorum => "below_quorum",
             ExitCode::SomeSilent => "some_silent",
@@ -124,6 +128,7 @@ impl ExitCode {
             }
             ExitCode::Damaged => "damaged data",
             ExitCode::SessionUnmet => "--session: no reachable replica is as recent as the session",
+            ExitCode::LockLost => "lock: the lease was lost while the command ran",
             ExitCode::Degraded => "status: degraded",
             ExitCode::BelowQuorum => "status: below quorum",
             ExitCode::SomeSilent => {
@@ -170,7 +175,7 @@ mod tests {
         let numbers: Vec<u8> = ExitCode::ALL.iter().map(|code| code.number()).collect();
         assert_eq!(
             numbers,
-            [0, 1, 2, 3, 4, 5, 6, 7, 8, 10, 11, 12, 13, 14, 16, 20, 21, 22, 23, 24, 25]
+            [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 16, 20, 21, 22, 23, 24, 25]
         );
     }
 

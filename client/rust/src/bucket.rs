@@ -240,7 +240,7 @@ macro_rules! settings {
         }
     };
     (@operation) => {
-        /// The operation's id; by default a random one.
+        /// The operation's id; by default one from [`Client::draw_operation`](crate::Client::draw_operation).
         pub fn operation(mut self, operation: OperationId) -> Self {
             self.settings.options.operation = operation;
             self
@@ -258,6 +258,19 @@ macro_rules! settings {
         pub fn context(mut self, context: Context) -> Self {
             self.replaces = Replaces::Context { context };
             self
+        }
+    };
+    (@if_revision) => {
+        /// Writes only if the key's value has this revision, or with 0 if it has no value. Needs a [`consensus`](crate::consensus) bucket.
+        pub fn if_revision(mut self, revision: u64) -> Self {
+            self.replaces = Replaces::Revision { revision };
+            self
+        }
+    };
+    (@if_absent) => {
+        /// Writes only if the key has no value. Needs a [`consensus`](crate::consensus) bucket.
+        pub fn if_absent(self) -> Self {
+            self.if_revision(0)
         }
     };
     (@sibling) => {
@@ -294,9 +307,9 @@ macro_rules! settings {
 pub(crate) use settings;
 
 settings! {
-    PutRequest: context sibling expiry about w strict deadline operation retry;
+    PutRequest: context if_revision if_absent sibling expiry about w strict deadline operation retry;
     GetRequest: r strict deadline;
-    DeleteRequest: context w strict deadline operation retry;
+    DeleteRequest: context if_revision w strict deadline operation retry;
     BatchPutRequest: w strict deadline retry;
     BatchGetRequest: r strict deadline;
     ListRequest: strict deadline;

@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use kvorum_protocol::limits::DEADLINE_MAX_MS;
+use kvorum_protocol::OperationId;
+use kvorum_protocol::limits::{DEADLINE_MAX_MS, OPERATION_STEP_US};
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
     ArgumentKind, ErrorClass, GetValue, OwnerCause, Request, RequestError, Response,
 };
-use kvorum_protocol::{BucketName, OperationId};
 use kvorum_ring::NodeId;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -147,6 +147,12 @@ macro_rules! only {
 }
 pub(crate) use only;
 
+/// Whether a `consensus` bucket refused an attempt for a reason that may no longer hold when its hedge arrives.
+fn hedge_may_succeed(outcome: &Outcome) -> bool {
+    let Outcome::Answered(_, error) = outcome else { return false };
+    error.settles_retry() || matches!(error, RequestError::StaleOperation { .. })
+}
+
 impl Shared {
     /// Runs a call to completion. `accept` extracts the expected response type.
     pub(crate) async fn call<T>(
@@ -173,6 +179,9 @@ impl Shared {
             };
             let node = ended.connection.node();
             let outcome = match ended.answer {
+                Ok(Response::Error { error }) if error.settles_retry() && ended.is_retry => {
+                    return Err(state.settled(node, error));
+                }
                 Ok(Response::Error { error }) => Outcome::Answered(node, self.named(node, error)),
                 Ok(response) if !state.call.any_size && holds_large(&response) => {
                     Outcome::Answered(node, RequestError::LargeValue)
@@ -204,7 +213,13 @@ impl Shared {
             if may_be_removed(&outcome) {
                 self.doubt_topology();
             }
+            if state.retime(&outcome, ended.took) {
+                next = Some(Instant::now());
+                continue;
+            }
+            let is_early = hedge_may_succeed(&outcome);
             match state.fail(outcome) {
+                Next::GiveUp if is_early && !in_flight.is_empty() => {}
                 Next::GiveUp => break,
                 again => next = state.pause(again),
             }
@@ -226,8 +241,10 @@ impl Shared {
             topology = self.topology(true, state.end).await;
         }
         state.is_bucket_known = is_known(&state.call.request, &topology);
+        state.can_be_hedged = can_be_hedged(&state.call.request, &topology);
         state.unreachable.clear();
-        let grouped = self.grouping.owner(&topology, &state.call.request);
+        let grouped =
+            self.preferred.or_else(|| self.grouping.owner(&topology, &state.call.request));
         for node in state.order(&topology, grouped, self.next_spread()) {
             let Some(node) = topology.node(node) else { continue };
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
@@ -272,7 +289,7 @@ impl Shared {
         let request = state.request(window);
         state.attempts.begin(connection.node());
         in_flight.send(connection, request, window + limits::ANSWER_GRACE);
-        (!is_last && can_be_hedged(&state.call.request)).then_some(hedge_at)
+        (!is_last && state.can_be_hedged).then_some(hedge_at)
     }
 }
 
@@ -290,6 +307,7 @@ struct CallState {
     refresh: bool,
     /// The topology lists the bucket.
     is_bucket_known: bool,
+    can_be_hedged: bool,
     unreachable: Vec<(Endpoint, ConnectError)>,
 }
 
@@ -309,6 +327,7 @@ impl CallState {
             avoided: Vec::new(),
             refresh: false,
             is_bucket_known: false,
+            can_be_hedged: false,
             unreachable: Vec::new(),
         }
     }
@@ -332,6 +351,36 @@ impl CallState {
             options.retry = self.call.is_retry || self.attempts.are_in_doubt();
         }
         request
+    }
+
+    /// Gives a stale operation a later time, if no attempt can have been applied. Returns whether to send it again.
+    fn retime(&mut self, outcome: &Outcome, took: Duration) -> bool {
+        let Outcome::Answered(node, RequestError::StaleOperation { time_us }) = outcome else {
+            return false;
+        };
+        if self.attempts.in_flight != [*node] || self.attempts.uncertain.is_some() {
+            return false;
+        }
+        self.attempts.most += 1;
+        self.attempts.failed(outcome.clone());
+        // Other clients keep writing while the next attempt travels.
+        let lead_us = (2 * took.as_micros() as u64).min(OPERATION_STEP_US / 2);
+        self.call.operation = self.call.operation.at(time_us.saturating_add(lead_us));
+        self.call
+            .request
+            .options_mut()
+            .into_iter()
+            .for_each(|it| it.operation = self.call.operation);
+        true
+    }
+
+    /// The error for a refusal that covers all attempts, including those of earlier calls.
+    fn settled(self, node: NodeId, error: RequestError) -> OperationError {
+        OperationError {
+            retried: false,
+            kind: ErrorKind::Answered { node, error },
+            ..self.verdict()
+        }
     }
 
     fn fail(&mut self, outcome: Outcome) -> Next {
@@ -449,31 +498,20 @@ pub(crate) fn is_large(value: &GetValue) -> bool {
 
 /// Whether a request is idempotent and cheap enough to hedge. A duplicate `BeginUpload` would leave an orphaned upload, and duplicate
 /// proposals of a change would compete.
-fn can_be_hedged(request: &Request) -> bool {
+fn can_be_hedged(request: &Request, topology: &Topology) -> bool {
     let is_expensive =
         matches!(request, Request::Repair(_) | Request::Why(_) | Request::Conflicts(_));
     let is_for_one =
         is_expensive || matches!(request, Request::BeginUpload(_) | Request::Change(_));
-    request.options().is_some() && !is_for_one
-}
-
-fn bucket_of(request: &Request) -> Option<&BucketName> {
-    match request.bare() {
-        Request::Put(put) => Some(&put.bucket),
-        Request::Get(get) | Request::GetStored(get) => Some(&get.bucket),
-        Request::Delete(delete) => Some(&delete.bucket),
-        Request::List(list) | Request::Uploads(list) => Some(&list.bucket),
-        Request::BeginUpload(begin) => Some(&begin.bucket),
-        Request::BatchPut(batch) => Some(&batch.bucket),
-        Request::BatchGet(batch) => Some(&batch.bucket),
-        Request::Update(update) => Some(&update.bucket),
-        _ => None,
-    }
+    // The refusal of an item would not cover the hedge.
+    let has_conditions = matches!(request.bare(), Request::BatchPut(batch)
+        if topology.is_consensus(&batch.bucket) || !is_known(request, topology));
+    request.options().is_some() && !is_for_one && !has_conditions
 }
 
 /// Whether the topology lists the request's bucket, if it has one. An unlisted bucket may have been created since the last refresh.
 fn is_known(request: &Request, topology: &Topology) -> bool {
-    bucket_of(request).is_none_or(|bucket| topology.buckets.contains_key(bucket))
+    request.bucket().is_none_or(|bucket| topology.buckets.contains_key(bucket))
 }
 
 /// Whether the node does not know the bucket. If the topology lists it, the bucket's metadata has not reached that node yet.
@@ -737,6 +775,7 @@ struct Attempt {
     begun: Instant,
     /// [`Connection::reads`] when it began.
     reads_before: u64,
+    is_retry: bool,
     answer: Pin<Box<dyn Future<Output = Answer> + Send>>,
 }
 
@@ -744,6 +783,7 @@ struct Attempt {
 struct Ended {
     connection: Arc<Connection>,
     took: Duration,
+    is_retry: bool,
     answer: Answer,
 }
 
@@ -755,9 +795,9 @@ impl InFlight {
     /// Starts an attempt with a timeout of `patience`.
     fn send(&mut self, connection: Arc<Connection>, request: Request, patience: Duration) {
         let (begun, reads_before) = (Instant::now(), connection.reads());
-        let asked = Arc::clone(&connection);
+        let (asked, is_retry) = (Arc::clone(&connection), request.retried().is_some());
         let answer = Box::pin(async move { asked.ask(&request, patience).await });
-        self.0.push(Attempt { connection, begun, reads_before, answer });
+        self.0.push(Attempt { connection, begun, reads_before, is_retry, answer });
     }
 
     /// Waits for the next attempt to end. Never completes if there is none.
@@ -765,8 +805,13 @@ impl InFlight {
         poll_fn(|context| {
             for place in 0..self.0.len() {
                 if let Poll::Ready(answer) = self.0[place].answer.as_mut().poll(context) {
-                    let Attempt { connection, begun, .. } = self.0.swap_remove(place);
-                    return Poll::Ready(Ended { connection, took: begun.elapsed(), answer });
+                    let Attempt { connection, begun, is_retry, .. } = self.0.swap_remove(place);
+                    return Poll::Ready(Ended {
+                        connection,
+                        took: begun.elapsed(),
+                        is_retry,
+                        answer,
+                    });
                 }
             }
             Poll::Pending

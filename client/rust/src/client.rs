@@ -53,6 +53,7 @@ pub struct Config {
     pub(crate) cut: Cut,
     pub(crate) is_direct: bool,
     pub(crate) topology_age: Duration,
+    preferred: Option<NodeId>,
 }
 
 impl Config {
@@ -69,6 +70,7 @@ impl Config {
             in_flight: limits::IN_FLIGHT,
             cut: Cut::default(),
             is_direct: true,
+            preferred: None,
             topology_age: limits::TOPOLOGY_AGE,
         }
     }
@@ -118,6 +120,13 @@ impl Config {
         self
     }
 
+    /// Sends each request to this node first, such as one on the same machine, instead of to the key's first owner.
+    #[must_use]
+    pub fn prefer(mut self, node: NodeId) -> Config {
+        self.preferred = Some(node);
+        self
+    }
+
     /// Whether to transfer large values directly to and from the fragment holders (the default). This saves a hop, but the client sends
     /// parity too, 1.5 times the value's size in total. Disable it on a slow link.
     #[must_use]
@@ -160,6 +169,7 @@ pub(crate) struct Shared {
     pub(crate) attempts: u32,
     pub(crate) cut: Cut,
     pub(crate) is_direct: bool,
+    pub(crate) preferred: Option<NodeId>,
     seeds: Vec<Endpoint>,
     known: Mutex<Known>,
     topology_age: Duration,
@@ -202,6 +212,7 @@ impl Client {
             attempts: config.attempts,
             cut: config.cut,
             is_direct: config.is_direct,
+            preferred: config.preferred,
             seeds: config.endpoints,
             known: Mutex::new(known),
             topology_age: config.topology_age,
@@ -256,9 +267,10 @@ impl Client {
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
     }
 
-    /// A fresh operation id.
+    /// A fresh operation id, with the current time.
     pub fn draw_operation() -> OperationId {
-        OperationId(rand::random())
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        OperationId(rand::random()).at(now.as_micros() as u64)
     }
 }
 
@@ -557,6 +569,11 @@ impl Topology {
     /// The name of a node; its id when it is unknown.
     pub fn name_of(&self, id: NodeId) -> String {
         self.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
+    }
+
+    /// Whether a bucket has the rule `consensus`, so that its values have revisions.
+    pub fn is_consensus(&self, bucket: &BucketName) -> bool {
+        self.buckets.get(bucket).is_some_and(|it| it.rule == kvorum_protocol::MergeRule::Consensus)
     }
 
     /// Where a key of a bucket is stored; `None` when the bucket is unknown.

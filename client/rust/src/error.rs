@@ -209,6 +209,16 @@ impl OperationError {
         }
     }
 
+    /// If the write's condition failed: the key's revision, or 0 if it has no value.
+    pub fn failed_at_revision(&self) -> Option<u64> {
+        match self.kind {
+            ErrorKind::Answered { error: RequestError::ConditionFailed { revision }, .. } => {
+                Some(revision)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether it is certain that nothing was applied.
     pub fn is_not_applied(&self) -> bool {
         self.class() != ErrorClass::Unknown

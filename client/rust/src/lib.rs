@@ -26,7 +26,7 @@
 //!
 //! Values over 1 MiB can be streamed in both directions: see [`large`].
 //!
-//! Code map: the public API is in [`bucket`], [`large`], [`merged`] (CRDTs), [`session`] and [`admin`]. `call` handles retries and hedging,
+//! Code map: the public API is in [`bucket`], [`consensus`], [`large`], [`merged`] (CRDTs), [`session`] and [`admin`]. `call` handles retries and hedging,
 //! `client` routes by the topology, `nodes` is the connection pool, `connection` pipelines requests, and `transport` opens streams.
 #![allow(clippy::disallowed_methods)] // A client has deadlines and starts tasks. The simulator does not use it.
 
@@ -35,6 +35,7 @@ pub mod bucket;
 mod call;
 mod client;
 mod connection;
+pub mod consensus;
 pub mod endpoint;
 pub mod error;
 #[cfg(test)]

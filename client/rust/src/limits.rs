@@ -42,6 +42,15 @@ pub const SECOND_LOOK: Duration = Duration::from_millis(50);
 /// shorter pause proves nothing about the node.
 pub const SILENCE: Duration = Duration::from_millis(300);
 
+/// How long [`Bucket::update_with`](crate::Bucket::update_with) keeps trying while other writes intervene.
+pub const UPDATE_PATIENCE: Duration = Duration::from_secs(30);
+
+/// The longest pause between those tries, as a multiple of a try's duration. Longer pauses would favour the client that won last.
+pub const UPDATE_SPREAD: u32 = 4;
+
+/// An upper bound for that pause, because a try that spans a failover takes unusually long.
+pub const UPDATE_PAUSE_LONGEST: Duration = Duration::from_millis(200);
+
 /// An extra wait before declaring a connection silent. A process starved of CPU may not have read a response that has arrived.
 pub const LAST_LOOK: Duration = Duration::from_millis(10);
 

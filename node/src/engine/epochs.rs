@@ -22,6 +22,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvorum_protocol::message::{Duty, FragmentsLeft};
+use kvorum_protocol::version::Floor;
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreRequest, Token};
@@ -35,7 +36,7 @@ use crate::epoch::{Epoch, Kept, Vote, Walked};
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
-/// A Paxos reply that is held back until its vote is on disk.
+/// A reply that is held back until a vote or the floor is on disk.
 #[derive(Clone, Debug)]
 struct Owed {
     /// The value that `Epochs::durable` must reach.
@@ -52,6 +53,8 @@ pub(crate) struct Epochs {
     /// The number of changes to `kept`, and how many of them are durable.
     changes: u64,
     durable: u64,
+    /// The change that last raised the floor.
+    floor_change: u64,
     /// The snapshot that is being written, with its number of changes.
     keeping: Option<(u64, Arc<Kept>)>,
     owed: Vec<Owed>,
@@ -74,6 +77,7 @@ impl Epochs {
             kept,
             changes: 0,
             durable: 0,
+            floor_change: 0,
             keeping: None,
             owed: Vec::new(),
             parked: VecDeque::new(),
@@ -103,7 +107,11 @@ impl Epochs {
         let is_ready =
             self.kept.is_ready_for(&epoch) || Planted::DoneSurvivesWipe.is_armed(planted);
         let kept = self.change();
-        kept.lacks |= !is_ready && epoch.layout.member(me).is_some();
+        // A node with a new directory learns here that an earlier store may have voted for keys.
+        let voter = |epoch: &Epoch| epoch.consensus.and(epoch.stores.get(&me).copied());
+        let is_replaced =
+            voter(&kept.epoch).is_none() && voter(&epoch).is_some_and(|store| store != kept.store);
+        kept.lacks |= (!is_ready || is_replaced) && epoch.layout.member(me).is_some();
         if epoch.since != kept.epoch.since && !Planted::BookmarkOutlivesChange.is_armed(planted) {
             kept.walked.clear();
         }
@@ -140,6 +148,25 @@ impl Epochs {
         if self.kept.lacks && self.kept.epoch.number == by.number && by.has_owner(me) {
             self.change().lacks = false;
         }
+    }
+
+    /// The floor for keys of `consensus` buckets. After the loss of a majority, it is above every revision that the lost nodes issued.
+    pub(crate) fn floor(&self) -> Floor {
+        let losses = u64::from(self.kept.epoch.consensus.unwrap_or(0));
+        let count = losses.saturating_mul(limits::REVISIONS_SKIPPED);
+        self.kept.floor.join(Floor { count, ..Floor::default() })
+    }
+
+    pub(crate) fn raise_floor(&mut self, to: Floor) {
+        let floor = self.kept.floor.join(to);
+        if floor != self.kept.floor {
+            self.change().floor = floor;
+            self.floor_change = self.changes;
+        }
+    }
+
+    pub(crate) fn is_floor_durable(&self) -> bool {
+        self.floor_change <= self.durable
     }
 
     /// Counts a record that was received or handed over.
@@ -269,8 +296,13 @@ impl Engine {
         }
     }
 
-    /// Replies to a proposer, which may be this node, once all changes so far are durable.
-    fn answer_durably(&mut self, now: Now, (to, token): (NodeId, u64), message: PeerMessage) {
+    /// Replies to a peer or to this node, once all changes so far are durable.
+    pub(super) fn answer_durably(
+        &mut self,
+        now: Now,
+        (to, token): (NodeId, u64),
+        message: PeerMessage,
+    ) {
         let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
         let early = u64::from(Planted::VoteToldBeforeKept.is_armed(self.options.planted));
         match self.epochs.changes {

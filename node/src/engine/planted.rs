@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use kvorum_protocol::message::{Request, RequestError, Response};
 use kvorum_protocol::{OperationId, Replaces};
-use kvorum_store::{StoreEvent, StoreRequest, StoreWrite};
+use kvorum_store::{Proposal, StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::engine::effect::Effect;
 use crate::engine::input::Input;
@@ -216,6 +216,48 @@ planted_bugs! {
     HandoffJoinsCopies = "171-handoff-joins-copies",
     /// Bug 172: fragments are placed without regard to machines.
     FragmentsIgnoreMachines = "172-fragments-ignore-machines",
+    /// Bug 180: a write without a condition uses a new ballot without preparing it.
+    PutUnprepared = "180-put-unprepared",
+    /// Bug 181: an owner votes for a key before its record is on disk.
+    VoteBeforeSync = "181-vote-before-sync",
+    /// Bug 182: an owner that holds a state counts as its voter, although it has promised a higher ballot.
+    CopyIsVote = "182-copy-is-vote",
+    /// Bug 183: a fallback counts as a voter in place of an owner that has failed.
+    FallbackVotes = "183-fallback-votes",
+    /// Bug 184: "condition failed" is answered without a majority for the state that it is based on.
+    FailsUnconfirmed = "184-fails-unconfirmed",
+    /// Bug 185: a get trusts a majority with equal records, whatever they have promised.
+    AlikeIsChosen = "185-alike-is-chosen",
+    /// Bug 186: a get in a `consensus` bucket counts records that are not on disk.
+    ReadUnsynced = "186-read-unsynced",
+    /// Bug 187: a get returns the newest state that it finds without replicating it.
+    ReadUnconfirmed = "187-read-unconfirmed",
+    /// Bug 188: a key does not recognise a repeated operation.
+    NoMemory = "188-no-memory",
+    /// Bug 189: a key does not remember a retry whose condition failed.
+    RefusalForgotten = "189-refusal-forgotten",
+    /// Bug 190: an operation that a key does not remember counts as new, however much the key has forgotten.
+    NoHorizon = "190-no-horizon",
+    /// Bug 191: a node fails over to another coordinator, and then relays the refusal of the first one.
+    EarlyAnswer = "191-early-answer",
+    /// Bug 192: an owner that has lost data votes before it is rebuilt.
+    RebuildingVotes = "192-rebuilding-votes",
+    /// Bug 193: a majority need not include the coordinator, so a rebuild can miss a vote.
+    OwnVoteSkipped = "193-own-vote-skipped",
+    /// Bug 194: while data is copied, a majority of the old owners is enough.
+    OldOwnersOnly = "194-old-owners-only",
+    /// Bug 195: while data is copied, a majority of the new owners is enough.
+    NewOwnersOnly = "195-new-owners-only",
+    /// Bug 196: ballots do not start above the floor.
+    BallotRestarts = "196-ballot-restarts",
+    /// Bug 197: the revisions of a key restart after tombstone GC.
+    CountRestarts = "197-count-restarts",
+    /// Bug 198: rebuilds and streaming do not copy the floor.
+    FloorNotCopied = "198-floor-not-copied",
+    /// Bug 199: a get hides an expired value without deleting it by consensus.
+    ExpiryUnwritten = "199-expiry-unwritten",
+    /// Bug 200: fragments are removed when a majority holds a state without them, chosen or not.
+    JudgedByMajority = "200-judged-by-majority",
 }
 
 impl Planted {
@@ -250,6 +292,9 @@ impl Edge {
     pub(super) fn enter(&mut self, input: &mut Input) {
         match input {
             Input::Client { request, .. } => self.enter_request(request),
+            Input::Store(StoreEvent::Read { synced, .. } | StoreEvent::Digest { synced, .. }) => {
+                *synced |= self.has(Planted::ReadUnsynced);
+            }
             Input::Peer { frame, .. } => {
                 if let PeerMessage::Forward { request, .. } = &mut frame.message {
                     self.enter_request(request);
@@ -285,13 +330,36 @@ impl Edge {
             {
                 Some(StoreEvent::Durable { token: *token })
             }
+            StoreEvent::Voted { token, .. } if self.has(Planted::VoteBeforeSync) => {
+                Some(StoreEvent::Durable { token: *token })
+            }
             _ => None,
+        }
+    }
+
+    fn leave_proposal(&self, token: Token, proposal: &mut Proposal) {
+        match (self.bug, &mut proposal.write) {
+            (Some(Planted::BallotRestarts), _) => proposal.floor.round = 0,
+            (Some(Planted::CountRestarts), _) => proposal.floor.count = 0,
+            (Some(Planted::NoMemory), Some(write)) => {
+                write.operation.0 ^= u128::from((token.0 ^ token.0 >> 32) as u32) << 64
+            }
+            (Some(Planted::RefusalForgotten), Some(write)) => write.is_retry = false,
+            (Some(Planted::NoHorizon), Some(write)) => {
+                write.operation = write.operation.at((proposal.wall_ms + 1) * 1_000)
+            }
+            _ => {}
         }
     }
 
     /// Applies the armed bug to an effect.
     pub(super) fn leave(&self, effect: &mut Effect) {
         match effect {
+            Effect::Store(StoreRequest::Write {
+                token,
+                write: StoreWrite::Vote { proposal: Some(proposal), .. },
+                ..
+            }) => self.leave_proposal(*token, proposal),
             Effect::Store(StoreRequest::Write {
                 token,
                 write: StoreWrite::Update { operation, .. },

@@ -16,6 +16,7 @@ use kvorum_store::{
 
 use crate::engine::cluster::view::ClusterView;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
+use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::peer_message::{
     FetchOutcome, PeerEntry, PeerHold, PeerMessage, PeerPage, PeerScan, ReplicaRefusal,
@@ -26,6 +27,9 @@ use crate::peer_message::{
 #[derive(Clone, Copy)]
 enum Reply {
     Replicated,
+    Accepted {
+        round: u32,
+    },
     /// The reply to [`PeerMessage::Hold`], with the number of owners that the hint is for.
     Held {
         targets: u8,
@@ -45,6 +49,7 @@ impl Reply {
     fn to(message: &PeerMessage, credit: u32) -> Reply {
         match message {
             PeerMessage::Replicate { .. } => Reply::Replicated,
+            PeerMessage::Accept { round, .. } => Reply::Accepted { round: *round },
             PeerMessage::Hold { held, .. } => {
                 Reply::Held { targets: u8::try_from(held.targets.len()).unwrap_or(u8::MAX) }
             }
@@ -57,12 +62,13 @@ impl Reply {
 
     /// Whether the request is a write.
     fn is_to_write(self) -> bool {
-        matches!(self, Reply::Replicated | Reply::Held { .. } | Reply::Delivered { .. })
+        !matches!(self, Reply::Fetched { .. } | Reply::Scanned { .. })
     }
 
     fn written(self, outcome: ReplicateOutcome) -> PeerMessage {
         match self {
             Reply::Delivered { credit } => PeerMessage::Delivered { outcome, credit },
+            Reply::Accepted { round } => PeerMessage::Accepted { round, outcome, held: None },
             Reply::Held { targets } => PeerMessage::Replicated { outcome, held_for: targets },
             _ => PeerMessage::Replicated { outcome, held_for: 0 },
         }
@@ -102,6 +108,8 @@ pub(crate) struct Replica {
     misplaced: Option<RecordKey>,
     /// The hint, held during that second read.
     hinted: Option<EncodedSet>,
+    /// For a vote: the record that was sent, and after the merge the result if that differs.
+    voted: Option<EncodedSet>,
     /// Whether all records read are durable.
     synced: bool,
 }
@@ -143,6 +151,7 @@ impl Replica {
             key,
             misplaced: None,
             hinted: None,
+            voted: None,
             synced: true,
         }))
     }
@@ -204,6 +213,7 @@ fn key_of(message: &PeerMessage) -> Option<(KeyHash, Way)> {
         PeerMessage::Replicate { key, way, .. } | PeerMessage::Deliver { key, way, .. } => {
             Some((key.key_hash(), *way))
         }
+        PeerMessage::Accept { key, .. } => Some((key.key_hash(), Way::Write)),
         PeerMessage::Hold { held, .. } => Some((held.key.key_hash(), Way::Hold)),
         PeerMessage::Fetch { key, .. } => Some((key.key_hash(), Way::Other(0))),
         _ => None,
@@ -230,6 +240,7 @@ fn refusal(
 ) -> Option<ReplicaRefusal> {
     let (deadline_ms, wrong_place) = match message {
         PeerMessage::Replicate { key, deadline_ms, .. }
+        | PeerMessage::Accept { key, deadline_ms, .. }
         | PeerMessage::Deliver { key, deadline_ms, .. } => {
             (deadline_ms, misplaced(me, view, (key, hash), &[Space::Owned]))
         }
@@ -321,6 +332,11 @@ impl Machine for Replica {
                 let (hint, write) = (Some(Hint { targets, spare }), StoreWrite::Merge { set });
                 StoreRequest::Write { token, key, hint, write }
             }
+            PeerMessage::Accept { key, set, .. } => {
+                self.voted = Some(set.clone());
+                let write = StoreWrite::Vote { set: Some(set), proposal: None };
+                StoreRequest::Write { token, key, hint: None, write }
+            }
             PeerMessage::Fetch { key, digest_only: true, .. } if key.space == Space::Owned => {
                 StoreRequest::Digest { token, key }
             }
@@ -341,6 +357,21 @@ impl Machine for Replica {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         self.note(turn, &event);
         let answer = match (self.reply, event) {
+            (reply, StoreEvent::Voted { abstains, .. })
+                if (abstains || !turn.may_vote())
+                    && !turn.has_planted(Planted::RebuildingVotes) =>
+            {
+                reply.refused(ReplicaRefusal::Refilling)
+            }
+            (_, StoreEvent::Voted { set, .. }) => {
+                self.voted = Some(set).filter(|set| Some(set) != self.voted.as_ref());
+                return Progress::Waiting;
+            }
+            (Reply::Accepted { round }, StoreEvent::Durable { .. }) => PeerMessage::Accepted {
+                round,
+                outcome: ReplicateOutcome::Durable,
+                held: self.voted.take(),
+            },
             (reply, StoreEvent::Durable { .. }) if reply.is_to_write() => {
                 turn.hinted(&self.targets);
                 reply.written(ReplicateOutcome::Durable)

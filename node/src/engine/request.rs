@@ -1,9 +1,10 @@
 //! Coordination of client requests.
 //!
 //! `route` validates a request and picks its machine: `put`, `get`, `list`, `batch` or `why` if this node coordinates it, and `forward` if
-//! another node must. The remaining modules are parts of those machines.
+//! another node must. `consensus` does both for the keys of its buckets. The remaining modules are parts of those machines.
 
 pub(super) mod batch;
+pub(super) mod consensus;
 pub(super) mod forward;
 pub(super) mod get;
 pub(super) mod list;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvorum_protocol::version::Floor;
 use kvorum_protocol::wire_struct;
 use kvorum_ring::NodeId;
 
@@ -22,6 +23,8 @@ wire_struct! {
         pub lacks: bool,
         /// Progress of the copy phase, so that a restart can resume it.
         pub walked: Vec<Walked> = Vec::new(),
+        /// Stands for the tombstones of `consensus` buckets that this node, or a node that it has copied from, may have removed.
+        pub floor: Floor = Floor::default(),
     }
 }
 
@@ -75,7 +78,15 @@ wire_struct! {
 impl Kept {
     /// The initial state, for a node with no saved epoch state.
     pub fn new(store: u128, epoch: Arc<Epoch>) -> Kept {
-        Kept { store, epoch, vote: Vote::default(), done: None, lacks: false, walked: Vec::new() }
+        Kept {
+            store,
+            epoch,
+            vote: Vote::default(),
+            done: None,
+            lacks: false,
+            walked: Vec::new(),
+            floor: Floor::default(),
+        }
     }
 
     /// Whether the node has finished its migration for this phase. True before the first change.

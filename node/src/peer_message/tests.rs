@@ -99,7 +99,12 @@ fn reclaiming() -> Vec<PeerFrame> {
     let steps = [
         ReclaimStep::Watch { class, partition, others: vec![7, u64::MAX] },
         ReclaimStep::Settle,
-        ReclaimStep::Fence { class, partition, settled: vec![settled.clone()] },
+        ReclaimStep::Fence {
+            class,
+            partition,
+            settled: vec![settled.clone()],
+            floor: Default::default(),
+        },
         ReclaimStep::Drop { class, partition, tombstones },
     ];
     let answers = [
@@ -155,6 +160,15 @@ fn changing() -> Vec<PeerFrame> {
     let mut frames = Vec::from(messages.map(|message| frame(13, message)));
     frames.push(PeerFrame { epoch: 2, ..replicated(13, ReplicateOutcome::Durable, 0) });
     frames
+}
+
+/// The messages of `consensus` buckets.
+fn voting() -> [PeerFrame; 2] {
+    [
+        PeerMessage::Accept { round: 2, key: record_key(), set: set(), deadline_ms: 5 },
+        PeerMessage::Accepted { round: 2, outcome: ReplicateOutcome::Durable, held: None },
+    ]
+    .map(|message| frame(14, message))
 }
 
 fn replicated(token: u64, outcome: ReplicateOutcome, held_for: u8) -> PeerFrame {
@@ -253,6 +267,7 @@ fn every_kind() -> Vec<PeerFrame> {
     kinds.extend(reclaiming());
     kinds.push(frame(9, PeerMessage::Prune { key: record_key() }));
     kinds.extend(changing());
+    kinds.extend(voting());
     kinds
 }
 
@@ -287,13 +302,15 @@ fn messages_have_the_bytes_of_the_first_release() {
     for ((kind, bytes), frame) in vectors.into_iter().zip(frames) {
         assert!(format!("{:?}", frame.message).starts_with(kind));
         assert_eq!(decode::<PeerFrame>(Bytes::from(bytes.clone())), Ok(frame.clone()), "{kind}");
-        // Fields of `Get`, `PeerScan` and `PeerEntry` were appended later.
+        // Fields of `Get`, `PeerScan`, `PeerEntry`, `Epoch` and `Fence` were appended later.
         let has_grown = matches!(
             frame.message,
             PeerMessage::Forward { .. }
                 | PeerMessage::Scan { .. }
                 | PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. }
-        );
+                | PeerMessage::Epoch { .. }
+                | PeerMessage::Voted { .. }
+        ) || matches!(&frame.message, PeerMessage::Reclaim { step } if matches!(**step, ReclaimStep::Fence { .. }));
         if let PeerMessage::Fetched { .. } = frame.message {
             // `transient` was appended: the array is longer by one `false`.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
@@ -376,7 +393,7 @@ fn tags_are_pinned() {
         tags,
         [
             1, 2, 2, 3, 4, 4, 4, 4, 5, 6, 49, 7, 8, 8, 12, 13, 14, 20, 21, 30, 31, 40, 41, 42, 50,
-            50, 50, 50, 51, 51, 51, 51, 51, 51, 52, 60, 61, 62, 63, 64, 65, 66, 67, 100
+            50, 50, 50, 51, 51, 51, 51, 51, 51, 52, 60, 61, 62, 63, 64, 65, 66, 67, 100, 70, 71
         ]
     );
     let fetch =

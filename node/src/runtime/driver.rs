@@ -30,7 +30,7 @@ use kvorum_gossip::{FactsMessage, Membership, MembershipOutput, Seed};
 use kvorum_protocol::codec::Wire;
 use kvorum_protocol::frame::write_frame;
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
-use kvorum_protocol::message::{HintsAsk, TaskKind, TasksAsk};
+use kvorum_protocol::message::{ArgumentKind, Features, HintsAsk, TaskKind, TasksAsk};
 use kvorum_protocol::{Request, RequestError, Response, codec};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -283,6 +283,13 @@ impl Driver {
         if let Err(error) = self.parts.cluster.access().check(caller, &request, wall_ms) {
             return self.refuse(now, (client, request_id), &request, error);
         }
+        if request.is_write()
+            && self.clients.lacks(client, Features::CONSENSUS)
+            && request.bucket().is_some_and(|it| self.parts.cluster.view().is_consensus(it))
+        {
+            let error = RequestError::InvalidArgument { argument: ArgumentKind::Rule };
+            return self.refuse(now, (client, request_id), &request, error);
+        }
         if Bulk::takes(&request) {
             let retry_after_ms = RETRY_AFTER_MS;
             let input = BulkInput::Client { client: ClientId(client.0), request_id, request };
@@ -518,6 +525,7 @@ pub(super) fn age_request(now: Now, arrived_ns: u64, request: &mut Request) -> b
 pub(super) fn age_message(now: Now, arrived_ns: u64, message: &mut PeerMessage) -> bool {
     let (PeerMessage::Replicate { deadline_ms, .. }
     | PeerMessage::Hold { deadline_ms, .. }
+    | PeerMessage::Accept { deadline_ms, .. }
     | PeerMessage::Deliver { deadline_ms, .. }
     | PeerMessage::Fetch { deadline_ms, .. }
     | PeerMessage::Explain { deadline_ms, .. }

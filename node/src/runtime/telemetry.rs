@@ -48,7 +48,7 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
             describe(&span, request, partitions);
             span
         }
-        PeerMessage::Replicate { key, .. } => {
+        PeerMessage::Replicate { key, .. } | PeerMessage::Accept { key, .. } => {
             tracing::trace_span!("replicate", %peer, bucket = %key.bucket, partition = key.partition.0)
         }
         PeerMessage::Fetch { key, .. } => {
@@ -80,6 +80,7 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         | PeerMessage::Duty { .. }
         | PeerMessage::Lacking { .. }
         | PeerMessage::Replicated { .. }
+        | PeerMessage::Accepted { .. }
         | PeerMessage::Clock { .. }
         | PeerMessage::Delivered { .. }
         | PeerMessage::Fetched { .. }

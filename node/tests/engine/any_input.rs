@@ -516,7 +516,12 @@ impl World {
             let step = self.dice.pick(&[
                 ReclaimStep::Watch { class, partition, others: vec![token] },
                 ReclaimStep::Settle,
-                ReclaimStep::Fence { class, partition, settled: vec![settled] },
+                ReclaimStep::Fence {
+                    class,
+                    partition,
+                    settled: vec![settled],
+                    floor: Default::default(),
+                },
                 ReclaimStep::Drop {
                     class,
                     partition,
@@ -593,7 +598,12 @@ impl World {
                 let key = self.record();
                 let through = self.dice.pick(&[None, Some((key.bucket.clone(), key.key.clone()))]);
                 let rebuild = self.dice.pick(&[None, Some(1), Some(2)]);
-                Answer::Records { records: vec![(key, self.set())], through, rebuild }
+                Answer::Records {
+                    records: vec![(key, self.set())],
+                    through,
+                    rebuild,
+                    floor: Default::default(),
+                }
             }
             0 => Answer::Equal,
             1..=2 => Answer::Parts { sums: (0..8).map(|_| self.sum()).collect() },
@@ -783,6 +793,10 @@ impl World {
     fn applied(&mut self, token: Token, write: StoreWrite) -> StoreEvent {
         let held = self.set();
         match write {
+            StoreWrite::Vote { set, .. } => {
+                let set = set.map_or(held.clone(), |set| EncodedSet::new(&held.merge(&set)));
+                StoreEvent::Voted { token, set, decision: None, abstains: self.dice.one_in(4) }
+            }
             StoreWrite::Merge { set }
             | StoreWrite::Supersede { set, .. }
             | StoreWrite::Heal { set } => {

@@ -34,6 +34,7 @@ fn record(clock: &[(u64, u64)], live: &[Dot]) -> KeptRecord {
         open: false,
     };
     KeptRecord {
+        ballots: None,
         clock: Clock::of(clock.iter().map(|(actor, counter)| (Actor(*actor), *counter))),
         versions: live.iter().map(version).collect(),
         live: live.len() as u32,

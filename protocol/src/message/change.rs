@@ -47,6 +47,8 @@ crate::wire_enum! {
             /// The replication factor.
             n: u8,
         },
+        /// Allows `consensus` buckets. Releases without them can no longer be members.
+        5 = AllowConsensus,
     }
 }
 

@@ -187,10 +187,30 @@ crate::wire_enum! {
         /// The coordinator has no memory for a new key. Nothing was applied. Existing keys can still be written.
         #[error("there is no memory for another key")]
         32 = MemoryFull,
+        /// The key does not have the expected revision. Nothing was applied. In reply to a retry, that holds for all attempts.
+        #[error("the condition failed: {}", describe_revision(*revision))]
+        33 = ConditionFailed {
+            /// The key's revision; 0 if it has no value.
+            revision: u64,
+        },
+        /// The key has forgotten operations that are newer than this one. Nothing was applied. Unless another attempt may have been,
+        /// resend the operation with a later [time](OperationId::at) in its id.
+        #[error("the key had too many newer writes, or this machine's clock is slow: try again")]
+        34 = StaleOperation {
+            /// The lowest time to use, in microseconds since 1970.
+            time_us: u64,
+        },
     } else {
         /// An error that a later version added.
         #[error("error {0} of a later version")]
         Other
+    }
+}
+
+fn describe_revision(revision: u64) -> String {
+    match revision {
+        0 => "the key has no value".to_owned(),
+        _ => format!("the key is at revision {revision}"),
     }
 }
 
@@ -248,6 +268,7 @@ impl RequestError {
             | RequestError::Uncovered { .. }
             | RequestError::ClockSkew { .. }
             | RequestError::SessionUnmet { .. }
+            | RequestError::StaleOperation { .. }
             | RequestError::Stopping => ErrorClass::Unavailable,
             RequestError::ChangeRefused { reason: ChangeRefusal::NoMajority { .. } } => {
                 ErrorClass::Unavailable
@@ -256,6 +277,7 @@ impl RequestError {
             RequestError::BadContext { .. } | RequestError::BucketExists => ErrorClass::Conflict,
             RequestError::TooManySiblings
             | RequestError::PartsMissing { .. }
+            | RequestError::ConditionFailed { .. }
             | RequestError::Replaced => ErrorClass::Conflict,
             RequestError::NotAllowed
             | RequestError::Unauthenticated { .. }
@@ -277,6 +299,16 @@ impl RequestError {
     /// Whether it is certain that nothing was applied.
     pub fn is_not_applied(&self) -> bool {
         self.class() != ErrorClass::Unknown
+    }
+
+    /// Whether this error, if it is the reply to a retry, proves that no attempt was or will be applied. Only `consensus` buckets can
+    /// tell. Others wrap these errors in [`RequestError::EarlierAttemptUnknown`].
+    pub fn settles_retry(&self) -> bool {
+        matches!(
+            self,
+            RequestError::ConditionFailed { .. }
+                | RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete }
+        )
     }
 
     /// Wraps the error for a retry of `operation`, since an earlier attempt may have been applied.
@@ -488,6 +520,15 @@ crate::wire_enum! {
         /// A certificate revocation list that the node cannot accept.
         #[error("the revocation list is not signed by an authority that the node trusts, or is too large")]
         23 = RevocationList,
+        /// A conditional write to a bucket with another rule than `consensus`.
+        #[error("a condition needs a bucket with the rule `consensus`")]
+        24 = Condition,
+        /// A write to a `consensus` bucket whose operation id has no time, or one beyond [`limits::OPERATION_AHEAD_MS`].
+        #[error("the operation id does not contain the current time: let the client draw it, and check that its clock is not over a minute fast")]
+        25 = OperationTime,
+        /// A quorum, or fewer than three copies, for a `consensus` bucket.
+        #[error("a `consensus` bucket keeps 3 copies or more and always uses a majority of them: leave out r and w")]
+        26 = Majority,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

@@ -48,8 +48,10 @@ impl Features {
     /// The node treats a machine as a failure domain. An older node would count two copies on one machine towards a write quorum.
     pub const MACHINES: Features = Features(32);
 
+    /// The node or client supports `consensus` buckets. An older client is told that their rule is `siblings`, and may only read them.
+    pub const CONSENSUS: Features = Features(64);
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

@@ -471,7 +471,23 @@ impl Request {
 
     /// The features that a node needs for this request. An older node would silently ignore part of it, or fail without naming the cause.
     pub fn needs(&self) -> Features {
+        let is_conditional = |replaces| matches!(replaces, &Replaces::Revision { .. });
         let says_something = match self.bare() {
+            Request::Put(Put { replaces, .. })
+            | Request::Delete(Delete { replaces, .. })
+            | Request::FinishUpload(FinishUpload { replaces, .. })
+                if is_conditional(replaces) =>
+            {
+                return Features::CONSENSUS;
+            }
+            Request::BatchPut(batch)
+                if batch.items.iter().any(|it| is_conditional(&it.replaces)) =>
+            {
+                return Features::CONSENSUS;
+            }
+            Request::BucketCreate(set) if set.bucket.settings.rule == MergeRule::Consensus => {
+                return Features::CONSENSUS;
+            }
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
             Request::AtRisk(_) | Request::DiscardParts(_) => return Features::REDUNDANCY,
@@ -496,6 +512,16 @@ impl Request {
         match self.retried() {
             Some(operation) => error.of_retry(operation),
             None => error,
+        }
+    }
+
+    /// The bucket of a request for one key, a batch or a listing.
+    pub fn bucket(&self) -> Option<&BucketName> {
+        match self.bare() {
+            Request::List(list) | Request::Uploads(list) => Some(&list.bucket),
+            Request::BatchPut(batch) => Some(&batch.bucket),
+            Request::BatchGet(batch) => Some(&batch.bucket),
+            other => other.key().map(|(bucket, _)| bucket),
         }
     }
 
@@ -544,18 +570,21 @@ crate::wire_enum! {
         5 = LossyLww,
         /// Every value is a register that keeps concurrent assignments.
         6 = Register,
+        /// There are no concurrent versions: a majority of the owners agrees on every write. Allows compare-and-set.
+        7 = Consensus,
     }
 }
 
 impl MergeRule {
     /// All merge rules.
-    pub const ALL: [MergeRule; 6] = [
+    pub const ALL: [MergeRule; 7] = [
         MergeRule::Siblings,
         MergeRule::Counter,
         MergeRule::Set,
         MergeRule::Map,
         MergeRule::Register,
         MergeRule::LossyLww,
+        MergeRule::Consensus,
     ];
 
     /// The name used on the command line and in output.
@@ -567,12 +596,18 @@ impl MergeRule {
             MergeRule::Map => "map",
             MergeRule::Register => "register",
             MergeRule::LossyLww => "lossy-lww",
+            MergeRule::Consensus => "consensus",
         }
     }
 
     /// Whether values are CRDTs instead of opaque bytes.
     pub fn is_mergeable(self) -> bool {
-        !matches!(self, MergeRule::Siblings | MergeRule::LossyLww)
+        !self.is_plain() && self != MergeRule::LossyLww
+    }
+
+    /// Whether values are stored exactly as they were put. Only such values can be large.
+    pub fn is_plain(self) -> bool {
+        matches!(self, MergeRule::Siblings | MergeRule::Consensus)
     }
 
     /// Whether the operation fits a bucket of this rule.

@@ -100,7 +100,19 @@ crate::wire_struct! {
     }
 }
 
+impl PutDone {
+    /// In a `consensus` bucket: the write's revision, which is higher than all earlier revisions of the key.
+    pub fn revision(&self) -> u64 {
+        self.dot.counter
+    }
+}
+
 impl GetDone {
+    /// In a `consensus` bucket: the value's revision, or 0 if the key has no value.
+    pub fn revision(&self) -> u64 {
+        self.values.first().map_or(0, |value| value.dot.counter)
+    }
+
     /// Whether there is a live version.
     pub fn is_found(&self) -> bool {
         !self.values.is_empty()

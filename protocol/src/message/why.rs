@@ -11,7 +11,7 @@ use super::error::{OwnerCause, OwnerFailure};
 use super::request::RequestOptions;
 use crate::key::{BucketName, Key};
 use crate::limits::WHY_PATIENCE_MS;
-use crate::version::{Actor, Clock, Dot, OperationId};
+use crate::version::{Actor, Ballot, Clock, Dot, OperationId};
 
 crate::wire_struct! {
     /// Requests the replica reports for a key.
@@ -134,6 +134,21 @@ crate::wire_struct! {
         pub spare: bool,
         /// For a hint: its age, capped at the node's uptime.
         pub held_ms: Option<u64>,
+        /// Its Paxos state, in a `consensus` bucket.
+        pub ballots: Option<Box<KeptBallots>> = None,
+    }
+}
+
+crate::wire_struct! {
+    /// The Paxos state of a record.
+    #[derive(Copy)]
+    pub struct KeptBallots {
+        /// The promised ballot.
+        pub promised: Ballot,
+        /// The ballot under which its state was proposed.
+        pub accepted: Ballot,
+        /// Increases with every change of the state.
+        pub count: u64,
     }
 }
 

@@ -53,9 +53,35 @@ impl fmt::Display for Dot {
     }
 }
 
-/// The id of a client operation: 128 random bits, the same in every retry. Written as 32 hex digits.
+/// The id of a client operation, the same in every retry. Written as 32 hex digits.
+///
+/// It has 72 random bits, followed by 56 bits of [time](OperationId::at). Only `consensus` buckets use the time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(pub u128);
+
+impl OperationId {
+    const TIME: u128 = (1 << 56) - 1;
+
+    /// This id with another time, in microseconds since 1970.
+    pub fn at(self, time_us: u64) -> OperationId {
+        OperationId(self.0 & !Self::TIME | u128::from(time_us) & Self::TIME)
+    }
+
+    /// The id's time, in microseconds since 1970.
+    pub fn time_us(self) -> u64 {
+        (self.0 & Self::TIME) as u64
+    }
+
+    /// Whether two ids differ at most in their times. A `consensus` bucket treats them as one operation.
+    pub fn is_same(self, other: OperationId) -> bool {
+        self.at(0) == other.at(0)
+    }
+
+    /// Whether the id has random bits and a time after the year 2005. A mere counter does not, and would repeat an operation.
+    pub fn is_timed(self) -> bool {
+        self.0 >> 64 != 0 && self.time_us() >= 1 << 50
+    }
+}
 
 /// A text that is not 32 hex digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

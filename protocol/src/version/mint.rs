@@ -75,15 +75,25 @@ pub enum Replaces<C = Clock> {
         /// The context of that read.
         context: C,
     },
+    /// Compare-and-set: the value with this revision. The write fails if the key has another one. Only for `consensus` buckets.
+    Revision {
+        /// The expected revision; 0 if the key must have no value.
+        revision: u64,
+    },
 }
 
-/// As [`wire_enum!`](crate::wire_enum) would write it: `[1]`, `[2]` or `[3, context]`.
+/// As [`wire_enum!`](crate::wire_enum) would write it: `[1]`, `[2]`, `[3, context]` or `[4, revision]`.
 impl<C: Wire> Wire for Replaces<C> {
     fn write(&self, writer: &mut Writer<'_>) {
         let (tag, context) = match self {
             Replaces::Latest => (1, None),
             Replaces::Nothing => (2, None),
             Replaces::Context { context } => (3, Some(context)),
+            Replaces::Revision { revision } => {
+                writer.array(2);
+                writer.uint(4);
+                return writer.uint(*revision);
+            }
         };
         writer.array(1 + u32::from(context.is_some()));
         writer.uint(tag);
@@ -98,6 +108,7 @@ impl<C: Wire> Wire for Replaces<C> {
             1 => Replaces::Latest,
             2 => Replaces::Nothing,
             3 => Replaces::Context { context: reader.field(&mut fields)? },
+            4 => Replaces::Revision { revision: reader.field(&mut fields)? },
             tag => return Err(DecodeError::UnknownTag(tag)),
         };
         reader.close(fields)?;
@@ -232,7 +243,7 @@ impl VersionSet {
     ) -> Result<Minted, MintRefusal> {
         let known = match &replaces {
             Replaces::Context { context: clock } => self.clock.get(actor).max(clock.get(actor)),
-            Replaces::Latest | Replaces::Nothing => self.clock.get(actor),
+            _ => self.clock.get(actor),
         };
         let dot = Dot::new(actor, known + 1);
         let (replaces, content) = match change {
@@ -263,7 +274,7 @@ impl VersionSet {
         let covered = match replaces {
             Replaces::Context { context: clock } => clock,
             Replaces::Latest => self.visible_clock(),
-            Replaces::Nothing => Clock::EMPTY,
+            Replaces::Nothing | Replaces::Revision { .. } => Clock::EMPTY,
         };
         let (mut replaced, versions) = split(&self.versions, &covered);
         // A context covers an open upload only if it was aborted elsewhere, so do not report it as replaced.
@@ -277,6 +288,7 @@ impl VersionSet {
             clock: self.clock.merge(&covered),
             versions: versions.into(),
             deletions,
+            agreement: self.agreement.clone(),
             surplus: self.surplus.clone(),
         };
         set.clock.raise(dot);

@@ -14,7 +14,7 @@
 //! restores the entry, which is harmless.
 //!
 //! **Encoding** is the same on the wire and in the log. Unknown fields are preserved, and a set is encoded only once ([`EncodedSet`]).
-//! - Set: `[clock, versions, deletions]`. Clock: `[actor, counter, actor, counter, ...]`.
+//! - Set: `[clock, versions, deletions]`, then optionally the [`Agreement`]. Clock: `[actor, counter, actor, counter, ...]`.
 //! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time and description.
 //! - Deletion: `[actor, counter, operation, superseded]`.
 
@@ -26,6 +26,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::clock::{Clock, Dot, OperationId};
+use super::consensus::Agreement;
 use crate::about::About;
 use crate::codec::{
     DecodeError, Invalid, Reader, Surplus, Wire, WireFields, Writer, decode, encode,
@@ -113,6 +114,7 @@ pub struct VersionSet {
     pub(super) clock: Clock,
     pub(super) versions: Versions,
     pub(super) deletions: Vec<(Dot, Deletion)>,
+    pub(super) agreement: Option<Box<Agreement>>,
     pub(super) surplus: Surplus,
 }
 
@@ -132,11 +134,15 @@ impl VersionSet {
         deletions: Vec<(Dot, Deletion)>,
         surplus: Surplus,
     ) -> Result<VersionSet, Invalid> {
-        VersionSet { clock, versions: versions.into_iter().collect(), deletions, surplus }.checked()
+        let versions = versions.into_iter().collect();
+        VersionSet { clock, versions, deletions, agreement: None, surplus }.checked()
     }
 
     pub(super) fn checked(self) -> Result<VersionSet, Invalid> {
         let set = self;
+        if set.agreement().is_some_and(|agreement| !agreement.is_valid()) {
+            return Err(Invalid::Counter);
+        }
         let ascending = set.versions.is_sorted_by(|left, right| left.0 < right.0)
             && set.deletions.is_sorted_by(|left, right| left.0 < right.0)
             && !set.deletions.iter().any(|(dot, _)| set.version(*dot).is_some());
@@ -235,24 +241,24 @@ impl VersionSet {
         self.written().filter_map(|(_, version)| version.about.written_ms).max()
     }
 
-    /// Whether the clock is empty, as for a key that was never written.
+    /// Whether this is the set of a key that was never written.
     pub fn is_empty(&self) -> bool {
-        self.clock.is_empty()
+        self.clock.is_empty() && self.agreement.is_none()
     }
 
     /// Whether the key was written and has no live version.
     pub fn is_tombstone(&self) -> bool {
-        self.versions.is_empty() && !self.clock.is_empty()
+        self.versions.is_empty() && !self.is_empty()
     }
 
     /// Converts the set to a tombstone if it has live versions and all have expired by `wall_ms`. The tombstone has the same clock, so
-    /// merging it removes those versions on any replica.
+    /// merging it removes those versions on any replica. A record with ballots changes only by consensus.
     pub fn expired(&self, wall_ms: u64) -> Option<VersionSet> {
         let has_expired =
             |version: &Version| version.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms);
         let all_have = self.versions.iter().all(|(_, version)| has_expired(version));
         let tombstone = || VersionSet { versions: Versions::new(), ..self.clone() };
-        (all_have && !self.versions.is_empty()).then(tombstone)
+        (all_have && !self.versions.is_empty() && self.agreement.is_none()).then(tombstone)
     }
 
     /// The approximate size of the live values in the record.
@@ -380,6 +386,13 @@ impl VersionSet {
         if other.overtakes(self) {
             return other.clone();
         }
+        match self.agreement.is_some() || other.agreement.is_some() {
+            true => self.merge_by_ballots(other),
+            false => self.merge_by_dots(other),
+        }
+    }
+
+    pub(super) fn merge_by_dots(&self, other: &VersionSet) -> VersionSet {
         let versions: Versions = join(&self.versions, &self.clock, &other.versions, &other.clock);
         let mut deletions: Vec<_> =
             join(&self.deletions, &self.clock, &other.deletions, &other.clock);
@@ -389,6 +402,7 @@ impl VersionSet {
             clock: self.clock.merge(&other.clock),
             versions,
             deletions,
+            agreement: None,
             surplus: later(&self.surplus, &other.surplus).clone(),
         }
     }
@@ -396,6 +410,9 @@ impl VersionSet {
     /// A cheap test for the common case that this set is one newer write that replaces all of `other`, so that their merge equals this set.
     /// It may return false negatives.
     pub fn overtakes(&self, other: &VersionSet) -> bool {
+        if self.agreement.is_some() || other.agreement.is_some() {
+            return self.rank() > other.rank() && self.promised() >= other.promised();
+        }
         let [(dot, _)] = &self.versions[..] else { return false };
         self.deletions.is_empty()
             && other.surplus.is_empty()
@@ -631,10 +648,14 @@ impl Wire for (Dot, Deletion) {
 
 impl Wire for VersionSet {
     fn write(&self, writer: &mut Writer<'_>) {
-        writer.array(3 + self.surplus.count());
+        let is_longer = self.agreement.is_some() || !self.surplus.is_empty();
+        writer.array(3 + u32::from(is_longer) + self.surplus.count());
         self.clock.write(writer);
         self.versions.write(writer);
         self.deletions.write(writer);
+        if is_longer {
+            self.agreement.write(writer);
+        }
         writer.encoded(self.surplus.encoded());
     }
 
@@ -643,8 +664,9 @@ impl Wire for VersionSet {
         let clock = reader.field(&mut fields)?;
         let versions = reader.field(&mut fields)?;
         let deletions = reader.field(&mut fields)?;
+        let agreement = reader.field_or(&mut fields, || None)?;
         let surplus = reader.close_keeping(fields)?;
-        Ok(VersionSet { clock, versions, deletions, surplus }.checked()?)
+        Ok(VersionSet { clock, versions, deletions, agreement, surplus }.checked()?)
     }
 }
 
@@ -742,7 +764,8 @@ fn size_estimate(set: &VersionSet) -> usize {
         .map(|(_, version)| version.record_bytes() + 16 * version.superseded.len());
     let deletions = set.deletions().iter().map(|(_, deletion)| 16 * deletion.superseded.len());
     let heads = 56 * (set.versions().len() + set.deletions().len()) + 18 * set.clock().len() + 16;
-    versions.sum::<usize>() + deletions.sum::<usize>() + heads
+    let agreement = set.agreement().map_or(0, |it| 64 + it.recent.len());
+    versions.sum::<usize>() + deletions.sum::<usize>() + heads + agreement
 }
 
 impl Deref for EncodedSet {

@@ -43,7 +43,7 @@ fn every_kind_of_message_has_a_sample_and_a_tag_of_its_own() {
     assert_eq!(responses, tags(known::<Response>()));
     let errors =
         tags(samples::errors().iter().map(Tagged::tag).filter(|tag| *tag != 200).collect());
-    assert_eq!(errors, (1..=32).collect());
+    assert_eq!(errors, (1..=34).collect());
 }
 
 /// Finds a type's tags below 256 by trying to decode each.
@@ -124,10 +124,13 @@ fn a_newer_writers_field_is_skipped_in_a_message() {
 
 #[test]
 fn a_newer_writers_field_is_kept_in_what_is_stored() {
-    let set = with_surplus(&encode(&samples::version_set()));
-    let read = decode::<VersionSet>(set.clone()).expect("decodes");
-    assert_eq!(read.surplus().count(), 1);
-    assert_eq!(encode(&read), set);
+    // A set without an agreement has nil in its place if more fields follow.
+    let padded = [&[0x94], &encode(&samples::version_set())[1..], &[0xc0]].concat();
+    for set in [with_surplus(&padded), with_surplus(&encode(&samples::consensus::version_set()))] {
+        let read = decode::<VersionSet>(set.clone()).expect("decodes");
+        assert_eq!(read.surplus().count(), 1);
+        assert_eq!(encode(&read), set);
+    }
 
     let mut record = Vec::new();
     Record { in_doubt: true, ..samples::record() }.encode(&mut record);
@@ -194,7 +197,7 @@ fn an_unknown_field_of_any_msgpack_type_is_skipped() {
         &[0xd8, 9, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15],
         &[0xc7, 2, 9, 0, 1],
     ];
-    let set = encode(&samples::version_set());
+    let set = encode(&samples::consensus::version_set());
     for field in fields {
         let mut newer = set.to_vec();
         newer[0] += 1;
@@ -268,6 +271,7 @@ fn any_request() -> impl Strategy<Value = Request> {
     let replaces = prop_oneof![
         prop::strategy::Just(Replaces::Latest),
         prop::strategy::Just(Replaces::Nothing),
+        any::<u64>().prop_map(|revision| Replaces::Revision { revision }),
         bytes.clone().prop_map(|bytes| Replaces::Context {
             context: kvorum_protocol::Context::from_bytes(bytes)
         }),

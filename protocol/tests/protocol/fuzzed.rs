@@ -111,7 +111,7 @@ fn fuzz_sessions() {
 
 #[test]
 fn fuzz_version_sets() {
-    let sets = [samples::version_set(), samples::uploads()];
+    let sets = [samples::version_set(), samples::uploads(), samples::consensus::version_set()];
     Target::new(sets.iter().map(encode)).run(|input| {
         let set: VersionSet = reads_back(input)?;
         assert_eq!(set.merge(&set), set);

@@ -3,6 +3,7 @@
 //! `fuzz` installs an allocator that counts memory per thread, so other tests of this binary do not disturb its limits.
 
 mod coding;
+mod consensus;
 mod contexts;
 mod encoding;
 mod ended_actors;

@@ -56,9 +56,9 @@ fn replicas(history: &[Step], retries: bool) -> [VersionSet; REPLICAS] {
     sets
 }
 
-const BEGIN: Change = Change::Begin { begun_ms: 5 };
+pub(crate) const BEGIN: Change = Change::Begin { begun_ms: 5 };
 
-fn finish(upload: Actor) -> Change {
+pub(crate) fn finish(upload: Actor) -> Change {
     let manifest = Manifest { parts: Vec::new() };
     Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms: None }))
 }

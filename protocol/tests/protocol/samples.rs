@@ -1,6 +1,7 @@
 //! A sample of every message and stored type, for the encoding tests.
 
 mod change;
+pub(crate) mod consensus;
 pub(crate) mod why;
 
 use bytes::Bytes;
@@ -340,7 +341,8 @@ pub(crate) fn requests() -> Vec<Request> {
         }),
         Request::GetStored(Get::new(bucket(), key("greeting"), options())),
     ];
-    requests.extend(of_uploads().into_iter().chain(change::requests()));
+    requests
+        .extend(of_uploads().into_iter().chain(change::requests()).chain(consensus::requests()));
     requests
 }
 
@@ -789,6 +791,8 @@ pub(crate) fn errors() -> Vec<RequestError> {
         RequestError::OldNode { node: "n2".to_owned() },
         RequestError::ChangeRefused { reason: ChangeRefusal::NoMajority { needed: 2, got: 1 } },
         RequestError::MemoryFull,
+        RequestError::ConditionFailed { revision: 300 },
+        RequestError::StaleOperation { time_us: WRITTEN_MS * 1_000 },
         RequestError::Other(200),
     ]
 }

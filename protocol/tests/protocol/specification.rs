@@ -165,6 +165,9 @@ fn the_documented_limits_match_the_code() {
             limits::RETRY_WINDOW_MS / 1_000,
             limits::SUPERSEDED_IDS
         ),
+        format!("the {} operations with the highest times", limits::CONSENSUS_OPERATIONS),
+        format!("`consensus` bucket | {} |", with_commas(limits::CONSENSUS_UPLOADS)),
+        format!("| {} s ahead of cluster time |", limits::OPERATION_AHEAD_MS / 1_000),
         format!("| buckets | {} |", with_commas(limits::BUCKETS)),
         format!("from one connection | {} |", with_commas(limits::REQUESTS_IN_FLIGHT)),
         format!("at most {} requests of one connection", with_commas(limits::REQUESTS_IN_FLIGHT)),

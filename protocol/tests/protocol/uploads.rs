@@ -43,7 +43,7 @@ fn right(
     }
 }
 
-fn draw(state: &mut u64, below: usize) -> usize {
+pub(crate) fn draw(state: &mut u64, below: usize) -> usize {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     ((mixed ^ (mixed >> 27)) >> 11) as usize % below

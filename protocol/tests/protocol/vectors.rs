@@ -14,7 +14,7 @@ use kvorum_protocol::frame::{read_message, write_frame, write_message};
 use kvorum_protocol::limits::{CLIENT_FRAME_BYTES, WHY_PATIENCE_MS};
 use kvorum_protocol::mergeable::{Stamped, State};
 use kvorum_protocol::message::{
-    DiskRoom, GetDone, GetOutcome, Greeting, Request, Response, TokenTerms, WhyDone,
+    DiskRoom, GetDone, GetOutcome, Greeting, KeptCopy, Request, Response, TokenTerms, WhyDone,
 };
 use kvorum_protocol::{About, Record, VersionSet};
 use kvorum_ring::{ClassId, KeyHash, Layout};
@@ -75,6 +75,9 @@ const REQUESTS: &[&str] = &[
     "change-cancel-request",
     "change-lose-request",
     "change-add-class-request",
+    "change-allow-consensus-request",
+    "bucket-create-consensus-request",
+    "delete-if-revision-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -111,6 +114,8 @@ const RESPONSES: &[&str] = &[
     "error-old-node",
     "error-change-refused",
     "error-memory-full",
+    "error-condition-failed",
+    "error-stale-operation",
     "error-of-a-later-version",
     "done-response",
     "put-response",
@@ -153,7 +158,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 /// Messages that gained fields after a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
     ("status-response", 6),
-    ("why-response", 4),
+    ("why-response", 5),
     ("get-response", 3),
     ("batch-get-response", 3),
     ("in-session-response", 3),
@@ -232,6 +237,7 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
         ("record-key-1", samples::record_key().to_index_bytes()),
         ("version-set-1", encode(&samples::version_set()).to_vec()),
         ("version-set-with-uploads-3", encode(&samples::uploads()).to_vec()),
+        ("version-set-with-agreement-1", encode(&samples::consensus::version_set()).to_vec()),
         ("live-digest-1", samples::version_set().live_digest().0.to_be_bytes().to_vec()),
         ("context-1", samples::context().to_vec()),
         ("bucket-settings-1", samples::bucket_settings().settings.to_bytes().to_vec()),
@@ -399,6 +405,10 @@ fn stored_formats_decode_from_their_golden_bytes() {
     assert_eq!(encode(&uploads), stored("version-set-with-uploads-1"));
     let later: VersionSet = decode(stored("version-set-with-uploads-2")).expect("a set");
     assert_eq!(uploads.live_digest(), later.live_digest());
+    assert_eq!(
+        decode(stored("version-set-with-agreement-1")),
+        Ok(samples::consensus::version_set())
+    );
     let without_limits = TokenTerms { in_flight: None, rate: None, ..samples::token_terms() };
     assert_eq!(decode(stored("token-terms-1")), Ok(without_limits));
 }
@@ -435,7 +445,12 @@ fn messages_of_older_releases_decode_with_defaults() {
         (peer.may_lack, peer.uncompared) = (false, false);
     }
     assert_eq!(decode_older::<Response>("status-response-1"), Response::Status(status));
-    let why = WhyDone { unchanged_ms: None, ..samples::why::why_done() };
+    let mut why = samples::why::why_done();
+    if let KeptCopy::Record(record) = &mut why.testimonies[0].owned {
+        record.ballots = None;
+    }
+    assert_eq!(decode_older::<Response>("why-response-4"), Response::Why(why.clone()));
+    why.unchanged_ms = None;
     assert_eq!(decode_older::<Response>("why-response-3"), Response::Why(why.clone()));
     assert_eq!(decode_older::<Response>("why-response-2"), Response::Why(why.clone()));
     let why = WhyDone { took_ms: WHY_PATIENCE_MS, ..why };

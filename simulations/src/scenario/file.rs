@@ -247,6 +247,15 @@ impl Scenario {
             expect: Expect { failed, late, stale, lost, gap_us, copies, complete_us },
             steps,
         };
+        let majority = n / 2 + 1;
+        if scenario.workload.kind == Kind::Consensus
+            && (n < 3 || (scenario.r, scenario.w) != (majority, majority))
+        {
+            return wrong(
+                "workload.kind",
+                "consensus needs n of 3 or more, and r and w of a majority".to_owned(),
+            );
+        }
         scenario.check_size()?;
         Ok(scenario)
     }

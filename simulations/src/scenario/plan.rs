@@ -80,6 +80,7 @@ impl Scenario {
                 Kind::Register | Kind::Large => Rule::Siblings,
                 Kind::Set => Rule::Set,
                 Kind::Counter => Rule::Counter,
+                Kind::Consensus => Rule::Consensus,
             },
             spares: nodes - self.founders() as u16,
             machines: self.machine_numbers(),

@@ -175,7 +175,9 @@ fn requests(scenario: &Scenario, seed: u64, incidents: &[Incident]) -> Vec<Reque
                 at_us: span[0] + (number * span_us + stream.below(span_us)) / count,
                 key: stream.below(workload.keys.into()) as u16,
                 is_write,
-                has_context: is_write && workload.kind == Kind::Register && id.is_multiple_of(2),
+                has_context: is_write
+                    && matches!(workload.kind, Kind::Register | Kind::Consensus)
+                    && id.is_multiple_of(2),
             });
         }
     }

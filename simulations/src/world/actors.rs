@@ -1,6 +1,7 @@
 //! Everything that acts on the cluster from outside: clients, operators and faults.
 
 pub(super) mod clients;
+pub(super) mod conditions;
 pub(super) mod fault_budget;
 pub(super) mod faults;
 pub(super) mod operators;

@@ -17,4 +17,5 @@ pub(super) mod sources;
 pub(super) mod store;
 pub(super) mod tombstone_gc;
 pub(super) mod transitions;
+pub(super) mod votes;
 pub(super) mod watch;

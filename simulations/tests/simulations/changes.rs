@@ -5,7 +5,7 @@
 
 use kvorum_simulations::plan::{
     Action, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation, OperationKind,
-    Operator, Plan, PlanEvent, ReclaimPlan, Step, Topology, Trigger,
+    Operator, Plan, PlanEvent, ReclaimPlan, Rule, Step, Topology, Trigger,
 };
 use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
@@ -435,4 +435,22 @@ fn changes_and_tombstone_gc_wait_for_a_former_owner_that_is_down() {
         &["change refused", "node left"],
         &[("113-change-early", Property::P8), ("106-reclaim-across", Property::P8)],
     );
+}
+
+#[test]
+fn a_conditional_write_survives_a_voter_that_is_wiped_and_rebuilt_during_its_round() {
+    let latest = |node| with(write(node, ContextChoice::Latest), |it| it.timeout_us = 9_000_000);
+    let (first, wiped, late) = (0, 1, 2);
+    let events = [
+        (10, latest(first)),
+        (500, Action::Fault(Fault::Clog { from: first, to: late, for_us: 2_000_000 })),
+        (500, Action::Fault(Fault::SlowSync { node: first, by_us: 3_000_000, for_us: 10_000 })),
+        (501, latest(first)),
+        (550, wipe(wiped)),
+        (2_600, isolate(late, 3_000)),
+        (2_600, restart(first, 10)),
+        (4_000, strict_get(wiped)),
+    ];
+    let plan = Plan { rule: Rule::Consensus, ..script(3, 0, events) };
+    check(&plan, &[], &[("193-own-vote-skipped", Property::P27)]);
 }

@@ -3,10 +3,12 @@
 use std::sync::Mutex;
 
 use kvorum_simulations::expand::expand;
+use kvorum_simulations::plan::Rule;
 use kvorum_simulations::run::{RunOptions, Source, planted_bugs, shrink};
 use kvorum_simulations::swarm::{SwarmOptions, swarm};
 
 use crate::cores;
+use crate::plans::play;
 
 /// Seeds within which every planted bug must be found.
 const BUDGET: u64 = 2_000;
@@ -87,6 +89,27 @@ const SEEDS: &[(&str, u64)] = &[
     ("163-overwrites-any-record", 105),
     ("170-machine-counts-twice", 558),
     ("172-fragments-ignore-machines", 120),
+    ("180-put-unprepared", 1055),
+    ("181-vote-before-sync", 1011),
+    ("182-copy-is-vote", 1031),
+    ("183-fallback-votes", 1067),
+    ("184-fails-unconfirmed", 1011),
+    ("185-alike-is-chosen", 1027),
+    ("186-read-unsynced", 1027),
+    ("187-read-unconfirmed", 1011),
+    ("188-no-memory", 1015),
+    ("189-refusal-forgotten", 1239),
+    ("190-no-horizon", 1135),
+    ("191-early-answer", 1511),
+    ("192-rebuilding-votes", 1891),
+    ("193-own-vote-skipped", 1051),
+    ("194-old-owners-only", 1051),
+    ("195-new-owners-only", 1023),
+    ("196-ballot-restarts", 1067),
+    ("197-count-restarts", 1067),
+    ("198-floor-not-copied", 1235),
+    ("199-expiry-unwritten", 1307),
+    ("200-judged-by-majority", 1391),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -147,7 +170,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 113, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 134, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }
@@ -158,4 +181,19 @@ fn each_planted_bug_is_found_and_shrunk() {
             hunt(bug);
         }
     });
+}
+
+#[test]
+fn bugs_in_shared_code_are_also_found_in_consensus_buckets() {
+    for bug in [
+        "5-silent-owner-passed-over",
+        "9-unconfirmed",
+        "10-reaps-blindly",
+        "46-actor-continued",
+        "52-late-writes-taken",
+        "100-read-old-epoch",
+    ] {
+        let mut plans = (0..BUDGET).map(expand).filter(|plan| plan.rule == Rule::Consensus);
+        assert!(plans.any(|plan| play(&plan, Some(bug), false).violation.is_some()), "{bug}");
+    }
 }

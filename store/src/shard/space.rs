@@ -358,28 +358,15 @@ impl Shard {
         if self.commits.is_stuck {
             return true;
         }
-        match write {
-            StoreWrite::Update {
-                change:
-                    Change::Value { .. }
-                    | Change::Stamped(_)
-                    | Change::Operation(_)
-                    | Change::Begin { .. }
-                    | Change::Finish(_),
-                ..
-            } => self.refuses_clients(),
-            StoreWrite::Merge { set }
-            | StoreWrite::Supersede { set, .. }
-            | StoreWrite::Heal { set }
-                if self.space.full && !set.set().is_tombstone() =>
-            {
+        match (write.change(), write.set()) {
+            (None, Some(set)) if self.space.full && !set.is_tombstone() => {
                 let left = self.options.segment_bytes / limits::DELETES_SHARE;
                 self.lacks_room_for_set(write.bytes() + left as usize)
             }
-            StoreWrite::Update { change: Change::Delete | Change::Abort { .. }, .. }
-            | StoreWrite::Merge { .. }
-            | StoreWrite::Supersede { .. }
-            | StoreWrite::Heal { .. } => self.lacks_room_for_set(write.bytes()),
+            (None | Some(Change::Delete | Change::Abort { .. }), _) => {
+                self.lacks_room_for_set(write.bytes())
+            }
+            (Some(_), _) => self.refuses_clients(),
         }
     }
 

@@ -178,6 +178,9 @@ impl Shard {
                 self.merge(slot, &key, current, &set, false)
             }
             StoreWrite::Heal { set } => self.merge(slot, &key, current, &set, true),
+            StoreWrite::Vote { set, proposal } => {
+                return self.vote(token, (slot, key), set, proposal);
+            }
         };
         #[cfg(feature = "planted")]
         let applied = applied.map(|applied| planted::stored(bug, current, applied));
@@ -236,7 +239,7 @@ impl Shard {
         // Like a merge, a context carries information from other vector clocks.
         let mark = match &replaces {
             Replaces::Context { context: clock } => mark_after_merge(mark, set.clock(), clock),
-            Replaces::Latest | Replaces::Nothing => mark,
+            _ => mark,
         };
         let run = self.run;
         #[cfg(feature = "planted")]
@@ -464,7 +467,7 @@ impl Shard {
 
 /// Whether a write to an absent key counts as a client creating it. Deletes, ends of uploads and merges from peers do not.
 fn makes_key(write: &StoreWrite) -> bool {
-    matches!(write, StoreWrite::Update { change, .. } if change.end_dot().is_none() && *change != Change::Delete)
+    write.change().is_some_and(|change| change.end_dot().is_none() && *change != Change::Delete)
 }
 
 /// The union of the record's and the hint's target owners.

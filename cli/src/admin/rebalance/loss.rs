@@ -29,6 +29,7 @@ pub(crate) struct Loss {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Missing {
     pub(crate) bucket: BucketName,
+    pub(crate) is_consensus: bool,
     pub(crate) w: usize,
     /// The number of partitions in which at least w owners are lost or being rebuilt, but at least one owner remains.
     pub(crate) in_doubt: usize,
@@ -114,8 +115,12 @@ fn missing(
     is_lost: impl Fn(NodeId) -> bool,
 ) -> Option<Missing> {
     let owners = rows(layout, settings.class).next()?.owners().len();
-    let w = settings.w.map_or(owners / 2 + 1, usize::from);
-    let mut missing = Missing { bucket: bucket.clone(), w, in_doubt: 0, gone: 0 };
+    let is_consensus = settings.rule == kvorum_protocol::MergeRule::Consensus;
+    let w = match is_consensus {
+        true => owners.div_ceil(2),
+        false => settings.w.map_or(owners / 2 + 1, usize::from),
+    };
+    let mut missing = Missing { bucket: bucket.clone(), is_consensus, w, in_doubt: 0, gone: 0 };
     for row in rows(layout, settings.class) {
         match row.owners().filter(|owner| is_lost(*owner)).count() {
             _ if row.owners().all(&is_gone) => missing.gone += 1,

@@ -48,7 +48,7 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     let all = units::plural(survey.cluster.layout.partitions().get().into(), "partition");
     let of_all = |count: usize| format!("{} of {all}", units::count(count as u64));
     let mut lines = vec![format!("{names} can never rejoin, even with the same disk")];
-    for Missing { bucket, w, in_doubt, gone } in &loss.buckets {
+    for Missing { bucket, is_consensus, w, in_doubt, gone } in &loss.buckets {
         lines.extend((*gone > 0).then(|| {
             format!(
                 "{} bucket {bucket}: all keys of {}, which have no replica left",
@@ -56,7 +56,14 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
                 of_all(*gone)
             )
         }));
-        lines.extend((*in_doubt > 0).then(|| {
+        lines.extend(is_consensus.then(|| {
+            format!(
+                "{} bucket {bucket}, in {}: requests fail until the nodes are replaced; then writes may be undone and locks held twice",
+                style.bad("no majority:"),
+                of_all(in_doubt + gone)
+            )
+        }));
+        lines.extend((*in_doubt > 0 && !is_consensus).then(|| {
             format!(
                 "{} bucket {bucket}, in {}: writes and deletes that only lost nodes had acknowledged (w = {w})",
                 style.warn("may be gone:"),
@@ -80,7 +87,7 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
 }
 
 pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
-    let bucket = |Missing { bucket, w, in_doubt, gone }: &Missing| json!({ "bucket": bucket.as_str(), "w": w, "partitions_in_doubt": in_doubt, "partitions_gone": gone });
+    let bucket = |Missing { bucket, w, in_doubt, gone, .. }: &Missing| json!({ "bucket": bucket.as_str(), "w": w, "partitions_in_doubt": in_doubt, "partitions_gone": gone });
     json!({
         "lost": survey.names(loss.nodes.iter().copied()), "partitions": survey.cluster.layout.partitions().get(),
         "buckets": loss.buckets.iter().map(bucket).collect::<Vec<_>>(),

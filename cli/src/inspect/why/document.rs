@@ -168,6 +168,7 @@ fn lack(report: &KeyReport<'_>, lack: &Lack) -> Value {
             json!({ "kind": "writer_unknown", "suspects": suspects.collect::<Vec<_>>() })
         }
         Reason::OwnersChanged => json!({ "kind": "owners_changed" }),
+        Reason::NotVoted => json!({ "kind": "not_voted" }),
         Reason::Unexplained => json!({ "kind": "unexplained" }),
     };
     json!({
@@ -221,11 +222,16 @@ fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
     let deletions = record.deletions.iter().map(|deletion| {
         json!({ "dot": deletion.dot.to_string(), "operation": deletion.operation.to_string() })
     });
+    let ballots = record.ballots.as_ref().map(|it| {
+        let [promised, accepted] =
+            [it.promised, it.accepted].map(|it| format!("{}.{:016x}", it.round, it.actor));
+        json!({ "promised": promised, "accepted": accepted, "count": it.count })
+    });
     let clock = record.clock.iter().map(|(actor, counter)| format!("{actor}:{counter}"));
     json!({
         "kind": if record.live == 0 { "tombstone" } else { "record" },
         "versions": versions.collect::<Vec<_>>(), "live": record.live,
-        "deletions": deletions.collect::<Vec<_>>(), "clock": clock.collect::<Vec<_>>(),
+        "deletions": deletions.collect::<Vec<_>>(), "clock": clock.collect::<Vec<_>>(), "ballots": ballots,
         "digest": format!("{:032x}", record.digest.0), "sequence": record.sequence,
         "synced": record.synced, "in_memory": record.in_memory, "indexed": record.indexed,
         "log": record.place.map(place), "actor": record.actor.map(|actor| actor.to_string()),

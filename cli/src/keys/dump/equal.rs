@@ -93,6 +93,8 @@ impl Replacement<'_> {
             match self.policy.put(self.bucket, self.key, held, pieces, context, None).await {
                 Ok(_) => self.has_written = true,
                 Err(PutError::Operation(error)) if missing::has_expired(&error) => {}
+                // Another write has intervened, which the next read shows.
+                Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {}
                 Err(error) => return Err(error),
             }
         }

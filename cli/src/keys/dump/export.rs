@@ -15,7 +15,7 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, OperationError, Reader};
 use kvorum_protocol::message::{Bucket, GetValue};
-use kvorum_protocol::{BucketName, Key, MergeRule};
+use kvorum_protocol::{BucketName, Key};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
@@ -241,7 +241,7 @@ impl Export {
             match self.fingerprint(&bucket, &key, &value).await {
                 Ok(large) => {
                     let (stored, about) = (value.value.clone(), value.about.clone());
-                    let plain = described.settings.rule == MergeRule::Siblings;
+                    let plain = described.settings.rule.is_plain();
                     let expires_at_ms = value.expires_at_ms;
                     siblings.push((Held { stored, large, expires_at_ms, plain, about }, value));
                 }

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use kvorum_client::{Client, PutError};
+use kvorum_protocol::BucketName;
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, LARGE_VALUE_COPIES, PART_BYTES, PIECE_BYTES};
 use kvorum_protocol::message::Bucket;
-use kvorum_protocol::{BucketName, MergeRule};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -192,7 +192,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
 /// Checks that a bucket can store the large value in this line of a table.
 fn takes_large_values(bucket: &Bucket, name: &str, line: u64) -> Outcome<()> {
     let has_copies = bucket.settings.n().is_none_or(|n| n >= LARGE_VALUE_COPIES);
-    if bucket.settings.rule == MergeRule::Siblings && has_copies {
+    if bucket.settings.rule.is_plain() && has_copies {
         return Ok(());
     }
     let (limit, bucket) = (units::bytes(INLINE_VALUE_BYTES as u64), &bucket.name);

@@ -109,8 +109,13 @@ impl Keys {
 
     /// Whether a second value of this key would replace the first.
     fn has_one_value(&self, entry: &Entry) -> bool {
-        let is_lossy = || self.source.rule(&entry.bucket) == Some(MergeRule::LossyLww);
-        self.source.is_table() || (entry.held.plain && is_lossy())
+        let keeps_one = || {
+            matches!(
+                self.source.rule(&entry.bucket),
+                Some(MergeRule::LossyLww | MergeRule::Consensus)
+            )
+        };
+        self.source.is_table() || (entry.held.plain && keeps_one())
     }
 
     /// Starts a key's group of entries. A repeated key is an error, unless its values can be added to the earlier ones.

@@ -152,8 +152,8 @@ struct Large {
 impl Large {
     /// Returns the fingerprint, after checking that the line has no inline value and that the merge rule supports large values.
     fn checked(&self, line: &Line, rule: MergeRule) -> Result<Fingerprint, &'static str> {
-        if rule != MergeRule::Siblings {
-            return Err("only a siblings bucket has large values");
+        if !rule.is_plain() {
+            return Err("only siblings and consensus buckets have large values");
         }
         if line.value.is_some() || line.value_base64.is_some() || self.bytes == 0 {
             return Err("a large value has at least one byte, and all of them in pieces");
@@ -294,8 +294,10 @@ pub(crate) fn holds(
         ..Line::default()
     };
     match bucket.settings.rule {
-        MergeRule::Siblings if held.large.is_some() => {}
-        MergeRule::Siblings => (line.value, line.value_base64) = text_or_base64(&held.stored),
+        MergeRule::Siblings | MergeRule::Consensus if held.large.is_some() => {}
+        MergeRule::Siblings | MergeRule::Consensus => {
+            (line.value, line.value_base64) = text_or_base64(&held.stored)
+        }
         MergeRule::LossyLww => {
             let stamped = Stamped::decode(held.stored.clone()).map_err(|bad| bad.to_string())?;
             line.stamp_ms = Some(stamped.at_ms);

@@ -3,7 +3,7 @@
 //! The key is read first, and only missing values are written. The node merges CRDT states and `lossy-lww` values, so concurrent writes are
 //! safe. In buckets with siblings a missing value becomes a sibling, under an operation id derived from key and value. Nodes deduplicate by
 //! that id, so concurrent imports write the value once, and a repeated import does not resurrect a value that was overwritten since. A
-//! deleted key is written with new ids.
+//! deleted key is written with new ids. A key of a `consensus` bucket has no siblings, so it is written only if it has no value.
 //!
 //! A large value counts as present only if it can be read: its manifest outlives the loss of its fragments.
 
@@ -29,7 +29,7 @@ use crate::terminal::exit_code::ExitCode;
 /// What to do with a key that has other values than the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Existing {
-    /// Keep both: as siblings, or merged by the bucket's rule
+    /// Keep both: as siblings, or merged by the bucket's rule; in a consensus bucket, the same as keep
     Beside,
     /// Leave the key as it is; CRDTs and lossy-lww values of an export are still merged
     Keep,
@@ -221,7 +221,9 @@ impl Write<'_> {
             _ => self.salt,
         };
         let Compared { missing, others } = compare(there, wanted, self.policy.bucket_ttl);
-        if !missing.is_empty() && others && self.policy.existing == Existing::Keep {
+        let is_consensus = self.policy.settings.rule == MergeRule::Consensus;
+        if !missing.is_empty() && others && (self.policy.existing == Existing::Keep || is_consensus)
+        {
             return Ok(Done::Kept);
         }
         let mut done = Done::Unchanged;
@@ -234,8 +236,15 @@ impl Write<'_> {
                 ..held.clone()
             };
             let twins = wanted[..place].iter().filter(|other| content(other) == content(held));
-            let id = Some(operation(self.bucket, self.key, held, twins.count(), salt));
-            let dot = self.policy.put(self.bucket, self.key, held, pieces, context, id).await?;
+            let id = Some(operation(self.bucket, self.key, held, twins.count(), salt))
+                .filter(|_| !is_consensus);
+            let dot = match self.policy.put(self.bucket, self.key, held, pieces, context, id).await
+            {
+                Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {
+                    return Ok(Done::Kept);
+                }
+                dot => dot?,
+            };
             // A node that recognises the operation id writes nothing, and returns the dot of the earlier write.
             if !self.found.values.iter().any(|value| value.dot == dot) {
                 done = Done::Written;

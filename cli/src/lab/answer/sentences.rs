@@ -22,7 +22,9 @@ pub(super) fn setting(scenario: &Scenario) -> String {
     let zones = if zones.is_empty() { String::new() } else { format!(" ({})", zones.join(", ")) };
     let (keys, size) = (u64::from(workload.keys), bytes(workload.value_bytes.into()));
     let keys = match workload.kind {
-        Kind::Register | Kind::Large => format!("{} of {size}", plural(keys, "value")),
+        Kind::Register | Kind::Large | Kind::Consensus => {
+            format!("{} of {size}", plural(keys, "value"))
+        }
         Kind::Set => plural(keys, "set"),
         Kind::Counter => plural(keys, "counter"),
     };
@@ -163,7 +165,7 @@ fn work(scenario: &Scenario, work: Work) -> String {
         kinds.map(|(records, how)| format!("{} {how}", count(*records))).collect();
     let sent = format!("Traffic between nodes totalled {}.", bytes(work.peer_bytes));
     let size = match scenario.workload.kind {
-        Kind::Register => {
+        Kind::Register | Kind::Consensus => {
             format!(
                 " with {} of values",
                 bytes(work.records() * u64::from(scenario.workload.value_bytes))

@@ -19,6 +19,8 @@ use kvorum_simulations::violation::{Property, Violation};
 pub(super) enum Ended {
     Written(Written),
     Found(Found),
+    /// A correct answer, although nothing was written.
+    ConditionFailed,
     /// `is_certain` means that the write was definitely not applied.
     Failed {
         is_certain: bool,
@@ -32,6 +34,11 @@ pub(super) struct Written {
     /// The write was retried, so a duplicate may still be in flight.
     pub(super) was_repeated: bool,
     pub(super) context: Option<Context>,
+}
+
+/// A dot that stands for a revision in a `consensus` bucket, so that a clock with a later revision covers it.
+pub(super) fn by_revision(revision: u64) -> Dot {
+    Dot::new(kvorum_protocol::Actor(0), revision)
 }
 
 /// The answer to a read.
@@ -176,7 +183,7 @@ impl Ledger {
                     context.map(|context| (context, vec![dot])).or(history.context.take());
                 Ok(())
             }
-            (Ended::Failed { is_certain: true }, Some(write)) => {
+            (Ended::Failed { is_certain: true } | Ended::ConditionFailed, Some(write)) => {
                 write.was_refused = true;
                 check_honest(request.id, write)
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvorum_client::bucket::PutRequest;
 use kvorum_client::large::{Cut, Progress};
 use kvorum_client::{Bucket, Client, Config, OperationError, PutError};
 use kvorum_protocol::mergeable::{Joined, Operation};
@@ -18,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::lab::chaos::ledger::{Ended, Found, Shown, Written};
+use crate::lab::chaos::ledger::{Ended, Found, Shown, Written, by_revision};
 use crate::lab::chaos::state::{RunState, key};
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -112,6 +113,23 @@ async fn write(
     let change = match workload.kind {
         Kind::Set => Operation::Add { elements: vec![request.id.to_be_bytes().to_vec().into()] },
         Kind::Counter => Operation::Increment { by: amount(request.id) },
+        Kind::Consensus => {
+            let began = state.registers.borrow_mut().tick();
+            let condition = state.registers.borrow().condition(request);
+            let put = on!(options, bucket.put(name, value_of(request.id, workload.value_bytes)));
+            let result = condition.into_iter().fold(put, PutRequest::if_revision).send().await;
+            state.registers.borrow_mut().end_put(request, (began, condition), &result);
+            return result.map(|done| {
+                (
+                    done.node,
+                    Written {
+                        dot: by_revision(done.revision()),
+                        was_repeated: false,
+                        context: None,
+                    },
+                )
+            });
+        }
         Kind::Register | Kind::Large => {
             let mut put =
                 on!(options, bucket.put(name, value_of(request.id, workload.value_bytes)));
@@ -151,7 +169,11 @@ async fn read(
         };
         return Ok((node, Found { shown, is_complete, context: None }));
     }
+    let began = state.registers.borrow_mut().tick();
     let done = on!(options, bucket.get(name.clone()).any_size().r(options.r)).send().await?;
+    if state.scenario.workload.kind == Kind::Consensus {
+        state.registers.borrow_mut().end_get(number, began, &done);
+    }
     let mut values = Vec::new();
     for value in &done.values {
         values.push(bytes_of(bucket, name.clone(), value).await?);
@@ -204,6 +226,7 @@ async fn send(
     };
     let (node, ended, error) = match asked {
         Ok((node, ended)) => (Some(client.topology().name_of(node)), ended, None),
+        Err(error) if error.failed_at_revision().is_some() => (None, Ended::ConditionFailed, None),
         Err(error) => (None, Ended::Failed { is_certain: error.is_not_applied() }, Some(error)),
     };
     let node = state.scenario.nodes.iter().position(|it| Some(&it.name) == node.as_ref());

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use kvorum_node::engine::planted::Planted;
 use kvorum_protocol::{BucketName, Key};
-use kvorum_simulations::scenario::{Deed, Scenario, Script};
+use kvorum_simulations::scenario::{Deed, Kind, Scenario, Script};
 use kvorum_simulations::violation::Violation;
 use tokio::time::Instant;
 
+use super::registers::Registers;
 use crate::lab::answer::run::Named;
 use crate::lab::chaos::ledger::Ledger;
 use crate::terminal::failure::{Failure, Outcome};
@@ -26,6 +27,8 @@ pub(crate) struct Setup {
     /// The program that a node runs until it is upgraded.
     pub(crate) from: Option<PathBuf>,
     pub(crate) planted: Option<Planted>,
+    /// The file for the operations of a `consensus` workload.
+    pub(crate) history: Option<PathBuf>,
 }
 
 impl Setup {
@@ -34,6 +37,11 @@ impl Setup {
         if scenario.nodes.len() > MAX_NODES {
             let failure = Failure::usage(format!("{name} has more than {MAX_NODES} nodes"));
             return Err(failure.advise("Simulate it with kv sim run."));
+        }
+        if self.history.is_some() && scenario.workload.kind != Kind::Consensus {
+            return Err(Failure::usage(format!(
+                "--history: the workload of {name} is not of the kind consensus"
+            )));
         }
         let script = Script::of(scenario, self.seed);
         if self.from.is_some() && !script.incidents.iter().any(|it| it.deed == Deed::Upgrade) {
@@ -60,6 +68,7 @@ pub(super) struct RunState {
     /// Time zero of the script: the end of the initial load.
     pub(super) zero: Cell<Instant>,
     pub(super) ledger: RefCell<Ledger>,
+    pub(super) registers: RefCell<Registers>,
     pub(super) node_states: RefCell<Vec<NodeState>>,
     /// How often each node's disk was wiped.
     pub(super) wipes: RefCell<Vec<u32>>,
@@ -82,6 +91,7 @@ impl RunState {
             bucket: BUCKET.parse().expect("the name is valid"),
             zero: Cell::new(Instant::now()),
             ledger: RefCell::new(Ledger::new(scenario, script)),
+            registers: RefCell::default(),
             node_states: RefCell::new(vec![NodeState::Running; nodes]),
             wipes: RefCell::new(vec![0; nodes]),
             changes: Cell::new(0),

@@ -113,6 +113,10 @@ impl KeyReport {
 /// The merged vector clock of a node's replica and hint for a key.
 fn clock_of(replica: &Testimony) -> Clock {
     [&replica.owned, &replica.hinted].into_iter().fold(Clock::default(), |all, copy| match copy {
+        KeptCopy::Record(KeptRecord { ballots: Some(ballots), .. }) => {
+            let dot = super::ledger::by_revision(ballots.count);
+            Clock::of([(dot.actor, dot.counter)])
+        }
         KeptCopy::Record(record) => all.merge(&record.clock),
         _ => all,
     })

@@ -49,6 +49,7 @@ pub(crate) struct Step {
     #[serde(default)]
     pub(crate) retry: bool,
     pub(crate) deadline_ms: Option<u64>,
+    pub(crate) ttl_ms: Option<u64>,
     pub(crate) operation: Option<String>,
     pub(crate) times: Option<usize>,
     pub(crate) save: Option<String>,
@@ -70,6 +71,8 @@ pub(crate) struct Item {
     #[serde(default)]
     pub(crate) value: String,
     pub(crate) replaces: Option<String>,
+    /// The name of a saved revision, or `absent` for 0.
+    pub(crate) if_revision: Option<String>,
     #[serde(default)]
     pub(crate) alter: bool,
 }
@@ -79,8 +82,13 @@ pub(crate) struct Item {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Expected {
     pub(crate) error: Option<Vec<u32>>,
-    pub(crate) detail: Option<u32>,
+    pub(crate) detail: Option<u64>,
     pub(crate) within_ms: Option<u64>,
+    /// The saved revision that the result or the failed condition reports.
+    pub(crate) revision: Option<String>,
+    pub(crate) revision_above: Option<String>,
+    /// The merge rule of a bucket.
+    pub(crate) rule: Option<u32>,
     pub(crate) values: Option<Vec<String>>,
     pub(crate) count: Option<usize>,
     pub(crate) context: Option<bool>,

@@ -1,12 +1,14 @@
 //! Converts responses to a common form and compares them with the expected results.
 
+use std::collections::BTreeMap;
+
 use kvorum_client::{ConnectError, ErrorKind, OpenError, OperationError};
-use kvorum_protocol::Context;
 use kvorum_protocol::codec::Tagged;
 use kvorum_protocol::message::{
     GetDone, GetOutcome, ListItem, MergedDone, PutDone, PutOutcome, RequestError, Response,
     UpdateDone,
 };
+use kvorum_protocol::{Context, MergeRule};
 use serde_json::{Value, json};
 
 use crate::cases::{Expected, value_of};
@@ -27,19 +29,33 @@ pub(crate) enum Outcome {
     Listed(Vec<ListItem>, Vec<bytes::Bytes>),
     /// The items of a batch.
     Batch(Vec<Outcome>),
+    /// The description of a bucket.
+    Bucket(MergeRule),
     /// Any other success.
     Done,
-    /// An error code and its detail.
-    Failed { code: u32, detail: Option<u32> },
+    /// An error code and its detail, which is the revision if a condition failed.
+    Failed { code: u32, detail: Option<u64> },
+}
+
+impl Outcome {
+    pub(crate) fn revision(&self) -> Option<u64> {
+        match self {
+            Outcome::Written(done) => Some(done.revision()),
+            Outcome::Read(done) => Some(done.revision()),
+            Outcome::Failed { detail, .. } => *detail,
+            _ => None,
+        }
+    }
 }
 
 impl From<RequestError> for Outcome {
     fn from(error: RequestError) -> Outcome {
         let detail = match &error {
-            RequestError::BadContext { reason } => Some(reason.tag()),
-            RequestError::InvalidArgument { argument } => Some(argument.tag()),
-            RequestError::TooLarge { what, .. } => Some(what.tag()),
-            RequestError::Unauthenticated { reason } => Some(reason.tag()),
+            RequestError::BadContext { reason } => Some(reason.tag().into()),
+            RequestError::InvalidArgument { argument } => Some(argument.tag().into()),
+            RequestError::TooLarge { what, .. } => Some(what.tag().into()),
+            RequestError::ConditionFailed { revision } => Some(*revision),
+            RequestError::Unauthenticated { reason } => Some(reason.tag().into()),
             _ => None,
         };
         Outcome::Failed { code: error.tag(), detail }
@@ -95,6 +111,7 @@ impl From<Response> for Outcome {
     fn from(response: Response) -> Outcome {
         match response {
             Response::Error { error } => error.into(),
+            Response::Buckets(done) => Outcome::Bucket(done.buckets[0].settings.rule),
             _ => Outcome::Done,
         }
     }
@@ -126,7 +143,16 @@ fn about(done: &GetDone) -> Option<Value> {
 }
 
 /// Compares an outcome with what was expected.
-pub(crate) fn compare(outcome: &Outcome, expected: &Expected) -> Result<(), String> {
+pub(crate) fn compare(
+    outcome: &Outcome,
+    expected: &Expected,
+    revisions: &BTreeMap<String, u64>,
+) -> Result<(), String> {
+    let saved = |name: &Option<String>| name.as_ref().map(|name| Some(revisions[name]));
+    check("revision", outcome.revision(), saved(&expected.revision))?;
+    if saved(&expected.revision_above).is_some_and(|earlier| outcome.revision() <= earlier) {
+        return Err(format!("no higher revision: {outcome:?}"));
+    }
     match (outcome, &expected.error) {
         (Outcome::Failed { code, detail }, Some(codes)) if codes.contains(code) => {
             check("detail", *detail, expected.detail.map(Some))
@@ -181,8 +207,12 @@ pub(crate) fn compare(outcome: &Outcome, expected: &Expected) -> Result<(), Stri
         (Outcome::Batch(outcomes), None) => {
             let wanted = expected.outcomes.as_ref().ok_or("a batch was not expected")?;
             check("outcomes", outcomes.len(), Some(wanted.len()))?;
-            outcomes.iter().zip(wanted).try_for_each(|(outcome, wanted)| compare(outcome, wanted))
+            outcomes
+                .iter()
+                .zip(wanted)
+                .try_for_each(|(one, wanted)| compare(one, wanted, revisions))
         }
+        (Outcome::Bucket(rule), None) => check("rule", rule.tag(), expected.rule),
         (Outcome::Done, None) => Ok(()),
     }
 }

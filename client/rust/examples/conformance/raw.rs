@@ -1,9 +1,10 @@
-//! Sends a case's raw frame over a separate connection.
+//! Sends a case's raw frame over a separate connection that has no features.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use kvorum_client::Client;
 use kvorum_protocol::codec::{Wire, Writer, decode};
 use kvorum_protocol::frame::{read_message, write_frame, write_message};
 use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
@@ -59,7 +60,7 @@ fn write(value: &Value, writer: &mut Writer<'_>) {
         Value::Null => writer.nil(),
         Value::Bool(truth) => writer.bool(*truth),
         Value::Number(number) => writer.uint(number.as_u64().expect("an unsigned number")),
-        Value::String(text) if text == "operation:" => writer.bytes(&rand::random::<[u8; 16]>()),
+        Value::String(text) if text == "operation:" => Client::draw_operation().write(writer),
         Value::String(text) => match text.strip_prefix("text:") {
             Some(text) => writer.text(text),
             None => writer.bytes(&value_of(text)),

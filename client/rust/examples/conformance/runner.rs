@@ -21,6 +21,7 @@ pub(crate) struct Runner {
     client: Client,
     ready: Ready,
     contexts: BTreeMap<String, Context>,
+    revisions: BTreeMap<String, u64>,
     operations: BTreeMap<String, OperationId>,
     sessions: BTreeMap<String, SessionToken>,
 }
@@ -38,7 +39,8 @@ macro_rules! sent {
 impl Runner {
     pub(crate) fn new(client: Client, ready: Ready) -> Runner {
         let (contexts, operations) = (BTreeMap::new(), BTreeMap::new());
-        Runner { client, ready, contexts, operations, sessions: BTreeMap::new() }
+        let revisions = BTreeMap::from([("absent".to_owned(), 0)]);
+        Runner { client, ready, contexts, revisions, operations, sessions: BTreeMap::new() }
     }
 
     /// Runs a step and checks its result.
@@ -54,16 +56,17 @@ impl Runner {
             let mut outcome = self.outcome(step).await;
             while step.eventually
                 && begun.elapsed() < PATIENCE
-                && compare(&outcome, expected).is_err()
+                && compare(&outcome, expected, &self.revisions).is_err()
             {
                 outcome = self.outcome(step).await;
             }
-            compare(&outcome, expected)?;
+            compare(&outcome, expected, &self.revisions)?;
             let patience = expected.within_ms.map_or(PATIENCE, Duration::from_millis);
             if begun.elapsed() > patience {
                 return Err(format!("took {:?}", begun.elapsed()));
             }
             if let Some(name) = &step.save {
+                self.revisions.insert(name.clone(), outcome.revision().unwrap_or(0));
                 let context = match outcome {
                     Outcome::Written(done) => done.context,
                     Outcome::Read(done) => done.context,
@@ -133,8 +136,8 @@ impl Runner {
                 let rule = decoded(&json!([step.rule.unwrap_or(1)]));
                 let settings = BucketSettings { rule, r: step.r, w: step.w, ..Default::default() };
                 let settings = settings.with_n(step.n.unwrap_or(3)).expect("1 to 5 copies");
-                self.client.create_bucket(name, settings).await?;
-                Ok(Outcome::Done)
+                let done = self.client.create_bucket(name, settings).await?;
+                Ok(Outcome::Bucket(done.buckets[0].settings.rule))
             }
             "update" => self.update(&bucket, step).await,
             "read" => {
@@ -157,8 +160,10 @@ impl Runner {
             Replaces::Latest => put,
             Replaces::Nothing => put.sibling(),
             Replaces::Context { context } => put.context(context),
+            Replaces::Revision { revision } => put.if_revision(revision),
         };
         put = put.about(About::described(step.content_type.clone(), step.tags.clone()));
+        put = step.ttl_ms.into_iter().fold(put, |put, ms| put.ttl(Duration::from_millis(ms)));
         put = step.w.into_iter().fold(put, |put, w| put.w(w));
         put = self.operation(step).into_iter().fold(put, |put, id| put.operation(id));
         let deadline = step.deadline_ms.map(Duration::from_millis);
@@ -179,9 +184,11 @@ impl Runner {
 
     async fn delete(&mut self, bucket: &Bucket, step: &Step) -> Result<Outcome, OperationError> {
         let mut delete = bucket.delete(value_of(&step.write.key));
-        if let Replaces::Context { context } = self.replaces(&step.write) {
-            delete = delete.context(context);
-        }
+        delete = match self.replaces(&step.write) {
+            Replaces::Context { context } => delete.context(context),
+            Replaces::Revision { revision } => delete.if_revision(revision),
+            Replaces::Latest | Replaces::Nothing => delete,
+        };
         delete = step.w.into_iter().fold(delete, |delete, w| delete.w(w));
         delete = self.operation(step).into_iter().fold(delete, |delete, id| delete.operation(id));
         delete = if step.retry { delete.retry() } else { delete };
@@ -194,6 +201,9 @@ impl Runner {
     }
 
     fn replaces(&self, item: &Item) -> Replaces<Context> {
+        if let Some(name) = &item.if_revision {
+            return Replaces::Revision { revision: self.revisions[name] };
+        }
         let name = match item.replaces.as_deref() {
             None | Some("latest") => return Replaces::Latest,
             Some("none") => return Replaces::Nothing,

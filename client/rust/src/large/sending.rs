@@ -51,7 +51,9 @@ impl<'a> Sending<'a> {
         // An earlier attempt already stored the value through another upload.
         let is_spare = sent.as_ref().is_ok_and(|done| done.dot.actor != self.upload);
         // Abort an upload that will not be resumed.
-        if is_spare || !self.put.resumes && has_certainly_failed(&sent) {
+        let has_lost =
+            matches!(&sent, Err(PutError::Operation(it)) if it.failed_at_revision().is_some());
+        if is_spare || has_lost || !self.put.resumes && has_certainly_failed(&sent) {
             if has_unused_parts {
                 // Best effort: otherwise the space is freed a few minutes after the abort.
                 let _ = self.put.bucket.discard_parts(self.key, self.upload).await;

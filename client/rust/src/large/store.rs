@@ -55,7 +55,7 @@ pub struct PutFromRequest {
 }
 
 settings! {
-    PutFromRequest: context sibling expiry about w strict deadline operation retry;
+    PutFromRequest: context if_revision if_absent sibling expiry about w strict deadline operation retry;
 }
 
 impl fmt::Debug for PutFromRequest {

@@ -20,10 +20,11 @@ use kvorum_protocol::message::{
     GetValue, Greeting, LayoutLabel, PutDone, Request, RequestError, Response, TopologyDone,
     TopologyNode, Welcome,
 };
-use kvorum_protocol::{Actor, Dot, Key};
+use kvorum_protocol::{Actor, Dot, Key, MergeRule};
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
 use model::Model;
@@ -35,6 +36,8 @@ pub(crate) enum Reaction {
     Usual,
     /// Respond with this error.
     Fail(RequestError),
+    /// Wait for the notification, then respond with the error, or normally without one.
+    Await(Arc<Notify>, Option<RequestError>),
     /// Never respond.
     Hang,
     /// The request is carried out, and the connection ends without an answer.
@@ -83,7 +86,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes 1 to `count`, three copies of everything, one bucket called `default`.
+    /// Nodes 1 to `count`, three copies of everything, and the buckets `default` and `locks` (rule `consensus`).
     pub(crate) async fn start(count: u128) -> Cluster {
         Cluster::with(count, None).await
     }
@@ -300,7 +303,11 @@ pub(crate) async fn speak(
         }
         node.last_on.store(number, Ordering::Relaxed);
         node.asked.lock().expect("not poisoned").push(request.clone());
-        let reaction = node.next_reaction();
+        let mut reaction = node.next_reaction();
+        if let Reaction::Await(release, error) = reaction {
+            release.notified().await;
+            reaction = error.map_or(Reaction::Usual, Reaction::Fail);
+        }
         if let Reaction::Fail(error) = reaction {
             send(&mut writer, id, &Response::Error { error }).await;
             continue;
@@ -316,7 +323,7 @@ pub(crate) async fn speak(
                 gathered.push((id, answer));
                 missing -= 1;
             }
-            Reaction::Hang | Reaction::Fail(_) => {}
+            Reaction::Hang | Reaction::Fail(_) | Reaction::Await(..) => {}
             Reaction::Hangup => return,
             Reaction::Gather(more) => {
                 gathered.push((id, answer));
@@ -339,8 +346,12 @@ fn about_the_cluster(node: &Node, shape: &Shape, request: &Request) -> Option<Re
             Some(Response::Topology(changed.as_deref().unwrap_or(shape).topology(node.id)))
         }
         Request::BucketList(_) => {
-            let name = "default".parse().expect("a name");
-            let buckets = vec![Bucket { name, settings: BucketSettings::default() }];
+            let bucket = |name: &str, rule| Bucket {
+                name: name.parse().expect("a name"),
+                settings: BucketSettings { rule, ..BucketSettings::default() },
+            };
+            let buckets =
+                vec![bucket("default", MergeRule::Siblings), bucket("locks", MergeRule::Consensus)];
             Some(Response::Buckets(Buckets { buckets }))
         }
         _ => None,

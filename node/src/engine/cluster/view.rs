@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kvorum_protocol::message::{BucketSettings, Features, RequestError};
+use kvorum_protocol::message::{BucketSettings, Features, MergeRule, RequestError};
 use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
 
 use crate::engine::cluster::quorum::{Owners, Quorum, ReplicaSets};
+use crate::engine::planted::Planted;
 use crate::epoch::Epoch;
 
 /// A member of the cluster as this node sees it.
@@ -90,6 +91,24 @@ impl Place {
         }
     }
 
+    /// Whether the nodes that `counts` selects are a majority of every replica set. Owners that are gone do not lower that majority.
+    pub(crate) fn is_majority(
+        &self,
+        planted: Option<Planted>,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let of =
+            |owners: &Owners| 2 * owners.iter().filter(|it| counts(**it)).count() > owners.len();
+        match self.replicas.as_deref() {
+            None => of(&self.owners),
+            Some(ReplicaSets { serving, next, .. }) if next.is_empty() => of(serving),
+            Some(ReplicaSets { serving, next, .. }) => {
+                (of(serving) || Planted::NewOwnersOnly.is_armed(planted))
+                    && (of(next) || Planted::OldOwnersOnly.is_armed(planted))
+            }
+        }
+    }
+
     /// For a planted bug: also requires a quorum among `next`, as if they were the owners in a new layout.
     pub(crate) fn piled_up(self, next: Owners) -> Place {
         let replicas = ReplicaSets { serving: self.owners, next, gone: Owners::new() };
@@ -126,6 +145,11 @@ impl ClusterView {
     /// A bucket's settings.
     pub(crate) fn bucket(&self, name: &BucketName) -> Result<&BucketSettings, RequestError> {
         self.buckets.get(name).ok_or(RequestError::NoSuchBucket)
+    }
+
+    /// Whether a bucket exists and has the rule `consensus`.
+    pub(crate) fn is_consensus(&self, name: &BucketName) -> bool {
+        self.buckets.get(name).is_some_and(|settings| settings.rule == MergeRule::Consensus)
     }
 
     /// Fails unless every member supports these features. A node without large values would return an open upload as an empty value, and

@@ -28,11 +28,16 @@ impl RequestContext<'_> {
             ChangeStep::Cancel => self.cancelling(),
             ChangeStep::Lose { nodes, anew } => self.losing(nodes, *anew),
             ChangeStep::AddClass { n } => self.adding(*n),
+            ChangeStep::AllowConsensus => {
+                let epoch = &self.view.epoch;
+                Ok(epoch.consensus.is_none().then(|| Epoch { consensus: Some(0), ..epoch.next() }))
+            }
         };
         let asked = asked.map_err(|reason| RequestError::ChangeRefused { reason })?;
         let Some(wanted) = asked.map(Arc::new) else { return Ok(Box::new(CarriedOut)) };
         let machines = if wanted.has_machines() { Features::MACHINES } else { Features::NONE };
-        self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS | machines)?;
+        let consensus = wanted.consensus.map_or(Features::NONE, |_| Features::CONSENSUS);
+        self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS | machines | consensus)?;
         Ok(Box::new(Proposal::new(&self.view.epoch, wanted, Some(order), deadline_ns)))
     }
 

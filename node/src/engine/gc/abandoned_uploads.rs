@@ -116,8 +116,9 @@ impl Search {
             self.requests.push(Request::Uploads(List { after: Some(after), ..list }));
         }
         let abort = |OpenUpload { key, upload, .. }| {
-            // The token serves as an operation id that no client uses.
-            let options = RequestOptions::new(OperationId(turn.token.0.into()));
+            // No client uses this operation id.
+            let id = OperationId(u128::from(turn.token.0 ^ upload.0) << 64);
+            let options = RequestOptions::new(id.at(turn.now.wall_ms.saturating_mul(1_000)));
             Request::AbortUpload(UploadRequest { bucket: bucket.clone(), key, upload, options })
         };
         let old = page.uploads.into_iter().filter(|open| open.begun_ms <= old_ms);

@@ -23,6 +23,9 @@
 //! has no version left. A coordinator that could continue such an actor forgets it together with the entry. A record is pruned once it has
 //! many spent entries, or when the fragments of an aborted upload wait for that ([`PeerMessage::Prune`]).
 //!
+//! **In `consensus` buckets,** step 5 also raises every node's [`Floor`]. An expired value is deleted by a get, and a later round removes
+//! its tombstone.
+//!
 //! Nodes that only forward writes do not take part. Their delayed messages are rejected by age (`request/replay_guard.rs`).
 //!
 //! A restart loses the watch, and data loss disturbs it. Both abort the round. After step 5 the owners drop tombstones independently. An
@@ -36,9 +39,11 @@ pub(crate) mod participant;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvorum_protocol::message::{
-    ReclaimState, RepairHolding, TaskKind, TombstonesDone, WaitingTombstones,
+    Get, ReclaimState, RepairHolding, Request, RequestOptions, TaskKind, TombstonesDone,
+    WaitingTombstones,
 };
-use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, limits as bounds};
+use kvorum_protocol::version::Floor;
+use kvorum_protocol::{EncodedSet, OperationId, RecordKey, SetDigest, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{Now, StoreEvent, StoreRequest, Token, TombstonePage, TombstoneRange};
 
@@ -46,7 +51,7 @@ use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::gc::tombstones::participant::{Promises, RemovedClocks};
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, SubRequest, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::options::EngineOptions;
 use crate::engine::options::Shrink;
@@ -443,6 +448,8 @@ struct GcRound {
     /// The earliest wall clock of all participants, in milliseconds since 1970.
     agreed_ms: u64,
     settled: Vec<Settled>,
+    /// The floor that covers the confirmed records.
+    floor: Floor,
 }
 
 impl GcRound {
@@ -463,6 +470,7 @@ impl GcRound {
             confirmed: Vec::new(),
             agreed_ms: u64::MAX,
             settled: Vec::new(),
+            floor: Floor::default(),
         }
     }
 
@@ -602,7 +610,7 @@ impl GcRound {
             }
             RoundPhase::Settling => self.ask(turn, RoundPhase::Fencing, |round| {
                 let settled = round.settled.clone();
-                ReclaimStep::Fence { class, partition, settled }
+                ReclaimStep::Fence { class, partition, settled, floor: round.floor }
             }),
             RoundPhase::Fencing => {
                 turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Dropping, 0);
@@ -680,7 +688,8 @@ impl GcRound {
         let place = self.in_flight.iter().position(|(number, _)| *number == index);
         let Some(place) = place else { return Progress::Waiting };
         let (_, key) = self.in_flight.swap_remove(place);
-        if let ChildOutcome::Repaired { merged, lacking } = outcome {
+        if let ChildOutcome::Repaired { merged, lacking, floor } = outcome {
+            self.floor = self.floor.join(floor);
             let skips_owners = turn.has_planted(Planted::Unconfirmed)
                 || turn.has_planted(Planted::SilentPassedOver);
             match (merged, lacking) {
@@ -701,11 +710,20 @@ impl GcRound {
         self.confirm_on(turn)
     }
 
-    /// Selects the spent clock entries of a confirmed live key from its local record.
+    /// Selects the spent clock entries of a confirmed live key from its local record, or has an expired value deleted by consensus.
     fn handle_local_read(&mut self, turn: &mut Turn<'_>, set: Option<&EncodedSet>) -> Progress {
         if let (Some((key, digest)), Some(set)) = (self.reading.take(), set)
             && set.digest() == digest
         {
+            if set.agreement().is_some() {
+                let options = RequestOptions::new(OperationId(0));
+                let get = Get {
+                    about_only: true,
+                    ..Get::new(key.bucket.clone(), key.key.clone(), options)
+                };
+                let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
+                turn.begin(SubRequest { index: 0, request: Request::Get(get), deadline_ns });
+            }
             let spent = set.spent();
             if !spent.is_empty() {
                 self.confirmed.push(Tombstone { key, digest, spent });

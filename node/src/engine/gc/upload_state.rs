@@ -20,6 +20,8 @@
 //! - An owner that is being rebuilt does not count, because it does not know what it has lost.
 //! - An aborted upload may have been completed concurrently. So a tombstone GC round must first remove it from all owners.
 //!
+//! In a `consensus` bucket, a linearizable get decides instead: even a majority may hold a delete that is never chosen.
+//!
 //! During a layout change:
 //!
 //! - Replies are valid within one epoch. A new epoch ends the lookup.
@@ -30,8 +32,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvorum_protocol::message::TaskKind;
-use kvorum_protocol::{Actor, Dot, EncodedSet, Large, Manifest, RecordKey, Space};
+use kvorum_protocol::message::{Get, Request, RequestOptions, Response, TaskKind};
+use kvorum_protocol::{Actor, Dot, EncodedSet, Large, Manifest, OperationId, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreEvent, StoreRequest};
@@ -39,7 +41,7 @@ use kvorum_store::{Now, StoreEvent, StoreRequest};
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::gc::tombstones::TombstoneGc;
-use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
+use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::fetch_outcome;
@@ -144,6 +146,8 @@ enum Phase {
     Fallbacks,
     /// The owners are asked once more, after the fallbacks.
     OwnersAgain,
+    /// Waiting for a linearizable get.
+    Reading,
 }
 
 /// One lookup.
@@ -228,7 +232,22 @@ impl UploadLookup {
             turn.charge(kind, bytes);
         }
         turn.wake_at(turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into()));
-        self.ask(turn, Phase::Owners)
+        match turn.view.is_consensus(&self.judged.key.bucket)
+            && !turn.has_planted(Planted::JudgedByMajority)
+        {
+            true => self.read_chosen(turn),
+            false => self.ask(turn, Phase::Owners),
+        }
+    }
+
+    fn read_chosen(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.phase = Phase::Reading;
+        let RecordKey { bucket, key, .. } = self.judged.key.clone();
+        let options = RequestOptions::new(OperationId(0));
+        let request = Request::GetStored(Get { bucket, key, options, about_only: true });
+        let deadline_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
+        turn.begin(SubRequest { index: 0, request, deadline_ns });
+        Progress::Waiting
     }
 
     fn ask(&mut self, turn: &mut Turn<'_>, phase: Phase) -> Progress {
@@ -274,6 +293,12 @@ impl UploadLookup {
         }
         let state = match outcome {
             _ if refilling => None,
+            // The bucket's rule has not reached this node yet.
+            FetchOutcome::Held { set } if set.agreement().is_some() => {
+                let is_gone = synced && set.clock().get(self.judged.upload) == 0;
+                (is_gone && turn.has_planted(Planted::JudgedByMajority))
+                    .then_some(ReplicaState::Replaced)
+            }
             FetchOutcome::Held { set } => match ReplicaState::of(set, self.judged.upload, synced) {
                 ReplicaState::Ended
                     if synced && turn.has_planted(Planted::AbortedCountsAsReplaced) =>
@@ -316,7 +341,7 @@ impl UploadLookup {
                 false => Some(Verdict::Unsure),
             },
             Phase::OwnersAgain => Some(self.last_verdict()),
-            Phase::Waiting => return Progress::Waiting,
+            Phase::Waiting | Phase::Reading => return Progress::Waiting,
         };
         match verdict {
             Some(verdict) => self.end(turn, verdict),
@@ -427,6 +452,17 @@ impl Machine for UploadLookup {
             self.receive(turn, from, &outcome, (refilling, synced));
         }
         self.conclude(turn)
+    }
+
+    fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
+        let Response::Stored(done) = response else { return self.end(turn, Verdict::Unsure) };
+        let version = done.values.into_iter().find(|it| it.dot.actor == self.judged.upload);
+        let verdict = match version.map(|version| version.large) {
+            Some(Some(manifest)) => Verdict::Value { manifest, is_agreed: self.judged.thoroughly },
+            Some(None) => Verdict::Open,
+            None => Verdict::Replaced,
+        };
+        self.end(turn, verdict)
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {

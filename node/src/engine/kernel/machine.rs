@@ -17,6 +17,7 @@ use std::ops::Deref;
 use kvorum_protocol::message::{
     Happened, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
 };
+use kvorum_protocol::version::Floor;
 use kvorum_protocol::{EncodedSet, RecordKey};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
@@ -61,7 +62,7 @@ pub(crate) enum ChildOutcome {
     /// The peer or the local store accepts no work now. The parent should pause before it retries.
     Unavailable { retry_after_ms: u32 },
     /// The replicas of a key were merged. `lacking` is the first owner that is not known to have the result durably.
-    Repaired { merged: RepairHolding, lacking: Option<NodeId> },
+    Repaired { merged: RepairHolding, lacking: Option<NodeId>, floor: Floor },
 }
 
 /// The state machine of one request or background job. Any event may be late, duplicated, or meant for an earlier phase.
@@ -102,6 +103,12 @@ pub(crate) trait Machine: Fork + Send {
     /// New hints were stored for the owner that this machine delivers to.
     fn on_hinted(&mut self, turn: &mut Turn<'_>) -> Progress {
         let _ = turn;
+        Progress::Waiting
+    }
+
+    /// The local store has lost the record of a key in a `consensus` bucket, or with `None` an unknown set of records.
+    fn on_loss(&mut self, turn: &mut Turn<'_>, key: Option<&RecordKey>) -> Progress {
+        let _ = (turn, key);
         Progress::Waiting
     }
 
@@ -247,6 +254,14 @@ impl Turn<'_> {
         self.reaches(node)
             && self.peers.lets_pass(node, now_ns)
             && !self.peers.is_silent(node, now_ns)
+    }
+
+    /// Whether this node's votes for keys count, provided that its store is complete. A member that the epoch lists no store for could
+    /// not tell that its directory was replaced.
+    pub(crate) fn may_vote(&self) -> bool {
+        let epoch = &self.view.epoch;
+        let is_listed = epoch.number == 0 || epoch.stores.contains_key(&self.me);
+        epoch.consensus.is_some() && (is_listed || epoch.layout.member(self.me).is_none())
     }
 
     /// Whether this planted bug is armed.

@@ -293,7 +293,9 @@ impl Foreground {
 
     pub(crate) fn of_message(message: &PeerMessage) -> Option<Foreground> {
         match message {
-            PeerMessage::Replicate { way: Way::Write, .. } => Some(Foreground::Copy),
+            PeerMessage::Replicate { way: Way::Write, .. } | PeerMessage::Accept { .. } => {
+                Some(Foreground::Copy)
+            }
             _ => None,
         }
     }

@@ -7,7 +7,8 @@
 //! Such a listing is eventually consistent: a stale owner may omit a new key or include a deleted one.
 //!
 //! A quorum listing scans several owners of each partition. A key on which they all agree is listed directly. Any other key that is live on
-//! one of them is *disputed*, and a strict get decides.
+//! one of them is *disputed*, and a strict get decides. In a `consensus` bucket every key is disputed, because a scan cannot tell whether a
+//! value was chosen.
 //!
 //! With a delimiter, owners return one representative key per prefix: see [`kvorum_protocol::rollup`].
 
@@ -90,6 +91,8 @@ pub(crate) struct List {
     asked: usize,
     /// The page, and the number of pending gets for its disputed keys.
     disputed: Option<(Page, usize)>,
+    /// The number of the page's keys that have been considered for a get.
+    checked: usize,
 }
 
 impl List {
@@ -112,6 +115,7 @@ impl List {
             uncovered,
             asked: 0,
             disputed,
+            checked: 0,
         }
     }
 
@@ -142,7 +146,7 @@ impl List {
     /// Starts the scans of all partitions.
     fn scan_all(&mut self, turn: &mut Turn<'_>) -> Progress {
         // Under other rules there are neither siblings nor uploads.
-        if self.listing.wanted == Wanted::Keys || self.listing.rule == MergeRule::Siblings {
+        if self.listing.wanted == Wanted::Keys || self.listing.rule.is_plain() {
             let all = turn.view.layout().partitions().partitions();
             let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
             self.cover(turn, each.collect(), self.listing.after.clone());
@@ -310,14 +314,26 @@ impl List {
             self.pages.close(scan);
             self.scans[scan].partitions.clear();
         }
+        self.checked = 0;
+        self.await_gets(turn, page, 0)
+    }
+
+    /// Starts more gets beside the pending ones. After the last one, replies.
+    fn await_gets(&mut self, turn: &mut Turn<'_>, page: Page, mut gets: usize) -> Progress {
         let options = RequestOptions {
             r: Some(small(self.listing.r)),
             strict: true,
             ..RequestOptions::new(OperationId(turn.token.0.into()))
         };
-        let mut gets = 0;
-        let entries = page.entries.iter().enumerate();
-        for (index, found) in entries.filter(|(_, found)| found.agreeing < self.listing.r) {
+        let disputes_all = self.listing.is_quorum && self.listing.rule == MergeRule::Consensus;
+        while gets < turn.shrink.size(limits::LIST_GETS)
+            && let Some(found) = page.entries.get(self.checked)
+        {
+            let index = self.checked;
+            self.checked += 1;
+            if found.agreeing >= self.listing.r && !disputes_all {
+                continue;
+            }
             let partition = self.listing.partition_of(turn, &found.entry.key);
             if turn.now.mono_ns >= self.deadline_ns {
                 self.uncovered.insert(partition);
@@ -333,10 +349,6 @@ impl List {
                 gets += 1;
             }
         }
-        self.await_gets(turn, page, gets)
-    }
-
-    fn await_gets(&mut self, turn: &mut Turn<'_>, page: Page, gets: usize) -> Progress {
         if gets > 0 {
             self.disputed = Some((page, gets));
             return Progress::Waiting;

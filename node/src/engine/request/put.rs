@@ -638,7 +638,7 @@ impl Put {
         if let Some(MintedDot { dot, replaced, .. }) = minted {
             let mode = match &self.write.replaces {
                 Replaces::Latest => WriteMode::Latest,
-                Replaces::Nothing => WriteMode::Beside,
+                Replaces::Nothing | Replaces::Revision { .. } => WriteMode::Beside,
                 Replaces::Context { .. } => WriteMode::Context,
             };
             let minted = Happened::Minted {
@@ -683,7 +683,7 @@ impl Put {
         let replaced = match &self.write.replaces {
             Replaces::Latest => set.clock(),
             Replaces::Context { context: clock } => clock,
-            Replaces::Nothing => &Clock::EMPTY,
+            Replaces::Nothing | Replaces::Revision { .. } => &Clock::EMPTY,
         };
         session.forget(|dot| replaced.covers(dot));
     }
@@ -873,7 +873,7 @@ fn dot_of(found: Found) -> Dot {
 }
 
 /// Converts the local store's refusal into a client error.
-fn refusal_of(reason: StoreRefusal) -> RequestError {
+pub(super) fn refusal_of(reason: StoreRefusal) -> RequestError {
     match reason {
         StoreRefusal::Overloaded { retry_after_ms } => RequestError::Overloaded { retry_after_ms },
         StoreRefusal::DiskFull => RequestError::DiskFull,
@@ -920,7 +920,7 @@ fn exact_context(
         Replaces::Latest if is_large && set.values().count() > 1 => return None,
         Replaces::Latest => return Some(set.visible_clock()),
         Replaces::Context { context: clock } => clock,
-        Replaces::Nothing => &Clock::EMPTY,
+        Replaces::Nothing | Replaces::Revision { .. } => &Clock::EMPTY,
     };
     let skips_gap = Planted::ContextSkipsGap.is_armed(planted) && seen.get(dot.actor) == 0;
     if seen.get(dot.actor) + 1 != dot.counter && !is_large && !skips_gap {

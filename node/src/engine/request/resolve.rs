@@ -36,13 +36,7 @@ pub(crate) fn shown(
     wall_ms: u64,
 ) -> Result<Shown, RequestError> {
     Ok(match rule {
-        MergeRule::Siblings => {
-            let value = |(dot, version): &(Dot, Version)| GetValue {
-                expires_at_ms: version.expires_at_ms,
-                large: version.manifest().cloned(),
-                about: version.about.clone(),
-                ..GetValue::new(*dot, version.value.clone())
-            };
+        MergeRule::Siblings | MergeRule::Consensus => {
             let values = set.into_iter().flat_map(|set| unexpired(set, wall_ms)).map(value);
             Shown::Values(values.collect())
         }
@@ -58,6 +52,16 @@ pub(crate) fn shown(
     })
 }
 
+/// A version as a get returns it.
+pub(crate) fn value((dot, version): &(Dot, Version)) -> GetValue {
+    GetValue {
+        expires_at_ms: version.expires_at_ms,
+        large: version.manifest().cloned(),
+        about: version.about.clone(),
+        ..GetValue::new(*dot, version.value.clone())
+    }
+}
+
 /// Resolves a record for export: the joined CRDT state, or the last write with its timestamp.
 ///
 /// # Errors
@@ -69,7 +73,7 @@ pub(crate) fn stored(
 ) -> Result<Shown, RequestError> {
     let Some(set) = set else { return Ok(Shown::Values(Vec::new())) };
     let whole = match rule {
-        MergeRule::Siblings => return shown(Some(set), rule, wall_ms),
+        MergeRule::Siblings | MergeRule::Consensus => return shown(Some(set), rule, wall_ms),
         MergeRule::LossyLww => winner(set, wall_ms).map(|shown| {
             let version = set.version(shown.dot).expect("the winner is live");
             GetValue { value: version.value.clone(), ..shown }
@@ -86,7 +90,7 @@ pub(crate) fn stored(
 /// Whether a get finds anything.
 pub(crate) fn finds(set: &VersionSet, rule: MergeRule, wall_ms: u64) -> bool {
     match rule {
-        MergeRule::Siblings => unexpired(set, wall_ms).next().is_some(),
+        MergeRule::Siblings | MergeRule::Consensus => unexpired(set, wall_ms).next().is_some(),
         MergeRule::LossyLww => winner(set, wall_ms).is_some(),
         _ => !set.versions().is_empty(),
     }

@@ -40,7 +40,9 @@ impl ResumedWrite {
             Response::InSession { response, .. } => self.amend(response),
             Response::Put(done) => done.retry_checked &= self.retry_checked,
             Response::Update(done) => done.retry_checked &= self.retry_checked,
-            Response::Error { error } if error.of_attempt().is_not_applied() => {
+            Response::Error { error }
+                if error.of_attempt().is_not_applied() && !error.settles_retry() =>
+            {
                 *error = RequestError::OutcomeUnknown { operation: self.operation };
             }
             _ => {}

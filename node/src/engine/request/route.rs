@@ -26,6 +26,7 @@ use crate::engine::epochs::status::Status;
 use crate::engine::kernel::machine::{Machine, small};
 use crate::engine::planted::Planted;
 use crate::engine::request::batch::Batch;
+use crate::engine::request::consensus::Consensus;
 use crate::engine::request::forward::{Forward, Relay};
 use crate::engine::request::get::{Get, Read, ReadMode};
 use crate::engine::request::list::{List, Listing};
@@ -127,6 +128,19 @@ impl RequestContext<'_> {
         hops: u8,
         deadline_ns: u64,
     ) -> Result<Box<dyn Machine>, RequestError> {
+        let task = match task {
+            Task::Write(write) if write.rule == MergeRule::Consensus => {
+                return Ok(Box::new(Consensus::write(write, Relay { request, hops }, deadline_ns)));
+            }
+            Task::Read(read) if read.rule == MergeRule::Consensus => {
+                return Ok(Box::new(Consensus::new(
+                    read.place,
+                    Relay { request, hops },
+                    deadline_ns,
+                )));
+            }
+            task => task,
+        };
         let (place, needed, sloppy) = match &task {
             Task::Write(write) => (&write.place, write.w, write.sloppy),
             Task::Read(read) => (&read.place, read.r, read.sloppy),
@@ -227,7 +241,7 @@ impl RequestContext<'_> {
             self.expires_at_ms(settings, (put.expires_at_ms, put.ttl_ms), &put.options)?;
         let bytes = put.value.clone();
         let change = match settings.rule {
-            MergeRule::Siblings => Change::Value { bytes, expires_at_ms },
+            MergeRule::Siblings | MergeRule::Consensus => Change::Value { bytes, expires_at_ms },
             MergeRule::LossyLww => {
                 let wall_ms = self.clocks.stamp_ms(self.now);
                 Change::Stamped(Box::new(Stamping { bytes, wall_ms, expires_at_ms }))
@@ -272,11 +286,11 @@ impl RequestContext<'_> {
         Ok(expires_at_ms.or_else(after_ttl))
     }
 
-    /// Uploads need the siblings rule. Under other rules the store computes with the value, so it must be inside the record.
+    /// Uploads need plain values. Under other rules the store computes with the value, so it must be inside the record.
     fn check_begin(&self, begin: &BeginUpload) -> Result<Write, RequestError> {
         let place = self.view.place(&begin.bucket, &begin.key)?;
         let settings = self.view.bucket(&begin.bucket)?;
-        if settings.rule != MergeRule::Siblings {
+        if !settings.rule.is_plain() {
             return Err(invalid(ArgumentKind::Rule));
         }
         if settings.n().is_some_and(|n| n < bounds::LARGE_VALUE_COPIES) {
@@ -295,8 +309,11 @@ impl RequestContext<'_> {
         let expires_at_ms = self.expires_at_ms(settings, expiry, &finish.options)?;
         let (upload, manifest) = (finish.upload, Manifest { parts: finish.parts.clone() });
         let change = Change::Finish(Box::new(Finish { upload, manifest, expires_at_ms }));
-        // By default, the write time is the start of the upload, which the record already has.
-        let about = About { written_ms: finish.about.written_ms, ..self.about(&finish.about)? };
+        let mut about = self.about(&finish.about)?;
+        if settings.rule != MergeRule::Consensus {
+            // By default, the write time is the start of the upload, which the record already has.
+            about.written_ms = finish.about.written_ms;
+        }
         let write = self.check_write(place, &finish.replaces, change, &finish.options)?;
         Ok(Write { about, ..write })
     }
@@ -338,6 +355,7 @@ impl RequestContext<'_> {
         if options.strict && quorums.w < quorums.bucket_w {
             return Err(invalid(ArgumentKind::StrictWriteQuorum));
         }
+        check_consensus(settings.rule, replaces, options).map_err(invalid)?;
         let replaces = match self.replaces(place.hash, replaces)? {
             _ if change.replaces_latest() => Replaces::Latest,
             replaces => replaces,
@@ -368,6 +386,7 @@ impl RequestContext<'_> {
         Ok(match replaces {
             Replaces::Latest => Replaces::Latest,
             Replaces::Nothing => Replaces::Nothing,
+            Replaces::Revision { revision } => Replaces::Revision { revision: *revision },
             Replaces::Context { context } => {
                 Replaces::Context { context: self.view.context_keys.open(key, context)? }
             }
@@ -403,6 +422,7 @@ impl RequestContext<'_> {
             self.view.knows(Features::LISTINGS)?;
         }
         let ListRequest { bucket, prefix, delimiter, after, partial, quorum, options, .. } = list;
+        let quorum = quorum || rule == MergeRule::Consensus && wanted == Wanted::Keys;
         // Any n - W + 1 owners include one of the W that have a write.
         let n = self.view.replica_sets(class, PartitionId(0)).serving.len();
         let w = w.map_or(n / 2 + 1, usize::from).max(1);
@@ -511,6 +531,23 @@ fn quorums(
     let r = options.r.or(settings.r).unwrap_or(majority).max(1);
     let w = options.w.unwrap_or(bucket_w);
     Ok(Quorums { r: r.into(), w: w.into(), bucket_w: bucket_w.into() })
+}
+
+/// Refuses a write that has a condition without consensus, or that lacks what consensus needs.
+fn check_consensus(
+    rule: MergeRule,
+    replaces: &Replaces<Context>,
+    options: &RequestOptions,
+) -> Result<(), ArgumentKind> {
+    match (rule, replaces) {
+        (MergeRule::Consensus, _) if options.w.is_some() => Err(ArgumentKind::Majority),
+        (MergeRule::Consensus, _) if !options.operation.is_timed() => {
+            Err(ArgumentKind::OperationTime)
+        }
+        (MergeRule::Consensus, _) => Ok(()),
+        (_, Replaces::Revision { .. }) => Err(ArgumentKind::Condition),
+        _ => Ok(()),
+    }
 }
 
 /// Whether fallbacks may stand in for owners.

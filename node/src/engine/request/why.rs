@@ -7,8 +7,8 @@
 
 use kvorum_antientropy::leaf_of;
 use kvorum_protocol::message::{
-    KeptCopy, KeptDeletion, KeptRecord, KeptVersion, LayoutHash, LayoutLabel, LeafSum, LogPlace,
-    OwnerCause, OwnerFailure, Response, Testimony, WhyDone,
+    KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, LayoutHash, LayoutLabel, LeafSum,
+    LogPlace, OwnerCause, OwnerFailure, Response, Testimony, WhyDone,
 };
 use kvorum_protocol::{Record, RecordKey, RequestError, Space, limits};
 use kvorum_ring::{KeyHash, NodeId};
@@ -334,5 +334,8 @@ fn record_of(record: &Record, inspection: &Inspection, place: Option<LogPlace>) 
         held_for: record.hinted_for.clone(),
         spare: record.spare,
         held_ms: inspection.held_ms,
+        ballots: set.agreement().map(|it| {
+            Box::new(KeptBallots { promised: it.promised, accepted: it.accepted, count: it.count })
+        }),
     }
 }

@@ -33,6 +33,9 @@ impl Engine {
                 if key.space == Space::Owned && self.damaged.add(now, key) {
                     self.events.note(now, key.key_hash(), Happened::FoundDamaged);
                 }
+                if self.view.is_consensus(&key.bucket) {
+                    self.turn_all(now, |machine, turn| machine.on_loss(turn, Some(key)));
+                }
             }
             DamageNotice::Unreadable { .. }
             | DamageNotice::Segment { .. }
@@ -135,6 +138,8 @@ impl CorruptionRepair {
             Asked::Owners if holdings.merged().is_none() && has_fallbacks() => {
                 Some(Asked::Fallbacks)
             }
+            // If the coordinator of a lost vote has lost its record too, its other voters had all voted by then.
+            Asked::Owners if turn.view.is_consensus(&self.key.bucket) => Some(Asked::OwnersAgain),
             Asked::Fallbacks => Some(Asked::OwnersAgain),
             _ => None,
         };

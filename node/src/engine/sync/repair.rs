@@ -220,7 +220,8 @@ impl RepairKey {
         let after = merged.map_or(RepairHolding::Nothing, summarise_set);
         if self.confirms.is_some() {
             let lacking = owners.iter().find(|owner| owner.cause.is_some()).map(|owner| owner.node);
-            return turn.finish(ChildOutcome::Repaired { merged: after, lacking });
+            let floor = merged.map(|merged| merged.floor()).unwrap_or_default();
+            return turn.finish(ChildOutcome::Repaired { merged: after, lacking, floor });
         }
         turn.stats.ordered_compared += 1;
         turn.stats.ordered_given += owners.iter().map(|owner| owner.given).sum::<u64>();

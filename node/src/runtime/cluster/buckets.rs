@@ -2,13 +2,14 @@
 //!
 //! A bucket is a metadata entry that names a replication class. The first bucket of a class adds that class to the layout: the engine
 //! proposes an epoch, and the bucket is written only afterwards. No bucket therefore exists without owners. The request is validated first,
-//! because a class is never removed.
+//! because a class is never removed. The first `consensus` bucket takes an epoch in the same way, which shuts out older releases.
 
 use std::collections::BTreeMap;
 
 use kvorum_gossip::FactKey;
 use kvorum_protocol::message::{
-    ArgumentKind, Bucket, Buckets, ChangeAsk, ChangeStep, LimitKind, RequestOptions,
+    ArgumentKind, Bucket, Buckets, ChangeAsk, ChangeStep, Features, LimitKind, MergeRule,
+    RequestOptions,
 };
 use kvorum_protocol::{BucketSettings, OperationId, Request, RequestError, Response, limits};
 
@@ -26,9 +27,9 @@ pub(super) type AwaitingClass = BTreeMap<u64, (Asker, Bucket)>;
 impl Cluster {
     /// Creates a bucket, first adding its class to the layout if necessary.
     pub(super) fn create_bucket(&mut self, asker: Asker, bucket: Bucket) {
-        match self.check_create(&bucket) {
-            Ok(_) if self.has_class(&bucket.settings) => self.write_bucket(asker, bucket),
-            Ok(n) => self.add_class(asker, bucket, n),
+        match self.check_create(&bucket).map(|n| self.missing_step(&bucket.settings, n)) {
+            Ok(None) => self.write_bucket(asker, bucket),
+            Ok(Some(step)) => self.propose(asker, bucket, step),
             Err(error) => self.refuse(asker, error),
         }
     }
@@ -47,31 +48,36 @@ impl Cluster {
             return;
         };
         match response {
-            _ if self.has_class(&bucket.settings) => self.create_bucket(asker, bucket),
+            Response::Done(_) => self.create_bucket(asker, bucket),
             Response::Error { error } if error.is_not_applied() => self.refuse(asker, error),
             // The class may still be added, but the bucket will not be, so the client can safely retry.
             _ => self.refuse(asker, RequestError::DeadlineExceeded),
         }
     }
 
-    fn has_class(&self, settings: &BucketSettings) -> bool {
-        self.view.layout().classes().any(|class| class.id() == settings.class)
+    /// The next epoch that a bucket with these settings needs, if any.
+    fn missing_step(&self, settings: &BucketSettings, n: u8) -> Option<ChangeStep> {
+        if !self.view.layout().classes().any(|class| class.id() == settings.class) {
+            return Some(ChangeStep::AddClass { n });
+        }
+        let is_first = settings.rule == MergeRule::Consensus && self.view.epoch.consensus.is_none();
+        is_first.then_some(ChangeStep::AllowConsensus)
     }
 
-    fn add_class(&mut self, asker: Asker, bucket: Bucket, n: u8) {
+    fn propose(&mut self, asker: Asker, bucket: Bucket, step: ChangeStep) {
         if self.awaiting_class.len() >= BUCKETS_AWAITING_CLASS {
             return self.refuse(asker, RequestError::Overloaded { retry_after_ms: RETRY_AFTER_MS });
         }
         // The engine answers each request exactly once, so the number of an answered request can be reused.
         let number = self.awaiting_class.last_key_value().map_or(0, |(last, _)| last + 1);
-        tracing::info!(bucket = %bucket.name, n, "adding a replication factor to the layout");
+        tracing::info!(bucket = %bucket.name, ?step, "preparing the cluster for a new bucket");
         let bucket = Bucket { name: bucket.name.detached(), ..bucket };
         self.awaiting_class.insert(number, (asker, bucket));
         let options = RequestOptions {
             deadline_ms: ADD_CLASS_WITHIN_MS,
             ..RequestOptions::new(OperationId(number.into()))
         };
-        let request = Request::Change(ChangeAsk { step: ChangeStep::AddClass { n }, options });
+        let request = Request::Change(ChangeAsk { step, options });
         self.outputs.push_back(ClusterOutput::Ask { number, request: Box::new(request) });
     }
 
@@ -97,6 +103,9 @@ impl Cluster {
         if self.view.buckets.len() >= limits::BUCKETS {
             return Err(too_many_buckets(self.view.buckets.len()));
         }
+        if bucket.settings.rule == MergeRule::Consensus {
+            self.view.knows(Features::CONSENSUS)?;
+        }
         check_settings(&bucket.settings)
     }
 
@@ -118,6 +127,9 @@ impl Cluster {
 fn check_settings(settings: &BucketSettings) -> Result<u8, RequestError> {
     let invalid = |argument| RequestError::InvalidArgument { argument };
     let n = settings.n().ok_or(invalid(ArgumentKind::Class))?;
+    if settings.rule == MergeRule::Consensus && (n < 3 || settings.r.or(settings.w).is_some()) {
+        return Err(invalid(ArgumentKind::Majority));
+    }
     let fits = |quorum: Option<u8>| quorum.is_none_or(|quorum| (1..=n).contains(&quorum));
     if !fits(settings.r) {
         return Err(invalid(ArgumentKind::ReadQuorum));

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use kvorum_gossip::{Fact, FactKind, FactVersion, FactsMessage};
+use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 
 use crate::runtime::cluster::initial_layout::current_layout_key;
@@ -87,9 +88,15 @@ impl ConfigCheck {
 }
 
 impl Cluster {
-    /// Whether a peer's settings give a different layout 1.
+    /// Whether a peer's settings give a different layout 1, or its release would corrupt the records of `consensus` buckets.
     pub(crate) fn has_config_mismatch(&self, peer: NodeId) -> bool {
+        let is_old = || {
+            self.lacking_features
+                .get(&peer)
+                .is_some_and(|it| Features(*it).contains(Features::CONSENSUS))
+        };
         self.config_check.peers.get(&peer) == Some(&false)
+            || self.view.epoch.consensus.is_some() && is_old()
     }
 
     /// Records the epoch of a peer's message.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use kvorum_protocol::message::{GetDone, GetOutcome};
+use kvorum_protocol::message::{Features, GetDone, GetOutcome, MergeRule};
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::PartitionCount;
 use tracing::Span;
@@ -107,6 +107,11 @@ impl Clients {
         self.connected.get(&client).map(|connected| connected.caller)
     }
 
+    /// Whether a connected client did not ask for these features.
+    pub(crate) fn lacks(&self, client: ClientNumber, features: Features) -> bool {
+        self.connected.get(&client).is_some_and(|connected| !connected.account.knows(features))
+    }
+
     pub(crate) fn gone(&mut self, client: ClientNumber) {
         let active = self.connected.remove(&client).map(|connected| connected.active.0);
         let arrivals = active.into_iter().flatten().map(|(id, active)| (id, active.arrival));
@@ -148,11 +153,11 @@ impl Clients {
         response: &Response,
     ) {
         self.answered += 1;
-        let is_old = |client| {
-            let connected = self.connected.get(client);
-            connected.is_some_and(|connected| !connected.account.knows_large_values())
-        };
-        let without = without_large_values(response).filter(|_| is_old(&client));
+        let without = without_large_values(response)
+            .filter(|_| self.lacks(client, Features::LARGE_VALUES))
+            .or_else(|| {
+                without_consensus(response).filter(|_| self.lacks(client, Features::CONSENSUS))
+            });
         let response = without.as_ref().unwrap_or(response);
         if let Some(span) = self.spans.remove(&(client, request_id)) {
             telemetry::answered(&span, response);
@@ -191,6 +196,16 @@ impl Clients {
     }
 }
 
+/// Reports `consensus` buckets as `siblings` buckets, because released clients fail to connect if a rule is unknown.
+fn without_consensus(response: &Response) -> Option<Response> {
+    let Response::Buckets(done) = response else { return None };
+    let mut done = done.clone();
+    for bucket in done.buckets.iter_mut().filter(|it| it.settings.rule == MergeRule::Consensus) {
+        bucket.settings.rule = MergeRule::Siblings;
+    }
+    Some(Response::Buckets(done))
+}
+
 /// Replaces each large value in a reply with an error. `None` if there is none.
 fn without_large_values(response: &Response) -> Option<Response> {
     let shows_one = |done: &GetDone| done.values.iter().any(|value| value.large.is_some());
@@ -227,7 +242,9 @@ fn pace(took_ns: u64, response: &Response) -> Option<Pace> {
         | Response::Get(_)
         | Response::Update(_)
         | Response::Merged(_)
-        | Response::Error { error: RequestError::Unavailable { .. } } => Some(Pace::Took(took_ns)),
+        | Response::Error {
+            error: RequestError::Unavailable { .. } | RequestError::ConditionFailed { .. },
+        } => Some(Pace::Took(took_ns)),
         Response::Error { error } if is_late(error) => Some(Pace::Late(took_ns)),
         _ => None,
     }

@@ -563,9 +563,9 @@ impl Account {
         Account { source, features, requests, unread, active, large, owed }
     }
 
-    /// Whether the client supports large values.
-    pub(crate) fn knows_large_values(&self) -> bool {
-        self.features.contains(Features::LARGE_VALUES)
+    /// Whether the client supports these features.
+    pub(crate) fn knows(&self, features: Features) -> bool {
+        self.features.contains(features)
     }
 
     /// Reserves memory for a large request. `None` if the quota is used up.

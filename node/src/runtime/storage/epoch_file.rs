@@ -21,6 +21,8 @@ const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
 const FORMAT: u8 = 1;
 /// The same encoding, for an epoch with machines. A release that would take them for zones refuses to start.
 const FORMAT_WITH_MACHINES: u8 = 2;
+/// The same encoding, for an epoch that allows `consensus` buckets. A release that would merge their records by dots refuses to start.
+const FORMAT_WITH_CONSENSUS: u8 = 3;
 
 /// The state of the epoch file at startup.
 #[derive(Debug)]
@@ -38,7 +40,11 @@ pub(crate) enum Found {
 }
 
 pub(crate) fn encode(store: u128, kept: &Kept) -> Vec<u8> {
-    let format = if kept.epoch.has_machines() { FORMAT_WITH_MACHINES } else { FORMAT };
+    let format = match kept.epoch.consensus {
+        Some(_) => FORMAT_WITH_CONSENSUS,
+        None if kept.epoch.has_machines() => FORMAT_WITH_MACHINES,
+        None => FORMAT,
+    };
     let mut out = [&MAGIC[..], &[format], &store.to_be_bytes(), &codec::encode(kept)].concat();
     out.extend_from_slice(blake3::hash(&out).as_bytes());
     out
@@ -74,7 +80,7 @@ fn decode(bytes: &[u8]) -> io::Result<Option<Found>> {
     let Some(content) = whole.and_then(|(content, _)| content.strip_prefix(MAGIC)) else {
         return Ok(None);
     };
-    let known = content.strip_prefix(&[FORMAT]).or(content.strip_prefix(&[FORMAT_WITH_MACHINES]));
+    let known = (FORMAT..=FORMAT_WITH_CONSENSUS).find_map(|format| content.strip_prefix(&[format]));
     let read = known.and_then(|content| {
         let (store, kept) = content.split_first_chunk()?;
         let kept = Box::new(codec::decode(Bytes::copy_from_slice(kept)).ok()?);
@@ -164,7 +170,7 @@ mod tests {
     fn a_file_of_a_later_release_is_not_taken_for_a_damaged_one() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("epoch");
-        let mut file = [&MAGIC[..], &[3]].concat();
+        let mut file = [&MAGIC[..], &[4]].concat();
         file.extend_from_slice(blake3::hash(&file).as_bytes());
         fs::write(&path, file).unwrap();
         assert!(load(&path, true).unwrap_err().to_string().contains("later release"));

@@ -2,9 +2,10 @@
 
 use kvorum_protocol::message::LayoutHash;
 use kvorum_protocol::message::{
-    Happened, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LayoutLabel, LeafSum,
-    LogPlace, OwnerCause, OwnerFailure, PeerSight, Testimony, Way, WhyDone, WriteMode,
+    Happened, KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LayoutLabel,
+    LeafSum, LogPlace, OwnerCause, OwnerFailure, PeerSight, Testimony, Way, WhyDone, WriteMode,
 };
+use kvorum_protocol::version::Ballot;
 use kvorum_protocol::{Actor, Clock, Dot};
 use kvorum_ring::{NodeId, PartitionId};
 
@@ -34,6 +35,11 @@ fn record() -> KeptRecord {
         held_for: vec![OTHER],
         spare: true,
         held_ms: Some(1_500),
+        ballots: Some(Box::new(KeptBallots {
+            promised: Ballot { round: 4, actor: 9 },
+            accepted: Ballot { round: 3, actor: 7 },
+            count: 300,
+        })),
     }
 }
 

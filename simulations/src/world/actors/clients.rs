@@ -130,10 +130,10 @@ pub(crate) struct Running {
     /// The latest attempt.
     pub(crate) attempt: u8,
     /// Earlier attempts that were hedged and are still awaited. The operation ends if one of them succeeds.
-    overtaken: Vec<u8>,
+    pub(super) overtaken: Vec<u8>,
     pub(crate) node: u16,
     /// When the latest attempt reached its node.
-    arrived_ns: Option<u64>,
+    pub(super) arrived_ns: Option<u64>,
     deadline_ns: u64,
     /// Whether some attempt may have taken effect.
     pub(crate) uncertain: bool,
@@ -221,7 +221,9 @@ impl World {
         self.log(None, key, || {
             format!("client {} asks node {}: {:?}", operation.client, operation.node, operation)
         });
-        if operation.is_large() {
+        if self.plan.rule == Rule::Consensus {
+            self.begin_calls(&operation);
+        } else if operation.is_large() {
             return self.begin_transfer(operation, choice.replaces);
         }
         let (slot, held) = (self.running.len() as u32, self.owed_by(&operation.kind));
@@ -303,11 +305,14 @@ impl World {
         stream.exponential(CLIENT_DELAY_NS.0, CLIENT_DELAY_NS.1)
     }
 
-    fn send_attempt(&mut self, slot: u32, extra_ns: u64) {
+    pub(super) fn send_attempt(&mut self, slot: u32, extra_ns: u64) {
         let running = &self.running[slot as usize];
         let attempt = Attempt { slot, number: running.attempt };
         let left_ns = running.deadline_ns.saturating_sub(self.schedule.now_ns() + extra_ns);
-        let request = self.request(running, (left_ns / 1_000_000).max(1) as u32);
+        let mut request = self.request(running, (left_ns / 1_000_000).max(1) as u32);
+        if self.plan.rule == Rule::Consensus {
+            request = self.with_condition(&running.operation, request);
+        }
         let request = self.in_session(running, request);
         let node = running.node;
         let delay_ns = extra_ns + self.client_delay_ns(attempt, 0);
@@ -366,10 +371,11 @@ impl World {
             return Request::Update(Update::new(bucket, key(&number), change, options));
         }
         match &operation.kind {
-            OperationKind::Get { key: number } => {
+            OperationKind::Get { key: number } | OperationKind::Read { key: number, .. } => {
                 Request::Get(Get::new(bucket, key(number), options))
             }
-            OperationKind::Put { key: number, size, .. } => Request::Put(Put {
+            OperationKind::Put { key: number, size, .. }
+            | OperationKind::Upload { key: number, size, .. } => Request::Put(Put {
                 expires_at_ms: self.history.row(operation.id).and_then(|row| row.expires_at_ms),
                 ttl_ms: self.history.row(operation.id).and_then(|row| row.ttl_ms),
                 bucket,
@@ -412,9 +418,6 @@ impl World {
             }
             OperationKind::BatchGet { keys } => {
                 Request::BatchGet(BatchGet::new(bucket, keys.iter().map(key).collect(), options))
-            }
-            OperationKind::Upload { .. } | OperationKind::Read { .. } => {
-                unreachable!("it is a transfer")
             }
         }
     }

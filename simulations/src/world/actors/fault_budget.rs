@@ -76,6 +76,7 @@ impl World {
     ) -> bool {
         let failure = if anew { Failure::ForcedRecovery } else { Failure::Loss };
         let may_lose = self.may_lose_fragments(number)
+            && self.keeps_majorities(number)
             && self.holders.may_lose(number, self.plan.topology.nodes, &self.oracle);
         if !may_lose || !self.tolerates(number, failure) {
             self.reached.mark(Rare::HarmOverBudget);
@@ -96,6 +97,7 @@ impl World {
     /// Stops counting a node's records and fragments as copies.
     pub(crate) fn write_off(&mut self, number: u16) {
         self.holders.write_off(number);
+        self.acceptors.lose(number, None);
         self.fragments.wipe(number);
         self.lose_uploads(number, None);
         self.excuse_lost(number);

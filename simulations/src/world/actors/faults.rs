@@ -245,7 +245,7 @@ impl World {
     /// Wipes a node's disk. Returns false if the fault budget forbids it.
     pub(crate) fn wipe(&mut self, node: u16, down_ns: u64) -> bool {
         let nodes = self.plan.topology.nodes;
-        if !self.may_lose_fragments(node) {
+        if !self.may_lose_fragments(node) || !self.keeps_majorities(node) {
             self.reached.mark(Rare::WipeOverBudget);
             return false;
         }
@@ -266,6 +266,7 @@ impl World {
         self.nodes[usize::from(node)].wipe();
         self.epochs.name_store(self.nodes[usize::from(node)].id, None);
         self.holders.wipe(node);
+        self.acceptors.lose(node, None);
         self.fragments.wipe(node);
         self.check_survival();
         self.lose_uploads(node, None);
@@ -319,11 +320,16 @@ impl World {
         let is_tolerated = !self.epochs.may_change
             || self.owners[usize::from(key)].iter().any(is_other) && self.keeps_copies(number, key);
         let is_last = self.has_last_upload(number, Some(key));
-        if !is_tolerated || is_last || !self.holders.may_rot(number, nodes, key, oracle) {
+        if !is_tolerated
+            || is_last
+            || !self.may_corrupt_vote(number, key)
+            || !self.holders.may_rot(number, nodes, key, oracle)
+        {
             return;
         }
         // Owners remove a tombstone independently, so any copy may become the last. It would stay corrupt until the next write.
-        let is_live = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one));
+        let is_live = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one))
+            || self.acceptors.is_live(number, key);
         if self.plan.reclaim.is_some() && !is_live {
             return;
         }
@@ -348,6 +354,7 @@ impl World {
         if flipped {
             self.excuse_rotted(number, key);
             self.holders.rot(number, key);
+            self.acceptors.lose(number, Some(key));
             self.lose_uploads(number, Some(key));
             self.has_rotted = true;
             self.reached.mark(Rare::Rotted);

@@ -342,7 +342,7 @@ impl World {
                 Claim::OneOf(suspects.iter().map(suspect).collect())
             }
             Reason::Reclaimed { .. } => Claim::Reclaimed,
-            Reason::OwnersChanged | Reason::Unexplained => Claim::Nothing,
+            Reason::OwnersChanged | Reason::Unexplained | Reason::NotVoted => Claim::Nothing,
         }
     }
 

@@ -31,7 +31,7 @@ use crate::checkers::{
 use crate::holders::Shelf;
 use crate::limits;
 use crate::oracle::Seen;
-use crate::plan::{IndexDamage, Operation, OperationKind};
+use crate::plan::{IndexDamage, Operation, OperationKind, Rule};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
@@ -472,11 +472,14 @@ impl World {
         let whole = owners.iter().filter(|owner| !self.is_rebuilding(**owner)).count();
         let id = self.history.unused();
         reading.owed = whole > 0;
+        // A get in a `consensus` bucket compares only a majority, which includes its coordinator.
+        let stalest = owners.iter().min_by_key(|owner| self.acceptors.position_on(**owner, key));
+        let node = *stalest.expect("a key has owners");
         self.phase = Phase::Reading(reading);
         self.invoke(Operation {
             id,
             client: 0,
-            node: owners[0],
+            node,
             kind: OperationKind::Get { key },
             quorum: whole.max(1) as u8,
             strict: true,
@@ -574,6 +577,9 @@ impl World {
     }
 
     fn check_key(&self, key: u16, held: &[(u16, Seen)]) -> Result<(), Violation> {
+        if self.plan.rule == Rule::Consensus {
+            return p2_convergence::check(held);
+        }
         let oracle = &self.oracle[usize::from(key)];
         for (owner, seen) in held {
             p8_resurrection::check_stays_away(oracle, seen)?;

@@ -95,12 +95,17 @@ impl World {
         }
         let attempt = Attempt { slot: (request_id >> 8) as u32, number: request_id as u8 };
         let id = self.running[attempt.slot as usize].operation.id;
-        self.check_claims(number, attempt, response.bare());
+        let is_consensus = self.plan.rule == Rule::Consensus;
+        match is_consensus {
+            true => self.check_chosen(attempt, &response),
+            false => self.check_claims(number, attempt, response.bare()),
+        }
         self.hardware.note_answer(number, self.schedule.now_ns());
         if !matches!(response, Response::Error { .. }) {
             self.watch_answer(id, number);
         }
         match response.bare() {
+            _ if is_consensus => {}
             Response::Put(done) => {
                 self.note_acknowledged(number, id, done.acked_owners, done.acked_fallbacks);
             }
@@ -181,6 +186,9 @@ impl World {
         let counts = self.is_current(attempt) || !is_error && self.is_awaited(attempt);
         if !counts {
             return;
+        }
+        if self.plan.rule == Rule::Consensus {
+            return self.end_calls(attempt, response.bare());
         }
         let id = self.running[attempt.slot as usize].operation.id;
         let response = match response {

@@ -63,6 +63,9 @@ impl World {
             Err(violation) => return self.report(Err(violation), Some(number), None),
         };
         self.check_request(number, key, request);
+        if self.plan.rule == Rule::Consensus {
+            return self.note_step(number, key, request);
+        }
         if record.space == Space::Owned && change.is_none() {
             self.explanations.note_reclaiming(number, key);
         }
@@ -131,6 +134,7 @@ impl World {
     /// Checks an event of a node's store.
     pub(crate) fn check_event(&mut self, number: u16, event: &StoreEvent) {
         self.digest_event(number, event);
+        self.check_acceptor(number, event);
         match event {
             StoreEvent::Applied { token, set, minted, changed } => {
                 self.note_applied(number, *token, set, (minted.as_ref(), *changed));
@@ -654,9 +658,18 @@ pub(crate) const fn shadow(dot: Dot) -> ShadowDot {
 
 /// A version set in the oracle's type, without open uploads.
 pub(crate) fn seen(set: &VersionSet) -> Seen {
-    let live = set.versions().iter().filter(|(_, version)| !version.is_open());
+    // Nothing aborts the open uploads of a `consensus` plan, so they keep their record alive.
+    let live = set.versions().iter().filter(|(_, it)| !it.is_open() || set.agreement().is_some());
+    // A tombstone with ballots has no clock, but must not look like an absent record.
+    let ballot =
+        set.agreement().filter(|_| set.clock().is_empty()).map(|it| (it.promised.actor, 1));
     Seen {
-        clock: set.clock().iter().map(|(actor, counter)| (actor.0, counter)).collect(),
+        clock: set
+            .clock()
+            .iter()
+            .map(|(actor, counter)| (actor.0, counter))
+            .chain(ballot)
+            .collect(),
         live: live.map(|(dot, _)| shadow(*dot)).collect(),
     }
 }

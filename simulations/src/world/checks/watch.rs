@@ -193,7 +193,10 @@ impl World {
 
     fn holders_of(&self, key: u16, write: WriteId) -> Vec<u16> {
         let oracle = &self.oracle[usize::from(key)];
-        let holds = |node: &u16| oracle.write_is_in(write, &self.holders.now(*node, key));
+        let holds = |node: &u16| match self.registers.revision_of(write) {
+            Some(revision) => self.acceptors.count_on(*node, key) >= revision,
+            None => oracle.write_is_in(write, &self.holders.now(*node, key)),
+        };
         (0..self.plan.topology.nodes).filter(holds).collect()
     }
 

@@ -35,7 +35,7 @@ use crate::holders::Shelf;
 use crate::limits;
 use crate::network::Arrival;
 use crate::oracle::WriteId;
-use crate::plan::{ClockPlan, IndexDamage, Plan};
+use crate::plan::{ClockPlan, IndexDamage, Plan, Rule};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
@@ -425,6 +425,7 @@ impl World {
         node.unreadable_until_ns = 0;
         node.deferred.clear();
         self.note_death(number);
+        self.interrupt_steps(number);
         process
             .epoch_write
             .take()
@@ -590,6 +591,9 @@ impl World {
             Effect::Send { to, frame } => {
                 self.note_forward(&frame);
                 self.send(number, self.number_of(to), frame);
+            }
+            Effect::Judged { number: task, verdict } if self.plan.rule == Rule::Consensus => {
+                self.check_lookup(task, &verdict)
             }
             Effect::Judged { number: task, verdict } => self.handle_verdict(number, task, verdict),
             Effect::Store(request) => {

@@ -53,13 +53,18 @@ impl Engine {
                 }
                 return;
             }
-            ReclaimStep::Fence { class, partition, settled } => {
+            ReclaimStep::Fence { class, partition, settled, floor } => {
                 let promises = &mut self.tombstone_gc.promises;
                 promises.fence(settled, self.options.planted);
                 let is_quiet = promises.is_quiet((class, partition), round)
                     || Planted::MissingWatchIsQuiet.is_armed(self.options.planted)
                         && !promises.watches.contains_key(&((class, partition), round));
-                return self.answer_leader(now, round, ReclaimAnswer::Fenced { is_quiet });
+                self.epochs.raise_floor(floor);
+                let answer = Box::new(ReclaimAnswer::Fenced { is_quiet });
+                return match self.epochs.is_floor_durable() {
+                    true => self.answer_leader(now, round, *answer),
+                    false => self.answer_durably(now, round, PeerMessage::Reclaimed { answer }),
+                };
             }
         };
         let owners = self.view.owners(partition.0, partition.1);
@@ -97,6 +102,7 @@ impl Engine {
     pub(crate) fn is_fenced_off(&self, from: NodeId, token: u64, message: &PeerMessage) -> bool {
         let (PeerMessage::Replicate { .. }
         | PeerMessage::Deliver { .. }
+        | PeerMessage::Accept { .. }
         | PeerMessage::Hold { .. }) = message
         else {
             return false;

@@ -108,7 +108,8 @@ impl Machine for RebuildPage {
                     true => self.range.through.clone(),
                     false => page.through,
                 };
-                self.page = Some((Answer::Records { records, through, rebuild }, owed));
+                let floor = turn.epochs.kept().floor;
+                self.page = Some((Answer::Records { records, through, rebuild, floor }, owed));
                 return self.send_page(turn);
             }
             StoreEvent::Records { result: Err(_), .. } => Refusal::Damaged,

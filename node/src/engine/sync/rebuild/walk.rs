@@ -159,6 +159,7 @@ impl RebuildWalk {
     }
 }
 
+impl Writes<Epochs> for RebuildWalk {}
 impl Writes<Rebuild> for RebuildWalk {}
 
 impl Machine for RebuildWalk {
@@ -193,7 +194,10 @@ impl Machine for RebuildWalk {
         // The same answer may arrive twice.
         self.question += 1;
         match *answer {
-            Answer::Records { records, through, rebuild } => {
+            Answer::Records { records, through, rebuild, floor } => {
+                if !turn.has_planted(Planted::FloorNotCopied) {
+                    turn.epochs.write(self).raise_floor(floor);
+                }
                 if turn.rebuild.is_current(self.attempt)
                     && !turn.has_planted(Planted::CountsIncompleteSource)
                 {
@@ -342,6 +346,10 @@ impl Writes<Rebuild> for RebuildEnd {}
 
 impl Machine for RebuildEnd {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if !turn.epochs.is_floor_durable() {
+            turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+            return Progress::Waiting;
+        }
         let token = turn.token;
         turn.store(match self.run {
             Some(run) => StoreRequest::EndRefilling { token, run },

@@ -1,0 +1,361 @@
+//! A request for a key of a `consensus` bucket: chooses its coordinator, and converts the result for the client.
+//!
+//! Any owner may coordinate (`consensus/paxos.rs`), but two that propose at once preempt each other. So a write goes to the first owner
+//! that responds. A get runs on whichever owner receives it, and moves to that first owner only if it needs a ballot.
+//!
+//! Unlike in other buckets, a forwarded write can fail over: the key remembers its operations, so the next owner simply gets a retry. An
+//! owner that receives a forwarded request coordinates it or refuses it.
+
+mod paxos;
+
+use kvorum_protocol::message::{
+    ArgumentKind, GetDone, GetValue, LimitKind, OwnerCause, OwnerFailure, PutDone, Request,
+    RequestError, Response,
+};
+use kvorum_protocol::version::{ConditionalWrite, Decision};
+use kvorum_protocol::{Change, Clock, Context, Dot, RecordKey, Replaces, limits as bounds};
+use kvorum_ring::NodeId;
+use kvorum_store::StoreEvent;
+
+use self::paxos::{Chosen, Ended, Paxos};
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
+use crate::engine::planted::Planted;
+use crate::engine::request::forward::Relay;
+use crate::engine::request::put::Write;
+use crate::engine::request::resolve;
+use crate::engine::sync::anti_entropy::AntiEntropy;
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+/// One request, on the node that received it or on the owner that it was forwarded to.
+#[derive(Clone)]
+pub(crate) struct Consensus {
+    request: Request,
+    is_forwarded: bool,
+    paxos: Paxos,
+    /// The owners that have not been tried as the coordinator, in preference order.
+    untried: Owners,
+    /// The peer that coordinates, if this node does not.
+    asked: Option<NodeId>,
+    /// A peer got the write and may have applied it.
+    is_in_doubt: bool,
+    /// The most informative error so far.
+    error: Option<RequestError>,
+}
+
+impl Consensus {
+    /// A get.
+    pub(crate) fn new(place: Place, relay: Relay, deadline_ns: u64) -> Consensus {
+        Consensus {
+            request: relay.request,
+            is_forwarded: relay.hops > 0,
+            untried: place.coordinators().into(),
+            paxos: Paxos::new(place, deadline_ns),
+            asked: None,
+            is_in_doubt: false,
+            error: None,
+        }
+    }
+
+    pub(crate) fn write(write: Write, relay: Relay, deadline_ns: u64) -> Consensus {
+        let Write { place, replaces, change, operation, about, retry, .. } = write;
+        let condition = match replaces {
+            _ if matches!(change, Change::Begin { .. } | Change::Abort { .. }) => None,
+            Replaces::Latest => None,
+            Replaces::Nothing => Some(0),
+            Replaces::Revision { revision } => Some(revision),
+            Replaces::Context { context } => Some(context.iter().map(|it| it.1).max().unwrap_or(0)),
+        };
+        let mut machine = Consensus::new(place, relay, deadline_ns);
+        let (is_retry, may_be_applied) = (retry, retry);
+        machine.paxos.write = Some(ConditionalWrite {
+            change,
+            condition,
+            operation,
+            about,
+            is_retry,
+            may_be_applied,
+        });
+        machine
+    }
+
+    /// Whether the write may have been applied since this node received it.
+    fn may_have_applied(&self) -> bool {
+        self.is_in_doubt || self.paxos.may_have_applied()
+    }
+
+    /// The request for another coordinator.
+    fn repeated(&self) -> Request {
+        let mut request = self.request.clone();
+        request.options_mut().into_iter().for_each(|it| it.retry |= self.may_have_applied());
+        request
+    }
+
+    /// Passes the request to the next owner, which may be this node.
+    fn try_next(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let is_in_time = turn.now.mono_ns < self.paxos.deadline_ns;
+        self.untried.retain(|node| is_in_time && turn.reaches(*node));
+        if self.untried.is_empty() {
+            return self.give_up(turn);
+        }
+        let next = self.untried.iter().position(|node| turn.prefers(*node));
+        let node = self.untried.remove(next.unwrap_or(0));
+        self.asked = Some(node).filter(|node| *node != turn.me);
+        if self.asked.is_some() {
+            turn.stats.forwarded += 1;
+            return self.forward(turn, node);
+        }
+        if let Some(write) = self.paxos.write.as_mut().filter(|_| self.is_in_doubt) {
+            (write.is_retry, write.may_be_applied) = (true, true);
+        }
+        let ended = self.paxos.start(turn, true);
+        self.follow(turn, ended)
+    }
+
+    fn forward(&self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        let (request, stamp) = (Box::new(self.repeated()), turn.peers.stamp(node));
+        let deadline_ms = remaining_ms(turn.now, self.paxos.deadline_ns);
+        turn.send(node, PeerMessage::Forward { hops: 1, request, deadline_ms, stamp });
+        self.wait(turn)
+    }
+
+    /// Sets the timer for checking whether the coordinator has fallen silent.
+    fn wait(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.wake_at(turn.now.after_ms(limits::SILENCE_MS / 2).min(self.paxos.deadline_ns));
+        Progress::Waiting
+    }
+
+    /// Stops waiting for the peer that coordinates.
+    fn abandon(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_in_doubt = self.paxos.write.is_some();
+        self.try_next(turn)
+    }
+
+    fn follow(&mut self, turn: &mut Turn<'_>, ended: Option<Ended>) -> Progress {
+        match ended {
+            None => Progress::Waiting,
+            Some(Ended::NeedsBallot) => self.try_next(turn),
+            Some(Ended::Failed(error)) => {
+                self.untried.retain(|node| *node != turn.me);
+                self.handle_error(turn, error)
+            }
+            Some(Ended::Chosen(chosen)) => {
+                self.note_missed(turn, &chosen);
+                let response = match (self.response(turn, chosen), &self.request) {
+                    (Err(error), _) => return self.handle_error(turn, error),
+                    // Linearizability includes the session guarantees, so the token need not change.
+                    (Ok(response), Request::InSession { session, .. }) => Response::InSession {
+                        session: session.clone(),
+                        response: Box::new(response),
+                    },
+                    (Ok(response), _) => response,
+                };
+                turn.answer(response);
+                Progress::Done
+            }
+        }
+    }
+
+    /// Remembers a write for the catch-up of the owners that are down.
+    fn note_missed(&self, turn: &mut Turn<'_>, chosen: &Chosen) {
+        let (Some(set), Some(Decision::Applied(_))) = (&chosen.set, chosen.decision) else {
+            return;
+        };
+        turn.stats.writes_applied += 1;
+        let Place { key, owners, .. } = &self.paxos.place;
+        for node in owners {
+            if !turn.reaches(*node) {
+                turn.anti_entropy.write(self).note_missed(*node, key, set);
+            }
+        }
+    }
+
+    /// Handles a coordinator's error, and tries another owner if that could help.
+    fn handle_error(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
+        if error.settles_retry() {
+            turn.answer(Response::Error { error });
+            return Progress::Done;
+        }
+        match error.of_attempt().clone() {
+            RequestError::OutcomeUnknown { .. } => return self.abandon(turn),
+            error @ (RequestError::Unavailable { .. } | RequestError::DiskFull) => {
+                self.error = Some(error)
+            }
+            RequestError::Stopping | RequestError::NoSuchBucket => {}
+            error => {
+                self.error = Some(error);
+                self.untried.clear();
+            }
+        }
+        self.try_next(turn)
+    }
+
+    fn give_up(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let error = match self.paxos.write.as_ref().filter(|_| self.may_have_applied()) {
+            Some(write) => RequestError::OutcomeUnknown { operation: write.operation },
+            None => {
+                let error = self.error.take().unwrap_or_else(|| self.no_coordinator(turn));
+                self.request.refused(error)
+            }
+        };
+        turn.answer(Response::Error { error });
+        Progress::Done
+    }
+
+    fn no_coordinator(&self, turn: &Turn<'_>) -> RequestError {
+        let failure = |node: &NodeId| match turn.reaches(*node) {
+            false => Some(OwnerFailure { node: *node, cause: OwnerCause::Unreachable }),
+            true => (self.asked == Some(*node))
+                .then_some(OwnerFailure { node: *node, cause: OwnerCause::TimedOut }),
+        };
+        let causes = self.paxos.place.owners.iter().filter_map(failure).collect();
+        RequestError::Unavailable { needed: self.paxos.needed(), got: 0, causes }
+    }
+}
+
+/// Responses.
+impl Consensus {
+    fn response(&self, turn: &Turn<'_>, chosen: Chosen) -> Result<Response, RequestError> {
+        let (Some(write), Some(set), Some(decision)) =
+            (&self.paxos.write, &chosen.set, chosen.decision)
+        else {
+            return Ok(self.read(turn, &chosen));
+        };
+        let revision = revision_of(decision, turn.now.wall_ms)?;
+        let dot = set.dot_of(write.operation, revision);
+        let is_value = matches!(write.change, Change::Value { .. } | Change::Finish(_));
+        Ok(Response::Put(PutDone {
+            context: is_value.then(|| self.context(turn, dot)),
+            dot,
+            replaced: Vec::new(),
+            acked_owners: small(chosen.votes),
+            acked_fallbacks: 0,
+            needed: self.paxos.needed(),
+            retry_checked: true,
+        }))
+    }
+
+    fn read(&self, turn: &Turn<'_>, chosen: &Chosen) -> Response {
+        let (is_stored, about_only) = match self.request.bare() {
+            Request::GetStored(get) => (true, get.about_only),
+            request => (false, matches!(request, Request::Get(get) if get.about_only)),
+        };
+        let hides = turn.has_planted(Planted::ExpiryUnwritten);
+        let set = chosen.set.iter().filter(|set| !(hides && set.has_expired(turn.now.wall_ms)));
+        let versions = set.flat_map(|set| set.versions());
+        let shown = versions.filter(|(_, version)| !version.is_open() || is_stored && about_only);
+        let mut values: Vec<GetValue> = shown.map(resolve::value).collect();
+        values.iter_mut().filter(|_| about_only).for_each(GetValue::leave_out);
+        let value = chosen.set.as_ref().and_then(|set| set.values().next());
+        let done = GetDone {
+            values,
+            context: value.map(|(dot, _)| self.context(turn, *dot)),
+            complete: true,
+            owners: small(chosen.votes),
+            fallbacks: 0,
+            needed: self.paxos.needed(),
+        };
+        if is_stored { Response::Stored(done) } else { Response::Get(done) }
+    }
+
+    /// A context that acts as a condition on this value's revision.
+    fn context(&self, turn: &Turn<'_>, dot: Dot) -> Context {
+        turn.view.context_keys.seal(self.paxos.place.hash, &Clock::of([(dot.actor, dot.counter)]))
+    }
+}
+
+/// The revision of an applied write, or the error for any other.
+fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
+    let invalid = |argument| RequestError::InvalidArgument { argument };
+    Err(match decision {
+        Decision::Applied(revision) => return Ok(revision),
+        Decision::ConditionFailed(revision) => RequestError::ConditionFailed { revision },
+        Decision::NothingToDelete => invalid(ArgumentKind::NothingToDelete),
+        Decision::NoSuchUpload => RequestError::NoSuchUpload,
+        Decision::TooManyUploads => {
+            let limit = bounds::CONSENSUS_UPLOADS as u64;
+            RequestError::TooLarge { what: LimitKind::Record, size: limit + 1, limit }
+        }
+        Decision::Stale(latest_us) => RequestError::StaleOperation {
+            time_us: wall_ms.saturating_mul(1_000).max(latest_us + 1),
+        },
+        Decision::Premature => invalid(ArgumentKind::OperationTime),
+    })
+}
+
+impl Writes<AntiEntropy> for Consensus {}
+
+impl Machine for Consensus {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.untried.retain(|node| !self.is_forwarded || *node == turn.me);
+        if self.paxos.write.is_some() || !self.untried.contains(&turn.me) {
+            return self.try_next(turn);
+        }
+        let ended = self.paxos.start(turn, false);
+        self.follow(turn, ended)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        if let StoreEvent::Poisoned { .. } = event {
+            self.is_in_doubt |= self.asked.is_some() && self.paxos.write.is_some();
+            self.error = Some(RequestError::Stopping);
+            return self.give_up(turn);
+        }
+        let ended = self.paxos.on_store(turn, event);
+        self.follow(turn, ended)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        let is_asked = self.asked == Some(from);
+        let is_heard = is_asked
+            || turn.has_planted(Planted::EarlyAnswer)
+                && matches!(&message, PeerMessage::Forwarded { response, .. } if matches!(&**response, Response::Error { error } if error.settles_retry()));
+        match message {
+            PeerMessage::Stamped { .. } if is_asked => self.forward(turn, from),
+            PeerMessage::Forwarded { response, .. } if is_heard => match *response {
+                Response::Error { error } => self.handle_error(turn, error),
+                response => {
+                    turn.answer(response);
+                    Progress::Done
+                }
+            },
+            message => {
+                let ended = self.paxos.on_reply(turn, from, message);
+                self.follow(turn, ended)
+            }
+        }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        if self.asked == Some(node) {
+            return self.abandon(turn);
+        }
+        let ended = self.paxos.lose(turn, node, OwnerCause::Unreachable);
+        self.follow(turn, ended)
+    }
+
+    fn on_loss(&mut self, turn: &mut Turn<'_>, key: Option<&RecordKey>) -> Progress {
+        let is_affected = key.is_none_or(|key| *key == self.paxos.place.key);
+        let ended = if is_affected { self.paxos.abstain(turn) } else { None };
+        self.follow(turn, ended)
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_in_doubt |= self.asked.is_some() && self.paxos.write.is_some();
+        turn.restart(self.repeated(), self.paxos.deadline_ns)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Some(node) = self.asked else {
+            let ended = self.paxos.on_deadline(turn);
+            return self.follow(turn, ended);
+        };
+        let has_better = !turn.prefers(node) && self.untried.iter().any(|it| turn.prefers(*it));
+        match has_better || turn.now.mono_ns >= self.paxos.deadline_ns {
+            true => self.abandon(turn),
+            false => self.wait(turn),
+        }
+    }
+}

@@ -1,0 +1,447 @@
+//! The coordinator's side of CASPaxos for one request. `kvorum_protocol::version` has the record, and `replica.rs` the acceptor.
+//!
+//! ```text
+//!   a get: read the local record, compare digests ── a majority has it, synced and clean ──> done
+//!     │
+//!   step: the local store merges the replies so far; for a write, it also proposes  <──┐
+//!     │                                                                                │
+//!   round: all owners merge the record, or only its new promise                        │
+//!     │   a majority has promised, a higher ballot exists, or a get found newer data ──┘
+//!     │
+//!   a majority has voted for the state ──> done
+//! ```
+//!
+//! A reply is a *vote* if it is durable, carries the offered promise, and comes from an owner that has lost no data. Holding the state is
+//! not enough, because anti-entropy also copies states that were never chosen. A failed condition needs its majority too.
+//!
+//! **The coordinator votes first, and every majority includes it.** An owner that votes and then loses its disk rebuilds from all other
+//! owners. It may read the remaining voters before they vote, but the coordinator already has the record. If the coordinator loses the
+//! record as well, by a crash or by corruption, its round ends without a result.
+
+use kvorum_protocol::message::{OwnerCause, RequestError};
+use kvorum_protocol::version::{Agreement, Ballot, ConditionalWrite, Decision};
+use kvorum_protocol::{EncodedSet, VersionSet};
+use kvorum_ring::NodeId;
+use kvorum_store::{Proposal, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
+
+use crate::engine::cluster::quorum::{Owners, Quorum};
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::machine::{Turn, remaining_ms, small};
+use crate::engine::planted::Planted;
+use crate::engine::random_number;
+use crate::engine::replica::cause_of;
+use crate::engine::request::put::refusal_of;
+use crate::limits;
+use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
+
+/// How long a request waits for an overloaded store. Only new writes are refused, because giving up later would waste their rounds.
+const OVERLOAD_PAUSE_NS: u64 = kvorum_store::limits::RETRY_AFTER_MS as u64 * 1_000_000;
+
+/// How this node's coordination ended.
+pub(super) enum Ended {
+    Chosen(Chosen),
+    /// A get cannot finish without proposing, and was not allowed to.
+    NeedsBallot,
+    /// The error ignores whether the write [may have been applied](Paxos::may_have_applied).
+    Failed(RequestError),
+}
+
+/// The state that the answer is based on.
+pub(super) struct Chosen {
+    /// `None` if the key has no record.
+    pub(super) set: Option<EncodedSet>,
+    pub(super) decision: Option<Decision>,
+    pub(super) votes: usize,
+}
+
+#[derive(Clone)]
+enum Phase {
+    /// This node does not coordinate.
+    Idle,
+    /// A get reads the local record.
+    Reading,
+    /// A get compares that record with the digests of a bare majority.
+    Comparing { own: Option<EncodedSet>, asked: Owners },
+    /// The local store takes a step.
+    Stepping,
+    /// The owners vote on this record.
+    Voting { offered: EncodedSet, decision: Option<Decision> },
+    /// A higher ballot has preempted the round, or a store is overloaded.
+    BackingOff,
+}
+
+#[derive(Clone)]
+pub(super) struct Paxos {
+    pub(super) place: Place,
+    pub(super) deadline_ns: u64,
+    /// `None` for a get.
+    pub(super) write: Option<ConditionalWrite>,
+    phase: Phase,
+    /// Whether steps use a ballot of this node. Otherwise a get only replicates the newest record.
+    proposes: bool,
+    votes: Quorum,
+    round: u32,
+    /// When the round began, in monotonic nanoseconds.
+    round_ns: u64,
+    /// How many rounds were preempted.
+    preempted: u32,
+    /// The merge of the replies that the local store has yet to see.
+    learned: Option<EncodedSet>,
+    /// The ballot that those replies have won.
+    won: Option<Ballot>,
+    /// A get has merged the records of a majority, so its record is at least as new as any write that ended before it began.
+    is_current: bool,
+    /// Local steps that are not durable yet.
+    unsynced: u32,
+    /// A step has applied the write, or its result was not awaited.
+    has_applied: bool,
+}
+
+impl Paxos {
+    pub(super) fn new(place: Place, deadline_ns: u64) -> Paxos {
+        Paxos {
+            votes: Quorum::new(0, &[], |_| true),
+            place,
+            deadline_ns,
+            write: None,
+            phase: Phase::Idle,
+            proposes: false,
+            round: 0,
+            round_ns: 0,
+            preempted: 0,
+            learned: None,
+            won: None,
+            is_current: false,
+            unsynced: 0,
+            has_applied: false,
+        }
+    }
+
+    /// The size of a majority.
+    pub(super) fn needed(&self) -> u8 {
+        small(self.place.n() / 2 + 1)
+    }
+
+    /// Whether the local store may have applied the write.
+    pub(super) fn may_have_applied(&self) -> bool {
+        self.has_applied || self.write.is_some() && matches!(self.phase, Phase::Stepping)
+    }
+
+    pub(super) fn start(&mut self, turn: &mut Turn<'_>, proposes: bool) -> Option<Ended> {
+        (self.phase, self.proposes) = (Phase::Reading, proposes);
+        self.votes = Quorum::new(0, &self.place.owners, |node| turn.reaches(node));
+        if !turn.may_vote() {
+            return self.abstain(turn);
+        }
+        if !self.is_possible(turn) && !turn.has_planted(Planted::FallbackVotes) {
+            return self.fail();
+        }
+        if proposes {
+            return self.step(turn);
+        }
+        turn.wake_at(self.deadline_ns);
+        turn.store(StoreRequest::Read { token: turn.token, key: self.place.key.clone() });
+        None
+    }
+
+    fn step(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
+        let (won, floor, wall_ms) = (self.won, turn.epochs.floor(), turn.now.wall_ms);
+        let proposal = || Box::new(Proposal { won, write: self.write.clone(), floor, wall_ms });
+        let proposal = self.proposes.then(proposal);
+        let write = StoreWrite::Vote { set: self.learned.clone(), proposal };
+        let (token, key) = (turn.token, self.place.key.clone());
+        turn.store(StoreRequest::Write { token, key, hint: None, write });
+        turn.wake_at(self.deadline_ns);
+        self.phase = Phase::Stepping;
+        None
+    }
+
+    /// Starts a round for the record that a step has left in the local store.
+    fn offer(
+        &mut self,
+        turn: &mut Turn<'_>,
+        set: EncodedSet,
+        decision: Option<Decision>,
+    ) -> Option<Ended> {
+        (self.phase, self.learned, self.won) = (Phase::Idle, None, None);
+        if let (Some(write), Some(Decision::Applied(_))) = (&mut self.write, decision) {
+            (self.has_applied, write.may_be_applied) = (true, true);
+        }
+        let needs_no_votes = match decision {
+            Some(Decision::Stale(_) | Decision::Premature) => true,
+            Some(Decision::ConditionFailed(_)) => turn.has_planted(Planted::FailsUnconfirmed),
+            _ => false,
+        };
+        if needs_no_votes {
+            return self.choose(Some(set), decision);
+        }
+        // The first round comes before this check, because the local record may merely be stale.
+        if !self.proposes && self.round > 0 && !is_readable(turn, &set) {
+            return Some(Ended::NeedsBallot);
+        }
+        let is_blind = self.write.as_ref().is_some_and(|write| write.condition.is_none());
+        if !is_clean(&set) && is_blind && turn.has_planted(Planted::PutUnprepared) {
+            self.won = Some(set.promised());
+            return self.step(turn);
+        }
+        let offered = match is_clean(&set) || !self.proposes {
+            true => set,
+            false => EncodedSet::new(&VersionSet::promise(set.promised())),
+        };
+        (self.round, self.round_ns) = (self.round + 1, turn.now.mono_ns);
+        self.votes = Quorum::new(0, &self.place.owners, |node| turn.reaches(node));
+        let (round, deadline_ms) = (self.round, remaining_ms(turn.now, self.deadline_ns));
+        for node in self.votes.awaited() {
+            if node != turn.me {
+                let (key, set) = (self.place.key.clone(), offered.clone());
+                turn.send(node, PeerMessage::Accept { round, key, set, deadline_ms });
+            }
+        }
+        self.phase = Phase::Voting { offered, decision };
+        self.tally(turn)
+    }
+
+    /// Handles an owner's durable reply. `held` is its record, if that differs from the offered one.
+    fn receive(
+        &mut self,
+        turn: &mut Turn<'_>,
+        node: NodeId,
+        held: Option<EncodedSet>,
+    ) -> Option<Ended> {
+        let Phase::Voting { offered, .. } = &self.phase else { return None };
+        if let Some(held) = held {
+            let is_copy = turn.has_planted(Planted::CopyIsVote) && held.rank() == offered.rank();
+            let is_preempted = held.promised() != offered.promised() && !is_copy;
+            let merged = self.learned.as_ref().map(|it| EncodedSet::bounded(&it.merge(&held)));
+            match merged.unwrap_or(Ok(held)) {
+                Ok(merged) => self.learned = Some(merged),
+                Err(_) => return self.lose(turn, node, OwnerCause::Oversized),
+            }
+            if is_preempted {
+                return self.back_off(turn);
+            }
+        }
+        self.votes.count(node);
+        self.tally(turn)
+    }
+
+    fn tally(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
+        let Phase::Voting { offered, decision } = &self.phase else { return None };
+        let mut voters = self.votes.counted();
+        if turn.has_planted(Planted::FallbackVotes) {
+            let fallbacks = turn.view.fallbacks(self.place.key.class, self.place.key.partition);
+            voters.extend(self.votes.failures().iter().map(|it| it.node).take(fallbacks.len()));
+        }
+        let has_own = voters.contains(&turn.me) || turn.has_planted(Planted::OwnVoteSkipped);
+        if !(has_own && self.place.is_majority(turn.planted, |node| voters.contains(&node))) {
+            if self.is_possible(turn) {
+                return None;
+            }
+            let is_busy = self.votes.failures().iter().any(|it| it.cause == OwnerCause::Overloaded);
+            return if is_busy { self.pause(turn, OVERLOAD_PAUSE_NS) } else { self.fail() };
+        }
+        if self.proposes && !is_clean(offered) {
+            self.won = Some(offered.promised());
+            return self.step(turn);
+        }
+        let is_newest = self.learned.is_none() || self.is_current;
+        if self.proposes || is_newest && is_readable(turn, offered) {
+            return self.choose(Some(offered.clone()), *decision);
+        }
+        if !is_newest && turn.has_planted(Planted::ReadUnconfirmed) {
+            return self.choose(self.learned.clone(), None);
+        }
+        self.is_current = true;
+        self.step(turn)
+    }
+
+    /// Waits for a random, doubling time, so that the other coordinator can finish. The first preemption is usually by an idle ballot.
+    fn back_off(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
+        self.preempted += 1;
+        if self.preempted == 1 {
+            return self.step(turn);
+        }
+        let took_ns = turn.now.mono_ns.saturating_sub(self.round_ns).max(1);
+        let most_ns = took_ns << self.preempted.min(limits::BALLOT_BACKOFF_DOUBLINGS);
+        let draw = random_number(turn.token.0 ^ u64::from(self.round), "ballots");
+        self.pause(turn, 1 + draw % most_ns)
+    }
+
+    fn pause(&mut self, turn: &mut Turn<'_>, pause_ns: u64) -> Option<Ended> {
+        turn.wake_at((turn.now.mono_ns + pause_ns).min(self.deadline_ns));
+        self.phase = Phase::BackingOff;
+        None
+    }
+
+    fn is_possible(&self, turn: &Turn<'_>) -> bool {
+        let voters = self.votes.counted();
+        self.place
+            .is_majority(turn.planted, |node| voters.contains(&node) || self.votes.awaits(node))
+    }
+
+    fn choose(&mut self, set: Option<EncodedSet>, decision: Option<Decision>) -> Option<Ended> {
+        self.phase = Phase::Idle;
+        Some(Ended::Chosen(Chosen { set, decision, votes: self.votes.got() }))
+    }
+
+    fn fail(&mut self) -> Option<Ended> {
+        (self.has_applied, self.phase) = (self.may_have_applied(), Phase::Idle);
+        let (needed, causes) = (self.needed(), self.votes.failures());
+        let got = small(self.votes.possible()).min(needed - 1);
+        Some(Ended::Failed(RequestError::Unavailable { needed, got, causes }))
+    }
+
+    /// Stops coordinating, because the local store may have lost votes.
+    pub(super) fn abstain(&mut self, turn: &Turn<'_>) -> Option<Ended> {
+        if matches!(self.phase, Phase::Idle) {
+            return None;
+        }
+        self.votes = Quorum::new(0, &self.place.owners, |node| turn.reaches(node));
+        self.votes.fail(turn.me, OwnerCause::Refilling);
+        self.fail()
+    }
+
+    /// Stops waiting for a peer.
+    pub(super) fn lose(
+        &mut self,
+        turn: &mut Turn<'_>,
+        node: NodeId,
+        cause: OwnerCause,
+    ) -> Option<Ended> {
+        self.votes.fail(node, cause);
+        match &self.phase {
+            Phase::Comparing { asked, .. } if asked.contains(&node) => self.step(turn),
+            _ => self.tally(turn),
+        }
+    }
+}
+
+/// The fast path of a get. If anything differs or is late, a round with all owners follows.
+impl Paxos {
+    /// Asks as few peers as a majority needs for their digests.
+    fn compare(&mut self, turn: &mut Turn<'_>, own: Option<EncodedSet>) -> Option<Ended> {
+        let (me, epoch, mut asked) = (turn.me, &turn.view.epoch, Owners::new());
+        self.votes.count(me);
+        let mut peers = self.votes.awaited();
+        // Unlike a vote, a digest does not say whether the epoch lists its sender's store.
+        peers
+            .retain(|it| turn.prefers(*it) && (epoch.number == 0 || epoch.stores.contains_key(it)));
+        // The same choice for all keys lets many requests share a packet.
+        peers.sort_unstable_by(|left, right| right.cmp(left));
+        while !self.place.is_majority(turn.planted, |node| node == me || asked.contains(&node)) {
+            let Some(peer) = peers.pop() else { return self.step(turn) };
+            asked.push(peer);
+        }
+        if asked.is_empty() {
+            return self.choose(own, None);
+        }
+        let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
+        for node in &asked {
+            let key = self.place.key.clone();
+            turn.send(*node, PeerMessage::Fetch { key, digest_only: true, deadline_ms });
+        }
+        let patience_ms = limits::DIGEST_PATIENCE_MS.min(u64::from(deadline_ms) / 4);
+        turn.wake_at(turn.now.after_ms(patience_ms));
+        self.phase = Phase::Comparing { own, asked };
+        None
+    }
+
+    fn receive_digest(
+        &mut self,
+        turn: &mut Turn<'_>,
+        node: NodeId,
+        outcome: &FetchOutcome,
+        counts: bool,
+    ) -> Option<Ended> {
+        let Phase::Comparing { own, asked } = &mut self.phase else { return None };
+        let is_equal = match (outcome, &own) {
+            (FetchOutcome::Digest { digest }, Some(own)) => own.digest() == *digest,
+            (FetchOutcome::Absent, None) => true,
+            _ => false,
+        };
+        if !(is_equal && counts) {
+            return self.step(turn);
+        }
+        asked.retain(|it| *it != node);
+        self.votes.count(node);
+        let own = asked.is_empty().then(|| own.take())?;
+        self.choose(own, None)
+    }
+}
+
+/// Events.
+impl Paxos {
+    pub(super) fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Option<Ended> {
+        self.unsynced += u32::from(matches!(event, StoreEvent::Voted { .. }));
+        match (&self.phase, event) {
+            (
+                Phase::Reading,
+                StoreEvent::Read { result: Ok(own), synced, refilling: false, .. },
+            ) => match synced && own.as_ref().is_none_or(|own| is_readable(turn, own)) {
+                true => self.compare(turn, own),
+                false => self.step(turn),
+            },
+            (Phase::Reading, StoreEvent::Read { .. })
+            | (Phase::Stepping, StoreEvent::Voted { abstains: true, .. }) => {
+                // The store has proposed nothing.
+                self.phase = Phase::Reading;
+                self.abstain(turn)
+            }
+            (Phase::Stepping, StoreEvent::Voted { set, decision, .. }) => {
+                self.offer(turn, set, decision)
+            }
+            (
+                Phase::Stepping,
+                StoreEvent::Refused { reason: StoreRefusal::Overloaded { .. }, .. },
+            ) if self.round > 0 || self.write.is_none() => self.pause(turn, OVERLOAD_PAUSE_NS),
+            (Phase::Reading | Phase::Stepping, StoreEvent::Refused { reason, .. }) => {
+                self.phase = Phase::Idle;
+                Some(Ended::Failed(refusal_of(reason)))
+            }
+            (_, StoreEvent::Durable { .. }) => {
+                self.unsynced = self.unsynced.saturating_sub(1);
+                if self.unsynced == 0 { self.receive(turn, turn.me, None) } else { None }
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn on_reply(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: NodeId,
+        message: PeerMessage,
+    ) -> Option<Ended> {
+        match message {
+            _ if !self.votes.awaits(from) => None,
+            PeerMessage::Fetched { outcome, refilling, synced, .. } => {
+                self.receive_digest(turn, from, &outcome, synced && !refilling)
+            }
+            PeerMessage::Accepted { round, outcome, held } if round == self.round => {
+                match outcome {
+                    ReplicateOutcome::Durable => self.receive(turn, from, held),
+                    ReplicateOutcome::Refused { reason } => self.lose(turn, from, cause_of(reason)),
+                }
+            }
+            _ => None,
+        }
+    }
+
+    pub(super) fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
+        if turn.now.mono_ns < self.deadline_ns {
+            return self.step(turn);
+        }
+        self.votes.expire();
+        self.fail()
+    }
+}
+
+fn is_clean(set: &VersionSet) -> bool {
+    set.agreement().is_none_or(Agreement::is_clean)
+}
+
+/// Whether a get may return this record once a majority has it. Under a higher promise, the state may never have been chosen.
+fn is_readable(turn: &Turn<'_>, set: &VersionSet) -> bool {
+    (is_clean(set) || turn.has_planted(Planted::AlikeIsChosen))
+        && (!set.has_expired(turn.now.wall_ms) || turn.has_planted(Planted::ExpiryUnwritten))
+}

@@ -1,0 +1,226 @@
+//! Conditional writes: computes the next state of a key in a `consensus` bucket, and the answer that holds once that state is chosen.
+//!
+//! **An operation takes effect at most once,** however late its attempts arrive. Its id contains a time. A state remembers the outcomes of
+//! the [`limits::CONSENSUS_OPERATIONS`] operations with the highest times, and its *horizon* is the highest time that it has forgotten. An
+//! unknown operation is applied only above the horizon. The time is just a number that all attempts share: a wrong clock causes refusals,
+//! never a second effect.
+//!
+//! A retry that is refused is remembered too. Otherwise its delayed first attempt could be applied after the client was told "no".
+
+use bytes::Bytes;
+
+use super::clock::{Actor, Clock, Dot, OperationId};
+use super::consensus::{Agreement, Floor};
+use super::mint::Change;
+use super::set::{SupersededIds, Version, VersionSet};
+use crate::about::About;
+use crate::codec::Surplus;
+use crate::large::Large;
+use crate::limits;
+
+/// A write to a key of a `consensus` bucket.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConditionalWrite {
+    /// A value, a delete or a step of an upload.
+    pub change: Change,
+    /// The revision that the key must have; 0 if it must have no value.
+    pub condition: Option<u64>,
+    /// The client's operation id.
+    pub operation: OperationId,
+    /// The value's metadata.
+    pub about: About,
+    /// Another attempt may still arrive.
+    pub is_retry: bool,
+    /// This attempt or another may have been applied.
+    pub may_be_applied: bool,
+}
+
+/// The outcome of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Decision {
+    /// It was applied at this revision.
+    Applied(u64),
+    /// Its condition failed at this revision; 0 if the key had no value.
+    ConditionFailed(u64),
+    /// It is a delete, and the key had no value.
+    NothingToDelete,
+    /// It ends an upload that was not open.
+    NoSuchUpload,
+    /// It begins an upload, and too many are open.
+    TooManyUploads,
+    /// Its id is not above the horizon, so it may have been forgotten. This is the highest time that the key has seen.
+    Stale(u64),
+    /// Its id is far ahead of the coordinator's clock. Applying it would make the ids of other clients stale.
+    Premature,
+}
+
+/// A remembered operation: its id, the kind of its outcome, and a revision.
+type Entry = [u8; 25];
+
+fn pack(operation: OperationId, decision: Decision) -> Entry {
+    let (kind, revision) = match decision {
+        Decision::Applied(revision) => (0, revision),
+        Decision::ConditionFailed(revision) => (1, revision),
+        Decision::NothingToDelete => (2, 0),
+        Decision::NoSuchUpload => (3, 0),
+        Decision::TooManyUploads => (4, 0),
+        Decision::Stale(_) | Decision::Premature => unreachable!("such a write changes nothing"),
+    };
+    let mut entry = [kind; 25];
+    entry[..16].copy_from_slice(&operation.0.to_be_bytes());
+    entry[17..].copy_from_slice(&revision.to_be_bytes());
+    entry
+}
+
+fn unpack(entry: &Entry) -> (OperationId, Decision) {
+    let operation = u128::from_be_bytes(*entry.first_chunk().expect("an entry has an id"));
+    let revision = u64::from_be_bytes(*entry.last_chunk().expect("an entry has a revision"));
+    let decision = match entry[16] {
+        0 => Decision::Applied(revision),
+        1 => Decision::ConditionFailed(revision),
+        2 => Decision::NothingToDelete,
+        3 => Decision::NoSuchUpload,
+        _ => Decision::TooManyUploads,
+    };
+    (OperationId(operation), decision)
+}
+
+impl Agreement {
+    /// The remembered operations with their outcomes, in the order of their times.
+    pub fn operations(&self) -> impl DoubleEndedIterator<Item = (OperationId, Decision)> {
+        self.recent.as_chunks().0.iter().map(unpack)
+    }
+
+    /// The highest time of any operation, remembered or not.
+    pub(super) fn latest_us(&self) -> u64 {
+        self.operations().next_back().map_or(self.horizon_us, |(id, _)| id.time_us())
+    }
+
+    fn remember(&mut self, operation: OperationId, decision: Decision) {
+        let mut entries: Vec<Entry> = self.recent.as_chunks().0.to_vec();
+        let place = entries.partition_point(|it| unpack(it).0.time_us() <= operation.time_us());
+        entries.insert(place, pack(operation, decision));
+        if entries.len() > limits::CONSENSUS_OPERATIONS {
+            self.horizon_us = unpack(&entries.remove(0)).0.time_us();
+        }
+        self.recent = entries.into_flattened().into();
+    }
+}
+
+impl VersionSet {
+    /// The revision of the key's value; 0 if it has none.
+    pub fn revision(&self) -> u64 {
+        self.written().map(|(dot, _)| dot.counter).max().unwrap_or(0)
+    }
+
+    /// Whether a value has expired by `wall_ms`.
+    pub fn has_expired(&self, wall_ms: u64) -> bool {
+        self.written().any(|(_, it)| it.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms))
+    }
+
+    /// Deletes an expired value. Merely hiding it would let a coordinator with a slower clock return it again.
+    pub fn delete_expired(&mut self, wall_ms: u64) {
+        if self.has_expired(wall_ms) {
+            self.agreement.get_or_insert_default().count += 1;
+            self.replace(|_, version| !version.is_open(), None);
+        }
+    }
+
+    /// Checks a write against this state, and applies it if its condition holds. The caller must hold the record's ballot.
+    pub fn decide(&mut self, write: ConditionalWrite, floor: Floor, wall_ms: u64) -> Decision {
+        let (refusal, operation) = (self.refusal(&write), write.operation);
+        let agreement = self.agreement.get_or_insert_default();
+        if let Some((_, earlier)) = agreement.operations().find(|(id, _)| id.is_same(operation)) {
+            return earlier;
+        }
+        let is_stale = operation.time_us() <= agreement.horizon_us;
+        // The second bound keeps the key writable after the cluster's clocks were set back.
+        let most_us = wall_ms
+            .saturating_add(limits::OPERATION_AHEAD_MS)
+            .saturating_mul(1_000)
+            .max(agreement.latest_us() + limits::OPERATION_STEP_US);
+        match refusal {
+            Some(refusal) if !(write.is_retry || is_stale && write.may_be_applied) => {
+                return refusal;
+            }
+            _ if is_stale => return Decision::Stale(agreement.latest_us()),
+            _ if operation.time_us() > most_us => return Decision::Premature,
+            _ => {}
+        }
+        agreement.count = agreement.count.max(floor.count) + 1;
+        let decision = refusal.unwrap_or(Decision::Applied(agreement.count));
+        agreement.remember(operation, decision);
+        if let Decision::Applied(revision) = decision {
+            self.apply(write, revision);
+        }
+        decision
+    }
+
+    /// The dot to report for an operation that was applied at `revision`.
+    pub fn dot_of(&self, operation: OperationId, revision: u64) -> Dot {
+        let live = self.versions.iter().map(|(dot, _)| *dot).find(|dot| dot.counter == revision);
+        live.unwrap_or(Dot::new(actor_of(operation), revision))
+    }
+
+    fn refusal(&self, write: &ConditionalWrite) -> Option<Decision> {
+        let revision = self.revision();
+        let is_ended = |dot: Dot| !self.uploads().any(|open| open.id == dot.actor);
+        match write.change {
+            _ if write.change.end_dot().is_some_and(is_ended) => Some(Decision::NoSuchUpload),
+            _ if write.condition.is_some_and(|expected| expected != revision) => {
+                Some(Decision::ConditionFailed(revision))
+            }
+            Change::Delete if revision == 0 => Some(Decision::NothingToDelete),
+            Change::Begin { .. } if self.versions.len() >= limits::CONSENSUS_UPLOADS => {
+                Some(Decision::TooManyUploads)
+            }
+            _ => None,
+        }
+    }
+
+    fn apply(&mut self, write: ConditionalWrite, revision: u64) {
+        let ConditionalWrite { change, operation, about, .. } = write;
+        let ended = change.end_dot().map(|dot| dot.actor);
+        let keeps_value = matches!(change, Change::Begin { .. } | Change::Abort { .. });
+        let version = |value, expires_at_ms, large: Option<Large>| Version {
+            operation,
+            superseded: SupersededIds::NONE,
+            value,
+            expires_at_ms,
+            large: large.map(Box::new),
+            about,
+            surplus: Surplus::NONE,
+        };
+        let version = match change {
+            Change::Value { bytes, expires_at_ms } => Some(version(bytes, expires_at_ms, None)),
+            Change::Begin { begun_ms } => {
+                Some(version(Bytes::new(), None, Some(Large::Open { begun_ms })))
+            }
+            Change::Finish(it) => {
+                Some(version(Bytes::new(), it.expires_at_ms, Some(Large::Whole(it.manifest))))
+            }
+            Change::Delete | Change::Abort { .. } => None,
+            Change::Stamped(_) | Change::Operation(_) => unreachable!("these need other rules"),
+        };
+        let dot = Dot::new(ended.unwrap_or(actor_of(operation)), revision);
+        let is_replaced =
+            |dot: Dot, it: &Version| Some(dot.actor) == ended || !(it.is_open() || keeps_value);
+        self.replace(is_replaced, version.map(|version| (dot, version)));
+    }
+
+    fn replace(
+        &mut self,
+        is_replaced: impl Fn(Dot, &Version) -> bool,
+        new: Option<(Dot, Version)>,
+    ) {
+        self.versions.retain(|(dot, version)| !is_replaced(*dot, version));
+        self.deletions.clear();
+        new.into_iter().for_each(|(dot, version)| self.add(dot, version));
+        self.clock = Clock::of(self.versions.iter().map(|(dot, _)| (dot.actor, dot.counter)));
+    }
+}
+
+/// An actor from the random bits of an id, so that every attempt to begin an upload reports the same upload.
+fn actor_of(operation: OperationId) -> Actor {
+    Actor((operation.0 >> 64) as u64)
+}

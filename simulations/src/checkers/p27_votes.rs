@@ -1,0 +1,152 @@
+//! P27: the invariants of Paxos hold for each key of a `consensus` bucket.
+//!
+//! A violation of these is rarely visible to clients, because that takes further faults. So the checker follows the records that stores
+//! apply and sync, and works out by itself which states are chosen.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::violation::{Property, Violation};
+
+/// A round and an actor.
+pub type Ballot = (u64, u64);
+
+/// The contents of a record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct State {
+    /// The value's revision; 0 for none.
+    pub revision: u64,
+    /// The actors of its value and of its open uploads.
+    pub actors: Vec<u64>,
+    /// The operations that it remembers.
+    pub operations: Vec<u32>,
+}
+
+/// The ballots of a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    /// The accepted ballot and the count.
+    pub rank: (Ballot, u64),
+    /// The promised ballot.
+    pub promised: Ballot,
+}
+
+/// All records of one key so far.
+#[derive(Clone, Debug, Default)]
+pub struct Votes {
+    states: BTreeMap<(Ballot, u64), State>,
+    /// The positions that each node has synced, even if it lost them later.
+    synced: BTreeSet<(u16, Position)>,
+    /// The positions at which coordinators have applied or recognised a write.
+    proposed: BTreeSet<(u16, Position)>,
+    /// The newest state that an answer was based on.
+    answered: (Ballot, u64),
+    ballots: BTreeSet<Ballot>,
+    /// The newest tombstone that was removed from any owner.
+    removed: Position,
+}
+
+impl Votes {
+    /// Checks a record that a store has applied.
+    pub fn apply(&mut self, at: Position, state: State) -> Result<(), Violation> {
+        let is_high = !self.ballots.insert(at.promised) || at.promised.0 > self.removed.promised.0;
+        Property::P27.check(is_high || at == Position::default(), || {
+            format!("the new ballot of {at:?} is not above the removed {:?}", self.removed)
+        })?;
+        let is_stateless = at.rank.0 == Ballot::default();
+        Property::P27.check(is_stateless || at.rank >= self.removed.rank, || {
+            format!("{at:?} is back after {:?} was removed", self.removed)
+        })?;
+        Property::P27
+            .check(at.rank.0 <= self.answered.0 || at.rank.1 >= self.answered.1, || {
+                format!("{at:?} does not continue the chosen state {:?}", self.answered)
+            })?;
+        let first = self.states.entry(at.rank).or_insert_with(|| state.clone());
+        Property::P27
+            .check(*first == state, || format!("{at:?} names both {first:?} and {state:?}"))
+    }
+
+    /// Records that a node has synced a record.
+    pub fn sync(&mut self, node: u16, at: Position) {
+        self.synced.insert((node, at));
+    }
+
+    /// Records that a coordinator proposes a write.
+    pub fn propose(&mut self, node: u16, at: Position) {
+        self.proposed.insert((node, at));
+    }
+
+    /// Checks that a coordinator has synced an acknowledged write. A voter that was wiped during the round recovers it from there.
+    pub fn acknowledge(&self, fits: impl Fn(u64, &State) -> bool) -> Result<(), Violation> {
+        let synced = self.proposed.intersection(&self.synced);
+        let mut states = synced.filter_map(|(_, at)| self.states.get_key_value(&at.rank));
+        Property::P27.check(states.any(|(rank, state)| fits(rank.1, state)), || {
+            "a write is acknowledged before its coordinator has synced it".to_owned()
+        })
+    }
+
+    /// Checks that all owners have synced a record that tombstone GC removes, and that it is a tombstone.
+    pub fn remove(&mut self, at: Position, owners: &[u16]) -> Result<(), Violation> {
+        self.removed = self.removed.max(at);
+        let has =
+            |owner: &u16| self.synced_from(*owner, at.rank).any(|it| it.promised >= at.promised);
+        let is_tombstone = self.states.get(&at.rank).is_none_or(|state| state.actors.is_empty());
+        Property::P27.check(is_tombstone && owners.iter().all(has), || {
+            format!("{at:?} is removed, but is not a tombstone on all owners")
+        })
+    }
+
+    /// Checks that an answer is based on a chosen state. `fits` selects the states, by count and contents, that justify it.
+    pub fn answer(
+        &mut self,
+        fits: impl Fn(u64, &State) -> bool,
+        is_quorum: impl Fn(&dyn Fn(u16) -> bool) -> bool,
+    ) -> Result<(), Violation> {
+        let has_voted = |node, rank: (Ballot, u64)| {
+            self.synced_from(node, rank)
+                .take_while(|it| it.rank.0 == rank.0)
+                .any(|it| it.promised == rank.0)
+        };
+        let mut ranks =
+            self.states.iter().filter(|(rank, state)| fits(rank.1, state)).map(|it| *it.0);
+        let chosen = ranks.find(|rank| is_quorum(&|node| has_voted(node, *rank)));
+        self.answered = self.answered.max(chosen.unwrap_or_default());
+        Property::P27
+            .check(chosen.is_some(), || "no majority has synced its vote for the answer".to_owned())
+    }
+
+    /// Whether tombstone GC has removed a state with this count or a higher one.
+    pub const fn has_removed(&self, count: u64) -> bool {
+        self.removed.rank.1 >= count
+    }
+
+    fn synced_from(&self, node: u16, rank: (Ballot, u64)) -> impl Iterator<Item = Position> {
+        let range =
+            (node, Position { rank, promised: Ballot::default() })..(node + 1, Position::default());
+        self.synced.range(range).map(|(_, at)| *at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(round: u64, count: u64) -> Position {
+        Position { rank: ((round, 0), count), promised: (round, 0) }
+    }
+
+    #[test]
+    fn a_state_is_chosen_by_synced_votes_and_must_then_be_continued() {
+        let (mut votes, state) = (Votes::default(), State { revision: 5, ..State::default() });
+        let answer =
+            |votes: &mut Votes| votes.answer(|_, it| it.revision == 5, |has| has(0) && has(1));
+        assert_eq!(votes.apply(at(1, 5), state), Ok(()));
+        assert!(votes.apply(at(1, 5), State::default()).is_err(), "one position, two states");
+        votes.sync(0, at(1, 5));
+        votes.sync(1, Position { promised: (2, 0), ..at(1, 5) });
+        assert!(answer(&mut votes).is_err(), "a copy is no vote");
+        votes.sync(1, at(1, 6));
+        assert_eq!(answer(&mut votes), Ok(()));
+        assert!(votes.apply(at(2, 4), State::default()).is_err());
+        assert!(votes.remove(at(1, 6), &[0, 1]).is_err(), "node 0 lacks it");
+    }
+}

@@ -1,0 +1,237 @@
+//! Follows the records of a `consensus` bucket through the stores for P27, and keeps that bucket's fault budget.
+//!
+//! The budget is the manual's promise: fewer than half of a key's owners are lost, or have lost data and not yet recovered it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_node::engine::Verdict;
+use kvorum_node::epoch::Epoch;
+use kvorum_protocol::VersionSet;
+use kvorum_protocol::message::Response;
+use kvorum_protocol::version::{Ballot, Decision};
+use kvorum_store::{StoreEvent, StoreRequest, StoreWrite, Token};
+
+use crate::checkers::p26_linearizability::Answer;
+use crate::checkers::p27_votes::{Position, State, Votes};
+use crate::plan::Rule;
+use crate::world::actors::conditions::answers;
+use crate::world::{Attempt, World};
+
+/// A change that a store has not synced yet.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    token: Token,
+    key: u16,
+    kind: Kind,
+    /// The resulting record, once the store has applied a write.
+    applied: Option<Position>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Write,
+    Repair,
+    HandOver,
+    Collect,
+}
+
+/// The stores as Paxos acceptors.
+#[derive(Debug, Default)]
+pub(crate) struct Acceptors {
+    votes: BTreeMap<u16, Votes>,
+    steps: BTreeMap<u16, Vec<Step>>,
+    /// By node and key: the last record that was applied, and whether it has a value.
+    records: BTreeMap<(u16, u16), (Position, bool)>,
+    /// The nodes that have lost the record of a key, or with `None` all records, and have not recovered.
+    losses: BTreeSet<(u16, Option<u16>)>,
+}
+
+impl Acceptors {
+    pub(crate) fn lose(&mut self, node: u16, key: Option<u16>) {
+        let is_lost = |of: u16, it: Option<u16>| of == node && (key.is_none() || it == key);
+        self.records.retain(|(of, it), _| !is_lost(*of, Some(*it)));
+        self.losses.retain(|(of, it)| !is_lost(*of, *it));
+        self.losses.insert((node, key));
+    }
+
+    pub(crate) fn count_on(&self, node: u16, key: u16) -> u64 {
+        self.position_on(node, key).rank.1
+    }
+
+    pub(crate) fn position_on(&self, node: u16, key: u16) -> Position {
+        self.records.get(&(node, key)).map(|(at, _)| *at).unwrap_or_default()
+    }
+
+    pub(crate) fn is_live(&self, node: u16, key: u16) -> bool {
+        self.records.get(&(node, key)).is_some_and(|(_, is_live)| *is_live)
+    }
+
+    fn sync(&mut self, node: u16, step: Step) {
+        step.applied.inspect(|at| self.votes.entry(step.key).or_default().sync(node, *at));
+    }
+}
+
+fn describe(set: &VersionSet) -> (Position, State) {
+    let (ballot, (accepted, count)) = (|it: Ballot| (it.round, it.actor), set.rank());
+    let operations = set.agreement().into_iter().flat_map(|it| it.operations());
+    let state = State {
+        revision: set.values().map(|(dot, _)| dot.counter).sum(),
+        actors: set.versions().iter().map(|(dot, _)| dot.actor.0).collect(),
+        operations: operations.map(|(id, _)| (id.0 >> 96) as u32).collect(),
+    };
+    (Position { rank: (ballot(accepted), count), promised: ballot(set.promised()) }, state)
+}
+
+impl World {
+    pub(crate) fn note_step(&mut self, node: u16, key: u16, request: &StoreRequest) {
+        let kind = match request {
+            StoreRequest::Write { write: StoreWrite::Heal { .. }, .. } => Kind::Repair,
+            StoreRequest::Write { .. } => Kind::Write,
+            StoreRequest::Release { .. } => Kind::HandOver,
+            _ => Kind::Collect,
+        };
+        let step = Step { token: request.token(), key, kind, applied: None };
+        self.acceptors.steps.entry(node).or_default().push(step);
+    }
+
+    /// Handles a crash. Unsynced records may have reached the disk.
+    pub(crate) fn interrupt_steps(&mut self, node: u16) {
+        for step in self.acceptors.steps.remove(&node).unwrap_or_default() {
+            self.acceptors.sync(node, step);
+        }
+    }
+
+    pub(crate) fn check_acceptor(&mut self, node: u16, event: &StoreEvent) {
+        if let StoreEvent::Refilled { is_over: true, .. } = event
+            && self.epoch_of(node).number == self.epochs.highest().number
+        {
+            self.acceptors.losses.remove(&(node, None));
+        }
+        let Some(steps) = self.acceptors.steps.get_mut(&node) else { return };
+        let is_durable = matches!(event, StoreEvent::Durable { .. });
+        let is_next =
+            |it: &Step| Some(it.token) == event.token() && (is_durable || it.applied.is_none());
+        let Some(place) = steps.iter().position(is_next) else { return };
+        let key = steps[place].key;
+        match event {
+            StoreEvent::Applied { set, .. } | StoreEvent::Voted { set, .. } => {
+                let (at, state) = describe(set);
+                steps[place].applied = Some(at);
+                self.log(Some(node), Some(key), || format!("holds {at:x?} {state:?}"));
+                self.acceptors.records.insert((node, key), (at, state.revision > 0));
+                let checked = self.acceptors.votes.entry(key).or_default().apply(at, state);
+                self.report(checked, Some(node), Some(key));
+                if let StoreEvent::Voted { decision: Some(Decision::Applied(_)), .. } = event {
+                    self.acceptors.votes.entry(key).or_default().propose(node, at);
+                    self.count_mint(node);
+                }
+            }
+            StoreEvent::Reclaiming { .. } => self.check_collected(node, key),
+            StoreEvent::Refused { .. } => drop(steps.remove(place)),
+            StoreEvent::Durable { .. } => {
+                let step = steps.remove(place);
+                self.log(Some(node), Some(key), || {
+                    format!("has synced {:?} {:x?}", step.kind, step.applied)
+                });
+                self.acceptors.sync(node, step);
+                if step.kind != Kind::Write {
+                    self.acceptors.losses.remove(&(node, Some(key)));
+                }
+                if step.kind == Kind::HandOver {
+                    self.acceptors.records.remove(&(node, key));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn check_collected(&mut self, node: u16, key: u16) {
+        let Some((at, _)) = self.acceptors.records.remove(&(node, key)) else { return };
+        self.log(Some(node), Some(key), || format!("removes the tombstone {at:x?}"));
+        let owners = self.owners_in(self.epoch_of(node), key);
+        let checked = self.acceptors.votes.entry(key).or_default().remove(at, &owners);
+        self.report(checked, Some(node), Some(key));
+    }
+
+    /// Checks a response that a node sends to a client.
+    pub(crate) fn check_chosen(&mut self, attempt: Attempt, response: &Response) {
+        let operation = self.running[attempt.slot as usize].operation.clone();
+        let epoch = self.registers.began[&operation.id].1;
+        for ((answer, key), id) in
+            answers(response).into_iter().zip(operation.keys()).zip(operation.id..)
+        {
+            let remembers = |state: &State| state.operations.contains(&id);
+            match answer {
+                Ok(Answer::Applied(revision)) => {
+                    let fits = |count, it: &State| count == revision || remembers(it);
+                    self.check_state(*key, epoch, fits);
+                    self.report(self.acceptors.votes[key].acknowledge(fits), None, Some(*key));
+                }
+                Ok(Answer::Saw(0)) if !operation.is_write() => {
+                    let known = self.registers.known[&id];
+                    // A key without any record needs no votes.
+                    if !self.acceptors.votes.entry(*key).or_default().has_removed(known) {
+                        self.check_state(*key, epoch, |count, it| {
+                            count >= known && it.revision == 0
+                        });
+                    }
+                }
+                Ok(Answer::Saw(revision) | Answer::Read(revision, _)) => {
+                    self.check_state(*key, epoch, |_, it| it.revision == revision || remembers(it));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Checks that the end of an upload is chosen before its fragments may be removed.
+    pub(crate) fn check_lookup(&mut self, task: u64, verdict: &Verdict) {
+        let (key, begun) = self.registers.uploads[&(task as u32)];
+        let is_collected = self.acceptors.votes[&key].has_removed(begun.counter);
+        if matches!(verdict, Verdict::Replaced | Verdict::Unknown) && !is_collected {
+            self.check_state(key, 0, |count, it| {
+                count > begun.counter && !it.actors.contains(&begun.actor.0)
+            });
+        }
+    }
+
+    /// Checks that a state that `fits` has a majority of each replica set, in the epoch `since` or a later one.
+    fn check_state(&mut self, key: u16, since: u64, fits: impl Fn(u64, &State) -> bool) {
+        let epochs = self.epochs.chosen.range(since..);
+        let epochs: Vec<_> = epochs.map(|(_, epoch)| self.replica_sets(epoch, key)).collect();
+        let checked = self.acceptors.votes.entry(key).or_default().answer(fits, |has_voted| {
+            let agrees =
+                |set: &Vec<u16>| 2 * set.iter().filter(|it| has_voted(**it)).count() > set.len();
+            epochs.iter().any(|sets| sets.iter().all(agrees))
+        });
+        self.report(checked, None, Some(key));
+    }
+
+    fn replica_sets(&self, epoch: &Epoch, key: u16) -> Vec<Vec<u16>> {
+        let layouts = std::iter::once(&epoch.layout).chain(epoch.target());
+        layouts.map(|layout| self.preference_list(layout, key).0).collect()
+    }
+
+    /// Whether the budget allows a node to lose all of its records.
+    pub(crate) fn keeps_majorities(&self, victim: u16) -> bool {
+        self.plan.rule != Rule::Consensus
+            || (0..self.plan.topology.keys).all(|key| self.keeps_majority(victim, key))
+    }
+
+    /// Whether the budget allows corrupting a record. Before any write is chosen, it may be the only one, and could never be repaired.
+    pub(crate) fn may_corrupt_vote(&self, victim: u16, key: u16) -> bool {
+        self.plan.rule != Rule::Consensus
+            || self.keeps_majority(victim, key) && self.registers.was_written(key)
+    }
+
+    fn keeps_majority(&self, victim: u16, key: u16) -> bool {
+        let lacks = |node: &&u16| {
+            let has_lost =
+                [None, Some(key)].iter().any(|it| self.acceptors.losses.contains(&(**node, *it)));
+            **node == victim || has_lost || self.budget.failed.contains(node)
+        };
+        let epochs = [&self.view.epoch, self.epochs.highest()];
+        let mut sets = epochs.into_iter().flat_map(|epoch| self.replica_sets(epoch, key));
+        sets.all(|set| 2 * set.iter().filter(lacks).count() < set.len())
+    }
+}
