@@ -9,19 +9,19 @@ import { connect } from "node:net";
 const { cases } = JSON.parse(readFileSync(process.argv[2], "utf8"));
 const ready = JSON.parse(process.argv[3]);
 const WIDE = { useBigInt64: true }; // dots exceed 2^53: all 64-bit numbers are bigints
-const FEATURES = 2 | 4; // what is said about a value; listings with a delimiter or from a quorum
+const FEATURES = 2 | 4 | 64; // value metadata; listings with a delimiter or from a quorum; consensus buckets
 const PATIENCE_MS = 15000; // for a step that gives no time of its own, and for what comes about eventually
 
 // A pipelined connection: responses arrive in any order.
 class Connection {
-  constructor(endpoint, token) {
+  constructor(endpoint, token, features) {
     [this.waiting, this.lastId, this.unread] = [new Map(), -1, Buffer.alloc(0)];
     const [host, port] = endpoint.split(":");
     this.socket = connect({ host, port, noDelay: true });
     this.socket.on("data", (bytes) => this.read(bytes));
     this.socket.on("error", () => {}); // "close" follows
     this.socket.on("close", () => this.waiting.forEach(({ fail }) => fail(new Error("connection lost"))));
-    (this.greeting = this.ask([1, 1, 1, FEATURES, Buffer.from(token)])).catch(() => {}); // whoever asks finds out
+    (this.greeting = this.ask([1, 1, 1, features, Buffer.from(token)])).catch(() => {}); // whoever asks finds out
   }
   read(bytes) {
     this.unread = Buffer.concat([this.unread, bytes]);
@@ -46,10 +46,12 @@ class Connection {
 
 // Uses one node at a time. If it fails, switches to the next and resends requests in doubt as retries.
 class Client {
-  constructor(token, endpoints = ready.endpoints) { [this.token, this.endpoints] = [token, [...endpoints]]; }
+  constructor(token, endpoints = ready.endpoints, features = FEATURES) {
+    [this.token, this.endpoints, this.features] = [token, [...endpoints], features];
+  }
   async ask(request, retry = false) {
     for (let left = this.endpoints.length * 4; ; left--) {
-      this.connection ??= new Connection(this.endpoints[0], this.token);
+      this.connection ??= new Connection(this.endpoints[0], this.token, this.features);
       try {
         const [welcome, error] = await this.connection.greeting;
         return welcome !== 2 ? [1, error] : await this.connection.ask(request(retry));
@@ -63,16 +65,24 @@ class Client {
   }
 }
 
+// Nine random bytes, then the time in microseconds.
+function drawOperation() {
+  return Buffer.concat([randomBytes(9), Buffer.from((Date.now() * 1000).toString(16).padStart(14, "0"), "hex")]);
+}
 function valueOf(text) {
   const [kind, ...rest] = text.split(":");
-  if (kind === "operation") return randomBytes(16);
+  if (kind === "operation") return drawOperation();
   if (kind === "repeat") return Buffer.alloc(Number(rest[0]), Buffer.from(rest[1], "hex"));
   return kind === "text" ? rest.join(":") : Buffer.from(rest.join(":"), kind === "hex" ? "hex" : "utf8");
 }
 const hex = (value) => Buffer.from(value).toString("hex");
 const [client, contexts, operations, sessions] = [new Client(""), new Map(), new Map(), new Map()];
+const revisions = new Map([["absent", 0]]);
 
-function replacing({ replaces = "latest", alter }) {
+// The revision in the fields of a PutDone or GetDone.
+const revisionOf = ([first, dot]) => (Array.isArray(first) ? (first[0]?.[0][1] ?? 0) : dot[1]);
+function replacing({ replaces = "latest", alter, if_revision }) {
+  if (if_revision) return [4, revisions.get(if_revision)];
   if (replaces === "latest" || replaces === "none") return [replaces === "latest" ? 1 : 2];
   const context = Buffer.from(contexts.get(replaces));
   if (context.length === 0) return [2]; // nothing was there: the write replaces nothing
@@ -89,7 +99,7 @@ const native = (value) =>
 // Uploads a value over 1 MiB as one part, and builds the request that finishes the upload.
 async function upload(bucket, key, value) {
   const ask = async (tag, ...fields) => {
-    const id = randomBytes(16);
+    const id = drawOperation();
     const options = (retry) => [id, null, null, false, true, 10000, retry];
     const [answer, ...found] = await client.ask((retry) => [tag, bucket, key, ...fields, options(retry)]);
     ok(answer !== 1, `error ${found[0]}`);
@@ -103,16 +113,16 @@ async function upload(bucket, key, value) {
 }
 async function request(step, after) {
   const bucket = Buffer.from(step.bucket ?? "default");
-  const id = (step.operation && operations.get(step.operation)) ?? randomBytes(16);
+  const id = (step.operation && operations.get(step.operation)) ?? drawOperation();
   operations.set(step.operation, id);
   const options = (retry) =>
     [id, step.r ?? null, step.w ?? null, step.strict ?? false, true, step.deadline_ms ?? 10000, retry];
-  const item = (item) => [valueOf(item.key), valueOf(item.value), replacing(item), randomBytes(16)];
+  const item = (item) => [valueOf(item.key), valueOf(item.value), replacing(item), drawOperation()];
   const items = Array(step.times ?? 1).fill(step.items ?? []).flat().map(item);
   const [key, value] = step.op === "put" ? [valueOf(step.key), valueOf(step.value)] : [];
   const put = value?.length > 1 << 20 ? await upload(bucket, key, value) : [10, bucket, key, value];
   const requests = {
-    put: (retry) => [...put, replacing(step), options(retry), null, null, [null, description(step)]], // it never expires
+    put: (retry) => [...put, replacing(step), options(retry), null, step.ttl_ms ?? null, [null, description(step)]],
     stat: (retry) => [11, bucket, valueOf(step.key), options(retry), true],
     get: (retry) => [11, bucket, valueOf(step.key), options(retry)],
     delete: (retry) => [12, bucket, valueOf(step.key), replacing(step), options(retry)],
@@ -127,8 +137,10 @@ async function request(step, after) {
   };
   const bare = requests[step.op];
   const asked = (retry) => [18, sessions.get(step.session) ?? Buffer.alloc(0), bare(retry)]; // in a session
-  const asking = step.token ? new Client(step.token, client.endpoints) : client;
+  const isRaw = step.op === "send"; // over a connection without features
+  const asking = step.token || isRaw ? new Client(step.token ?? "", client.endpoints, isRaw ? 0 : FEATURES) : client;
   let answer = await asking.ask(step.session ? asked : bare, step.retry ?? false);
+  if (asking !== client) asking.connection.socket.destroy();
   if (answer[0] === 18) {
     sessions.set(step.session, answer[1]); // for its next request
     answer = answer[2];
@@ -148,12 +160,16 @@ function compare([tag, ...fields], expect, failure = 1) {
   if (expect.error) {
     same(tag, failure, "an error");
     ok(expect.error.includes(fields[0][0]), `error ${fields[0]}`);
+    if (expect.revision) same(fields[0][1], revisions.get(expect.revision));
     return expect.detail === undefined || same(fields[0][1][0], expect.detail);
   }
   ok(tag !== failure, `error ${fields[0]}`);
   const isPut = !Array.isArray(fields[0]); // a put's first field is its context, a read's its values
   if (expect.outcomes) expect.outcomes.forEach((one, at) => compare(fields[0][at], one, 2));
   if (expect.values) same(fields[0].map((value) => hex(value[1])).sort(), expect.values.map(valueOf).map(hex).sort());
+  if (expect.revision) same(revisionOf(fields), revisions.get(expect.revision));
+  if (expect.revision_above) ok(revisionOf(fields) > revisions.get(expect.revision_above));
+  if (expect.rule) same(fields[0].map(([, settings]) => settings[1]), [[expect.rule]]);
   if (expect.count !== undefined) same(fields[0].length, expect.count);
   if (expect.context !== undefined) same(fields[isPut ? 0 : 1] !== null, expect.context);
   if (expect.complete !== undefined) same(fields[2], expect.complete);
@@ -186,6 +202,7 @@ for (const { name, steps } of cases) {
         ok(Date.now() - begun <= (step.expect.within_ms ?? PATIENCE_MS), "in time");
         compare(answer, step.expect);
         if (step.save) contexts.set(step.save, (step.op === "put" ? answer[1] : answer[2]) ?? []); // nil: the empty context
+        if (step.save && step.op !== "read") revisions.set(step.save, revisionOf(answer.slice(1)));
       }
     }
     passed++;

@@ -68,6 +68,7 @@ class Runner:
         self.identity = kvorum.Identity.from_directory(directory) if directory else None
         self.client = kvorum.connect(*ready["endpoints"], identity=self.identity)
         self.contexts: dict[str, bytes] = {}
+        self.revisions = {"absent": 0}
         self.operations: dict[str, bytes] = {}
         self.sessions: dict[str, kvorum.Session] = {}
         self.paused: list[int] = []
@@ -114,6 +115,8 @@ class Runner:
         return self.client.bucket(step.get("bucket", "default"))
 
     def replaces(self, step: Json) -> Json:
+        if "if_revision" in step:
+            return {"if_revision": self.revisions[step["if_revision"]]}
         replaces = step.get("replaces", "latest")
         if replaces in ("latest", "none"):
             return {"sibling": True} if replaces == "none" else {}
@@ -128,11 +131,14 @@ class Runner:
             given["session"] = self.sessions.setdefault(step["session"], kvorum.Session())
         if "deadline_ms" in step:
             given["deadline"] = step["deadline_ms"] / 1000
+        if "ttl_ms" in step:
+            given["ttl"] = step["ttl_ms"] / 1000
         return given
 
     def remember(self, step: Json, answer: Any) -> Any:
         if "save" in step:
             self.contexts[step["save"]] = answer.context
+            self.revisions[step["save"]] = getattr(answer, "revision", 0)
         return answer
 
     def do_put(self, step: Json) -> kvorum.PutDone:
@@ -187,7 +193,7 @@ class Runner:
         return self.client.create_bucket(step["bucket"], settings)
 
     def do_send(self, step: Json) -> Any:
-        """Sends a case's raw frame over a separate connection."""
+        """Sends a case's raw frame over a separate connection that has no features."""
         tag, *fields = native(step["frame"])
         endpoint = kvorum.Endpoint.parse(self.ready["endpoints"][0])
         stream = socket.create_connection((endpoint.host, endpoint.port), timeout=10)
@@ -224,6 +230,10 @@ class Runner:
 
     def compare(self, outcome: Any, expect: Json) -> None:
         """Asserts that an outcome is as expected."""
+        if "revision" in expect:
+            assert getattr(outcome, "revision", None) == self.revisions[expect["revision"]], repr(outcome)
+        if "revision_above" in expect:
+            assert getattr(outcome, "revision", 0) > self.revisions[expect["revision_above"]], repr(outcome)
         if "error" in expect:
             assert isinstance(outcome, Exception), f"no error: {outcome}"
             # A request that the client rejects locally counts as Malformed.
@@ -241,6 +251,9 @@ class Runner:
             assert sorted(outcome.values) == sorted(map(value_of, expect["values"])), outcome
         if "merged" in expect:
             assert (None if outcome.value is None else JOINED.put(outcome.value)) == native(expect["merged"]), outcome
+        if "rule" in expect:
+            (bucket,) = getattr(outcome, "buckets", [outcome])
+            assert bucket.settings.rule == expect["rule"], outcome
         if "count" in expect:
             assert len(outcome.values) == expect["count"]
         if "context" in expect:

@@ -12,6 +12,7 @@ from kvorum.errors import RequestError
 
 NODE = bytes(15) + b"\x01"
 BUCKET = messages.BucketDescription("default", messages.BucketSettings())
+LOCKS = messages.BucketDescription("locks", messages.BucketSettings(rule=messages.MergeRule.CONSENSUS))
 
 Answer = Callable[[Any], Awaitable[Any]]
 
@@ -92,7 +93,7 @@ class Node:
 
     async def _response(self, request: Any) -> Any:
         if isinstance(request, messages.ListBuckets):
-            return messages.Buckets((BUCKET,))
+            return messages.Buckets((BUCKET, LOCKS))
         if isinstance(request, messages.GetTopology):
             nodes = tuple(
                 messages.TopologyNode(node.id, f"n{node.id[-1]}", "default", 100, "", node.endpoint, "", True)

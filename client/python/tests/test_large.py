@@ -149,7 +149,7 @@ def play(store: Store, work: Callable[[aio.Bucket], Awaitable[Any]]) -> Any:
 
     async def main() -> Any:
         node = Node(store.answer)
-        node.features = messages.LARGE_VALUES | messages.REDUNDANCY
+        node.features = messages.LARGE_VALUES | messages.REDUNDANCY | messages.CONSENSUS
         async with node.running(), await aio.connect(node.endpoint) as client:
             try:
                 return await work(client.bucket())
@@ -230,6 +230,15 @@ def test_a_file_is_read_from_where_it_stands_and_one_for_text_is_refused(tmp_pat
         return await read(bucket)
 
     assert play(Store(), work) == content(100)[3:]
+
+
+@pytest.mark.parametrize("options", [{}, {"resume": True}, {"retry": True}])
+def test_an_upload_whose_condition_fails_is_aborted(options: dict[str, Any]) -> None:
+    store = Store()
+    store.finish = lambda _: errors.ConditionFailed(7)
+    error = play(store, lambda bucket: bucket.put_from(b"k", content(PART), if_revision=5, **options))
+    assert (type(error), error.revision, store.open) == (errors.ConditionFailed, 7, {})
+    assert [finish.replaces for finish in asked_for(store, messages.FinishUpload)] == [messages.Revision(5)]
 
 
 def test_any_range_can_be_read() -> None:

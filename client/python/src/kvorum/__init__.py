@@ -16,7 +16,7 @@ from kvorum import aio, errors
 from kvorum.aio import put_item
 from kvorum.client import Bucket, Client, connect
 from kvorum.endpoint import Endpoint, Identity
-from kvorum.errors import ConnectError, KvorumError, NoAnswer, ProtocolError, RequestError
+from kvorum.errors import ConditionFailed, ConnectError, KvorumError, NoAnswer, ProtocolError, RequestError
 from kvorum.messages import (
     ADMIN,
     READ,
@@ -66,6 +66,7 @@ __all__ = [
     "BucketSettings",
     "Clear",
     "Client",
+    "ConditionFailed",
     "ConnectError",
     "CounterValue",
     "Decrement",

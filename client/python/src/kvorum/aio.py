@@ -21,14 +21,15 @@ import contextlib
 import itertools
 import os
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence, Sized
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence, Sized
 from types import TracebackType
-from typing import Any, Generic, Literal, TypeVar, cast, overload
+from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, cast, overload
 
 from kvorum import config, download, messages, upload
 from kvorum.about import described
 from kvorum.blake3 import derived
 from kvorum.cluster import Cluster
+from kvorum.consensus import Updater
 from kvorum.data import Data, returned, sent
 from kvorum.endpoint import Endpoint, Identity, bare
 from kvorum.errors import ConnectError, LargeValue, Limit, RequestError, TooLarge
@@ -71,8 +72,17 @@ def check_bucket(name: str) -> str:
     return name
 
 
-def replaces_of(context: bytes | None, sibling: bool) -> messages.Latest | messages.Nothing | messages.Read:
+def replaces_of(
+    context: bytes | None, sibling: bool, if_revision: int | None = None, if_absent: bool = False
+) -> messages.Replaces:
     """Converts the arguments to the wire form. The empty context, from a key that was never written, replaces nothing."""
+    if if_absent or if_revision is not None:
+        if context is not None or sibling or (if_absent and if_revision is not None):
+            raise ValueError("pass only one of if_absent, if_revision, context and sibling")
+        revision = 0 if if_absent else if_revision
+        if type(revision) is not int or not 0 <= revision < 1 << 64:
+            raise ValueError(f"if_revision must be the revision of a result, not {revision!r}")
+        return messages.Revision(revision)
     if context is None:
         return messages.Nothing() if sibling else messages.Latest()
     if sibling:
@@ -97,13 +107,15 @@ def put_item(
     *,
     context: bytes | None = None,
     sibling: bool = False,
+    if_revision: int | None = None,
+    if_absent: bool = False,
     operation: bytes | None = None,
     expires_at_ms: int | None = None,
     ttl: float | None = None,
 ) -> messages.PutItem[Data]:
     """One put of a batch; the arguments are those of :meth:`Bucket.put`."""
     check_key(key, text=True)
-    replaces = replaces_of(context, sibling)
+    replaces = replaces_of(context, sibling, if_revision, if_absent)
     return messages.PutItem(key, value, replaces, operation or draw_operation(), expires_at_ms, ttl_ms_of(ttl))
 
 
@@ -287,6 +299,17 @@ def _holds_large(found: Any) -> bool:
     return isinstance(found, messages.GetDone) and any(version.large for version in found.versions)
 
 
+class UpdateOptions(TypedDict, total=False):
+    """The options of :meth:`Bucket.update` for a CRDT."""
+
+    w: int | None
+    strict: bool
+    deadline: float | None
+    operation: bytes | None
+    retry: bool
+    session: Session | None
+
+
 class Bucket(Generic[Data]):
     """A named set of keys.
 
@@ -308,6 +331,8 @@ class Bucket(Generic[Data]):
         *,
         context: bytes | None = None,
         sibling: bool = False,
+        if_revision: int | None = None,
+        if_absent: bool = False,
         w: int | None = None,
         strict: bool = False,
         deadline: float | None = None,
@@ -323,16 +348,18 @@ class Bucket(Generic[Data]):
 
         :param context: replace exactly the versions read with this context, which may be none.
         :param sibling: replace nothing, so that the value becomes a sibling of the existing versions.
+        :param if_revision: in a ``consensus`` bucket, raise :class:`ConditionFailed` unless the key's value has this revision.
+        :param if_absent: the same as ``if_revision=0``: the key must have no value.
         :param expires_at_ms: the expiry in milliseconds since 1970. An expired value reads as deleted.
         :param ttl: the time to live in seconds, by the cluster's clock. 0 means never, regardless of the bucket's default.
         :param content_type: a media type such as ``image/png``.
         :param tags: user-defined metadata. Up to 4,096 bytes including the content type, without control characters.
-        :param operation: the operation id; random by default.
+        :param operation: the operation id; by default a new one from :func:`draw_operation`.
         :param retry: the same operation was sent before, perhaps by another process.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
         options = self._options(None, w, strict, operation, retry)
-        replaces = replaces_of(context, sibling)
+        replaces = replaces_of(context, sibling, if_revision, if_absent)
         ttl_ms = ttl_ms_of(ttl)
         data = check_key(key, self.text), sent(value, self.text)
         request = messages.Put(
@@ -350,6 +377,8 @@ class Bucket(Generic[Data]):
         resume: bool = False,
         context: bytes | None = None,
         sibling: bool = False,
+        if_revision: int | None = None,
+        if_absent: bool = False,
         w: int | None = None,
         strict: bool = False,
         deadline: float | None = None,
@@ -370,7 +399,7 @@ class Bucket(Generic[Data]):
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
         options = self._options(None, w, strict, operation, retry)
-        replaces = replaces_of(context, sibling)
+        replaces = replaces_of(context, sibling, if_revision, if_absent)
         key_bytes = check_key(key, self.text)
         about = described(content_type, tags)
         request = messages.Put(self.name, key_bytes, b"", replaces, options, expires_at_ms, ttl_ms_of(ttl), about)
@@ -488,6 +517,7 @@ class Bucket(Generic[Data]):
         key: Data,
         *,
         context: bytes | None = None,
+        if_revision: int | None = None,
         w: int | None = None,
         strict: bool = False,
         deadline: float | None = None,
@@ -497,16 +527,26 @@ class Bucket(Generic[Data]):
     ) -> messages.PutDone:
         """Deletes the latest versions of a key, or exactly the versions read with ``context``.
 
+        :param if_revision: as in :meth:`put`.
         :raises InvalidArgument: with ``NOTHING_TO_DELETE`` if the key was never written.
         """
         options = self._options(None, w, strict, operation, retry)
-        request = messages.Delete(self.name, check_key(key, self.text), replaces_of(context, False), options)
+        replaces = replaces_of(context, False, if_revision)
+        request = messages.Delete(self.name, check_key(key, self.text), replaces, options)
         return await self._call(request, messages.PutDone, deadline, session)
 
+    @overload
+    async def update(
+        self, key: Data, change: messages.Operation[Data], **options: Unpack[UpdateOptions]
+    ) -> messages.UpdateDone[Data]: ...
+    @overload
+    async def update(
+        self, key: Data, change: Callable[[Data | None], Data], *, deadline: float | None = None
+    ) -> messages.PutDone: ...
     async def update(
         self,
         key: Data,
-        change: messages.Operation[Data],
+        change: messages.Operation[Data] | Callable[[Data | None], Data],
         *,
         w: int | None = None,
         strict: bool = False,
@@ -514,13 +554,24 @@ class Bucket(Generic[Data]):
         operation: bytes | None = None,
         retry: bool = False,
         session: Session | None = None,
-    ) -> messages.UpdateDone[Data]:
+    ) -> messages.UpdateDone[Data] | messages.PutDone:
         """Applies an operation to a CRDT. The operation must match the bucket's merge rule. A retry through any node takes effect once,
         provided that it comes within a minute and within eight other operations on the key.
+
+        In a ``consensus`` bucket, ``change`` is a function from the old value, or ``None``, to the new one. If another write intervenes,
+        the key is read and the function is called again, for up to 30 seconds; then :class:`ConditionFailed` is raised. The content type
+        and tags are kept, and the value gets the bucket's time to live. The deadline applies to each request.
 
         :param change: :class:`Increment`, :class:`Decrement`, :class:`Add`, :class:`Remove`, :class:`Assign` or :class:`Fields`.
         :raises KvorumError: its ``not_applied`` says whether it is certain that nothing was applied.
         """
+        if callable(change):
+            updater = Updater(
+                self, key, deadline, w=w, strict=strict, operation=operation, retry=retry, session=session
+            )
+            while (done := await updater.write(change(await updater.read()))) is None:
+                pass
+            return done
         options = self._options(None, w, strict, operation, retry)
         _check_items(change)
         request = messages.Update(self.name, check_key(key, self.text), sent(change, self.text), options)

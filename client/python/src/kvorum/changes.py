@@ -37,7 +37,15 @@ class AddClass:
     n: int
 
 
-ChangeStep = Annotated[Move | Cancel | Lose | AddClass, Choice({1: Move, 2: Cancel, 3: Lose, 4: AddClass})]
+@dataclass(frozen=True)
+class AllowConsensus:
+    """Allows ``consensus`` buckets. Releases without them can no longer be members."""
+
+
+ChangeStep = Annotated[
+    Move | Cancel | Lose | AddClass | AllowConsensus,
+    Choice({1: Move, 2: Cancel, 3: Lose, 4: AddClass, 5: AllowConsensus}),
+]
 
 
 class ChangePhase(OpenEnum):

@@ -20,9 +20,10 @@ import selectors
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, Unpack, overload
 
 from kvorum import aio, messages
+from kvorum.consensus import Updater
 from kvorum.data import Data
 from kvorum.download import File
 from kvorum.endpoint import Endpoint, Identity
@@ -238,7 +239,6 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
     get = _blocking(aio.Bucket.get)
     stat = _blocking(aio.Bucket.stat)
     delete = _blocking(aio.Bucket.delete)
-    update = _blocking(aio.Bucket.update)
     read = _blocking(aio.Bucket.read)
     page = _blocking(aio.Bucket.page)
     pages = _iterated(aio.Bucket.pages)
@@ -248,6 +248,24 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
     get_into = _blocking(aio.Bucket.get_into)
     uploads = _iterated(aio.Bucket.uploads)
     abort_upload = _blocking(aio.Bucket.abort_upload)
+
+    @overload
+    def update(
+        self, key: Data, change: messages.Operation[Data], **options: Unpack[aio.UpdateOptions]
+    ) -> messages.UpdateDone[Data]: ...
+    @overload
+    def update(
+        self, key: Data, change: Callable[[Data | None], Data], *, deadline: float | None = None
+    ) -> messages.PutDone: ...
+    def update(self, key: Data, change: Any, **options: Any) -> Any:
+        """Applies a CRDT operation or a function: see :meth:`kvorum.aio.Bucket.update`. A function runs in the calling thread."""
+        run = self._background.run
+        if not callable(change):
+            return run(self._client.update(key, change, **options))
+        updater = Updater(self._client, key, **options)
+        while (done := run(updater.write(change(run(updater.read()))))) is None:
+            pass
+        return done
 
     def open(
         self,

@@ -23,11 +23,14 @@ from kvorum.connection import CONNECT_PATIENCE_S, SILENCE_S, Connection, Lost, N
 from kvorum.endpoint import Endpoint, Identity
 from kvorum.errors import (
     AppliedBelowW,
+    Argument,
     ClockSkew,
+    ConditionFailed,
     ConnectError,
     DeadlineExceeded,
     DiskFull,
     EarlierAttemptUnknown,
+    InvalidArgument,
     KvorumError,
     NoAnswer,
     NoSuchBucket,
@@ -38,6 +41,7 @@ from kvorum.errors import (
     ProtocolError,
     RequestError,
     SessionUnmet,
+    StaleOperation,
     Stopping,
     Unavailable,
     Uncovered,
@@ -89,6 +93,9 @@ BACKOFF_LONGEST_S = 1.0
 
 FULL_NODES = 3
 """A write fails after this many ``DiskFull`` errors: the usual replication factor."""
+
+LEAD_LONGEST_S = 0.5
+"""The most that is added to the time from a ``StaleOperation``. A key always accepts up to a second."""
 
 _WHOLE_BELOW_S = 0.5
 
@@ -467,6 +474,7 @@ class _Attempt:
     connection: Connection
     at: float
     heard_before: int
+    is_retry: bool
 
     @property
     def is_silent(self) -> bool:
@@ -518,7 +526,18 @@ class _Operation:
                     self.node = attempt.connection.node
                     return answer
                 node = attempt.connection.node
+                error = answer.error if isinstance(answer, messages.Failed) else None
+                if error is not None and attempt.is_retry and _settles_retry(error):
+                    error.operation_id = self._attempts.operation
+                    raise error
                 next_step = self._next(answer, node)
+                if isinstance(error, StaleOperation) and self._attempts.retime(error, _now() - attempt.at):
+                    next_at = _now()
+                    continue
+                if next_step is None and (isinstance(error, StaleOperation) or _settles_retry(error)):
+                    # A first attempt is refused while its hedge may still succeed.
+                    next_at = None
+                    continue
                 if next_step is None:
                     break
                 self._avoided = [avoided for avoided in self._avoided if avoided != node]
@@ -567,20 +586,19 @@ class _Operation:
             return another_at
         self._rounds += 1
         self._ask(connection, left / 2 if left > _WHOLE_BELOW_S else left)
-        # A hedged BeginUpload would start a second upload.
-        may_be_hedged = self._has_operation_id and not isinstance(self._request, messages.BeginUpload)
+        may_be_hedged = self._has_operation_id and _can_be_hedged(self._request, topology)
         return another_at if may_be_hedged and self._rounds < attempts.most else None
 
     def _ask(self, connection: Connection, window: float) -> None:
-        request = self._request
+        request, is_retry = self._request, self._is_retry or self._attempts.in_doubt
         if self._has_operation_id:
             milliseconds = max(int(min(window, self._time_s) * 1000), 1)
             data = cast(messages.DataRequest, request)
-            data = messages.with_options(data, milliseconds, self._is_retry or self._attempts.in_doubt)
+            data = messages.with_options(data, milliseconds, is_retry, self._attempts.operation)
             request = data if self._session is None else messages.InSession(self._session.token, data)
         self._attempts.begin(connection.node)
         asking = asyncio.create_task(connection.ask(request, window + ANSWER_GRACE_S))
-        self._in_flight[asking] = _Attempt(connection, _now(), connection.heard)
+        self._in_flight[asking] = _Attempt(connection, _now(), connection.heard, is_retry)
 
     def _outcome(
         self, ended: asyncio.Task[messages.Response], connection: Connection
@@ -650,6 +668,20 @@ def extended(deadline_s: float) -> float:
     return min(deadline_s * DEADLINE_GROWTH, messages.DEADLINE_MAX_MS / 1000)
 
 
+def _can_be_hedged(request: messages.Request, topology: Topology) -> bool:
+    """A hedged ``BeginUpload`` would start a second upload. The failed condition of a batch item would not cover the hedge."""
+    if isinstance(request, messages.BatchPut):
+        return topology.knows_bucket_of(request) and not topology.is_consensus(request.bucket)
+    return not isinstance(request, messages.BeginUpload)
+
+
+def _settles_retry(error: RequestError | None) -> bool:
+    """Whether this reply to a retry proves that no attempt was or will be applied. Only ``consensus`` buckets send it unwrapped."""
+    if isinstance(error, InvalidArgument):
+        return error.argument == Argument.NOTHING_TO_DELETE
+    return isinstance(error, ConditionFailed)
+
+
 def _lacks_holders(error: RequestError) -> bool:
     """Whether too few fragment holders are available. Holders that are merely overloaded are retried."""
     if isinstance(error, Unavailable):
@@ -689,7 +721,7 @@ class Attempts:
         """Nodes that have not answered yet."""
         self.first_coordinator: bytes | None = None
         """The node that may have applied an earlier attempt."""
-        self._operation = operation
+        self.operation = operation
         self._is_write = is_write
         self._is_retry = is_retry
         self._doubt: KvorumError | None = None
@@ -727,13 +759,23 @@ class Attempts:
         # If a fresh topology still prefers this node, then the node's own layout is stale.
         return Again(advice.after_ms / 1000, advice.refresh, advice.refresh or isinstance(error, _BETTER_ELSEWHERE))
 
+    def retime(self, error: StaleOperation, took_s: float) -> bool:
+        """Gives a stale operation a later time, if no attempt can have been applied. Returns whether to send it again."""
+        if self.in_doubt or self._is_retry:
+            return False
+        # Other clients keep writing while the next attempt travels.
+        lead_us = int(min(2 * took_s, LEAD_LONGEST_S) * 1_000_000)
+        self.operation = messages.operation_at(self.operation, error.time_us + lead_us)
+        self.most += 1
+        return True
+
     def silent(self, node: bytes, sent: bool, timed_out: bool) -> Again | None:
         """There was no answer."""
         self.in_flight.discard(node)
         if not sent:
             self._last = ConnectError("the connection closed before the request was sent")
         elif self._is_write:
-            self._remember(node, OutcomeUnknown(self._operation))
+            self._remember(node, OutcomeUnknown(self.operation))
         else:
             self._last = NoAnswer("no answer before the deadline")
         # After a lost connection the same node may be tried again, after silence it is avoided.
@@ -751,11 +793,11 @@ class Attempts:
 
     def verdict(self) -> KvorumError:
         """How the operation failed."""
-        unanswered = OutcomeUnknown(self._operation) if self.in_doubt else None
+        unanswered = OutcomeUnknown(self.operation) if self.in_doubt else None
         error = self._doubt or unanswered or self._last or ConnectError("no node could be reached before the deadline")
         if self._is_write and self._is_retry and error.not_applied:
-            return of_retry(error, self._operation)
-        error.operation_id = self._operation
+            return of_retry(error, self.operation)
+        error.operation_id = self.operation
         return error
 
     def _remember(self, node: bytes, error: KvorumError) -> None:

@@ -98,6 +98,17 @@ class Argument(OpenEnum):
     ABOUT = 21
     COPIES = 22
     REVOCATION_LIST = 23
+    CONDITION = 24
+    OPERATION_TIME = 25
+    MAJORITY = 26
+
+
+_REMEDIES = {
+    Argument.COPIES: "a value over 1 MiB needs a bucket with 3 copies or more",
+    Argument.CONDITION: "a condition needs a bucket with the rule consensus",
+    Argument.OPERATION_TIME: "use an id from kvorum.draw_operation(), and check that the clock is not over a minute fast",
+    Argument.MAJORITY: "a consensus bucket keeps 3 copies or more and always uses a majority: leave out r and w",
+}
 
 
 class Limit(OpenEnum):
@@ -302,7 +313,7 @@ class InvalidArgument(RequestError):
     argument: Argument
 
     def __str__(self) -> str:
-        why = ": a value over 1 MiB needs a bucket with 3 copies or more" if self.argument == Argument.COPIES else ""
+        why = f": {_REMEDIES[self.argument]}" if self.argument in _REMEDIES else ""
         return super().__str__() + why
 
 
@@ -540,6 +551,29 @@ class MemoryFull(RequestError):
     _text = "there is no memory for another key"
 
 
+@dataclass(eq=False)
+class ConditionFailed(RequestError):
+    """The key does not have the expected revision. No attempt of the write was applied."""
+
+    code = 33
+    revision: int
+    """The key's revision; 0 if it has no value."""
+
+    def __str__(self) -> str:
+        state = f"is at revision {self.revision}" if self.revision else "has no value"
+        return f"the condition failed: the key {state}"
+
+
+@dataclass(eq=False)
+class StaleOperation(RequestError):
+    """The time in the operation id is too old for this key. Nothing was applied. Write again with a new id."""
+
+    code = 34
+    _text = "the key had too many newer writes, or this machine's clock is slow: try again"
+    time_us: int
+    """The lowest time to use, in microseconds since 1970."""
+
+
 class UnknownError(RequestError):
     """An error of a later version: nothing may be concluded about a write."""
 
@@ -558,7 +592,7 @@ ERRORS: dict[int, type[RequestError]] = {
         TooLarge, TooManySiblings, DeadlineExceeded, WrongLayout, Moved, Damaged, NotAllowed, UnsupportedVersion, Uncovered,
         DiskFull, Stopping, Unauthenticated, Forbidden, NoSuchToken,
         EarlierAttemptUnknown, ClockSkew, SessionUnmet, LargeValue, NoSuchUpload, PartsMissing, Replaced, OldNode,
-        ChangeRefused, MemoryFull,
+        ChangeRefused, MemoryFull, ConditionFailed, StaleOperation,
     )
 }  # fmt: skip
 """Every error that a node of this version sends, by its code."""

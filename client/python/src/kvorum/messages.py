@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import time
 from dataclasses import dataclass
 from typing import Annotated, Any, Generic
 
@@ -29,7 +30,9 @@ EPOCHS = 8
 """Feature bit: the node supports layout changes."""
 REDUNDANCY = 16
 """Feature bit: the node tracks the redundancy of large values."""
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY
+CONSENSUS = 64
+"""Feature bit: the client or node supports ``consensus`` buckets."""
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS
 """All features that this client supports."""
 
 BucketName = Annotated[str, Name]
@@ -80,8 +83,13 @@ class Options:
 
 
 def draw_operation() -> bytes:
-    """A new operation id: 16 random bytes."""
-    return os.urandom(16)
+    """A new operation id: 9 random bytes, then the current time."""
+    return operation_at(os.urandom(9), time.time_ns() // 1_000)
+
+
+def operation_at(operation: bytes, time_us: int) -> bytes:
+    """The same operation id with another time, in microseconds since 1970."""
+    return operation[:9] + (time_us % (1 << 56)).to_bytes(7, "big")
 
 
 @dataclass(frozen=True)
@@ -101,7 +109,14 @@ class Read:
     context: bytes
 
 
-Replaces = Annotated[Latest | Nothing | Read, Choice({1: Latest, 2: Nothing, 3: Read})]
+@dataclass(frozen=True)
+class Revision:
+    """A write replaces the value with this revision, or fails. With 0, the key must have no value."""
+
+    revision: int
+
+
+Replaces = Annotated[Latest | Nothing | Read | Revision, Choice({1: Latest, 2: Nothing, 3: Read, 4: Revision})]
 
 
 @dataclass(frozen=True)
@@ -334,6 +349,7 @@ class MergeRule(OpenEnum):
     MAP = 4
     LOSSY_LWW = 5
     REGISTER = 6
+    CONSENSUS = 7
 
 
 @dataclass(frozen=True)
@@ -778,6 +794,11 @@ class PutDone:
     retry_checked: bool = True
     """``False`` if this was a retry that may have been applied twice."""
 
+    @property
+    def revision(self) -> int:
+        """In a ``consensus`` bucket: the write's revision, which is higher than all earlier revisions of the key."""
+        return self.dot.counter
+
 
 @dataclass(frozen=True)
 class Manifest:
@@ -843,6 +864,11 @@ class GetDone(Generic[Data]):
     def values(self) -> tuple[Data, ...]:
         """The values alone."""
         return tuple(version.value for version in self.versions)
+
+    @property
+    def revision(self) -> int:
+        """In a ``consensus`` bucket: the value's revision, or 0 if the key has no value."""
+        return self.versions[0].dot.counter if self.versions else 0
 
 
 @dataclass(frozen=True)
@@ -1467,9 +1493,10 @@ Response = (
 )  # fmt: skip
 
 
-def with_options(request: DataRequest, deadline_ms: int, retry: bool) -> DataRequest:
-    """A copy of the request with a new deadline and retry flag."""
-    options = dataclasses.replace(request.options, deadline_ms=deadline_ms, retry=retry)
+def with_options(request: DataRequest, deadline_ms: int, retry: bool, operation: bytes | None = None) -> DataRequest:
+    """A copy of the request with a new deadline, a new retry flag and optionally a new operation id."""
+    operation = operation or request.options.operation
+    options = dataclasses.replace(request.options, operation=operation, deadline_ms=deadline_ms, retry=retry)
     return dataclasses.replace(request, options=options)
 
 
@@ -1477,6 +1504,12 @@ def needs(request: Request) -> int:
     """The features that a node needs for a request. An older node would ignore part of it, or fail without naming the cause."""
     if isinstance(request, InSession):
         return needs(request.request)
+    if isinstance(request, Put | Delete | FinishUpload) and isinstance(request.replaces, Revision):
+        return CONSENSUS
+    if isinstance(request, BatchPut) and any(isinstance(item.replaces, Revision) for item in request.items):
+        return CONSENSUS
+    if isinstance(request, CreateBucket) and request.bucket.settings.rule == MergeRule.CONSENSUS:
+        return CONSENSUS
     if isinstance(request, Put | Update | FinishUpload) and request.about != UNTOLD:
         return ABOUT
     if isinstance(request, BatchPut) and any(about != UNTOLD for about in request.about):

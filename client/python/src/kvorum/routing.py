@@ -98,6 +98,10 @@ class Topology:
         bucket = getattr(request, "bucket", None)
         return not isinstance(bucket, str) or bucket in self.buckets
 
+    def is_consensus(self, bucket: str) -> bool:
+        """Whether a bucket has the rule ``consensus``, so that its values have revisions."""
+        return bucket in self.buckets and self.buckets[bucket].rule == messages.MergeRule.CONSENSUS
+
     def order(self, request: Any, first: bytes | None, spread: int) -> list[bytes]:
         """All nodes, in the order in which a request should try them.
 

@@ -98,6 +98,23 @@ class DamagedRecord:
     place: LogPlace | None
 
 
+@dataclass(frozen=True, order=True)
+class Ballot:
+    """A Paxos ballot. Ballots compare by round, then by actor."""
+
+    round: int
+    actor: int
+
+
+@dataclass(frozen=True)
+class KeptBallots:
+    """The Paxos state of a record in a ``consensus`` bucket."""
+
+    promised: Ballot
+    accepted: Ballot
+    count: int
+
+
 @dataclass(frozen=True)
 class KeptRecord:
     """A record without its values."""
@@ -117,6 +134,7 @@ class KeptRecord:
     held_for: tuple[bytes, ...]
     spare: bool
     held_ms: int | None
+    ballots: KeptBallots | None = None
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from kvorum import messages
 from kvorum.blake3 import hash16
 from kvorum.cluster import Cluster, extended, of_retry
 from kvorum.errors import (
+    ConditionFailed,
     Damaged,
     EarlierAttemptUnknown,
     Forbidden,
@@ -114,7 +115,6 @@ class _Upload:
 
     async def run(self) -> messages.PutDone:
         """Stores the value."""
-        options = self._put.options
         try:
             interrupted = await self._interrupted() if self._resumes else {}
             self._id = (await self._ask(messages.BeginUpload, messages.PutDone)).dot.actor
@@ -124,7 +124,13 @@ class _Upload:
                     await self._ask(messages.TakeParts, messages.UploadedParts, self._id, upload)
             found = {number: part for parts in interrupted.values() for number, part in parts.items()}
             done = await self._finish(await self._parts(found))
+        except ConditionFailed:
+            # This covers earlier attempts too, and the upload will not be resumed.
+            assert self._id is not None
+            await self._abort(self._id)
+            raise
         except KvorumError as error:
+            options = self._put.options
             error.operation_id = options.operation
             if error.not_applied:
                 await self._give_up()
@@ -274,6 +280,10 @@ class _Upload:
             try:
                 return await self._core.call(finish, messages.PutDone, self._deadline)
             except KvorumError as error:
+                # The call may have given the id a later time.
+                operation = error.operation_id or options.operation
+                options = dataclasses.replace(options, operation=operation)
+                self._put = dataclasses.replace(put, options=dataclasses.replace(put.options, operation=operation))
                 refusal = error.refusal if isinstance(error, EarlierAttemptUnknown) else error
                 missing = refusal.numbers if isinstance(refusal, PartsMissing) else ()
                 # After a lost response, the call hides later rejections because the value may be stored. An explicit retry reveals them.
