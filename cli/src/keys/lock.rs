@@ -31,8 +31,8 @@ Examples:
   kv get report --bucket locks                 shows the holder
 
 The command finds a fencing token in KV_LOCK_TOKEN: a number that is higher for each new holder. It runs in its own process
-group, so it cannot read from a terminal. kv exits with the command's exit code. If the lease cannot be renewed, the group
-gets SIGTERM and then SIGKILL before the lease ends, and kv exits with 9.
+group, so it cannot read from a terminal. Its exit code is passed on. If the lease cannot be renewed, the group
+gets SIGTERM and then SIGKILL before the lease ends, and the exit code is 9.
 ";
 
 /// Arguments of `kv lock`.
