@@ -137,8 +137,8 @@ async function request(step, after) {
   };
   const bare = requests[step.op];
   const asked = (retry) => [18, sessions.get(step.session) ?? Buffer.alloc(0), bare(retry)]; // in a session
-  const isRaw = step.op === "send"; // over a connection without features
-  const asking = step.token || isRaw ? new Client(step.token ?? "", client.endpoints, isRaw ? 0 : FEATURES) : client;
+  const features = { send: 0, stat: FEATURES | 1 }[step.op] ?? FEATURES; // a stat may find a large value
+  const asking = step.token || features !== FEATURES ? new Client(step.token ?? "", client.endpoints, features) : client;
   let answer = await asking.ask(step.session ? asked : bare, step.retry ?? false);
   if (asking !== client) asking.connection.socket.destroy();
   if (answer[0] === 18) {
