@@ -112,7 +112,9 @@ pub fn check(
         }
         Claim::UnderWay { by } => {
             // A paused node starts the write late, and then has the full timeout.
-            let may_be = asked_ns <= truth.deadline_ns.max(truth.minted_ns) + 2_000 * MS;
+            let timeout_ns = truth.deadline_ns.saturating_sub(truth.invoked_ns);
+            let may_be = asked_ns <= truth.deadline_ns.max(truth.minted_ns) + 2_000 * MS
+                || asked_ns <= truth.minted_ns + timeout_ns;
             judge(*by == truth.minter && may_be, claim, truth)
         }
         Claim::Damaged => judge(truth.damaged, claim, truth),

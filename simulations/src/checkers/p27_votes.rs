@@ -36,6 +36,8 @@ pub struct Votes {
     states: BTreeMap<(Ballot, u64), State>,
     /// The positions that each node has synced, even if it lost them later.
     synced: BTreeSet<(u16, Position)>,
+    /// Those of them that were unsynced at a crash, and may or may not have reached the disk.
+    interrupted: BTreeSet<(u16, Position)>,
     /// The positions at which coordinators have applied or recognised a write.
     proposed: BTreeSet<(u16, Position)>,
     /// The newest state that an answer was based on.
@@ -68,6 +70,14 @@ impl Votes {
     /// Records that a node has synced a record.
     pub fn sync(&mut self, node: u16, at: Position) {
         self.synced.insert((node, at));
+        self.interrupted.remove(&(node, at));
+    }
+
+    /// Records that a node crashed while it was syncing a record.
+    pub fn interrupt(&mut self, node: u16, at: Position) {
+        if self.synced.insert((node, at)) {
+            self.interrupted.insert((node, at));
+        }
     }
 
     /// Records that a coordinator proposes a write.
@@ -101,15 +111,17 @@ impl Votes {
         fits: impl Fn(u64, &State) -> bool,
         is_quorum: impl Fn(&dyn Fn(u16) -> bool) -> bool,
     ) -> Result<(), Violation> {
-        let has_voted = |node, rank: (Ballot, u64)| {
+        let has_voted = |node, rank: (Ballot, u64), surely: bool| {
             self.synced_from(node, rank)
                 .take_while(|it| it.rank.0 == rank.0)
+                .filter(|it| !(surely && self.interrupted.contains(&(node, *it))))
                 .any(|it| it.promised == rank.0)
         };
         let mut ranks =
             self.states.iter().filter(|(rank, state)| fits(rank.1, state)).map(|it| *it.0);
-        let chosen = ranks.find(|rank| is_quorum(&|node| has_voted(node, *rank)));
-        self.answered = self.answered.max(chosen.unwrap_or_default());
+        let chosen = ranks.find(|rank| is_quorum(&|node| has_voted(node, *rank, false)));
+        let certain = chosen.filter(|rank| is_quorum(&|node| has_voted(node, *rank, true)));
+        self.answered = self.answered.max(certain.unwrap_or_default());
         Property::P27
             .check(chosen.is_some(), || "no majority has synced its vote for the answer".to_owned())
     }

@@ -97,7 +97,8 @@ impl World {
     /// Handles a crash. Unsynced records may have reached the disk.
     pub(crate) fn interrupt_steps(&mut self, node: u16) {
         for step in self.acceptors.steps.remove(&node).unwrap_or_default() {
-            self.acceptors.sync(node, step);
+            let votes = self.acceptors.votes.entry(step.key).or_default();
+            step.applied.inspect(|at| votes.interrupt(node, *at));
         }
     }
 
