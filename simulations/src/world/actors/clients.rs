@@ -134,7 +134,7 @@ pub(crate) struct Running {
     pub(crate) node: u16,
     /// When the latest attempt reached its node.
     pub(super) arrived_ns: Option<u64>,
-    deadline_ns: u64,
+    pub(super) deadline_ns: u64,
     /// Whether some attempt may have taken effect.
     pub(crate) uncertain: bool,
     pub(crate) done: bool,

@@ -188,6 +188,9 @@ impl World {
                 if operation.is_large() && !self.registers.uploads.contains_key(&operation.id) =>
             {
                 self.registers.uploads.insert(operation.id, (operation.keys()[0], done.dot));
+                if self.schedule.now_ns() >= running.deadline_ns {
+                    return self.end(attempt.slot, Outcome::Failed);
+                }
                 (running.attempt, running.overtaken, running.arrived_ns) =
                     (running.attempt + 1, Vec::new(), None);
                 return self.send_attempt(attempt.slot, 0);
