@@ -139,7 +139,13 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
     // Each key's operation id is derived from this one, so a single id is enough to retry the whole command.
     let command = options.write.operation.unwrap_or_else(Client::draw_operation);
     let request = |key: &Key| {
-        let operation = if keys.len() == 1 { command } else { of_key(command, name, key) };
+        let operation = match keys.len() {
+            1 => command,
+            _ if client.topology().is_consensus(name) => {
+                of_key(command, name, key).at(command.time_us())
+            }
+            _ => of_key(command, name, key),
+        };
         let request = bucket.delete(key.to_bytes()).with(&options.write).operation(operation);
         let request =
             options.replaces.if_revision.into_iter().fold(request, DeleteRequest::if_revision);
@@ -170,7 +176,7 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
 
 /// Derives one key's operation id from the command's id, so that a retry of the command uses the same ids.
 fn of_key(command: OperationId, bucket: &BucketName, key: &Key) -> OperationId {
-    OperationId(command.0 ^ KeyHash::of(bucket.as_bytes(), key.as_bytes()).0).at(command.time_us())
+    OperationId(command.0 ^ KeyHash::of(bucket.as_bytes(), key.as_bytes()).0)
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use self::group::Group;
 use crate::connect::{check_consensus, connect, explain};
-use crate::terminal::args::{self, ConnectionArguments, duration};
+use crate::terminal::args::{self, ConnectionArguments, duration, duration_in};
 use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -60,11 +60,11 @@ pub(crate) struct LockArguments {
 }
 
 fn lease_time(text: &str) -> Result<Duration, String> {
-    let allowed = Duration::from_secs(1)..=Duration::from_secs(86_400);
-    let ttl = Some(duration(text)?).filter(|ttl| allowed.contains(ttl));
-    ttl.ok_or_else(|| {
-        "a lease lasts from 1s to 24h; it is renewed while the command runs".to_owned()
-    })
+    duration_in(
+        text,
+        1_000..=86_400_000,
+        "from 1s to 24h; the lease is renewed while the command runs",
+    )
 }
 
 /// The mean pause between attempts to take or renew a lease.

@@ -236,7 +236,7 @@ pub(crate) const TIME_UNITS: [(u64, &str); 5] =
     [(DAY_MS, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
 
 /// Parses a duration within `range_ms`, which `in_words` describes. A number without a unit is refused, because it is ambiguous.
-fn duration_in(
+pub(crate) fn duration_in(
     text: &str,
     range_ms: RangeInclusive<u64>,
     in_words: &str,
