@@ -9,3 +9,4 @@ pub(crate) mod invite;
 pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod rebalance;
+pub(crate) mod s3;

@@ -5,10 +5,12 @@ use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::{Shell, generate};
 
-use crate::admin::{auth, bucket, cert, init, invite, node, rebalance};
+use crate::admin::{auth, bucket, cert, init, invite, node, rebalance, s3};
 use crate::inspect::{diag, hints, repair, ring, stats, status, tasks, tombstones, top, why};
 use crate::keys::dump::{export, import};
-use crate::keys::{conflicts, crdt, delete, delete_prefix, get, lock, ls, put, stat, uploads};
+use crate::keys::{
+    conflicts, crdt, delete, delete_prefix, get, lock, ls, put, stat, uploads, versions,
+};
 use crate::lab::{bench, chaos, demo, dev, sim};
 use crate::terminal::encoding::inert;
 use crate::terminal::exit_code::ExitCode;
@@ -131,6 +133,9 @@ pub(crate) enum Verb {
     /// Run a node
     #[command(subcommand)]
     Node(node::NodeVerb),
+    /// Run an S3 gateway
+    #[command(after_help = s3::EXAMPLES)]
+    S3(s3::S3Arguments),
     /// Store a value
     #[command(after_help = put::PUT_EXAMPLES)]
     Put(put::PutArguments),
@@ -146,6 +151,9 @@ pub(crate) enum Verb {
     /// List keys in order (also: list)
     #[command(alias = "list", after_help = ls::LIST_EXAMPLES)]
     Ls(ls::ListArguments),
+    /// List and remove the versions of keys (in a bucket with --versioning)
+    #[command(subcommand)]
+    Versions(versions::VersionsVerb),
     /// Run a command while holding a lock
     #[command(after_help = lock::LOCK_EXAMPLES)]
     Lock(lock::LockArguments),
@@ -200,10 +208,10 @@ pub(crate) enum Verb {
     /// Synchronise the replicas of a key, partition or node
     #[command(subcommand)]
     Repair(repair::RepairVerb),
-    /// Create, change and show buckets
+    /// Create, change, show and delete buckets
     #[command(subcommand)]
     Bucket(bucket::BucketVerb),
-    /// Create, list and revoke access tokens
+    /// Create, list and revoke access tokens and S3 keys
     #[command(subcommand)]
     Auth(auth::AuthVerb),
     /// Show, create, renew and revoke certificates
@@ -253,6 +261,8 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Cluster(init::ClusterVerb::Change(verb)) => wait(rebalance::run(verb, output)),
         Verb::Cluster(init::ClusterVerb::Invite(options)) => wait(invite::run(&options, output)),
         Verb::Node(verb) => node::run_verb(&verb, output),
+        Verb::S3(options) => s3::run(&options, output),
+        Verb::Versions(verb) => wait(versions::run(verb, output)),
         Verb::Sim(verb) => sim::run(verb, output),
         Verb::Chaos(chaos::ChaosVerb::Run(options)) => wait(chaos::run(&options, output)),
         Verb::Demo(options) => wait(demo::run(&options, output)),

@@ -11,5 +11,6 @@ pub(crate) mod ls;
 mod partial;
 pub(crate) mod put;
 pub(crate) mod stat;
-mod transfer;
+pub(crate) mod transfer;
 pub(crate) mod uploads;
+pub(crate) mod versions;

@@ -13,7 +13,14 @@ use crate::terminal::failure::{Failure, Outcome};
 
 /// Runs a command on a single-threaded runtime. One thread suffices for network I/O, and lets frames be sent in batches.
 pub(crate) fn wait(verb: impl Future<Output = Outcome<ExitCode>>) -> Outcome<ExitCode> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    wait_on(tokio::runtime::Builder::new_current_thread(), verb)
+}
+
+pub(crate) fn wait_on(
+    mut runtime: tokio::runtime::Builder,
+    verb: impl Future<Output = Outcome<ExitCode>>,
+) -> Outcome<ExitCode> {
+    let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| {
         Failure::unavailable(format!("cannot start the async runtime: {error}"))
     })?;

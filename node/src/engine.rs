@@ -501,7 +501,8 @@ impl Engine {
             | PeerMessage::Accept { .. }
             | PeerMessage::Deliver { .. }
             | PeerMessage::Fetch { .. }
-            | PeerMessage::Scan { .. } => self.serve(now, (from, token), message),
+            | PeerMessage::Scan { .. }
+            | PeerMessage::ScanDeleted { .. } => self.serve(now, (from, token), message),
             PeerMessage::Ask { number, question } => {
                 self.answer_question(now, from, (token, number), *question);
             }

@@ -29,7 +29,7 @@ pub use credentials::{
     METRICS_FILE, REVOKED_FILE, write_private,
 };
 pub use expiry::{ExpiryStage, expires_at_ms};
-pub use name::{CLIENT_NAME, METRICS_NAME, NameError, PeerName};
+pub use name::{CLIENT_NAME, GATEWAY_NAME, METRICS_NAME, NameError, PeerName};
 pub use public_key::{PublicKey, make_key, public_half};
 pub use revoked::{RevocationList, Revoked};
 #[cfg(test)]

@@ -32,6 +32,9 @@ pub const REVISIONS_SKIPPED: u64 = 1 << 40;
 /// The gets that one listing runs at once to decide its keys.
 pub const LIST_GETS: usize = 128;
 
+/// The metadata at which a page of a listing ends early. It keeps the reply well below the frame limit.
+pub const LIST_DETAIL_BYTES: usize = 4 << 20;
+
 /// Scans per page of a listing. Only long runs of tombstones need more than a few per node. At the limit, a short page is returned with a
 /// continuation token.
 pub const MAX_LIST_SCANS: usize = 4_096;

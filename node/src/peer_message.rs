@@ -136,7 +136,16 @@ wire_enum! {
             /// Milliseconds left.
             deadline_ms: u32,
         },
-        /// The answer to [`PeerMessage::Scan`].
+        /// Looks for any record of a deleted bucket, on any member. The answer's `scan` is the number of the space.
+        15 = ScanDeleted {
+            /// The bucket.
+            bucket: BucketName,
+            /// Whether to scan hints or owned records.
+            space: kvorum_protocol::Space,
+            /// Milliseconds that remain.
+            deadline_ms: u32,
+        },
+        /// The answer to [`PeerMessage::Scan`] and [`PeerMessage::ScanDeleted`].
         8 = Scanned {
             /// Echoes the request's `scan`.
             scan: u32,
@@ -417,6 +426,7 @@ impl PeerMessage {
             | PeerMessage::Fetch { .. }
             | PeerMessage::Forward { .. }
             | PeerMessage::Scan { .. }
+            | PeerMessage::ScanDeleted { .. }
             | PeerMessage::Hold { .. }
             | PeerMessage::Accept { .. }
             | PeerMessage::Deliver { .. }

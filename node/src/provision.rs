@@ -181,6 +181,19 @@ pub fn write_scraper(
     write_identity(directory, authority, issued, CLIENT_CERTIFICATE_FILE, CLIENT_KEY_FILE)
 }
 
+/// Like [`write_client`], for an S3 gateway.
+///
+/// # Errors
+/// [`ProvisionError`].
+pub fn write_gateway(
+    directory: &Path,
+    authority: &ClusterAuthority,
+    now: SystemTime,
+) -> Result<(), ProvisionError> {
+    let issued = authority.issue_gateway(now)?;
+    write_identity(directory, authority, issued, CLIENT_CERTIFICATE_FILE, CLIENT_KEY_FILE)
+}
+
 /// Writes the CA with its private key. The key allows adding nodes and clients to the cluster; no node needs it.
 ///
 /// # Errors
@@ -208,7 +221,7 @@ pub fn renew_certificate(
 ) -> Result<(), ProvisionError> {
     let (certificate, key) = match name {
         PeerName::Node(_) => (directory.join(CERTIFICATE_FILE), directory.join(KEY_FILE)),
-        PeerName::Client | PeerName::Scraper => {
+        PeerName::Client | PeerName::Scraper | PeerName::Gateway => {
             (directory.join(CLIENT_CERTIFICATE_FILE), directory.join(CLIENT_KEY_FILE))
         }
     };

@@ -1,6 +1,7 @@
 //! Value metadata: write time, content type and user-defined tags.
 //!
-//! Metadata is an immutable part of a version and does not affect merging. Copying a value preserves it.
+//! Metadata is part of a version and does not affect merging. Copying a value preserves it. Tags whose names begin with `:` belong to the S3
+//! gateway, and describe exactly these bytes.
 
 use crate::limits;
 
@@ -51,6 +52,29 @@ impl About {
         }
     }
 
+    /// The value of a tag.
+    pub fn tag(&self, name: &str) -> Option<&str> {
+        self.tags().iter().find(|tag| tag.name == name).map(|tag| tag.value.as_str())
+    }
+
+    /// All tags, sorted by name.
+    pub fn tags(&self) -> &[Tag] {
+        self.description.as_deref().map_or(&[], |it| &it.tags)
+    }
+
+    /// A copy without the tags whose names begin with `prefix`, and with `tags`.
+    pub fn retagged(&self, prefix: &str, tags: &[Tag]) -> About {
+        let content_type = self.description.as_ref().and_then(|it| it.content_type.clone());
+        let tags = self.tags().iter().filter(|tag| !tag.name.starts_with(prefix)).chain(tags);
+        let tags = tags.map(|tag| (tag.name.clone(), tag.value.clone()));
+        About { written_ms: self.written_ms, ..About::described(content_type, tags) }
+    }
+
+    /// The size that counts towards [`limits::DESCRIPTION_BYTES`].
+    pub fn bytes(&self) -> usize {
+        self.description.iter().flat_map(|it| it.texts()).map(String::len).sum()
+    }
+
     /// Whether there is no metadata.
     pub fn is_empty(&self) -> bool {
         *self == About::default()
@@ -58,7 +82,8 @@ impl About {
 
     /// Checks the size limit and unique tag names, and rejects control characters so that the texts are safe to print or put in a header.
     pub fn is_valid(&self) -> bool {
-        self.description.as_deref().is_none_or(Description::is_valid)
+        self.bytes() <= limits::DESCRIPTION_BYTES
+            && self.description.as_deref().is_none_or(Description::is_valid)
     }
 }
 
@@ -70,13 +95,12 @@ impl Description {
         Description { content_type: None, tags }
     }
 
+    fn texts(&self) -> impl Iterator<Item = &String> {
+        self.content_type.iter().chain(self.tags.iter().flat_map(|tag| [&tag.name, &tag.value]))
+    }
+
     fn is_valid(&self) -> bool {
-        let texts = || {
-            let tags = self.tags.iter().flat_map(|tag| [&tag.name, &tag.value]);
-            self.content_type.iter().chain(tags)
-        };
-        texts().map(String::len).sum::<usize>() <= limits::DESCRIPTION_BYTES
-            && !texts().any(|text| text.chars().any(char::is_control))
+        !self.texts().any(|text| text.chars().any(char::is_control))
             && self.content_type.as_deref() != Some("")
             && self.tags.iter().all(|tag| !tag.name.is_empty())
             && self.tags.is_sorted_by(|one, next| one.name < next.name)

@@ -4,7 +4,7 @@
 //! only a digest (BLAKE3 in key derivation mode), so data stored or sent by nodes cannot be used to log in. A slow hash is unnecessary,
 //! because 256 random bits cannot be guessed. A client sends the token's text in [`Hello::auth`](crate::message::Hello).
 //!
-//! **Rights** are granted per bucket and are independent: write does not imply read. Managing tokens and reading diagnostics require the
+//! **Rights** are granted per bucket or key prefix and are independent: write does not imply read. Managing tokens and reading diagnostics require the
 //! operator's client certificate.
 //!
 //! **Invariants.** Digests are compared in constant time. Neither `Debug` nor `Display` prints a secret; only
@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use crate::codec::{DecodeError, Invalid, Reader, Wire, Writer};
 use crate::context::read_hex;
-use crate::key::BucketName;
+use crate::key::{BucketName, Key};
 use crate::limits;
 
 /// Domain separation for BLAKE3. Must never change, because stored digests depend on it.
@@ -45,7 +45,7 @@ impl FromStr for TokenId {
     }
 }
 
-crate::wire_newtype!(TokenId, ShownToken, TokenDigest, Rights);
+crate::wire_newtype!(TokenId, ShownToken, TokenDigest, Rights, S3Secret);
 
 /// A token with its secret, as clients hold it.
 #[derive(Clone)]
@@ -197,7 +197,7 @@ impl Rights {
     pub const READ: Rights = Rights(1);
     /// Put and delete keys.
     pub const WRITE: Rights = Rights(2);
-    /// Create the bucket and change its settings.
+    /// Create and delete the bucket, and change its settings.
     pub const ADMIN: Rights = Rights(4);
     /// All rights known to this release.
     pub const ALL: Rights = Rights(7);
@@ -286,6 +286,88 @@ pub fn rights_in(grants: &[Grant], bucket: &BucketName) -> Rights {
     covering.fold(Rights::NONE, |rights, grant| rights | grant.rights)
 }
 
+crate::wire_struct! {
+    /// Rights on the keys of one bucket that begin with a prefix.
+    pub struct PrefixGrant {
+        /// The bucket, which need not exist yet.
+        pub bucket: BucketName,
+        /// The prefix.
+        pub prefix: Key,
+        /// Read, write or both.
+        pub rights: Rights,
+    }
+}
+
+/// `BUCKET/PREFIX:rights`.
+impl fmt::Display for PrefixGrant {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}:{}", self.bucket, self.prefix, self.rights)
+    }
+}
+
+/// The secret access key with which S3 clients sign. Checking a signature needs the secret itself, so nodes store it. It opens no native
+/// connection, and `Debug` does not print it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct S3Secret(pub [u8; 20]);
+
+impl S3Secret {
+    /// The text that S3 clients are given: 40 hex digits.
+    pub fn reveal(&self) -> String {
+        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}
+
+impl fmt::Debug for S3Secret {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an S3 secret")
+    }
+}
+
+crate::wire_enum! {
+    /// How S3 gateways use a token.
+    pub enum S3Role {
+        /// Its id is an access key.
+        1 = Key {
+            /// Absent in listings, except in those for gateways.
+            secret: Option<S3Secret>,
+        },
+        /// Its grants apply to every request, even an unsigned one.
+        2 = Anonymous,
+    } else {
+        /// A role that a later version added. It allows nothing.
+        Other
+    }
+}
+
+crate::wire_struct! {
+    /// What a token allows beyond its [`TokenTerms`]. It is stored separately, so that an older node grants less and never more.
+    #[derive(Default)]
+    pub struct TokenScope {
+        /// Grants by key prefix. They count towards [`limits::TOKEN_GRANTS`].
+        pub prefixes: Vec<PrefixGrant>,
+        /// `None` if S3 gateways ignore the token.
+        pub s3: Option<S3Role>,
+    }
+}
+
+impl TokenScope {
+    /// The rights that these grants and this scope give on all keys that begin with `prefix`, and so on the key that equals it.
+    pub fn rights_at(&self, grants: &[Grant], bucket: &BucketName, prefix: &[u8]) -> Rights {
+        let covers =
+            |it: &&PrefixGrant| it.bucket == *bucket && prefix.starts_with(it.prefix.as_bytes());
+        self.prefixes
+            .iter()
+            .filter(covers)
+            .fold(rights_in(grants, bucket), |all, it| all | it.rights)
+    }
+
+    /// Whether these grants and this scope give any right in a bucket.
+    pub fn sees(&self, grants: &[Grant], bucket: &BucketName) -> bool {
+        rights_in(grants, bucket) != Rights::NONE
+            || self.prefixes.iter().any(|it| it.bucket == *bucket)
+    }
+}
+
 /// Decodes exactly `N` bytes from lowercase hex.
 fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let is_lowercase = !text.bytes().any(|byte| byte.is_ascii_uppercase());
@@ -364,6 +446,8 @@ crate::wire_struct! {
         pub id: TokenId,
         /// The token's definition.
         pub terms: TokenTerms,
+        /// Its further rights.
+        pub scope: TokenScope = TokenScope::default(),
     }
 }
 
@@ -405,6 +489,8 @@ crate::wire_struct! {
         pub in_flight: Option<u32> = None,
         /// As in [`TokenTerms::rate`].
         pub rate: Option<u32> = None,
+        /// Its further rights.
+        pub scope: TokenScope = TokenScope::default(),
     }
 }
 

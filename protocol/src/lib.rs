@@ -44,5 +44,5 @@ pub use session::{Session, SessionToken};
 pub use version::{
     Actor, Change, Clock, Deletion, Dot, EncodedSet, Finish, Found, LiveDigest, Mark, MintRefusal,
     Minted, OperationId, Replaces, Run, SetDigest, Stamping, SupersededIds, Upload, Version,
-    VersionSet,
+    VersionEdit, VersionSet, Versioning,
 };

@@ -48,6 +48,12 @@ pub const CONSENSUS_OPERATIONS: usize = 16;
 /// Open uploads of one key in a `consensus` bucket. Every write of the key carries all of them.
 pub const CONSENSUS_UPLOADS: usize = 1_000;
 
+/// Versions of one key in a bucket with versioning, or [`SIBLING_BYTES`] in its record. Every write of the key carries all of them.
+pub const VERSIONS: usize = 1_000;
+
+/// A version up to this size is stored in its record even if that already holds [`INLINE_VALUE_BYTES`]. An upload would cost six files.
+pub const ALWAYS_INLINE_BYTES: usize = 1_024;
+
 /// How far the time in an operation id may be ahead of cluster time, in milliseconds. It is below the grace period of tombstones, so a
 /// client with a fast clock affects only the keys that it writes.
 pub const OPERATION_AHEAD_MS: u64 = 60_000;

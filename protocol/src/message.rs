@@ -11,13 +11,15 @@ pub mod redundancy;
 pub mod request;
 pub mod response;
 pub mod upload;
+pub mod versions;
 pub mod why;
 
 use crate::context::Context;
 use crate::version::Replaces;
 
 pub use crate::access::{
-    AccessRefusal, ListedToken, Needed, Revocation, TokenCreate, TokenRevoke, TokenTerms, Tokens,
+    AccessRefusal, ListedToken, Needed, Revocation, TokenCreate, TokenRevoke, TokenScope,
+    TokenTerms, Tokens,
 };
 pub use crate::certificate::{CertificateErrors, CertificateRevoke, RevocationLists};
 pub use change::{
@@ -36,8 +38,8 @@ pub use error::{
 pub use hello::{Features, Greeting, Hello, NoCommonVersion, PROTOCOL_VERSION, Welcome, negotiate};
 pub use redundancy::{AtRiskPage, LargeValueStatus, ListAtRisk, ValueAtRisk, ValueCount};
 pub use request::{
-    BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, BucketSettings, Delete, Diag, Get, List,
-    MergeRule, Nothing, Put, PutItem, Request, RequestOptions, Update,
+    BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, BucketSettings, BucketState, Delete,
+    Diag, Get, List, MergeRule, Nothing, Put, PutItem, Request, RequestOptions, Update,
 };
 pub use response::{
     BatchGetDone, BatchPutDone, Buckets, DiagSection, Diagnosis, GetDone, GetOutcome, GetValue,
@@ -48,6 +50,7 @@ pub use upload::{
     PutFragment, PutPiece, RangeDone, SealPart, Sealed, TakeParts, UploadRequest, UploadedPart,
     UploadedParts,
 };
+pub use versions::{EditVersion, GetVersions, KeyVersion, KeyVersions, ListVersions, VersionPage};
 pub use why::{
     Happened, KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum,
     LogPlace, PeerSight, Testimony, Way, Why, WhyDone, WriteMode,

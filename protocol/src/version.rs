@@ -14,6 +14,7 @@
 mod clock;
 mod conditional;
 mod consensus;
+mod history;
 mod mint;
 mod set;
 mod upload;
@@ -23,6 +24,7 @@ pub(crate) use mint::Content;
 pub use clock::{Actor, Clock, Dot, OperationId};
 pub use conditional::{ConditionalWrite, Decision};
 pub use consensus::{Agreement, Ballot, Floor};
+pub use history::{HistoryEntry, VersionEdit, Versioning};
 pub use mint::{
     Change, Mark, MintRefusal, Minted, Replaces, Run, Stamping, choose_actor, mark_after_merge,
 };

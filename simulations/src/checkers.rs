@@ -32,3 +32,4 @@ pub mod p9_hints;
 // Aliases for the names under which these modules were released.
 #[doc(hidden)]
 pub use self::{p16_reconstruction as p16_mending, p17_fragment_gc as p17_dropping};
+pub mod versions;

@@ -99,6 +99,7 @@ pub fn expand(seed: u64) -> Plan {
     events.extend(faults(seed, &topology, &disk, last_us));
     events.sort_by_key(|event| event.at_us);
     let mut plan = Plan {
+        versioning: false,
         format: PLAN_FORMAT,
         seed,
         planted: None,

@@ -41,6 +41,9 @@ pub struct Plan {
     /// The merge rule of the one bucket.
     #[serde(default, skip_serializing_if = "Rule::is_siblings")]
     pub rule: Rule,
+    /// Whether that bucket, if its rule is `consensus`, has versioning enabled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub versioning: bool,
     /// The size of the cluster.
     pub topology: Topology,
     /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.

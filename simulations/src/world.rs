@@ -749,17 +749,15 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
             admin_addr: format!("n{number}:3"),
         })
         .collect();
-    let rule = match rule {
-        Rule::Siblings => MergeRule::Siblings,
-        Rule::Counter => MergeRule::Counter,
-        Rule::Set => MergeRule::Set,
-        Rule::LossyLww => MergeRule::LossyLww,
-        Rule::Consensus => MergeRule::Consensus,
-    };
+    let rule = merge_rule(rule);
     // Each request sets its own quorum, but a strict write may not go below the bucket's w.
     let w = timing.map(|timing| timing.w).filter(|w| (1..=replicas / 2).contains(w));
     let settings =
         BucketSettings { class: ClassId::default(), rule, w, ..BucketSettings::default() };
+    let settings = match plan.is_some_and(|plan| plan.versioning) {
+        true => settings.with_versioning(kvorum_protocol::Versioning::Enabled),
+        false => settings,
+    };
     Some(ClusterView {
         cluster_name: "simulated".to_owned(),
         members,
@@ -771,4 +769,14 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
         buckets: BTreeMap::from([(bucket(), settings)]),
         context_keys: ContextKeys { current: [7; 32], previous: None },
     })
+}
+
+fn merge_rule(rule: Rule) -> MergeRule {
+    match rule {
+        Rule::Siblings => MergeRule::Siblings,
+        Rule::Counter => MergeRule::Counter,
+        Rule::Set => MergeRule::Set,
+        Rule::LossyLww => MergeRule::LossyLww,
+        Rule::Consensus => MergeRule::Consensus,
+    }
 }

@@ -340,7 +340,10 @@ impl StoreWrite {
             Some(Change::Stamped(stamping)) => stamping.bytes.len(),
             Some(Change::Operation(operation)) => operation.bytes(),
             Some(Change::Finish(finish)) => finish.manifest.record_bytes(),
-            Some(Change::Delete | Change::Begin { .. } | Change::Abort { .. }) | None => 0,
+            Some(
+                Change::Delete | Change::Edit(..) | Change::Begin { .. } | Change::Abort { .. },
+            )
+            | None => 0,
         };
         changed.max(self.set().map_or(0, |set| set.encoded().len()))
     }

@@ -5,7 +5,7 @@
 use toml::{Table, Value};
 
 const EVERYTHING: &[&str] =
-    &["ring", "protocol", "gossip", "antientropy", "store", "client", "node", "simulations"];
+    &["ring", "protocol", "gossip", "antientropy", "store", "client", "s3", "node", "simulations"];
 
 /// Each crate's folder, its allowed workspace dependencies, and whether it is pure (does no I/O). Leaves come first.
 const GRAPH: &[(&str, &[&str], bool)] = &[
@@ -15,6 +15,7 @@ const GRAPH: &[(&str, &[&str], bool)] = &[
     ("antientropy", &["ring", "protocol"], true),
     ("store", &["ring", "protocol", "antientropy"], false),
     ("client/rust", &["ring", "protocol"], false),
+    ("client/s3", &["protocol", "client"], false),
     ("node", &["ring", "protocol", "gossip", "antientropy", "store"], false),
     ("simulations", &["ring", "protocol", "gossip", "antientropy", "store", "node"], false),
     ("cli", EVERYTHING, false),

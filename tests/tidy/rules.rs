@@ -214,7 +214,8 @@ fn places(source: &Source) -> Vec<String> {
             .ends_with(|letter: char| letter.is_alphanumeric() || "._-})]>*\"'".contains(letter))
             && !before.ends_with(['"', '\'']);
         let is_folder = !name.is_empty() && after[1 + name.len()..].starts_with('/');
-        if is_folder && !relative && !PLACES_EVERYWHERE.contains(&name) {
+        let is_bucket = before.ends_with("s3:/");
+        if is_folder && !relative && !is_bucket && !PLACES_EVERYWHERE.contains(&name) {
             found.push(format!("{}: `/{name}/` is a place on one machine", source.path));
         }
     }

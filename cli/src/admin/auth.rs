@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use kvorum_client::{Client, OperationError};
-use kvorum_protocol::message::{ListedToken, TokenTerms};
-use kvorum_protocol::{AccessToken, Grant, TokenName};
+use kvorum_protocol::access::{PrefixGrant, S3Role, S3Secret};
+use kvorum_protocol::message::{ListedToken, TokenScope, TokenTerms};
+use kvorum_protocol::{AccessToken, Grant, Key, Rights, TokenName};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
@@ -22,9 +23,15 @@ pub(crate) enum AuthVerb {
     Create {
         /// The token's name
         name: TokenName,
-        /// Rights on a bucket: any of read, write and admin, separated by commas; * means every bucket; may be repeated
-        #[arg(long = "bucket", value_name = "BUCKET:RIGHTS", required = true)]
-        grants: Vec<Grant>,
+        /// Rights on a bucket or key prefix: any of read, write and admin, separated by commas; * means every bucket; may be repeated
+        #[arg(long = "bucket", value_name = "BUCKET[/PREFIX]:RIGHTS", required = true, value_parser = grant)]
+        grants: Vec<AnyGrant>,
+        /// Create an S3 key, which only S3 gateways accept
+        #[arg(long, conflicts_with_all = ["in_flight", "rate"])]
+        s3: bool,
+        /// Give these rights to everyone who can reach an S3 gateway
+        #[arg(long, conflicts_with_all = ["s3", "in_flight", "rate"])]
+        anonymous: bool,
         /// How long the token is valid [default: no expiry]
         #[arg(long, value_name = "TIME", value_parser = long_duration)]
         expires: Option<Duration>,
@@ -58,6 +65,8 @@ Examples:
   kv auth create orders --bucket orders:read,write > orders.token
   kv auth create reports --bucket orders:read --bucket audit:read --expires 30d
   kv auth create batch --bucket orders:read --in-flight 64 --rate 2000
+  kv auth create backup --s3 --bucket backups/db/:read,write > backup.env
+  kv auth create web --anonymous --bucket site/public/:read
 
 The token is not stored anywhere: if you lose it, create a new one. Pass it to a client with
 --token-file or KVORUM_TOKEN, never as an argument.
@@ -75,20 +84,78 @@ Examples:
   kv auth revoke 0123456789abcdef
 ";
 
+#[derive(Debug, Clone)]
+pub(crate) enum AnyGrant {
+    Bucket(Grant),
+    Prefix(PrefixGrant),
+}
+
+fn grant(text: &str) -> Result<AnyGrant, String> {
+    let parse = |text: &str| text.parse::<Grant>().map_err(|invalid| invalid.to_string());
+    let Some((bucket, (prefix, rights))) =
+        text.split_once('/').and_then(|(bucket, rest)| Some((bucket, rest.rsplit_once(':')?)))
+    else {
+        return parse(text).map(AnyGrant::Bucket);
+    };
+    let Grant { bucket, rights } = parse(&format!("{bucket}:{rights}"))?;
+    let bucket = bucket
+        .filter(|_| !rights.contains(Rights::ADMIN))
+        .ok_or("a prefix needs one named bucket, and takes only read and write")?;
+    let prefix = Key::new(prefix.to_owned()).ok().filter(|_| !prefix.ends_with('*'));
+    Ok(AnyGrant::Prefix(PrefixGrant {
+        bucket,
+        prefix: prefix.ok_or("a prefix is 1 to 4,096 bytes, without a wildcard")?,
+        rights,
+    }))
+}
+
+pub(crate) fn draw_s3_key() -> S3Role {
+    S3Role::Key { secret: Some(S3Secret(rand::random())) }
+}
+
+/// A new token without an expiry or limits.
+pub(crate) fn draw(
+    name: TokenName,
+    given: Vec<AnyGrant>,
+    s3: Option<S3Role>,
+) -> (AccessToken, TokenTerms, TokenScope) {
+    let (token, mut grants, mut prefixes) = (Client::draw_token(), Vec::new(), Vec::new());
+    for grant in given {
+        match grant {
+            AnyGrant::Bucket(grant) => grants.push(grant),
+            AnyGrant::Prefix(grant) => prefixes.push(grant),
+        }
+    }
+    let terms = TokenTerms {
+        name,
+        digest: token.digest(),
+        grants,
+        created_at_ms: units::now_ms(),
+        expires_at_ms: None,
+        in_flight: None,
+        rate: None,
+    };
+    (token, terms, TokenScope { prefixes, s3 })
+}
+
 pub(crate) async fn run(verb: AuthVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
-        AuthVerb::Create { name, grants, expires, in_flight, rate, connection } => {
+        AuthVerb::Create { name, grants, s3, anonymous, expires, in_flight, rate, connection } => {
             let client = connect(&connection, output).await?;
-            let token = Client::draw_token();
-            let created_at_ms = units::now_ms();
+            let role = s3.then(draw_s3_key).or(anonymous.then_some(S3Role::Anonymous));
+            let (token, terms, scope) = draw(name, grants, role);
             let expires_at_ms = expires.map(|after| {
                 let after_ms = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
-                created_at_ms.saturating_add(after_ms)
+                terms.created_at_ms.saturating_add(after_ms)
             });
-            let digest = token.digest();
-            let terms =
-                TokenTerms { name, digest, grants, created_at_ms, expires_at_ms, in_flight, rate };
-            create(&client, &token, terms, output).await
+            create(
+                &client,
+                &token,
+                TokenTerms { expires_at_ms, in_flight, rate, ..terms },
+                scope,
+                output,
+            )
+            .await
         }
         AuthVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
@@ -106,17 +173,34 @@ async fn create(
     client: &Client,
     token: &AccessToken,
     terms: TokenTerms,
+    scope: TokenScope,
     output: Output,
 ) -> Outcome<ExitCode> {
     let created_at_ms = terms.created_at_ms;
-    let made = client.create_token(token.id(), terms).await;
+    let made = client.create_scoped_token(token.id(), terms, scope.clone()).await;
     let made = made.map_err(|error| failed(client, "create the token", &error))?;
     let Some(listed) = made.tokens.first() else {
         return Err(Failure::unavailable("the node sent an empty reply"));
     };
+    let mut document = token_json(listed, created_at_ms);
+    let shown = match scope.s3 {
+        None => {
+            document["token"] = json!(token.reveal());
+            token.reveal()
+        }
+        Some(S3Role::Key { secret: Some(secret) }) => {
+            document["access_key"] = json!(listed.id.to_string());
+            document["secret_key"] = json!(secret.reveal());
+            format!(
+                "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}",
+                listed.id,
+                secret.reveal()
+            )
+        }
+        Some(_) if output.is_json() => String::new(),
+        Some(_) => return print(&made.tokens, output),
+    };
     if output.is_json() {
-        let mut document = token_json(listed, created_at_ms);
-        document["token"] = json!(token.reveal());
         output.json(&document)?;
         return Ok(ExitCode::Success);
     }
@@ -126,7 +210,7 @@ async fn create(
         listed.name,
         rights(listed)
     ));
-    output.line(&token.reveal())?;
+    output.line(&shown)?;
     Ok(ExitCode::Success)
 }
 
@@ -208,7 +292,16 @@ fn limit(limit: Option<u32>) -> String {
 }
 
 fn rights(token: &ListedToken) -> String {
-    token.grants.iter().map(Grant::to_string).collect::<Vec<_>>().join(" ")
+    let grants = token
+        .grants
+        .iter()
+        .map(Grant::to_string)
+        .chain(token.scope.prefixes.iter().map(PrefixGrant::to_string));
+    Vec::from_iter(grants.chain(s3_role(token).map(|role| format!("(S3 {role})")))).join(" ")
+}
+
+fn s3_role(token: &ListedToken) -> Option<&'static str> {
+    token.scope.s3.as_ref().map(|role| if *role == S3Role::Anonymous { "anonymous" } else { "key" })
 }
 
 /// A stable name of the token's state.
@@ -230,10 +323,14 @@ fn token_json(token: &ListedToken, now_ms: u64) -> Value {
             json!({ "bucket": bucket, "rights": rights.split(',').collect::<Vec<_>>() })
         })
         .collect();
+    let prefixes = Vec::from_iter(token.scope.prefixes.iter().map(|it| {
+let (prefix, rights) = (String::from_utf8_lossy(it.prefix.as_bytes()), it.rights.to_string());
+json!({ "bucket": it.bucket.as_str(), "prefix": prefix, "rights": Vec::from_iter(rights.split(',')) }) }));
     json!({
         "id": token.id.to_string(), "name": token.name.as_str(), "state": state(token, now_ms), "grants": grants,
         "created_at_ms": token.created_at_ms, "expires_at_ms": token.expires_at_ms,
         "revoked_at_ms": token.revoked_at_ms, "in_flight": token.in_flight, "rate": token.rate,
+        "prefix_grants": prefixes, "s3": s3_role(token),
     })
 }
 
@@ -247,6 +344,7 @@ mod tests {
     #[test]
     fn a_revoked_token_is_revoked_whether_or_not_it_has_expired() {
         let mut token = ListedToken {
+            scope: Default::default(),
             id: TokenId(1),
             name: "shop".parse().unwrap(),
             grants: vec!["*:read,write".parse().unwrap()],

@@ -1,4 +1,4 @@
-//! `kv bucket create|set|show|ls`: the buckets and their settings.
+//! `kv bucket create|set|show|ls|delete`: the buckets and their settings.
 
 use std::time::Duration;
 
@@ -6,10 +6,11 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, MergeRule, RequestError, limits};
+use kvorum_protocol::{BucketName, MergeRule, RequestError, Versioning, limits};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
+use crate::keys::transfer::KeyProgress;
 use crate::terminal::args::{self, ConnectionArguments};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -38,6 +39,17 @@ pub(crate) enum BucketVerb {
         /// Accepted only to report that it cannot be changed
         #[arg(short, long, hide = true)]
         n: Option<u8>,
+    },
+    /// Delete an empty bucket
+    #[command(aliases = ["rm", "remove"], after_help = DELETE_EXAMPLES)]
+    Delete {
+        /// The bucket
+        name: BucketName,
+        /// First delete all its keys and their versions, permanently
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        connection: ConnectionArguments,
     },
     /// Show a bucket's settings
     #[command(after_help = SHOW_EXAMPLES)]
@@ -70,7 +82,14 @@ const SET_EXAMPLES: &str = "\
 Examples:
   kv bucket set shop -r 1 -w 2
   kv bucket set shop -w 3
+  kv bucket set notes --versioning enabled
   kv bucket set sessions --ttl never          existing values keep their expiry time
+";
+
+const DELETE_EXAMPLES: &str = "\
+Examples:
+  kv bucket delete shop                       exit 4 if it has keys
+  kv bucket delete shop --force
 ";
 
 const SHOW_EXAMPLES: &str = "\
@@ -92,6 +111,13 @@ fn rule_parser() -> impl TypedValueParser<Value = MergeRule> {
     })
 }
 
+fn versioning_parser() -> impl TypedValueParser<Value = Versioning> {
+    let names = PossibleValuesParser::new(
+        [Versioning::Enabled, Versioning::Suspended].map(Versioning::name),
+    );
+    names.map(|name| Versioning::named(&name).expect("one of the possible values"))
+}
+
 fn n_parser() -> impl TypedValueParser<Value = u8> {
     clap::value_parser!(u8).range(1..=i64::from(limits::COPIES))
 }
@@ -110,6 +136,9 @@ pub(crate) struct SettingsArguments {
     /// Default time to live of values: 12h, 30d or never
     #[arg(long, value_name = "DURATION", value_parser = args::ttl)]
     pub(crate) ttl: Option<Duration>,
+    /// Keep the values that puts and deletes replace; needs the rule consensus
+    #[arg(long, value_name = "STATE", value_parser = versioning_parser())]
+    pub(crate) versioning: Option<Versioning>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
 }
@@ -130,6 +159,9 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
             let shown =
                 shown.map_err(|error| failed(&client, &format!("show bucket {name}"), &error))?;
             one(&client, &shown.buckets, output)
+        }
+        BucketVerb::Delete { name, force, connection } => {
+            delete(&connect(&connection, output).await?, name, force, output).await
         }
         BucketVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
@@ -177,9 +209,59 @@ async fn create(
     one(&client, &made.buckets, output)
 }
 
+async fn delete(
+    client: &Client,
+    name: BucketName,
+    force: bool,
+    output: Output,
+) -> Outcome<ExitCode> {
+    let (failure, mut keys) = (|error| failed(client, &format!("delete bucket {name}"), &error), 0);
+    // The first try shows that the caller may delete this bucket, before any key is deleted.
+    match client.delete_bucket(name.clone()).await {
+        Err(error) if force && error.refusal() == Some(&RequestError::BucketNotEmpty) => {
+            let mut progress = KeyProgress::begin(output, "Deleting", None);
+            let cleared = client
+                .bucket_named(name.clone())
+                .clear(|| {
+                    keys += 1;
+                    progress.advance()
+                })
+                .await;
+            let unfinished = |error: OperationError| {
+                if keys == 0 && matches!(error.refusal(), Some(RequestError::Forbidden { .. })) {
+                    return failure(error);
+                }
+                let advice = match error.refusal() {
+                    Some(RequestError::BucketNotEmpty) => {
+                        "Stop its writers, and repeat the command."
+                    }
+                    _ => "Repeat the command to delete the rest.",
+                };
+                Failure::new(
+                    ExitCode::Unknown,
+                    format!("bucket {name} is not deleted, but some of its keys may be: {error}"),
+                )
+                .advise(advice)
+            };
+            cleared.map_err(unfinished)?;
+            progress.end(&units::plural(keys, "key"));
+            client.delete_bucket(name.clone()).await.map_err(unfinished)?;
+        }
+        deleted => deleted.map_err(failure)?,
+    }
+    if output.is_json() {
+        output.json(&json!({ "name": name.as_str(), "deleted_keys": keys }))?;
+    }
+    Ok(ExitCode::Success)
+}
+
 async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
-    if options.r.is_none() && options.w.is_none() && options.ttl.is_none() {
-        return Err(Failure::usage("nothing to change: give -r, -w or --ttl"));
+    if options.r.is_none()
+        && options.w.is_none()
+        && options.ttl.is_none()
+        && options.versioning.is_none()
+    {
+        return Err(Failure::usage("nothing to change: give -r, -w, --ttl or --versioning"));
     }
     let client = connect(&options.connection, output).await?;
     let doing = format!("change bucket {}", options.name);
@@ -200,6 +282,9 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     }
     let changed = client.set_bucket(options.name.clone(), settings).await;
     let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
+    if options.versioning.is_some() {
+        client.await_bucket(&options.name, changed.buckets.first().map(|it| &it.settings)).await;
+    }
     one(&client, &changed.buckets, output)
 }
 
@@ -268,6 +353,7 @@ fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
 
 /// Overrides the `known` settings with the options that were given.
 fn changed(known: BucketSettings, options: &SettingsArguments) -> BucketSettings {
+    let known = options.versioning.into_iter().fold(known, BucketSettings::with_versioning);
     let ttl_ms = match options.ttl {
         None => known.ttl_ms,
         Some(ttl) => Some(ttl.as_millis() as u64).filter(|ttl_ms| *ttl_ms > 0),
@@ -312,7 +398,12 @@ fn all(topology: &Topology, buckets: &[Bucket], output: Output) -> Outcome<ExitC
         };
         table.row(vec![
             style.name(bucket.name.as_str()),
-            bucket.settings.rule.name().to_owned(),
+            match bucket.settings.versioning() {
+                Versioning::Off => bucket.settings.rule.name().to_owned(),
+                versioning => {
+                    format!("{}, versioning {}", bucket.settings.rule.name(), versioning.name())
+                }
+            },
             n.map_or_else(|| "?".to_owned(), |n| n.to_string()),
             quorum(bucket.settings.r),
             quorum(bucket.settings.w),
@@ -344,7 +435,7 @@ fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
     json!({
         "name": bucket.name.as_str(), "rule": settings.rule.name(), "class": settings.class.0,
         "n": settings.n(), "owners": owners(bucket, topology), "r": settings.r, "w": settings.w,
-        "ttl_ms": settings.ttl_ms,
+        "ttl_ms": settings.ttl_ms, "versioning": settings.versioning().name(),
     })
 }
 

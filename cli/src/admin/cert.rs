@@ -17,7 +17,7 @@ use kvorum_node::identity::{
 };
 use kvorum_node::provision::{
     AUTHORITY_KEY_FILE, CLIENT_CERTIFICATE_FILE, is_revoked, renew_certificate, write_client,
-    write_scraper, write_successor,
+    write_gateway, write_scraper, write_successor,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -39,6 +39,8 @@ pub(crate) enum Purpose {
     Operator,
     /// A scraper, which may only read metrics from the nodes' admin ports
     Metrics,
+    /// An S3 gateway, which may use all buckets but cannot change the cluster
+    Gateway,
     /// A new certificate authority, to replace the one in --ca
     Authority,
 }
@@ -53,7 +55,7 @@ pub(crate) enum CertVerb {
         #[arg(required = true, value_name = "DIR")]
         directories: Vec<PathBuf>,
     },
-    /// Create a certificate for an operator, a metrics scraper or a new authority
+    /// Create a certificate for an operator, an S3 gateway, a metrics scraper or a new authority
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
         /// The directory to create
@@ -146,8 +148,12 @@ fn owner(directory: &Path) -> Outcome<Owner> {
     }
     let (who, certificate) = if directory.join(CLIENT_CERTIFICATE_FILE).is_file() {
         let held = certificate(&directory.join(CLIENT_CERTIFICATE_FILE))?;
-        let is_scraper = PeerName::of(&[held]).is_ok_and(|name| name == PeerName::Scraper);
-        (if is_scraper { "scraper" } else { "client" }, CLIENT_CERTIFICATE_FILE)
+        let who = match PeerName::of(&[held]) {
+            Ok(PeerName::Scraper) => "scraper",
+            Ok(PeerName::Gateway) => "gateway",
+            _ => "client",
+        };
+        (who, CLIENT_CERTIFICATE_FILE)
     } else if directory.join(AUTHORITY_FILE).is_file() {
         ("authority", AUTHORITY_FILE)
     } else {
@@ -255,7 +261,7 @@ pub(crate) fn refused(error: &dyn std::fmt::Display) -> Failure {
     Failure::new(ExitCode::Refused, error.to_string())
 }
 
-/// Creates the directory of an operator, a scraper or a new authority. An operator also gets a copy of the first client's config.
+/// Creates the directory for a new certificate. An operator or gateway also gets a copy of the first client's config.
 fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duration>) -> Outcome<()> {
     if directory.exists() {
         let message = format!("{} already exists", directory.display());
@@ -266,6 +272,7 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
     let write = match purpose {
         Purpose::Operator => write_client,
         Purpose::Metrics => write_scraper,
+        Purpose::Gateway => write_gateway,
         Purpose::Authority if expires.is_some() => {
             return Err(Failure::usage("an authority is valid for 20 years: leave out --expires"));
         }
@@ -283,7 +290,7 @@ fn create(directory: &Path, ca: &Path, purpose: Purpose, expires: Option<Duratio
         renew(directory, ca, valid)?;
     }
     let settings = first_client_config(ca);
-    if purpose == Purpose::Operator && settings.is_file() {
+    if purpose != Purpose::Metrics && settings.is_file() {
         let path = directory.join(CLIENT_CONFIG_FILE);
         write_private(&path, read_text(&settings)?.as_bytes())
             .map_err(|error| Failure::file("write", &path, &error))?;

@@ -17,6 +17,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "lock",
             "ls",
             "conflicts",
+            "versions",
             "uploads",
             "bucket",
             "export",
@@ -24,14 +25,14 @@ const GROUPS: [(&str, &[&str]); 7] = [
         ],
     ),
     ("Values that merge (CRDTs)", &["counter", "set", "register", "map"]),
-    ("Run a cluster", &["cluster", "node", "auth", "cert", "repair", "hints", "tasks"]),
+    ("Run a cluster", &["cluster", "node", "s3", "auth", "cert", "repair", "hints", "tasks"]),
     ("Inspect a cluster", &["status", "stats", "top", "ring", "key", "tombstones", "diag"]),
     ("Measure and simulate", &["bench", "sim", "chaos"]),
     ("This program", &["completions", "version"]),
 ];
 
 /// Commands that `kv` does not have, and what to use instead.
-const ADVICE: [(&[&str], &str); 8] = [
+const ADVICE: [(&[&str], &str); 7] = [
     (&["help"], "kv --help lists the commands, and kv COMMAND --help explains one."),
     (
         &["cat", "cp", "read", "write", "upload", "download"],
@@ -48,10 +49,6 @@ const ADVICE: [(&[&str], &str); 8] = [
         "kv cluster invite, kv node join and kv cluster join add a node: docs/operate/cluster.md.",
     ),
     (&["leave", "node remove", "node rm", "node leave"], "kv cluster leave NODE removes a node."),
-    (
-        &["bucket rm", "bucket delete", "bucket remove"],
-        "A bucket cannot be deleted. kv delete --prefix deletes keys in it.",
-    ),
 ];
 
 /// Sets a help template that lists the subcommands under several headings. clap itself supports only one.

@@ -184,6 +184,15 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::NoSuchBucket => {
             Some("kv bucket ls shows the buckets; kv bucket create NAME creates one.")
         }
+        RequestError::BucketNotEmpty => {
+            Some("Add --force to delete its keys and all their versions too.")
+        }
+        RequestError::BucketBeingRemoved { .. } => Some(
+            "Create it with that rule and n, or wait a few minutes while all nodes are up. If a write raced with the deletion, the name stays in use: create the bucket as it was, and delete it with --force.",
+        ),
+        RequestError::TooManyVersions | RequestError::NoSuchVersion => {
+            Some("kv versions ls KEY lists the versions.")
+        }
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
         RequestError::Uncovered { .. } => {
             Some("kv status shows which nodes are up. kv ls --partial lists the reachable keys.")
@@ -191,7 +200,7 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::Unavailable { .. } => Some("kv status shows which nodes are up."),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(
-            "An operator can list each token's rights with kv auth ls. Other rights need a new token.",
+            "An operator can list each token's rights and key prefixes with kv auth ls. Other rights need a new token.",
         ),
         RequestError::NoSuchToken => Some("kv auth ls shows the tokens."),
         RequestError::LargeValue => Some("kv get KEY --file FILE reads it."),

@@ -48,6 +48,9 @@ pub(crate) struct GetArguments {
     /// Every sibling; needs --json
     #[arg(long)]
     all: bool,
+    /// Read this version, in a bucket with versioning
+    #[arg(long, value_name = "NUMBER", conflicts_with_all = ["sibling", "all"], value_parser = clap::value_parser!(u64).range(1..))]
+    revision: Option<u64>,
     /// Write the value to a file; - is standard output
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
@@ -110,6 +113,9 @@ impl GetArguments {
     pub(crate) fn selection(&self, is_json: bool) -> Outcome<Selection> {
         let is_one = self.file.is_some() || self.range.is_some();
         match (self.sibling, self.all) {
+            _ if self.revision.is_some() && self.keys.keys.len() > 1 => {
+                Err(Failure::usage("--revision works with only one key"))
+            }
             _ if is_one && (self.keys.keys.len() > 1 || self.all) => {
                 Err(Failure::usage("--file and --range work with only one value"))
             }
@@ -155,10 +161,20 @@ pub(crate) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
         Ok(Found { key, bucket: name, read, revision })
     };
     if let [key] = &keys[..] {
-        let found = found(key, session.send(request(key)).await)?;
+        let read = match options.revision {
+            Some(revision) => get_version(&bucket, key, revision).await,
+            None => session.send(request(key)).await,
+        };
+        let found = found(key, read)?;
         session.save()?;
         if let Chosen::One(value) = choose(&found.read.values, selection) {
-            let delivery = Delivery { client: &client, bucket: &bucket, key, output };
+            let delivery = Delivery {
+                client: &client,
+                bucket: &bucket,
+                key,
+                is_exact: options.revision.is_some(),
+                output,
+            };
             match options.file.as_deref().filter(|path| !is_standard(path)) {
                 Some(path) => delivery.to_file(value, path).await?,
                 None if output.is_json() => {}
@@ -186,6 +202,24 @@ pub(crate) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
         })
     })
     .await
+}
+
+/// One version, in the form of a get's reply. A delete marker is "not found".
+async fn get_version(
+    bucket: &Bucket,
+    key: &Key,
+    revision: u64,
+) -> Result<Reply<GetDone>, OperationError> {
+    let versions =
+        bucket.versions(key.to_bytes(), Some(revision)).await?.answer.versions.into_iter();
+    // The stat supplies the counts of owners that `--verbose` and `--json` report.
+    let mut read = bucket.stat(key.to_bytes()).send().await?;
+    read.answer.values = versions
+        .filter(|it| it.revision() == revision && !it.is_marker)
+        .map(|it| it.value)
+        .collect();
+    read.answer.context = None;
+    Ok(read)
 }
 
 /// The maximum number of concurrent requests. It is low because each reply may contain several megabytes of siblings.
@@ -237,6 +271,8 @@ struct Delivery<'a> {
     client: &'a Client,
     bucket: &'a Bucket,
     key: &'a Key,
+    /// Fail if the version is removed, instead of reading the current value.
+    is_exact: bool,
     output: Output,
 }
 
@@ -249,6 +285,7 @@ impl Delivery<'_> {
         let mut value = value.clone();
         loop {
             let open = self.bucket.open(self.key.to_bytes(), &value);
+            let open = if self.is_exact { open.exact() } else { open };
             let open = match range {
                 ByteRange::Span { first, last: Some(last) } => open.range(first..=last),
                 ByteRange::Span { first, last: None } => open.range(first..),

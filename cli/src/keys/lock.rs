@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Bucket, Client, ErrorKind, OperationError};
-use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError};
+use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError, Versioning};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use self::group::Group;
@@ -168,6 +168,18 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     let key = args::key(options.name.clone(), false)?;
     let client = connect(&options.connection, output).await?;
     check_consensus(&client, &options.bucket)?;
+    if client
+        .topology()
+        .buckets
+        .get(&options.bucket)
+        .is_some_and(|it| it.versioning() == Versioning::Enabled)
+    {
+        return Err(Failure::usage(format!(
+            "{} has versioning, so a lock would soon reach the limit of versions",
+            options.bucket
+        ))
+        .advise("Use another bucket for locks."));
+    }
     let (system, process, unique) =
         (rustix::system::uname(), std::process::id(), rand::random::<u64>());
     let mut lease = Lease {

@@ -155,7 +155,7 @@ fn row(key: &str, value: &GetValue) -> Vec<String> {
 }
 
 /// A value without its bytes, as JSON.
-fn known_json(value: &GetValue) -> Value {
+pub(super) fn known_json(value: &GetValue) -> Value {
     let mut document = json!({
         "bytes": value.size(), "dot": value.dot.to_string(), "expires_at_ms": value.expires_at_ms,
     });

@@ -3,6 +3,8 @@
 //! "ready" is printed once every node answers and sees all others. With `--json`, standard output is one line that describes the cluster.
 //! Later events go to standard error, one JSON object per line.
 
+mod gateway;
+
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
@@ -10,6 +12,7 @@ use clap::Args;
 use kvorum_node::config::LogConfig;
 use serde_json::json;
 
+use self::gateway::Gateway;
 use crate::connect::Environment;
 use crate::lab::local::process::{Access, await_free, how_it_ended};
 use crate::lab::local::ready::wait_until_ready;
@@ -23,6 +26,7 @@ pub(crate) const DEV_EXAMPLES: &str = "\
 Examples:
   kv dev                             five nodes at ports 7400, 7410, .. in a temporary directory
   kv dev --nodes 3 --dir ./cluster   three nodes that keep their data between runs
+  kv dev --s3                        also an S3 gateway at port 7390, and a key for it
   kv dev --port-base 0 --json        free ports; the endpoints as one line of JSON
   kv dev --dir ./cluster --only n3   restart one node of that cluster
 ";
@@ -43,6 +47,9 @@ pub(crate) struct DevArguments {
     /// Run only this node of the cluster in --dir, for example to restart it after a crash
     #[arg(long, value_name = "NAME", requires = "dir", conflicts_with_all = ["nodes", "port_base"])]
     pub(crate) only: Option<String>,
+    /// Also run an S3 gateway, ten ports below the first node
+    #[arg(long, conflicts_with = "only")]
+    pub(crate) s3: bool,
     /// Log level of the nodes: error, warn, info, debug, trace, or a filter like kvorum_node=debug
     #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = LogConfig::parse_level)]
     pub(crate) log_level: String,
@@ -61,7 +68,9 @@ pub(crate) async fn run(options: &DevArguments, output: Output) -> Outcome<ExitC
     let mut signals = Signals::watch()?;
     let mut cluster = LocalCluster::open(&plan)?;
     let nodes = chosen(&cluster, options.only.as_deref())?;
-    let outcome = serve(&mut cluster, &nodes, &mut signals, output).await;
+    let first_port = if options.port_base == Some(0) { 0 } else { cluster.nodes()[0].peer_port };
+    let s3_port = options.s3.then(|| first_port.saturating_sub(10));
+    let outcome = serve(&mut cluster, &nodes, s3_port, &mut signals, output).await;
     if outcome.is_ok() {
         print_stopping(output);
     }
@@ -92,6 +101,7 @@ fn chosen(cluster: &LocalCluster, only: Option<&str>) -> Outcome<Vec<usize>> {
 async fn serve(
     cluster: &mut LocalCluster,
     nodes: &[usize],
+    s3_port: Option<u16>,
     signals: &mut Signals,
     output: Output,
 ) -> Outcome<()> {
@@ -104,7 +114,13 @@ async fn serve(
         started = wait_until_ready(cluster, nodes) => started?,
     }
     let ready: Vec<usize> = nodes.iter().copied().filter(|node| !cluster.is_gone(*node)).collect();
-    print_ready(cluster, &ready, output)?;
+    let gateway = match s3_port {
+        Some(port) => Some(Gateway::start(cluster, &ready, port).await?),
+        None => None,
+    };
+    print_ready(cluster, &ready, gateway.as_ref(), output)?;
+    let _serving =
+        tokio::task::JoinSet::from_iter(gateway.map(|it| it.server.run(std::future::pending())));
     loop {
         tokio::select! {
             () = signals.first() => return Ok(()),
@@ -113,7 +129,12 @@ async fn serve(
     }
 }
 
-fn print_ready(cluster: &LocalCluster, nodes: &[usize], output: Output) -> Outcome<()> {
+fn print_ready(
+    cluster: &LocalCluster,
+    nodes: &[usize],
+    gateway: Option<&Gateway>,
+    output: Output,
+) -> Outcome<()> {
     let chosen = nodes.iter().map(|node| (&cluster.nodes()[*node], cluster.pid(*node)));
     if output.is_json() {
         let endpoints: Vec<String> =
@@ -129,7 +150,7 @@ fn print_ready(cluster: &LocalCluster, nodes: &[usize], output: Output) -> Outco
         let directory = cluster.directory().display().to_string();
         return output.json(&json!({
             "ready": true, "directory": directory, "temporary": cluster.is_temporary(),
-            "endpoints": endpoints, "nodes": nodes,
+            "endpoints": endpoints, "nodes": nodes, "s3": gateway.map(Gateway::json),
         }));
     }
     let style = output.style();
@@ -164,7 +185,8 @@ fn print_ready(cluster: &LocalCluster, nodes: &[usize], output: Output) -> Outco
         let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
         output.line(&format!("  export KVORUM_ENDPOINTS={}", endpoints.join(",")))?;
     }
-    output.line("  kv put greeting hello\n  kv get greeting\n  kv status")
+    output.line("  kv put greeting hello\n  kv get greeting\n  kv status")?;
+    gateway.map_or(Ok(()), |it| output.line(&it.commands()))
 }
 
 fn print_stopping(output: Output) {

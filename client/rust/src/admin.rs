@@ -1,4 +1,4 @@
-//! Administration: node status, membership, buckets, access tokens and repair.
+//! Administration: node status, membership, access tokens and repair.
 //!
 //! Methods marked "operator only" require the operator's certificate. No access token permits them.
 
@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
-    AtRiskPage, Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets,
-    CertificateRevoke, ChangeAsk, ChangePhase, ChangeStep, ClusterAsk, ClusterDone, ClusterMember,
-    Diag, Diagnosis, HintsAsk, HintsDone, ListAtRisk, Nothing, Repair, RepairDone, RepairTarget,
-    Request, RequestOptions, Response, RevocationLists, StatusDone, TasksAsk, TasksDone,
-    TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone, Why, WhyDone,
+    AtRiskPage, CertificateRevoke, ChangeAsk, ChangePhase, ChangeStep, ClusterAsk, ClusterDone,
+    ClusterMember, Diag, Diagnosis, HintsAsk, HintsDone, ListAtRisk, Nothing, Repair, RepairDone,
+    RepairTarget, Request, RequestOptions, Response, RevocationLists, StatusDone, TasksAsk,
+    TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms, Tokens, TombstonesDone, Why,
+    WhyDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -222,50 +222,6 @@ impl Client {
         self.ask_node(node, Request::AtRisk(list), only!(Response::AtRisk)).await
     }
 
-    /// Creates a bucket. It keeps three copies of each key unless the settings say otherwise: [`BucketSettings::with_n`].
-    ///
-    /// # Errors
-    /// [`OperationError`]; [`BucketExists`](kvorum_protocol::RequestError::BucketExists) when there is one of this name;
-    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) if it is the first bucket with this replication factor, and the
-    /// cluster cannot change its layout now.
-    pub async fn create_bucket(
-        &self,
-        name: BucketName,
-        settings: BucketSettings,
-    ) -> Result<Reply<Buckets>, OperationError> {
-        let bucket = BucketDescription { name, settings };
-        self.buckets(Request::BucketCreate(BucketSet { bucket }), true).await
-    }
-
-    /// Changes a bucket's settings, except the number of copies and the merge rule.
-    ///
-    /// # Errors
-    /// [`OperationError`].
-    pub async fn set_bucket(
-        &self,
-        name: BucketName,
-        settings: BucketSettings,
-    ) -> Result<Reply<Buckets>, OperationError> {
-        let bucket = BucketDescription { name, settings };
-        self.buckets(Request::BucketSet(BucketSet { bucket }), true).await
-    }
-
-    /// A bucket's settings.
-    ///
-    /// # Errors
-    /// [`OperationError`]; [`NoSuchBucket`](kvorum_protocol::RequestError::NoSuchBucket) when there is none.
-    pub async fn show_bucket(&self, name: BucketName) -> Result<Reply<Buckets>, OperationError> {
-        self.buckets(Request::BucketShow(BucketRequest { name }), false).await
-    }
-
-    /// All buckets.
-    ///
-    /// # Errors
-    /// [`OperationError`].
-    pub async fn list_buckets(&self) -> Result<Reply<Buckets>, OperationError> {
-        self.buckets(Request::BucketList(Nothing {}), false).await
-    }
-
     /// Generates a random access token. Register it with [`Client::create_token`].
     pub fn draw_token() -> AccessToken {
         AccessToken::new(TokenId(rand::random()), rand::random())
@@ -280,7 +236,28 @@ impl Client {
         id: TokenId,
         terms: TokenTerms,
     ) -> Result<Reply<Tokens>, OperationError> {
-        self.tokens(Request::TokenCreate(TokenCreate { id, terms }), true).await
+        self.create_scoped_token(id, terms, TokenScope::default()).await
+    }
+
+    /// Like [`Client::create_token`], with grants by key prefix or a role in S3.
+    ///
+    /// # Errors
+    /// As for [`Client::create_token`].
+    pub async fn create_scoped_token(
+        &self,
+        id: TokenId,
+        terms: TokenTerms,
+        scope: TokenScope,
+    ) -> Result<Reply<Tokens>, OperationError> {
+        self.tokens(Request::TokenCreate(TokenCreate { id, terms, scope }), true).await
+    }
+
+    /// The tokens that S3 gateways honour, with their S3 secrets. Needs a gateway's or the operator's certificate.
+    ///
+    /// # Errors
+    /// As for [`Client::create_token`].
+    pub async fn gateway_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
+        self.tokens(Request::GatewayTokens(Nothing {}), false).await
     }
 
     /// All access tokens, including revoked and expired ones, without their secrets. Operator only.
@@ -369,15 +346,7 @@ impl Client {
         self.ask_any(request, is_write, only!(Response::Tokens)).await
     }
 
-    async fn buckets(
-        &self,
-        request: Request,
-        is_write: bool,
-    ) -> Result<Reply<Buckets>, OperationError> {
-        self.ask_any(request, is_write, only!(Response::Buckets)).await
-    }
-
-    async fn ask_any<T>(
+    pub(crate) async fn ask_any<T>(
         &self,
         request: Request,
         is_write: bool,
@@ -404,7 +373,7 @@ impl Client {
 
     /// Sends an idempotent request to one node. Retries only if the connection closes first, which can happen when another request abandons
     /// the connection to a busy node.
-    async fn ask_node<T>(
+    pub(crate) async fn ask_node<T>(
         &self,
         node: NodeId,
         request: Request,

@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvorum_protocol::message::{
     BatchGet, BatchGetDone, BatchPut, BatchPutDone, Delete, Get, GetDone, GetOutcome, GetValue,
-    List, ListDone, MergedDone, Put, PutDone, PutItem, PutOutcome, Request, RequestError,
-    RequestOptions, Response, Why, WhyDone,
+    List, ListDone, ListVersions, MergedDone, Put, PutDone, PutItem, PutOutcome, Request,
+    RequestError, RequestOptions, Response, VersionPage, Why, WhyDone,
 };
-use kvorum_protocol::{About, BucketName, Context, Key, OperationId, Replaces};
+use kvorum_protocol::{About, BucketName, Context, Key, OperationId, Replaces, SessionToken};
 
 pub use crate::call::Reply;
 use crate::call::{Call, Ready, is_large, only};
@@ -362,10 +362,7 @@ impl PutRequest {
     /// [`OperationError`]; [`is_not_applied`](OperationError::is_not_applied) says whether it is certain that nothing was
     /// applied.
     pub async fn send(self) -> Result<Reply<PutDone>, OperationError> {
-        match self.is_large() {
-            true => self.send_large(None).await,
-            false => self.ready()?.send().await,
-        }
+        self.run(None).await
     }
 
     /// Whether the value needs a multipart upload.
@@ -419,10 +416,61 @@ impl GetRequest {
     /// # Errors
     /// [`OperationError`].
     pub async fn send(self) -> Result<Reply<GetDone>, OperationError> {
-        self.ready()?.send().await
+        self.run(None).await
     }
 
-    pub(crate) fn ready(self) -> Result<Ready<GetDone>, OperationError> {
+    /// Sends the request in a session and updates the token. On failure the token is unchanged.
+    ///
+    /// # Errors
+    /// As for `send`, and [`RequestError::SessionUnmet`].
+    pub async fn send_in(
+        self,
+        session: &mut SessionToken,
+    ) -> Result<Reply<GetDone>, OperationError> {
+        self.run(Some(session)).await
+    }
+
+    async fn run(
+        self,
+        session: Option<&mut SessionToken>,
+    ) -> Result<Reply<GetDone>, OperationError> {
+        let (ready, wants_bytes) = (self.ready()?, !self.about_only);
+        let read = match session {
+            Some(session) => ready.send_in(session).await,
+            None => ready.send().await,
+        };
+        // With versioning, a small value may be stored like a large one. Callers should not have to know that.
+        let inline_bytes = self.bucket.client.shared.cut.inline_bytes as u64;
+        let is_small = |read: &GetDone| matches!(&read.values[..], [it] if is_large(it) && it.size() <= inline_bytes);
+        let is_consensus = || self.bucket.client.topology().is_consensus(&self.bucket.name);
+        let read = match read {
+            Ok(read) if wants_bytes && is_small(&read) && is_consensus() => read,
+            Err(error) if error.refusal() == Some(&RequestError::LargeValue) && is_consensus() => {
+                let read = Box::pin(self.clone().any_size().ready()?.send()).await?;
+                if read.values.iter().any(|it| it.size() > inline_bytes) {
+                    return Err(error);
+                }
+                read
+            }
+            other => return other,
+        };
+        Box::pin(self.with_bytes(read)).await
+    }
+
+    async fn with_bytes(&self, mut read: Reply<GetDone>) -> Result<Reply<GetDone>, OperationError> {
+        for value in &mut read.answer.values {
+            let open =
+                self.bucket.open(self.key.clone(), value).exact().deadline(self.settings.deadline);
+            let (mut reader, mut bytes) = (open.send().await?, Vec::new());
+            while let Some(next) = reader.next().await? {
+                bytes.extend_from_slice(&next);
+            }
+            (value.value, value.large) = (bytes.into(), None);
+        }
+        Ok(read)
+    }
+
+    fn ready(&self) -> Result<Ready<GetDone>, OperationError> {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
         let get = Get::new(bucket, self.settings.key(&self.key)?, options);
         let get = Get { about_only: self.about_only, ..get };
@@ -596,17 +644,33 @@ impl ListRequest {
     /// # Errors
     /// [`OperationError`]; [`Uncovered`](kvorum_protocol::RequestError::Uncovered) when the page would have gaps.
     pub async fn send(self) -> Result<Reply<ListDone>, OperationError> {
-        let list = List {
+        self.settings
+            .read(&self.bucket, Request::List(self.list()), only!(Response::List))
+            .send()
+            .await
+    }
+
+    /// Sends the request as a quorum listing that includes the metadata of each key's value, or with `history` of all its versions and
+    /// delete markers.
+    ///
+    /// # Errors
+    /// As for [`ListRequest::send`].
+    pub async fn send_versions(self, history: bool) -> Result<Reply<VersionPage>, OperationError> {
+        let request = Request::ListVersions(ListVersions { list: self.list(), history });
+        self.settings.read(&self.bucket, request, only!(Response::VersionPage)).send().await
+    }
+
+    fn list(&self) -> List {
+        List {
             bucket: self.bucket.name.clone(),
-            prefix: self.prefix,
-            after: self.after,
+            prefix: self.prefix.clone(),
+            after: self.after.clone(),
             limit: self.limit,
             partial: self.partial,
             options: self.settings.options.clone(),
-            delimiter: self.delimiter,
+            delimiter: self.delimiter.clone(),
             quorum: self.quorum,
-        };
-        self.settings.read(&self.bucket, Request::List(list), only!(Response::List)).send().await
+        }
     }
 }
 

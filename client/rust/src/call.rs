@@ -499,8 +499,10 @@ pub(crate) fn is_large(value: &GetValue) -> bool {
 /// Whether a request is idempotent and cheap enough to hedge. A duplicate `BeginUpload` would leave an orphaned upload, and duplicate
 /// proposals of a change would compete.
 fn can_be_hedged(request: &Request, topology: &Topology) -> bool {
-    let is_expensive =
-        matches!(request, Request::Repair(_) | Request::Why(_) | Request::Conflicts(_));
+    let is_expensive = matches!(
+        request,
+        Request::Repair(_) | Request::Why(_) | Request::Conflicts(_) | Request::ListVersions(_)
+    );
     let is_for_one =
         is_expensive || matches!(request, Request::BeginUpload(_) | Request::Change(_));
     // The refusal of an item would not cover the hedge.

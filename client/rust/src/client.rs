@@ -16,7 +16,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{AccessToken, Actor, BucketName, Key, OperationId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::bucket::Bucket;
@@ -53,6 +53,7 @@ pub struct Config {
     pub(crate) cut: Cut,
     pub(crate) is_direct: bool,
     pub(crate) topology_age: Duration,
+    spare_pieces: usize,
     preferred: Option<NodeId>,
 }
 
@@ -71,6 +72,7 @@ impl Config {
             cut: Cut::default(),
             is_direct: true,
             preferred: None,
+            spare_pieces: Semaphore::MAX_PERMITS,
             topology_age: limits::TOPOLOGY_AGE,
         }
     }
@@ -135,6 +137,14 @@ impl Config {
         self
     }
 
+    /// Bounds the memory of many concurrent large transfers. Each may always have one piece of up to 4 MiB in flight, and all together
+    /// this many more. By default there is no such bound.
+    #[must_use]
+    pub fn spare_pieces(mut self, pieces: u16) -> Config {
+        self.spare_pieces = pieces.into();
+        self
+    }
+
     /// The age at which the topology is fetched again, whether or not requests are made:
     /// [`limits::TOPOLOGY_AGE`](crate::limits::TOPOLOGY_AGE) by default, and at least
     /// [`limits::TOPOLOGY_PAUSE`](crate::limits::TOPOLOGY_PAUSE). If all known members are replaced and shut down within this time, the
@@ -170,6 +180,7 @@ pub(crate) struct Shared {
     pub(crate) cut: Cut,
     pub(crate) is_direct: bool,
     pub(crate) preferred: Option<NodeId>,
+    pub(crate) spare_pieces: Arc<Semaphore>,
     seeds: Vec<Endpoint>,
     known: Mutex<Known>,
     topology_age: Duration,
@@ -213,6 +224,7 @@ impl Client {
             cut: config.cut,
             is_direct: config.is_direct,
             preferred: config.preferred,
+            spare_pieces: Arc::new(Semaphore::new(config.spare_pieces)),
             seeds: config.endpoints,
             known: Mutex::new(known),
             topology_age: config.topology_age,

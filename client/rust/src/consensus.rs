@@ -40,7 +40,8 @@ impl Bucket {
             let begun = Instant::now();
             let read = self.get(key.clone()).send().await?;
             let old = read.values.first();
-            let description = old.and_then(|old| old.about.description.clone());
+            // The S3 gateway's tags describe the old bytes.
+            let description = old.and_then(|old| old.about.retagged(":", &[]).description);
             let put = self.put(key.clone(), function(old.map(|old| &old.value[..])));
             let put = put.about(About { written_ms: None, description });
             match put.if_revision(read.revision()).send().await {

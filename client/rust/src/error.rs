@@ -209,6 +209,14 @@ impl OperationError {
         }
     }
 
+    /// The error that a node returned for the last attempt, if any.
+    pub fn refusal(&self) -> Option<&RequestError> {
+        match &self.kind {
+            ErrorKind::Answered { error, .. } => Some(error.of_attempt()),
+            _ => None,
+        }
+    }
+
     /// If the write's condition failed: the key's revision, or 0 if it has no value.
     pub fn failed_at_revision(&self) -> Option<u64> {
         match self.kind {

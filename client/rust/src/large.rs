@@ -24,8 +24,10 @@
 //! ```
 //!
 //! Code map: [`source`] reads the input, `store` starts a put, `resume` finds reusable parts of an interrupted upload, and `sending`
-//! uploads the rest. [`reader`] downloads. `piece` routes pieces in both directions. `uploads` lists and aborts unfinished uploads.
+//! uploads the rest, each through `part`. [`reader`] downloads. `piece` routes pieces in both directions.
+//! `uploads` lists and aborts unfinished uploads.
 
+mod part;
 mod piece;
 pub mod reader;
 mod resume;
@@ -36,6 +38,7 @@ mod uploads;
 
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, PART_BYTES};
 
+pub use part::PartsWriter;
 pub use reader::{OpenRequest, Reader, explain_read};
 pub use source::Source;
 pub use store::{Progress, PutFromRequest};

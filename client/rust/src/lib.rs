@@ -26,12 +26,14 @@
 //!
 //! Values over 1 MiB can be streamed in both directions: see [`large`].
 //!
-//! Code map: the public API is in [`bucket`], [`consensus`], [`large`], [`merged`] (CRDTs), [`session`] and [`admin`]. `call` handles retries and hedging,
-//! `client` routes by the topology, `nodes` is the connection pool, `connection` pipelines requests, and `transport` opens streams.
+//! Code map: the public API is in [`bucket`], [`consensus`], [`versions`], [`large`], [`merged`] (CRDTs), [`session`] and [`admin`].
+//! `call` handles retries and hedging, `client` routes by the topology, `nodes` is the connection pool,
+//! `connection` pipelines requests, and `transport` opens streams.
 #![allow(clippy::disallowed_methods)] // A client has deadlines and starts tasks. The simulator does not use it.
 
 pub mod admin;
 pub mod bucket;
+mod bucket_admin;
 mod call;
 mod client;
 mod connection;
@@ -50,6 +52,7 @@ mod nodes;
 pub mod session;
 mod transport;
 mod verifier;
+pub mod versions;
 
 pub use bucket::Bucket;
 pub use client::{Client, Config, Place, Topology};

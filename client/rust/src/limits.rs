@@ -106,6 +106,16 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// faster: three saturate a fast network while a fourth is being read.
 pub const PIECES_UNDER_WAY: usize = 3;
 
+/// The size of the pieces of a [`PartsWriter`](crate::large::PartsWriter) that finds no spare pieces left. They need a quarter of the
+/// memory, but a fifth more CPU time to read.
+pub const STREAMED_PIECE_BYTES: u32 = 1 << 20;
+
+/// How long a change of a bucket waits for the other nodes to learn it. That normally takes one round trip.
+pub const BUCKET_SPREAD_PATIENCE: Duration = Duration::from_secs(1);
+
+/// Concurrent deletes while a bucket is emptied.
+pub const DELETES_AT_ONCE: usize = 64;
+
 /// Transmission time allowed for a piece on top of its deadline: enough for three at a time at 2 Mbit/s.
 pub const PIECE_ON_THE_WAY: Duration = Duration::from_secs(60);
 

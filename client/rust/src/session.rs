@@ -28,10 +28,10 @@
 
 use kvorum_protocol::SessionToken;
 use kvorum_protocol::message::{
-    BatchGetDone, BatchPutDone, GetDone, MergedDone, PutDone, Request, Response, UpdateDone,
+    BatchGetDone, BatchPutDone, MergedDone, PutDone, Request, Response, UpdateDone,
 };
 
-use crate::bucket::{BatchGetRequest, BatchPutRequest, DeleteRequest, GetRequest, PutRequest};
+use crate::bucket::{BatchGetRequest, BatchPutRequest, DeleteRequest, PutRequest};
 use crate::call::{Ready, Reply};
 use crate::error::OperationError;
 use crate::merged::{ReadRequest, UpdateRequest};
@@ -63,10 +63,7 @@ impl PutRequest {
         self,
         session: &mut SessionToken,
     ) -> Result<Reply<PutDone>, OperationError> {
-        match self.is_large() {
-            true => self.send_large(Some(session)).await,
-            false => self.ready()?.send_in(session).await,
-        }
+        self.run(Some(session)).await
     }
 }
 
@@ -88,7 +85,6 @@ macro_rules! in_session {
     )*};
 }
 in_session!(
-    GetRequest: GetDone,
     DeleteRequest: PutDone,
     BatchPutRequest: BatchPutDone,
     BatchGetRequest: BatchGetDone,

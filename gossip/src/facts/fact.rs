@@ -34,6 +34,11 @@ impl FactKind {
     /// A certificate revocation list in DER. The name is the writer's node id and a digest of the first list under this name, 16 bytes
     /// each.
     pub const REVOCATION_LIST: FactKind = FactKind(9);
+    /// The scope of an access token, under the token's name, as `protocol` encodes it. Written once.
+    pub const TOKEN_SCOPE: FactKind = FactKind(10);
+    /// The facts of deleted buckets that every node drops. The name is empty, and the body is a list of [`FactSummary`]. A node that misses
+    /// one list brings its facts back, which is harmless: they say "deleted", and are listed again.
+    pub const DROPPED: FactKind = FactKind(11);
 }
 
 /// The name of a fact.
@@ -63,6 +68,16 @@ impl FactKey {
     /// The fact about an access token.
     pub fn token(id: u64) -> FactKey {
         FactKey { kind: FactKind::TOKEN, name: Bytes::copy_from_slice(&id.to_be_bytes()) }
+    }
+
+    /// The fact with an access token's scope.
+    pub fn token_scope(id: u64) -> FactKey {
+        FactKey { kind: FactKind::TOKEN_SCOPE, ..FactKey::token(id) }
+    }
+
+    /// The one fact of the kind [`FactKind::DROPPED`].
+    pub fn dropped() -> FactKey {
+        FactKey { kind: FactKind::DROPPED, name: Bytes::new() }
     }
 
     /// The fact that an access token is revoked.

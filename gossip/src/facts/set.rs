@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
+use kvorum_protocol::codec::{self, DecodeError, Reader, Wire, Writer};
 use kvorum_ring::NodeId;
 
 use super::fact::{Fact, FactDigest, FactKey, FactKind, FactSummary, FactVersion};
@@ -23,11 +23,13 @@ pub enum Merged {
     Full,
 }
 
-/// Facts by name. Merging is commutative, associative and idempotent.
+/// Facts by name. Merging is commutative, associative and idempotent, except for the facts that [`FactKind::DROPPED`] lists.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct FactSet {
     facts: BTreeMap<FactKey, Held>,
     lamport: u64,
+    /// The decoded body of [`FactKey::dropped`].
+    dropped: BTreeMap<FactKey, FactVersion>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,11 +42,17 @@ impl FactSet {
     /// Merges one state of one fact.
     pub fn merge(&mut self, fact: Fact) -> Merged {
         match self.facts.get(&fact.key) {
+            _ if is_dropped(&self.dropped, &fact) => return Merged::Unchanged,
             Some(held) if !fact.beats(&held.fact) => return Merged::Unchanged,
             None if self.facts.len() >= limits::MAX_FACTS => return Merged::Full,
             _ => {}
         }
         self.lamport = self.lamport.max(fact.version.lamport);
+        if fact.key == FactKey::dropped() {
+            let listed: Vec<FactSummary> = codec::decode(fact.body.clone()).unwrap_or_default();
+            self.dropped = listed.into_iter().map(|it| (it.key, it.version)).collect();
+            self.facts.retain(|_, held| !is_dropped(&self.dropped, &held.fact));
+        }
         let digest = fact.digest();
         self.facts.insert(fact.key.clone(), Held { fact, digest });
         Merged::Changed
@@ -126,6 +134,11 @@ impl FactSet {
         };
         self.facts.values().filter(lacks).map(|held| &held.fact).collect()
     }
+}
+
+fn is_dropped(dropped: &BTreeMap<FactKey, FactVersion>, fact: &Fact) -> bool {
+    fact.key.kind == FactKind::BUCKET
+        && dropped.get(&fact.key).is_some_and(|it| fact.version <= *it)
 }
 
 impl Held {

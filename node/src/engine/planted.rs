@@ -258,6 +258,10 @@ planted_bugs! {
     ExpiryUnwritten = "199-expiry-unwritten",
     /// Bug 200: fragments are removed when a majority holds a state without them, chosen or not.
     JudgedByMajority = "200-judged-by-majority",
+    /// Bug 201: finishing an upload ignores the bucket's versioning.
+    UploadUnversioned = "201-upload-unversioned",
+    /// Bug 202: fragment GC keeps only the current version of a key.
+    OldVersionsCollected = "202-old-versions-collected",
 }
 
 impl Planted {
@@ -343,6 +347,9 @@ impl Edge {
             (Some(Planted::CountRestarts), _) => proposal.floor.count = 0,
             (Some(Planted::NoMemory), Some(write)) => {
                 write.operation.0 ^= u128::from((token.0 ^ token.0 >> 32) as u32) << 64
+            }
+            (Some(Planted::UploadUnversioned), Some(write)) if write.change.end_dot().is_some() => {
+                write.versioning = kvorum_protocol::Versioning::Off
             }
             (Some(Planted::RefusalForgotten), Some(write)) => write.is_retry = false,
             (Some(Planted::NoHorizon), Some(write)) => {

@@ -15,6 +15,7 @@ use kvorum_store::{
 };
 
 use crate::engine::cluster::view::ClusterView;
+use crate::engine::gc::deleted_buckets::leftovers;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::AntiEntropy;
@@ -55,6 +56,7 @@ impl Reply {
             }
             PeerMessage::Deliver { .. } => Reply::Delivered { credit },
             PeerMessage::Fetch { key, .. } => Reply::Fetched { hinted: key.space == Space::Hinted },
+            PeerMessage::ScanDeleted { space, .. } => Reply::Scanned { scan: *space as u32 },
             PeerMessage::Scan { scan, .. } => Reply::Scanned { scan: *scan },
             _ => unreachable!("nothing else is asked of a replica"),
         }
@@ -258,6 +260,9 @@ fn refusal(
         PeerMessage::Fetch { key, deadline_ms, .. } => {
             (deadline_ms, misplaced(me, view, (key, hash), &[Space::Owned, Space::Hinted]))
         }
+        PeerMessage::ScanDeleted { bucket, deadline_ms, .. } => {
+            (deadline_ms, (!view.is_deleted(bucket)).then_some(ReplicaRefusal::NotAnOwner))
+        }
         PeerMessage::Scan { range, deadline_ms, .. } => (deadline_ms, wrong_range(me, view, range)),
         _ => unreachable!("nothing else is asked of a replica"),
     };
@@ -344,6 +349,10 @@ impl Machine for Replica {
                 let has_owned = turn.view.has_owned(turn.me, key.class, key.partition);
                 self.misplaced = has_owned.then(|| key.clone().in_space(Space::Owned));
                 StoreRequest::Read { token, key }
+            }
+            PeerMessage::ScanDeleted { bucket, space, .. } => {
+                let range = leftovers(turn.view, &bucket, space).expect("it was not refused");
+                StoreRequest::Scan { token, range }
             }
             PeerMessage::Scan { range, .. } => {
                 StoreRequest::Scan { token, range: store_range(*range) }

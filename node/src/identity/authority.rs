@@ -12,7 +12,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, pem::PemOb
 use webpki::{BorrowedCertRevocationList, EndEntityCert, anchor_from_trusted_cert};
 
 use crate::identity::expiry::expires_at_ms;
-use crate::identity::name::{CLIENT_NAME, METRICS_NAME, PeerName};
+use crate::identity::name::{CLIENT_NAME, GATEWAY_NAME, METRICS_NAME, PeerName};
 use crate::identity::public_key::PublicKey;
 use crate::identity::revoked::RevocationList;
 use crate::identity::verify::verify;
@@ -175,6 +175,7 @@ impl ClusterAuthority {
                 self.certify(&node.dns_name(), usages.into(), &key, (valid, now))?
             }
             PeerName::Client => self.certify(CLIENT_NAME, client, &key, (valid, now))?,
+            PeerName::Gateway => self.certify(GATEWAY_NAME, client, &key, (valid, now))?,
             PeerName::Scraper => self.certify(METRICS_NAME, client, &key, (valid, now))?,
         };
         Ok(certificate.pem())
@@ -286,6 +287,10 @@ impl ClusterAuthority {
     /// [`IssueError`] when it could not be made.
     pub fn issue_scraper(&self, now: SystemTime) -> Result<Issued, IssueError> {
         self.issue(METRICS_NAME, vec![ExtendedKeyUsagePurpose::ClientAuth], now)
+    }
+
+    pub(crate) fn issue_gateway(&self, now: SystemTime) -> Result<Issued, IssueError> {
+        self.issue(GATEWAY_NAME, vec![ExtendedKeyUsagePurpose::ClientAuth], now)
     }
 
     fn issue(

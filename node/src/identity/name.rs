@@ -11,6 +11,9 @@ pub const CLIENT_NAME: &str = "client.kvorum.internal";
 /// configuration therefore fits all nodes.
 pub const METRICS_NAME: &str = "metrics.kvorum.internal";
 
+/// The one DNS name in the certificate with which an S3 gateway connects to the nodes.
+pub const GATEWAY_NAME: &str = "gateway.kvorum.internal";
+
 /// The identity in a verified certificate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PeerName {
@@ -20,6 +23,8 @@ pub enum PeerName {
     Client,
     /// A metrics scraper, which may use only admin ports.
     Scraper,
+    /// An S3 gateway.
+    Gateway,
 }
 
 /// A certificate has no recognised identity. Close the connection.
@@ -34,7 +39,7 @@ pub enum NameError {
     /// The certificate has no DNS name, or more than one.
     #[error("the certificate does not have exactly one DNS name")]
     NotOneName,
-    /// The name is not that of a node, a client or a scraper.
+    /// The name is not that of a node, a client, a gateway or a scraper.
     #[error("the certificate's name is neither a node's nor a client's")]
     Unknown,
 }
@@ -53,6 +58,9 @@ impl PeerName {
         };
         if name == CLIENT_NAME {
             return Ok(PeerName::Client);
+        }
+        if name == GATEWAY_NAME {
+            return Ok(PeerName::Gateway);
         }
         if name == METRICS_NAME {
             return Ok(PeerName::Scraper);

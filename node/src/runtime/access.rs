@@ -11,10 +11,11 @@
 use std::collections::BTreeMap;
 
 use kvorum_gossip::{FactKey, FactKind, FactSet};
-use kvorum_protocol::access::rights_in;
+use kvorum_protocol::access::S3Role;
 use kvorum_protocol::codec;
 use kvorum_protocol::message::{
-    AccessRefusal, ListedToken, Needed, Repair, RepairTarget, Revocation, TokenTerms,
+    AccessRefusal, ListVersions, ListedToken, Needed, Repair, RepairTarget, Revocation, TokenScope,
+    TokenTerms,
 };
 use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, TokenId};
 
@@ -25,6 +26,8 @@ use crate::runtime::admission::TenantLimits;
 pub(crate) enum Shown {
     /// A client's or member's certificate, signed by the cluster's authority.
     Certificate,
+    /// An S3 gateway's certificate.
+    Gateway,
     /// No certificate.
     Nothing,
     /// No credential, on a development cluster's plaintext port on 127.0.0.1.
@@ -36,6 +39,8 @@ pub(crate) enum Shown {
 pub(crate) enum Caller {
     /// The operator, who may do everything.
     Operator,
+    /// An S3 gateway, which may use all buckets and read S3 keys, but cannot change the cluster or its tokens.
+    Gateway,
     /// The bearer of a token.
     Token(TokenId),
 }
@@ -43,6 +48,7 @@ pub(crate) enum Caller {
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct KnownToken {
     terms: TokenTerms,
+    scope: TokenScope,
     revoked: Option<Revocation>,
 }
 
@@ -58,8 +64,10 @@ enum Need<'a> {
     Validity,
     /// Any right in a bucket.
     Any(&'a BucketName),
-    /// These rights in a bucket.
+    /// These rights on the request's keys, or in the whole bucket if it names none.
     Rights(&'a BucketName, Rights),
+    /// A gateway's or an operator's certificate.
+    Gateway,
     /// Only an operator's certificate is enough.
     Operator,
 }
@@ -77,7 +85,9 @@ impl AccessTokens {
             let revoked = facts
                 .body(&FactKey::revocation(id))
                 .map(|body| codec::decode(body.clone()).unwrap_or(Revocation { revoked_at_ms: 0 }));
-            Some((TokenId(id), KnownToken { terms, revoked }))
+            let scope =
+                facts.body(&FactKey::token_scope(id)).and_then(|it| codec::decode(it.clone()).ok());
+            Some((TokenId(id), KnownToken { terms, scope: scope.unwrap_or_default(), revoked }))
         });
         AccessTokens { tokens: known.collect() }
     }
@@ -95,6 +105,7 @@ impl AccessTokens {
         if token.is_nothing() {
             return match shown {
                 Shown::Certificate | Shown::Development => Ok(Caller::Operator),
+                Shown::Gateway => Ok(Caller::Gateway),
                 Shown::Nothing => Err(AccessRefusal::Nothing),
             };
         }
@@ -121,16 +132,24 @@ impl AccessTokens {
         request: &Request,
         now_ms: u64,
     ) -> Result<(), RequestError> {
-        let Caller::Token(id) = caller else { return Ok(()) };
+        let forbidden = Err(RequestError::Forbidden { needed: Needed::Operator });
+        let id = match caller {
+            Caller::Gateway if matches!(need(request), Need::Operator) => return forbidden,
+            Caller::Gateway | Caller::Operator => return Ok(()),
+            Caller::Token(id) => id,
+        };
         let unauthenticated = |reason| RequestError::Unauthenticated { reason };
         let known = self.tokens.get(&id).ok_or(unauthenticated(AccessRefusal::Wrong))?;
         known.check(now_ms).map_err(unauthenticated)?;
-        let rights = |bucket| rights_in(&known.terms.grants, bucket);
+        let (grants, scope) = (&known.terms.grants, &known.scope);
         let (allowed, bucket, needed) = match need(request) {
             Need::Validity => return Ok(()),
-            Need::Operator => return Err(RequestError::Forbidden { needed: Needed::Operator }),
-            Need::Any(bucket) => (rights(bucket) != Rights::NONE, bucket, Rights::READ),
-            Need::Rights(bucket, needed) => (rights(bucket).contains(needed), bucket, needed),
+            Need::Operator | Need::Gateway => return forbidden,
+            Need::Any(bucket) => (scope.sees(grants, bucket), bucket, Rights::READ),
+            Need::Rights(bucket, needed) => {
+                let allows = |key: &[u8]| scope.rights_at(grants, bucket, key).contains(needed);
+                (allows(b"") || all_keys(request, allows), bucket, needed)
+            }
         };
         if allowed {
             return Ok(());
@@ -142,18 +161,18 @@ impl AccessTokens {
     /// Whether a bucket is visible to a caller, which requires any right in it.
     pub(crate) fn sees(&self, caller: Caller, bucket: &BucketName) -> bool {
         match caller {
-            Caller::Operator => true,
+            Caller::Operator | Caller::Gateway => true,
             Caller::Token(id) => self
                 .tokens
                 .get(&id)
-                .is_some_and(|known| rights_in(&known.terms.grants, bucket) != Rights::NONE),
+                .is_some_and(|known| known.scope.sees(&known.terms.grants, bucket)),
         }
     }
 
     /// A caller's limits on one node.
     pub(crate) fn limits(&self, caller: Caller) -> TenantLimits {
         match caller {
-            Caller::Operator => TenantLimits::default(),
+            Caller::Operator | Caller::Gateway => TenantLimits::default(),
             Caller::Token(id) => self.terms(id).map_or_else(TenantLimits::default, |terms| {
                 TenantLimits { in_flight: terms.in_flight, rate: terms.rate }
             }),
@@ -173,6 +192,14 @@ impl AccessTokens {
     /// A token's entry for listings.
     pub(crate) fn listed(&self, id: TokenId) -> Option<ListedToken> {
         self.tokens.get(&id).map(|known| known.listed(id))
+    }
+
+    /// The tokens that S3 gateways honour, with their secrets.
+    pub(crate) fn for_gateways(&self) -> Vec<ListedToken> {
+        let tokens = self.tokens.iter().filter(|(_, known)| known.scope.s3.is_some());
+        tokens
+            .map(|(id, known)| ListedToken { scope: known.scope.clone(), ..known.listed(*id) })
+            .collect()
     }
 
     /// The listing of all tokens, sorted by id.
@@ -196,8 +223,13 @@ impl KnownToken {
         let TokenTerms { name, grants, created_at_ms, expires_at_ms, in_flight, rate, .. } =
             self.terms.clone();
         let revoked_at_ms = self.revoked.map(|revoked| revoked.revoked_at_ms);
+        let mut scope = self.scope.clone();
+        if let Some(S3Role::Key { secret }) = &mut scope.s3 {
+            *secret = None;
+        }
         ListedToken {
             id,
+            scope,
             name,
             grants,
             created_at_ms,
@@ -206,6 +238,23 @@ impl KnownToken {
             in_flight,
             rate,
         }
+    }
+}
+
+/// Whether the request names keys or a prefix, and `allows` them all.
+fn all_keys(request: &Request, allows: impl Fn(&[u8]) -> bool) -> bool {
+    match request.bare() {
+        Request::List(list)
+        | Request::Conflicts(list)
+        | Request::Uploads(list)
+        | Request::ListVersions(ListVersions { list, .. }) => allows(&list.prefix),
+        Request::BatchPut(batch) => {
+            !batch.items.is_empty() && batch.items.iter().all(|it| allows(it.key.as_bytes()))
+        }
+        Request::BatchGet(batch) => {
+            !batch.keys.is_empty() && batch.keys.iter().all(|key| allows(key.as_bytes()))
+        }
+        other => other.key().is_some_and(|(_, key)| allows(key.as_bytes())),
     }
 }
 
@@ -239,6 +288,11 @@ fn need(request: &Request) -> Need<'_> {
         Request::BucketCreate(set) | Request::BucketSet(set) => {
             Need::Rights(&set.bucket.name, Rights::ADMIN)
         }
+        Request::GetVersions(get) => Need::Rights(&get.bucket, Rights::READ),
+        Request::ListVersions(it) => Need::Rights(&it.list.bucket, Rights::READ),
+        Request::EditVersion(edit) => Need::Rights(&edit.bucket, Rights::WRITE),
+        Request::BucketDelete(it) => Need::Rights(&it.name, Rights::ADMIN),
+        Request::GatewayTokens(_) => Need::Gateway,
         Request::BucketShow(show) => Need::Any(&show.name),
         // Bucket listings are filtered by `sees`.
         Request::BucketList(_) | Request::Topology(_) | Request::Status(_) => Need::Validity,
@@ -247,7 +301,7 @@ fn need(request: &Request) -> Need<'_> {
         }
         Request::Repair(_) | Request::AtRisk(_) => Need::Operator,
         Request::Diag(_) | Request::Hints(_) | Request::Tasks(_) => Need::Operator,
-        Request::TasksFloor { .. } => Need::Operator,
+        Request::TasksFloor { .. } | Request::BucketVacancy { .. } => Need::Operator,
         Request::Tombstones(_) | Request::Cluster(_) | Request::Change(_) => Need::Operator,
         Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => Need::Operator,
         Request::CertificateRevoke(_) => Need::Operator,

@@ -408,7 +408,7 @@ pub(crate) enum TenantId {
 impl TenantId {
     pub(crate) fn of(caller: Caller, source: Source) -> TenantId {
         match caller {
-            Caller::Operator => TenantId::Operator(source),
+            Caller::Operator | Caller::Gateway => TenantId::Operator(source),
             Caller::Token(id) => TenantId::Token(id),
         }
     }

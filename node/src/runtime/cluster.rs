@@ -10,6 +10,7 @@
 //! This module is pure: the driver carries out the [`ClusterOutput`]s.
 
 mod admin;
+mod bucket_removal;
 mod buckets;
 mod config_check;
 mod epochs;
@@ -96,7 +97,9 @@ pub(crate) struct Cluster {
     /// The generation that is being written.
     saving: Option<u64>,
     waiting: Vec<Waiting>,
-    awaiting_class: buckets::AwaitingClass,
+    /// The requests to the engine that are in flight, by their numbers.
+    pending: BTreeMap<u64, buckets::Pending>,
+    removal: bucket_removal::Removal,
     outputs: VecDeque<ClusterOutput>,
 }
 
@@ -139,7 +142,8 @@ impl Cluster {
             saved: 0,
             saving: None,
             waiting: Vec::new(),
-            awaiting_class: buckets::AwaitingClass::new(),
+            pending: BTreeMap::new(),
+            removal: bucket_removal::Removal::default(),
             outputs: VecDeque::new(),
         };
         cluster.settle();
@@ -205,6 +209,7 @@ impl Cluster {
             self.has_corrected = false;
         }
         self.config_check.tick(now_ns);
+        self.start_removal(now_ns);
         self.settle();
     }
 

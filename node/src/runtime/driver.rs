@@ -30,7 +30,9 @@ use kvorum_gossip::{FactsMessage, Membership, MembershipOutput, Seed};
 use kvorum_protocol::codec::Wire;
 use kvorum_protocol::frame::write_frame;
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
-use kvorum_protocol::message::{ArgumentKind, Features, HintsAsk, TaskKind, TasksAsk};
+use kvorum_protocol::message::{
+    ArgumentKind, BucketState, Features, HintsAsk, MergeRule, TaskKind, TasksAsk,
+};
 use kvorum_protocol::{Request, RequestError, Response, codec};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -283,11 +285,7 @@ impl Driver {
         if let Err(error) = self.parts.cluster.access().check(caller, &request, wall_ms) {
             return self.refuse(now, (client, request_id), &request, error);
         }
-        if request.is_write()
-            && self.clients.lacks(client, Features::CONSENSUS)
-            && request.bucket().is_some_and(|it| self.parts.cluster.view().is_consensus(it))
-        {
-            let error = RequestError::InvalidArgument { argument: ArgumentKind::Rule };
+        if let Err(error) = self.check_bucket(client, &mut request, wall_ms) {
             return self.refuse(now, (client, request_id), &request, error);
         }
         if Bulk::takes(&request) {
@@ -321,6 +319,36 @@ impl Driver {
             }
             let snapshot = self.snapshot(now);
             self.parts.cluster.request((client, caller), request_id, request, &snapshot);
+        }
+    }
+
+    /// Refuses a request for a bucket that this client cannot use, and sets the state of a new bucket.
+    fn check_bucket(
+        &self,
+        client: ClientNumber,
+        request: &mut Request,
+        wall_ms: u64,
+    ) -> Result<(), RequestError> {
+        if let Request::BucketCreate(set) = request {
+            let settings = &mut set.bucket.settings;
+            let state = BucketState {
+                versioning: settings.versioning(),
+                created_ms: wall_ms,
+                is_deleted: false,
+            };
+            settings.state = (settings.state.is_some() || settings.rule == MergeRule::Consensus)
+                .then_some(state);
+        }
+        match request.bucket().and_then(|name| self.parts.cluster.view().buckets.get(name)) {
+            Some(settings) if settings.is_deleted() => Err(RequestError::NoSuchBucket),
+            Some(settings)
+                if settings.rule == MergeRule::Consensus
+                    && request.is_write()
+                    && self.clients.lacks(client, Features::CONSENSUS) =>
+            {
+                Err(RequestError::InvalidArgument { argument: ArgumentKind::Rule })
+            }
+            _ => Ok(()),
         }
     }
 

@@ -133,7 +133,11 @@ pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two attempts to connect.
 pub const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// Bucket creations waiting for their class to be added to the layout. That takes a few syncs, and happens at most four times per cluster.
+/// The pause between two checks of the deleted buckets. It is longer than any request.
+pub const BUCKET_REMOVAL_PAUSE_NS: u64 =
+    (kvorum_protocol::limits::DEADLINE_MAX_MS as u64 + 5_000) * 1_000_000;
+
+/// Bucket creations that wait for an epoch, and deletions that wait for a listing.
 pub const BUCKETS_AWAITING_CLASS: usize = 64;
 
 /// Timeout for adding a class, in milliseconds: shorter than a client's first attempt, so that the client learns the reason for a failure.

@@ -61,7 +61,9 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         PeerMessage::Deliver { key, .. } => {
             tracing::trace_span!("deliver", %peer, bucket = %key.bucket, partition = key.partition.0)
         }
-        PeerMessage::Scan { .. } => tracing::trace_span!("scan", %peer),
+        PeerMessage::ScanDeleted { .. } | PeerMessage::Scan { .. } => {
+            tracing::trace_span!("scan", %peer)
+        }
         PeerMessage::Ask { .. } => tracing::trace_span!("ask", %peer),
         PeerMessage::Explain { key, .. } => {
             tracing::trace_span!("explain", %peer, bucket = %key.bucket, partition = key.partition.0)
@@ -154,6 +156,12 @@ fn kind(request: &Request) -> &'static str {
         Request::DiscardParts(_) => "discard parts",
         Request::BucketCreate(_) => "bucket create",
         Request::BucketSet(_) => "bucket set",
+        Request::GetVersions(_) => "get versions",
+        Request::ListVersions(_) => "list versions",
+        Request::EditVersion(_) => "edit version",
+        Request::BucketDelete(_) => "bucket delete",
+        Request::BucketVacancy { .. } => "bucket vacancy",
+        Request::GatewayTokens(_) => "gateway tokens",
         Request::BucketShow(_) => "bucket show",
         Request::BucketList(_) => "bucket list",
         Request::TokenCreate(_) => "token create",

@@ -31,7 +31,7 @@ pub(crate) fn create_limited(
         in_flight,
         rate,
     };
-    Request::TokenCreate(TokenCreate { id: token.id(), terms })
+    Request::TokenCreate(TokenCreate { id: token.id(), terms, scope: Default::default() })
 }
 
 fn revoke(token: &AccessToken) -> Request {

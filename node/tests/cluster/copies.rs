@@ -106,7 +106,8 @@ fn wrong_settings_change_no_layout_and_few_copies_take_no_large_value() {
     let more = client.ask(&Request::BucketSet(named("few", of(3))));
     assert_eq!(more, invalid(ArgumentKind::FixedSetting));
     let (bucket, key) = ("few".parse().unwrap(), Key::new("film").unwrap());
-    let begin = BeginUpload { bucket, key, options: RequestOptions::new(OperationId(1)) };
+    let begin =
+        BeginUpload { bucket, key, options: RequestOptions::new(OperationId(1)), ttl_ms: None };
     assert_eq!(client.ask(&Request::BeginUpload(begin)), invalid(ArgumentKind::Copies));
 }
 

@@ -20,7 +20,7 @@ fn options() -> RequestOptions {
 
 fn begin(client: &mut Client) -> Actor {
     let (bucket, key, options) = ("default".parse().unwrap(), key(), options());
-    let begin = Request::BeginUpload(BeginUpload { bucket, key, options });
+    let begin = Request::BeginUpload(BeginUpload { bucket, key, options, ttl_ms: None });
     // Uploads are refused until every member has announced support for large values.
     eventually("an upload", || match client.ask(&begin) {
         Response::Put(done) => Some(done.dot.actor),

@@ -223,7 +223,7 @@ impl World {
         let (bucket, key, options) = (bucket(), self.key(), self.options());
         let upload = Actor(self.dice.below(3));
         match self.dice.below(4) {
-            0 => Request::BeginUpload(BeginUpload { bucket, key, options }),
+            0 => Request::BeginUpload(BeginUpload { bucket, key, options, ttl_ms: None }),
             1 => Request::AbortUpload(UploadRequest { bucket, key, upload, options }),
             2 => {
                 let (prefix, after) = (Bytes::new(), None);

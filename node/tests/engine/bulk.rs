@@ -532,8 +532,7 @@ fn a_part_with_a_missing_piece_is_not_sealed_and_its_upload_does_not_end() {
     let unsealed = Part { id: place.id, ..whole };
     let missing = nodes.finish(0, &[unsealed, whole]);
     assert_eq!(missing, Err(RequestError::PartsMissing { numbers: vec![0] }));
-    let misplaced = nodes.finish(0, &[whole]);
-    assert_eq!(misplaced, Err(RequestError::PartsMissing { numbers: vec![0] }));
+    assert_eq!(nodes.finish(0, &[whole]), Ok(()), "a part's number need not be its position");
     let other = Part { length: 7, ..whole };
     let wrong = nodes.finish(0, &[other]);
     assert_eq!(wrong, Err(RequestError::PartsMissing { numbers: vec![0] }));

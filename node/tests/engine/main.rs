@@ -11,6 +11,7 @@ mod changes;
 mod clocks;
 mod cluster;
 mod corruption_repair;
+mod deleted_buckets;
 mod digests;
 mod disk;
 mod forwarding;

@@ -25,7 +25,7 @@ fn parts() -> Vec<Part> {
 
 fn begin_request(cluster: &mut Cluster, key: &Key) -> Request {
     let options = RequestOptions::new(cluster.new_operation());
-    Request::BeginUpload(BeginUpload { bucket: bucket(), key: key.clone(), options })
+    Request::BeginUpload(BeginUpload { bucket: bucket(), key: key.clone(), options, ttl_ms: None })
 }
 
 pub(crate) fn begin(cluster: &mut Cluster, at: usize, key: &Key) -> Actor {

@@ -200,6 +200,26 @@ crate::wire_enum! {
             /// The lowest time to use, in microseconds since 1970.
             time_us: u64,
         },
+        /// The bucket has keys, versions or delete markers. Nothing was applied.
+        #[error("the bucket is not empty")]
+        35 = BucketNotEmpty,
+        /// A deleted bucket of this name had another rule or replication factor, and is not fully removed. Nothing was applied.
+        #[error("a deleted bucket of this name, with the rule {} and n = {n}, is still being removed", rule.name())]
+        36 = BucketBeingRemoved {
+            /// Its merge rule.
+            rule: super::MergeRule,
+            /// Its replication factor.
+            n: u8,
+        },
+        /// The key has no version with this revision. Nothing was applied.
+        #[error("no such version")]
+        37 = NoSuchVersion,
+        /// The key is at its limit of versions. Nothing was applied.
+        #[error("the key has 1,000 versions, or 4 MiB of them in its record: remove old versions first")]
+        38 = TooManyVersions,
+        /// The key's record has no room for another inline version. Nothing was applied. Store the value by an upload.
+        #[error("the key's versions fill its record: store this value with a single put, or by an upload")]
+        39 = NeedsUpload,
     } else {
         /// An error that a later version added.
         #[error("error {0} of a later version")]
@@ -251,9 +271,10 @@ impl RequestError {
     /// What the failure means to the caller.
     pub fn class(&self) -> ErrorClass {
         match self {
-            RequestError::NoSuchBucket | RequestError::NoSuchToken | RequestError::NoSuchUpload => {
-                ErrorClass::NotFound
-            }
+            RequestError::NoSuchBucket
+            | RequestError::NoSuchToken
+            | RequestError::NoSuchUpload
+            | RequestError::NoSuchVersion => ErrorClass::NotFound,
             RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete } => {
                 ErrorClass::NotFound
             }
@@ -275,7 +296,11 @@ impl RequestError {
             }
             RequestError::ChangeRefused { .. } => ErrorClass::Conflict,
             RequestError::BadContext { .. } | RequestError::BucketExists => ErrorClass::Conflict,
-            RequestError::TooManySiblings
+            RequestError::BucketNotEmpty
+            | RequestError::BucketBeingRemoved { .. }
+            | RequestError::TooManyVersions
+            | RequestError::NeedsUpload
+            | RequestError::TooManySiblings
             | RequestError::PartsMissing { .. }
             | RequestError::ConditionFailed { .. }
             | RequestError::Replaced => ErrorClass::Conflict,
@@ -307,6 +332,9 @@ impl RequestError {
         matches!(
             self,
             RequestError::ConditionFailed { .. }
+                | RequestError::NoSuchVersion
+                | RequestError::TooManyVersions
+                | RequestError::NeedsUpload
                 | RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete }
         )
     }
@@ -529,6 +557,12 @@ crate::wire_enum! {
         /// A quorum, or fewer than three copies, for a `consensus` bucket.
         #[error("a `consensus` bucket keeps 3 copies or more and always uses a majority of them: leave out r and w")]
         26 = Majority,
+        /// Versions in a bucket with another rule than `consensus`, or an attempt to turn versioning off.
+        #[error("versions need a bucket with the rule `consensus`; once enabled, versioning can only be suspended")]
+        27 = Versioning,
+        /// An attempt to delete the bucket `default`.
+        #[error("the bucket `default` cannot be deleted")]
+        28 = DefaultBucket,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

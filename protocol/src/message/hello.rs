@@ -50,8 +50,10 @@ impl Features {
 
     /// The node or client supports `consensus` buckets. An older client is told that their rule is `siblings`, and may only read them.
     pub const CONSENSUS: Features = Features(64);
+    /// The node supports versioning, deleting buckets, and the scopes of tokens, on which the S3 gateway relies.
+    pub const OBJECTS: Features = Features(128);
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

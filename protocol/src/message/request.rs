@@ -13,9 +13,10 @@ use super::upload::{
     BeginUpload, FinishUpload, GetRange, LocatePart, PlacePart, PutFragment, PutPiece, SealPart,
     TakeParts, UploadRequest,
 };
+use super::versions::{EditVersion, GetVersions, ListVersions};
 use super::why::Why;
 use crate::about::About;
-use crate::access::{TokenCreate, TokenRevoke};
+use crate::access::{TokenCreate, TokenRevoke, TokenScope};
 use crate::certificate::CertificateRevoke;
 use crate::codec::{self, DecodeError, Invalid, Reader, Surplus, Wire, Writer};
 use crate::context::Context;
@@ -23,7 +24,7 @@ use crate::key::{BucketName, Key};
 use crate::limits;
 use crate::mergeable::{Operation, Stamped, State};
 use crate::session::SessionToken;
-use crate::version::{OperationId, Replaces};
+use crate::version::{OperationId, Replaces, Versioning};
 
 crate::wire_struct! {
     /// The quorum, deadline and retry options of a request.
@@ -248,6 +249,22 @@ impl Get {
 }
 
 impl List {
+    /// The first full page of a bucket's keys.
+    pub fn new(bucket: BucketName, options: RequestOptions) -> List {
+        let (prefix, delimiter, limit) =
+            (Bytes::new(), Bytes::new(), limits::LIST_PAGE_ITEMS as u32);
+        List {
+            bucket,
+            prefix,
+            after: None,
+            limit,
+            partial: false,
+            options,
+            delimiter,
+            quorum: false,
+        }
+    }
+
     /// Whether the listing uses neither a delimiter nor a quorum.
     pub fn is_plain(&self) -> bool {
         self.delimiter.is_empty() && !self.quorum
@@ -336,6 +353,15 @@ crate::wire_enum! {
             /// The floor, which the node clamps to [`FLOOR_MIB_PER_S`](crate::limits::FLOOR_MIB_PER_S).
             bytes_per_s: u64,
         },
+        /// Delete an empty bucket. Answered by `Done`.
+        37 = BucketDelete(bucket: BucketRequest),
+        /// Abort the uploads of a deleted bucket, and check that no member has a record of it. Answered by `Done`. Operator only.
+        38 = BucketVacancy {
+            /// The bucket.
+            name: BucketName,
+            /// The deadline.
+            options: RequestOptions,
+        },
         /// Register an access token. Answered by `Tokens`. Operator only.
         40 = TokenCreate(create: TokenCreate),
         /// All access tokens. Answered by `Tokens`. Operator only.
@@ -344,6 +370,8 @@ crate::wire_enum! {
         42 = TokenRevoke(revoke: TokenRevoke),
         /// Give the cluster a certificate revocation list. Answered by `RevocationLists`. Operator only.
         43 = CertificateRevoke(revoke: CertificateRevoke),
+        /// The tokens that an S3 gateway honours, with their S3 secrets. Answered by `Tokens`. Operator and gateways only.
+        44 = GatewayTokens(nothing: Nothing),
         /// Start the upload of a large value. Answered by `Put`; the actor of its dot is the upload id.
         50 = BeginUpload(begin: BeginUpload),
         /// Ask where to store a part. Answered by `Placed`.
@@ -372,6 +400,12 @@ crate::wire_enum! {
         82 = AtRisk(list: ListAtRisk),
         /// Remove the parts of an upload for which `FinishUpload` was never sent. Answered by `Done`.
         83 = DiscardParts(upload: UploadRequest),
+        /// Read the versions of a key. Answered by `Versions`.
+        84 = GetVersions(get: GetVersions),
+        /// List keys with their metadata. Answered by `VersionPage`.
+        85 = ListVersions(list: ListVersions),
+        /// Remove a version, or change its tags. Answered by `Put`.
+        86 = EditVersion(edit: EditVersion),
     }
 }
 
@@ -413,6 +447,11 @@ impl Request {
             Request::PutFragment(fragment) => Some(&fragment.options),
             Request::LocatePart(locate) => Some(&locate.options),
             Request::AtRisk(list) => Some(&list.options),
+            Request::GetVersions(get) => Some(&get.options),
+            Request::ListVersions(it) => Some(&it.list.options),
+            Request::EditVersion(edit) => Some(&edit.options),
+            Request::BucketVacancy { options, .. } => Some(options),
+            Request::BucketDelete(_) | Request::GatewayTokens(_) => None,
             Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
             Request::Hints(_) | Request::Tasks(_) | Request::TasksFloor { .. } => None,
             Request::Tombstones(_) | Request::CertificateRevoke(_) => None,
@@ -451,6 +490,10 @@ impl Request {
             Request::PutFragment(fragment) => Some(&mut fragment.options),
             Request::LocatePart(locate) => Some(&mut locate.options),
             Request::AtRisk(list) => Some(&mut list.options),
+            Request::GetVersions(get) => Some(&mut get.options),
+            Request::ListVersions(it) => Some(&mut it.list.options),
+            Request::EditVersion(edit) => Some(&mut edit.options),
+            Request::BucketVacancy { options, .. } => Some(options),
             _ => None,
         }
     }
@@ -466,6 +509,7 @@ impl Request {
                 | Request::BeginUpload(_)
                 | Request::FinishUpload(_)
                 | Request::AbortUpload(_)
+                | Request::EditVersion(_)
         )
     }
 
@@ -487,6 +531,14 @@ impl Request {
             }
             Request::BucketCreate(set) if set.bucket.settings.rule == MergeRule::Consensus => {
                 return Features::CONSENSUS;
+            }
+            Request::GetVersions(_)
+            | Request::ListVersions(_)
+            | Request::EditVersion(_)
+            | Request::BucketDelete(_)
+            | Request::GatewayTokens(_) => return Features::OBJECTS,
+            Request::TokenCreate(it) if it.scope != TokenScope::default() => {
+                return Features::OBJECTS;
             }
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
@@ -518,7 +570,10 @@ impl Request {
     /// The bucket of a request for one key, a batch or a listing.
     pub fn bucket(&self) -> Option<&BucketName> {
         match self.bare() {
-            Request::List(list) | Request::Uploads(list) => Some(&list.bucket),
+            Request::List(list)
+            | Request::Uploads(list)
+            | Request::Conflicts(list)
+            | Request::ListVersions(ListVersions { list, .. }) => Some(&list.bucket),
             Request::BatchPut(batch) => Some(&batch.bucket),
             Request::BatchGet(batch) => Some(&batch.bucket),
             other => other.key().map(|(bucket, _)| bucket),
@@ -536,6 +591,8 @@ impl Request {
                 Some((bucket, key))
             }
             Request::Why(why) => Some((&why.bucket, &why.key)),
+            Request::GetVersions(get) => Some((&get.bucket, &get.key)),
+            Request::EditVersion(edit) => Some((&edit.bucket, &edit.key)),
             Request::BeginUpload(begin) => Some((&begin.bucket, &begin.key)),
             Request::PlacePart(place) => Some((&place.bucket, &place.key)),
             Request::PutPiece(piece) => Some((&piece.bucket, &piece.key)),
@@ -648,11 +705,42 @@ pub struct BucketSettings {
     pub w: Option<u8>,
     /// The default time to live in milliseconds. Not available for CRDTs.
     pub ttl_ms: Option<u64>,
+    /// Versioning, and what the nodes record about the bucket. In a change of settings, `None` keeps it as it is.
+    pub state: Option<BucketState>,
     /// Settings of a later version.
     pub surplus: Surplus,
 }
 
+crate::wire_struct! {
+    /// The state of a `consensus` bucket or a deleted one. Clients can set only its versioning.
+    #[derive(Copy, Default)]
+    pub struct BucketState {
+        /// Whether writes keep the values that they replace. Once enabled, it can only be suspended.
+        pub versioning: Versioning,
+        /// When the bucket was created, in milliseconds since 1970. It distinguishes buckets that have had the same name.
+        pub created_ms: u64,
+        /// The bucket is hidden from clients, and waits for the removal of its last records.
+        pub is_deleted: bool,
+    }
+}
+
 impl BucketSettings {
+    /// Sets the versioning, which needs the rule `consensus`.
+    pub fn with_versioning(self, versioning: Versioning) -> BucketSettings {
+        let state = Some(BucketState { versioning, ..self.state.unwrap_or_default() });
+        BucketSettings { state, ..self }
+    }
+
+    /// Whether writes keep the values that they replace.
+    pub fn versioning(&self) -> Versioning {
+        self.state.unwrap_or_default().versioning
+    }
+
+    /// As in [`BucketState::is_deleted`].
+    pub fn is_deleted(&self) -> bool {
+        self.state.is_some_and(|it| it.is_deleted)
+    }
+
     /// Sets the replication factor. A cluster with fewer than `n` members keeps one copy on each, and adds copies as it grows.
     ///
     /// ```
@@ -693,12 +781,16 @@ impl BucketSettings {
 
 impl Wire for BucketSettings {
     fn write(&self, writer: &mut Writer<'_>) {
-        writer.array(5 + self.surplus.count());
+        let is_longer = self.state.is_some() || !self.surplus.is_empty();
+        writer.array(5 + u32::from(is_longer) + self.surplus.count());
         self.class.write(writer);
         self.rule.write(writer);
         self.r.write(writer);
         self.w.write(writer);
         self.ttl_ms.write(writer);
+        if is_longer {
+            self.state.write(writer);
+        }
         writer.encoded(self.surplus.encoded());
     }
 
@@ -709,8 +801,9 @@ impl Wire for BucketSettings {
         let r = reader.field(&mut fields)?;
         let w = reader.field(&mut fields)?;
         let ttl_ms = reader.field(&mut fields)?;
+        let state = reader.field_or(&mut fields, || None)?;
         let surplus = reader.close_keeping(fields)?;
-        Ok(BucketSettings { class, rule, r, w, ttl_ms, surplus })
+        Ok(BucketSettings { class, rule, r, w, ttl_ms, state, surplus })
     }
 }
 

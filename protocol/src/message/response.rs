@@ -9,6 +9,7 @@ use super::error::RequestError;
 use super::redundancy::AtRiskPage;
 use super::request::{Bucket, Nothing};
 use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedParts};
+use super::versions::{KeyVersions, VersionPage};
 use super::why::WhyDone;
 use crate::about::About;
 use crate::access::Tokens;
@@ -352,6 +353,10 @@ crate::wire_enum! {
         81 = PartHolders(done: PartHolders),
         /// Large values that are below full redundancy or lost.
         82 = AtRisk(page: AtRiskPage),
+        /// The versions of a key.
+        84 = Versions(done: KeyVersions),
+        /// A listing with metadata.
+        85 = VersionPage(page: VersionPage),
     }
 }
 

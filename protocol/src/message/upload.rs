@@ -22,6 +22,8 @@ crate::wire_struct! {
         pub key: Key,
         /// The quorum, deadline and retry options.
         pub options: RequestOptions,
+        /// In a `consensus` bucket, the upload is aborted after this many milliseconds. Any upload is aborted after 30 days.
+        pub ttl_ms: Option<u64> = None,
     }
 }
 

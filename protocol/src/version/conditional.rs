@@ -7,10 +7,13 @@
 //!
 //! A retry that is refused is remembered too. Otherwise its delayed first attempt could be applied after the client was told "no".
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::clock::{Actor, Clock, Dot, OperationId};
 use super::consensus::{Agreement, Floor};
+use super::history::{HistoryEntry, Versioning};
 use super::mint::Change;
 use super::set::{SupersededIds, Version, VersionSet};
 use crate::about::About;
@@ -29,6 +32,10 @@ pub struct ConditionalWrite {
     pub operation: OperationId,
     /// The value's metadata.
     pub about: About,
+    /// The bucket's setting.
+    pub versioning: Versioning,
+    /// For the beginning of an upload: how long it may stay open.
+    pub upload_ttl_ms: Option<u64>,
     /// Another attempt may still arrive.
     pub is_retry: bool,
     /// This attempt or another may have been applied.
@@ -48,6 +55,14 @@ pub enum Decision {
     NoSuchUpload,
     /// It begins an upload, and too many are open.
     TooManyUploads,
+    /// It adds a version, and the key has too many.
+    TooManyVersions,
+    /// Its value does not fit into the record beside the other versions.
+    NeedsUpload,
+    /// It edits a version that does not exist.
+    NoSuchVersion,
+    /// It would make a version's metadata invalid.
+    InvalidTags,
     /// Its id is not above the horizon, so it may have been forgotten. This is the highest time that the key has seen.
     Stale(u64),
     /// Its id is far ahead of the coordinator's clock. Applying it would make the ids of other clients stale.
@@ -64,6 +79,10 @@ fn pack(operation: OperationId, decision: Decision) -> Entry {
         Decision::NothingToDelete => (2, 0),
         Decision::NoSuchUpload => (3, 0),
         Decision::TooManyUploads => (4, 0),
+        Decision::TooManyVersions => (5, 0),
+        Decision::NeedsUpload => (6, 0),
+        Decision::NoSuchVersion => (7, 0),
+        Decision::InvalidTags => (8, 0),
         Decision::Stale(_) | Decision::Premature => unreachable!("such a write changes nothing"),
     };
     let mut entry = [kind; 25];
@@ -80,7 +99,11 @@ fn unpack(entry: &Entry) -> (OperationId, Decision) {
         1 => Decision::ConditionFailed(revision),
         2 => Decision::NothingToDelete,
         3 => Decision::NoSuchUpload,
-        _ => Decision::TooManyUploads,
+        4 => Decision::TooManyUploads,
+        5 => Decision::TooManyVersions,
+        6 => Decision::NeedsUpload,
+        7 => Decision::NoSuchVersion,
+        _ => Decision::InvalidTags,
     };
     (OperationId(operation), decision)
 }
@@ -110,20 +133,7 @@ impl Agreement {
 impl VersionSet {
     /// The revision of the key's value; 0 if it has none.
     pub fn revision(&self) -> u64 {
-        self.written().map(|(dot, _)| dot.counter).max().unwrap_or(0)
-    }
-
-    /// Whether a value has expired by `wall_ms`.
-    pub fn has_expired(&self, wall_ms: u64) -> bool {
-        self.written().any(|(_, it)| it.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms))
-    }
-
-    /// Deletes an expired value. Merely hiding it would let a coordinator with a slower clock return it again.
-    pub fn delete_expired(&mut self, wall_ms: u64) {
-        if self.has_expired(wall_ms) {
-            self.agreement.get_or_insert_default().count += 1;
-            self.replace(|_, version| !version.is_open(), None);
-        }
+        self.current().map_or(0, |(dot, _)| dot.counter)
     }
 
     /// Checks a write against this state, and applies it if its condition holds. The caller must hold the record's ballot.
@@ -165,21 +175,25 @@ impl VersionSet {
     fn refusal(&self, write: &ConditionalWrite) -> Option<Decision> {
         let revision = self.revision();
         let is_ended = |dot: Dot| !self.uploads().any(|open| open.id == dot.actor);
-        match write.change {
+        match &write.change {
             _ if write.change.end_dot().is_some_and(is_ended) => Some(Decision::NoSuchUpload),
             _ if write.condition.is_some_and(|expected| expected != revision) => {
                 Some(Decision::ConditionFailed(revision))
             }
-            Change::Delete if revision == 0 => Some(Decision::NothingToDelete),
-            Change::Begin { .. } if self.versions.len() >= limits::CONSENSUS_UPLOADS => {
+            Change::Edit(revision, edit) => self.edited(*revision, edit).err(),
+            Change::Delete if revision == 0 && !self.marks_deletes(write.versioning) => {
+                Some(Decision::NothingToDelete)
+            }
+            Change::Begin { .. } if self.uploads().count() >= limits::CONSENSUS_UPLOADS => {
                 Some(Decision::TooManyUploads)
             }
-            _ => None,
+            change => self.lacks_room(change, write.versioning),
         }
     }
 
     fn apply(&mut self, write: ConditionalWrite, revision: u64) {
-        let ConditionalWrite { change, operation, about, .. } = write;
+        let ConditionalWrite { change, operation, about, versioning, upload_ttl_ms, .. } = write;
+        let is_marker = change == Change::Delete && self.marks_deletes(versioning);
         let ended = change.end_dot().map(|dot| dot.actor);
         let keeps_value = matches!(change, Change::Begin { .. } | Change::Abort { .. });
         let version = |value, expires_at_ms, large: Option<Large>| Version {
@@ -194,29 +208,51 @@ impl VersionSet {
         let version = match change {
             Change::Value { bytes, expires_at_ms } => Some(version(bytes, expires_at_ms, None)),
             Change::Begin { begun_ms } => {
-                Some(version(Bytes::new(), None, Some(Large::Open { begun_ms })))
+                let expires_at_ms = upload_ttl_ms.map(|ttl_ms| begun_ms.saturating_add(ttl_ms));
+                Some(version(Bytes::new(), expires_at_ms, Some(Large::Open { begun_ms })))
             }
             Change::Finish(it) => {
                 Some(version(Bytes::new(), it.expires_at_ms, Some(Large::Whole(it.manifest))))
             }
+            Change::Delete if is_marker => Some(version(Bytes::new(), None, None)),
             Change::Delete | Change::Abort { .. } => None,
+            Change::Edit(revision, edit) => {
+                let (dot, new) = self.edited(revision, &edit).expect("it was not refused");
+                return self.replace(|_, it| it.0 == dot, new.map(|new| (dot, new)));
+            }
             Change::Stamped(_) | Change::Operation(_) => unreachable!("these need other rules"),
         };
         let dot = Dot::new(ended.unwrap_or(actor_of(operation)), revision);
-        let is_replaced =
-            |dot: Dot, it: &Version| Some(dot.actor) == ended || !(it.is_open() || keeps_value);
-        self.replace(is_replaced, version.map(|version| (dot, version)));
+        if !keeps_value {
+            self.note(HistoryEntry {
+                revision,
+                is_null: versioning != Versioning::Enabled,
+                is_marker,
+            });
+        }
+        self.replace(
+            |set, it| {
+                Some(it.0.actor) == ended || !keeps_value && set.is_overwritten(it, versioning)
+            },
+            version.map(|version| (dot, version)),
+        );
     }
 
-    fn replace(
+    pub(super) fn replace(
         &mut self,
-        is_replaced: impl Fn(Dot, &Version) -> bool,
+        is_replaced: impl Fn(&VersionSet, &(Dot, Version)) -> bool,
         new: Option<(Dot, Version)>,
     ) {
-        self.versions.retain(|(dot, version)| !is_replaced(*dot, version));
+        let mut versions = std::mem::take(&mut self.versions);
+        versions.retain(|it| !is_replaced(self, it));
+        self.versions = versions;
         self.deletions.clear();
         new.into_iter().for_each(|(dot, version)| self.add(dot, version));
         self.clock = Clock::of(self.versions.iter().map(|(dot, _)| (dot.actor, dot.counter)));
+        if let Some(agreement) = self.agreement.as_mut().filter(|it| !it.history.is_empty()) {
+            let live = BTreeSet::from_iter(self.versions.iter().map(|(dot, _)| dot.counter));
+            agreement.history.retain(|it| live.contains(&it.revision));
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 use bytes::Bytes;
 
 use super::clock::Actor;
+use super::history::HistoryEntry;
 use super::set::VersionSet;
 use crate::limits;
 
@@ -38,6 +39,8 @@ crate::wire_struct! {
         pub horizon_us: u64,
         /// The latest operations and their outcomes, packed so that decoding a record allocates nothing for them.
         pub(super) recent: Bytes,
+        /// The roles of the versions, ascending by revision. Empty in a bucket without versioning.
+        pub(super) history: Vec<HistoryEntry> = Vec::new(),
     }
 }
 

@@ -140,6 +140,8 @@ pub enum Change {
     },
     /// Finishes an upload and stores its manifest.
     Finish(Box<Finish>),
+    /// Changes the version with this revision. Only for `consensus` buckets.
+    Edit(u64, Box<super::VersionEdit>),
     /// Aborts an upload. Replaces nothing.
     Abort {
         /// The upload.
@@ -258,6 +260,7 @@ impl VersionSet {
             Change::Begin { begun_ms } => return self.begin(actor, begun_ms, operation),
             Change::Finish(finish) => return self.finish(*finish, replaces, operation, about),
             Change::Abort { upload } => return self.abort(upload),
+            Change::Edit(..) => unreachable!("this needs the rule `consensus`"),
         };
         self.mint_as(dot, replaces, content, operation)
     }

@@ -73,7 +73,7 @@ impl Version {
     }
 
     /// The value's approximate size in its record.
-    fn record_bytes(&self) -> usize {
+    pub(super) fn record_bytes(&self) -> usize {
         self.manifest().map_or(self.value.len(), Manifest::record_bytes)
     }
 }
@@ -184,7 +184,11 @@ impl VersionSet {
     /// value. If two retried operations have superseded each other on different replicas, both are returned.
     pub fn values(&self) -> impl Iterator<Item = &(Dot, Version)> {
         let is_first = |(place, (_, version)): &(usize, &(Dot, Version))| {
-            !self.written().take(*place).any(|(_, lower)| lower.operation == version.operation)
+            self.agreement.is_some()
+                || !self
+                    .written()
+                    .take(*place)
+                    .any(|(_, lower)| lower.operation == version.operation)
         };
         let shown = self.written().enumerate().filter(is_first).map(|(_, entry)| entry);
         shown.filter(|(_, version)| !self.is_replaced(version))
@@ -192,7 +196,7 @@ impl VersionSet {
 
     /// Whether a write or delete in this set has superseded the version's operation, without being superseded itself.
     fn is_replaced(&self, version: &Version) -> bool {
-        if self.versions.len() + self.deletions.len() < 2 {
+        if self.versions.len() + self.deletions.len() < 2 || self.agreement.is_some() {
             return false;
         }
         let by = |operation, superseded: &SupersededIds| {
@@ -511,10 +515,14 @@ const GATHERED_BYTES: usize = 512;
 impl VersionSet {
     /// The digest of the live versions.
     pub fn live_digest(&self) -> LiveDigest {
+        // With consensus, tags can change while the dot stays.
+        let has_tags = |it: &Version| self.agreement.is_some() && it.about.description.is_some();
         let hash = match &self.versions[..] {
             [] => return LiveDigest::NOTHING,
             [(dot, version)]
-                if version.value.len() <= GATHERED_BYTES && version.large.is_none() =>
+                if version.value.len() <= GATHERED_BYTES
+                    && version.large.is_none()
+                    && !has_tags(version) =>
             {
                 gathered(*dot, version)
             }
@@ -525,6 +533,9 @@ impl VersionSet {
                     hasher.update(&head(*dot, version)).update(&version.value);
                     if let Some(large) = &version.large {
                         hasher.update(&encode(large));
+                    }
+                    if has_tags(version) {
+                        hasher.update(&encode(&version.about.description));
                     }
                 }
                 hasher.finalize()
@@ -758,13 +769,12 @@ impl EncodedSet {
 
 /// A generous estimate of the encoded size, because growing the buffer would copy the values again.
 fn size_estimate(set: &VersionSet) -> usize {
-    let versions = set
-        .versions()
-        .iter()
-        .map(|(_, version)| version.record_bytes() + 16 * version.superseded.len());
+    let versions = set.versions().iter().map(|(_, version)| {
+        version.record_bytes() + version.about.bytes() + 16 * version.superseded.len()
+    });
     let deletions = set.deletions().iter().map(|(_, deletion)| 16 * deletion.superseded.len());
     let heads = 56 * (set.versions().len() + set.deletions().len()) + 18 * set.clock().len() + 16;
-    let agreement = set.agreement().map_or(0, |it| 64 + it.recent.len());
+    let agreement = set.agreement().map_or(0, |it| 64 + it.recent.len() + 12 * it.history.len());
     versions.sum::<usize>() + deletions.sum::<usize>() + heads + agreement
 }
 

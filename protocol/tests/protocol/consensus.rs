@@ -158,5 +158,5 @@ fn an_upload_stays_open_until_it_meets_its_condition_or_is_aborted() {
     }
     assert_eq!(set.clock().iter().collect::<Vec<_>>(), [(won, 4)]);
     let mut begun = (10..2_000).map(|number| decide(&mut set, write(number, BEGIN, None)));
-    assert_eq!(begun.position(|it| it == Decision::TooManyUploads), Some(CONSENSUS_UPLOADS - 1));
+    assert_eq!(begun.position(|it| it == Decision::TooManyUploads), Some(CONSENSUS_UPLOADS));
 }

@@ -24,3 +24,4 @@ mod small_scope;
 mod specification;
 mod uploads;
 mod vectors;
+mod versioning;

@@ -2,6 +2,7 @@
 
 mod change;
 pub(crate) mod consensus;
+pub(crate) mod versions;
 pub(crate) mod why;
 
 use bytes::Bytes;
@@ -227,8 +228,13 @@ pub(crate) fn session() -> SessionToken {
 }
 
 pub(crate) fn bucket_settings() -> Bucket {
-    let settings =
-        BucketSettings { class: ClassId(1), r: Some(1), w: Some(3), ..BucketSettings::default() };
+    let settings = BucketSettings {
+        class: ClassId(1),
+        r: Some(1),
+        w: Some(3),
+        state: Some(versions::STATE),
+        ..BucketSettings::default()
+    };
     Bucket { name: bucket(), settings }
 }
 
@@ -261,6 +267,7 @@ fn listed_token() -> ListedToken {
         created_at_ms,
         expires_at_ms,
         revoked_at_ms: Some(1_795_000_000_000),
+        scope: versions::scope(),
         in_flight,
         rate,
     }
@@ -327,7 +334,11 @@ pub(crate) fn requests() -> Vec<Request> {
         Request::BucketSet(BucketSet { bucket: bucket_settings() }),
         Request::BucketShow(BucketRequest { name: bucket() }),
         Request::BucketList(Nothing {}),
-        Request::TokenCreate(TokenCreate { id: token().id(), terms: token_terms() }),
+        Request::TokenCreate(TokenCreate {
+            id: token().id(),
+            terms: token_terms(),
+            scope: versions::scope(),
+        }),
         Request::TokenList(Nothing {}),
         Request::TokenRevoke(TokenRevoke { id: token().id(), revoked_at_ms: 1_800_000_000_000 }),
         Request::CertificateRevoke(CertificateRevoke { list: Bytes::from_static(b"a list") }),
@@ -341,8 +352,8 @@ pub(crate) fn requests() -> Vec<Request> {
         }),
         Request::GetStored(Get::new(bucket(), key("greeting"), options())),
     ];
-    requests
-        .extend(of_uploads().into_iter().chain(change::requests()).chain(consensus::requests()));
+    let later = consensus::requests().into_iter().chain(versions::requests());
+    requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
     requests
 }
 
@@ -377,7 +388,7 @@ fn of_uploads() -> Vec<Request> {
     };
     let UploadRequest { bucket, key, options, .. } = upload.clone();
     let named = || (bucket.clone(), key.clone(), options.clone());
-    let begin = |(bucket, key, options)| BeginUpload { bucket, key, options };
+    let begin = |(bucket, key, options)| BeginUpload { bucket, key, options, ttl_ms: None };
     let place_part =
         |(bucket, key, options)| PlacePart { bucket, key, upload: UPLOAD, number: 0, options };
     let piece = |(bucket, key, options)| {
@@ -793,6 +804,11 @@ pub(crate) fn errors() -> Vec<RequestError> {
         RequestError::MemoryFull,
         RequestError::ConditionFailed { revision: 300 },
         RequestError::StaleOperation { time_us: WRITTEN_MS * 1_000 },
+        RequestError::BucketNotEmpty,
+        RequestError::BucketBeingRemoved { rule: kvorum_protocol::MergeRule::Consensus, n: 3 },
+        RequestError::NoSuchVersion,
+        RequestError::TooManyVersions,
+        RequestError::NeedsUpload,
         RequestError::Other(200),
     ]
 }
@@ -854,6 +870,7 @@ pub(crate) fn responses() -> Vec<Response> {
     ]);
     responses.extend(answers_of_uploads());
     responses.push(Response::Cluster(change::cluster_done()));
+    responses.extend(versions::responses());
     responses
 }
 

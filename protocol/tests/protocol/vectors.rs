@@ -16,7 +16,7 @@ use kvorum_protocol::mergeable::{Stamped, State};
 use kvorum_protocol::message::{
     DiskRoom, GetDone, GetOutcome, Greeting, KeptCopy, Request, Response, TokenTerms, WhyDone,
 };
-use kvorum_protocol::{About, Record, VersionSet};
+use kvorum_protocol::{About, BucketSettings, Record, VersionSet};
 use kvorum_ring::{ClassId, KeyHash, Layout};
 use serde::Deserialize;
 
@@ -78,6 +78,12 @@ const REQUESTS: &[&str] = &[
     "change-allow-consensus-request",
     "bucket-create-consensus-request",
     "delete-if-revision-request",
+    "bucket-delete-request",
+    "bucket-vacancy-request",
+    "gateway-tokens-request",
+    "get-versions-request",
+    "list-versions-request",
+    "edit-version-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -116,6 +122,11 @@ const RESPONSES: &[&str] = &[
     "error-memory-full",
     "error-condition-failed",
     "error-stale-operation",
+    "error-bucket-not-empty",
+    "error-bucket-being-removed",
+    "error-no-such-version",
+    "error-too-many-versions",
+    "error-needs-upload",
     "error-of-a-later-version",
     "done-response",
     "put-response",
@@ -150,6 +161,8 @@ const RESPONSES: &[&str] = &[
     "at-risk-response",
     "part-holders-response",
     "cluster-response",
+    "versions-response",
+    "version-page-response",
 ];
 
 /// The files of `samples::greetings`, in order.
@@ -184,6 +197,13 @@ const APPENDED: &[(&str, u32)] = &[
     ("uploads-request", 2),
     ("list-response", 2),
     ("conflicts-response", 2),
+    ("bucket-create-request", 2),
+    ("bucket-set-request", 2),
+    ("bucket-create-consensus-request", 2),
+    ("buckets-response", 2),
+    ("token-create-request", 2),
+    ("tokens-response", 2),
+    ("begin-upload-request", 2),
 ];
 
 /// The number of a message's newest vector file.
@@ -237,10 +257,17 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
         ("record-key-1", samples::record_key().to_index_bytes()),
         ("version-set-1", encode(&samples::version_set()).to_vec()),
         ("version-set-with-uploads-3", encode(&samples::uploads()).to_vec()),
-        ("version-set-with-agreement-1", encode(&samples::consensus::version_set()).to_vec()),
+        ("version-set-with-agreement-2", encode(&samples::versions::version_set()).to_vec()),
         ("live-digest-1", samples::version_set().live_digest().0.to_be_bytes().to_vec()),
         ("context-1", samples::context().to_vec()),
-        ("bucket-settings-1", samples::bucket_settings().settings.to_bytes().to_vec()),
+        (
+            "bucket-settings-1",
+            BucketSettings { state: None, ..samples::bucket_settings().settings }
+                .to_bytes()
+                .to_vec(),
+        ),
+        ("bucket-settings-2", samples::bucket_settings().settings.to_bytes().to_vec()),
+        ("token-scope-1", encode(&samples::versions::scope()).to_vec()),
         ("token-terms-2", encode(&samples::token_terms()).to_vec()),
         ("stamped-value-1", samples::stamped().encode().to_vec()),
     ]);
@@ -511,7 +538,7 @@ fn downgrade_response(response: &mut Response) {
     }
 }
 
-/// Removes metadata and the newer get and list options.
+/// Removes metadata and the newer options.
 fn downgrade_request(request: &mut Request) {
     match request {
         Request::Put(put) => put.about = About::default(),
@@ -519,6 +546,8 @@ fn downgrade_request(request: &mut Request) {
         Request::FinishUpload(finish) => finish.about = About::default(),
         Request::List(list) => (list.delimiter, list.quorum) = (Bytes::new(), false),
         Request::Get(get) => get.about_only = false,
+        Request::BucketCreate(set) | Request::BucketSet(set) => set.bucket.settings.state = None,
+        Request::TokenCreate(create) => create.scope = Default::default(),
         Request::InSession { request, .. } => downgrade_request(request),
         _ => {}
     }
@@ -537,6 +566,7 @@ fn no_vector_is_forgotten() {
         "record-1.hex",
         "routing-1.json",
         "token-terms-1.hex",
+        "version-set-with-agreement-1.hex",
         "version-set-with-uploads-1.hex",
         "version-set-with-uploads-2.hex",
     ];

@@ -39,6 +39,9 @@ pub struct Write {
     pub condition: Option<u64>,
     /// Whether its value may expire. The checker allows that at any time.
     pub expires: bool,
+    /// Whether a delete adds a delete marker, which it does even if the key has no value.
+    #[serde(default)]
+    pub marks: bool,
 }
 
 /// The result of a [`Call`].
@@ -59,7 +62,8 @@ pub enum Answer {
 
 impl Write {
     fn is_allowed_at(self, revision: u64) -> bool {
-        self.condition.is_none_or(|it| it == revision) && !(self.deletes && revision == 0)
+        self.condition.is_none_or(|it| it == revision)
+            && !(self.deletes && !self.marks && revision == 0)
     }
 }
 
@@ -236,10 +240,14 @@ mod tests {
     use super::*;
 
     const GET: Option<Write> = None;
-    const PUT: Option<Write> = Some(Write { deletes: false, condition: None, expires: false });
-    const CLAIM: Option<Write> = Some(Write { deletes: false, condition: Some(0), expires: false });
-    const LEASE: Option<Write> = Some(Write { deletes: false, condition: Some(0), expires: true });
-    const DELETE: Option<Write> = Some(Write { deletes: true, condition: None, expires: false });
+    const PUT: Option<Write> =
+        Some(Write { deletes: false, condition: None, expires: false, marks: false });
+    const CLAIM: Option<Write> =
+        Some(Write { deletes: false, condition: Some(0), expires: false, marks: false });
+    const LEASE: Option<Write> =
+        Some(Write { deletes: false, condition: Some(0), expires: true, marks: false });
+    const DELETE: Option<Write> =
+        Some(Write { deletes: true, condition: None, expires: false, marks: false });
 
     /// Calls with the ids 0, 1, ..., which run one after the other.
     fn in_turn(steps: &[(Option<Write>, Answer)]) -> Vec<Call> {

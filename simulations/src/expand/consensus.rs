@@ -10,6 +10,9 @@ use crate::streams::{Purpose, Stream};
 /// The seeds below this one have no `consensus` bucket. Tests name many of them for what they find in other buckets.
 const FIRST_SEED: u64 = 1_000;
 
+/// The same for versioning, which half of the later ones have.
+const FIRST_VERSIONED_SEED: u64 = 1_600;
+
 /// Whether a seed has a `consensus` bucket. One in four does.
 pub(super) fn is_chosen(seed: u64) -> bool {
     seed >= FIRST_SEED && seed % 4 == 3
@@ -32,6 +35,7 @@ pub(super) fn convert(plan: &mut Plan) {
         tombstone_gc_amid_faults(plan.seed, pace, &mut plan.events);
         plan.heal_at_us = plan.events.last().map_or(0, |event| event.at_us) + 200_000;
     }
+    plan.versioning = plan.seed >= FIRST_VERSIONED_SEED && plan.seed % 8 == 7;
     vary_operations(&mut own, plan);
     for switch in [
         Switch::Suspect,
@@ -118,8 +122,11 @@ fn upload(key: u16, replaces: ContextChoice, size: u32) -> OperationKind {
 
 fn vary_operations(own: &mut Stream, plan: &mut Plan) {
     use ContextChoice::{Held, Latest, Nothing, Stale};
-    let (keys, has_uploads, deletes) =
-        (plan.topology.keys, own.below(4) == 0, own.pick(&[0, 1, 2]));
+    let (keys, has_uploads, deletes) = (
+        plan.topology.keys,
+        own.below(4) == 0 || plan.versioning && own.below(2) == 0,
+        own.pick(&[0, 1, 2]),
+    );
     let conditions =
         own.pick(&[&[Latest][..], &[Nothing], &[Held], &[Latest, Nothing, Held, Stale]]);
     for event in &mut plan.events {

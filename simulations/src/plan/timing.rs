@@ -61,6 +61,7 @@ impl Plan {
         timing: Timing,
     ) -> Self {
         Self {
+            versioning: false,
             format: PLAN_FORMAT,
             seed,
             planted: None,

@@ -9,6 +9,7 @@ use kvorum_simulations::run::{RunOptions, RunReport, Source, run};
 /// Three nodes that own every key, without faults, clock errors or background work.
 pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
     Plan {
+        versioning: false,
         format: PLAN_FORMAT,
         seed: 7,
         planted: None,

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvorum_protocol::{Change, RecordKey};
+use kvorum_protocol::{Change, RecordKey, VersionEdit};
 
 use super::loads::Operation;
 use super::table::{Body, Entry, Placed, Slot};
@@ -364,6 +364,9 @@ impl Shard {
                 self.lacks_room_for_set(write.bytes() + left as usize)
             }
             (None | Some(Change::Delete | Change::Abort { .. }), _) => {
+                self.lacks_room_for_set(write.bytes())
+            }
+            (Some(Change::Edit(_, edit)), _) if **edit == VersionEdit::Remove => {
                 self.lacks_room_for_set(write.bytes())
             }
             (Some(_), _) => self.refuses_clients(),

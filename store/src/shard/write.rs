@@ -467,7 +467,9 @@ impl Shard {
 
 /// Whether a write to an absent key counts as a client creating it. Deletes, ends of uploads and merges from peers do not.
 fn makes_key(write: &StoreWrite) -> bool {
-    write.change().is_some_and(|change| change.end_dot().is_none() && *change != Change::Delete)
+    write.change().is_some_and(|change| {
+        change.end_dot().is_none() && !matches!(change, Change::Delete | Change::Edit(..))
+    })
 }
 
 /// The union of the record's and the hint's target owners.
@@ -495,7 +497,7 @@ fn knows(set: &VersionSet, operation: OperationId, change: &Change) -> bool {
         Change::Finish(finish) => set.has_finished(finish, operation),
         Change::Abort { upload } => set.has_aborted(*upload),
         Change::Operation(_) => is_found() || mergeable::remembering(set, operation).is_some(),
-        Change::Value { .. } | Change::Stamped(_) | Change::Delete => is_found(),
+        Change::Value { .. } | Change::Stamped(_) | Change::Delete | Change::Edit(..) => is_found(),
     }
 }
 

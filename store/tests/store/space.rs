@@ -1,10 +1,11 @@
 //! Compaction keeps exactly the live records, removal markers last as long as needed, and a full disk refuses writes without stopping the
 //! store.
 
-use kvorum_protocol::{Change, Replaces};
+use kvorum_protocol::version::ConditionalWrite;
+use kvorum_protocol::{Change, OperationId, Replaces, VersionEdit, Versioning};
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
 use kvorum_store::sim_files::SimFiles;
-use kvorum_store::{Job, ShardOptions, StoreRefusal, StoreWrite, Token, Upkeep};
+use kvorum_store::{Job, Proposal, ShardOptions, StoreRefusal, StoreWrite, Token, Upkeep};
 
 use crate::support::history::{History, Mix, Rng};
 use crate::support::{Store, update};
@@ -38,6 +39,21 @@ fn merge(store: &mut Store, peer: &mut Store, name: &str, text: &str) -> Token {
 
 fn delete(store: &mut Store, name: &str, operation: u128) -> Token {
     store.apply(name, update(Replaces::Latest, Change::Delete, operation))
+}
+
+fn remove_version(store: &mut Store, name: &str) -> Token {
+    let write = Some(ConditionalWrite {
+        change: Change::Edit(1, VersionEdit::Remove.into()),
+        condition: None,
+        operation: OperationId(1),
+        about: Default::default(),
+        versioning: Versioning::Enabled,
+        upload_ttl_ms: None,
+        is_retry: false,
+        may_be_applied: false,
+    });
+    let proposal = Proposal { won: None, write, floor: Default::default(), wall_ms: 0 };
+    store.apply(name, StoreWrite::Vote { set: None, proposal: Some(proposal.into()) })
 }
 
 fn is_disk_full(store: &Store, token: Token) -> bool {
@@ -166,6 +182,8 @@ fn a_full_disk_stops_clients_first_and_lets_deletes_make_room() {
         assert!(written < 1_000, "the limit is never reached");
     }
     assert!(store.poisoned.is_none() && store.opened.shard.stats().disk_full);
+    let removed = remove_version(&mut store, "versioned");
+    assert_durable(&mut store, removed);
     let deleted = delete(&mut store, "k0", 1);
     let merge = StoreWrite::Merge { set: store.get_set("k1").unwrap() };
     let merged = store.apply("k1", merge);

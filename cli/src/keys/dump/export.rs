@@ -15,7 +15,7 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, OperationError, Reader};
 use kvorum_protocol::message::{Bucket, GetValue};
-use kvorum_protocol::{BucketName, Key};
+use kvorum_protocol::{BucketName, Key, MergeRule};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
@@ -71,6 +71,14 @@ const LINES_WAITING: usize = 64;
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
     let (found, client) = find_and_connect(&options.connection, output, |config| config).await?;
     let buckets = chosen(&client, &options.buckets).await?;
+    for bucket in
+        buckets.iter().filter(|it| it.settings.versioning() != kvorum_protocol::Versioning::Off)
+    {
+        output.remark(&format!(
+            "warning: bucket {} has versioning, and only its current values are exported",
+            bucket.name
+        ));
+    }
     if options.buckets.is_empty() && !output.is_json() && found.token.is_some() {
         let names: Vec<&str> = buckets.iter().map(|bucket| bucket.name.as_str()).collect();
         output.remark(&format!(
@@ -143,7 +151,11 @@ async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {missing}"))
             .advise("kv bucket ls shows the buckets."));
     }
-    buckets.retain(|bucket| names.is_empty() || names.contains(&bucket.name));
+    // An import of the S3 gateways' state would revive ended uploads and deleted lifecycle rules.
+    let is_state = |it: &Bucket| {
+        it.name.as_str() == kvorum_s3::STATE_BUCKET && it.settings.rule == MergeRule::Consensus
+    };
+    buckets.retain(|bucket| names.is_empty() && !is_state(bucket) || names.contains(&bucket.name));
     buckets.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
     Ok(buckets)
 }

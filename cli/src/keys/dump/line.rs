@@ -20,7 +20,7 @@ use bytes::Bytes;
 use kvorum_protocol::limits::{BUCKETS, INLINE_VALUE_BYTES, KEY_BYTES};
 use kvorum_protocol::mergeable::{Joined, Operation, Stamped, State};
 use kvorum_protocol::message::{ArgumentKind, Bucket, BucketSettings};
-use kvorum_protocol::{About, BucketName, Key, MergeRule};
+use kvorum_protocol::{About, BucketName, Key, MergeRule, Versioning};
 use kvorum_ring::ClassId;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -69,6 +69,8 @@ struct Described {
     w: Option<u8>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ttl_ms: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    versioning: Option<String>,
 }
 
 /// Any line after the header: a value, a piece or the trailer.
@@ -217,6 +219,9 @@ pub(crate) fn head(buckets: &[Bucket]) -> String {
         r: bucket.settings.r,
         w: bucket.settings.w,
         ttl_ms: bucket.settings.ttl_ms,
+        versioning: Some(bucket.settings.versioning())
+            .filter(|it| *it != Versioning::Off)
+            .map(|it| it.name().into()),
     };
     let buckets = buckets.iter().map(described).collect();
     text(&Head { format: FORMAT.to_owned(), version: VERSION, ends: true, buckets })
@@ -265,9 +270,16 @@ fn bucket(described: Described) -> Result<Bucket, String> {
         rule.ok_or_else(|| format!("no merge rule is called {}", excerpt(&described.rule)))?;
     let Described { class, r, w, ttl_ms, .. } = described;
     let class = ClassId(class);
+    let versioning = described.versioning.map(|it| {
+        Versioning::named(&it).ok_or_else(|| format!("versioning cannot be {}", excerpt(&it)))
+    });
+    let settings = BucketSettings { class, rule, r, w, ttl_ms, ..Default::default() };
     Ok(Bucket {
         name,
-        settings: BucketSettings { class, rule, r, w, ttl_ms, ..Default::default() },
+        settings: versioning
+            .transpose()?
+            .into_iter()
+            .fold(settings, BucketSettings::with_versioning),
     })
 }
 

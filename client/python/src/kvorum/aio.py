@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
 import os
 import time
@@ -25,7 +26,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, cast, overload
 
-from kvorum import config, download, messages, upload
+from kvorum import config, download, errors, messages, upload
 from kvorum.about import described
 from kvorum.blake3 import derived
 from kvorum.cluster import Cluster
@@ -222,6 +223,41 @@ class Client:
         bucket = messages.BucketDescription(check_bucket(name), settings)
         return (await self._core.call(messages.SetBucket(bucket), messages.Buckets)).buckets[0]
 
+    async def delete_bucket(self, name: str, *, force: bool = False) -> None:
+        """Deletes an empty bucket. Its name is free at once for the same rule and n, and for others after a few minutes.
+
+        :param force: first delete all its keys and their versions, permanently.
+        :raises BucketNotEmpty: if it has keys or versions.
+        """
+        try:
+            await self._core.call(
+                messages.DeleteBucket(check_bucket(name)), messages.Done, messages.DEADLINE_MAX_MS / 1000
+            )
+        except errors.BucketNotEmpty:
+            if not force:
+                raise
+            await self._clear(self.bucket(name), (await self.show_bucket(name)).settings.rule)
+            await self.delete_bucket(name)
+
+    async def _clear(self, bucket: Bucket[bytes], rule: messages.MergeRule) -> None:
+        async def clear_key(item: messages.KeyVersions[bytes]) -> None:
+            if rule == messages.MergeRule.CONSENSUS:
+                for version in reversed(item.versions):
+                    with contextlib.suppress(errors.NoSuchVersion):
+                        await bucket.delete_version(item.key, version.revision)
+                return
+            get = messages.GetStored(bucket.name, item.key, messages.Options(draw_operation(), strict=True))
+            if (read := await self._core.call(get, messages.StoredDone)).versions:
+                await bucket.delete(item.key, context=read.context, strict=True)
+
+        after: bytes | None = None
+        while True:
+            keys = messages.List(bucket.name, b"", after, PAGE_ITEMS // 10, False, messages.Options(draw_operation()))
+            page = await self._core.call(messages.ListVersions(keys, history=True), messages.VersionPage)
+            await asyncio.gather(*map(clear_key, page.items))
+            if (after := page.next) is None:
+                return
+
     async def show_bucket(self, name: str) -> messages.BucketDescription:
         """A bucket's settings.
 
@@ -236,7 +272,7 @@ class Client:
     async def create_token(
         self,
         name: str,
-        grants: Iterable[messages.Grant],
+        grants: Iterable[messages.Grant | messages.PrefixGrant],
         *,
         expires_at_ms: int | None = None,
         in_flight: int | None = None,
@@ -246,7 +282,8 @@ class Client:
         digest of the secret. Requires the operator's certificate.
 
         :param name: a label, which need not be unique.
-        :param grants: rights on one bucket or on all: ``Grant("carts", READ | WRITE)``, ``Grant(None, READ)``.
+        :param grants: rights on one bucket or on all: ``Grant("carts", READ | WRITE)``, ``Grant(None, READ)``. A ``PrefixGrant`` covers
+            only some keys.
         :param expires_at_ms: the expiry in milliseconds since 1970.
         :param in_flight: the per-node limit on concurrent data requests, counting each batch item.
         :param rate: the per-node limit on data requests per second, counting each batch item.
@@ -254,8 +291,11 @@ class Client:
         """
         number, secret = int.from_bytes(os.urandom(8), "big"), os.urandom(32)
         digest = derived("kvorum 2026-11 access token", number.to_bytes(8, "big") + secret)
-        terms = messages.TokenTerms(name, digest, tuple(grants), _now_ms(), expires_at_ms, in_flight, rate)
-        made = await self._core.call(messages.CreateToken(number, terms), messages.Tokens)
+        grants = list(grants)
+        scope = messages.TokenScope(tuple(grant for grant in grants if isinstance(grant, messages.PrefixGrant)))
+        whole = tuple(grant for grant in grants if not isinstance(grant, messages.PrefixGrant))
+        terms = messages.TokenTerms(name, digest, whole, _now_ms(), expires_at_ms, in_flight, rate)
+        made = await self._core.call(messages.CreateToken(number, terms, scope), messages.Tokens)
         return f"kvorum_{number:016x}_{secret.hex()}", made.tokens[0]
 
     async def list_tokens(self) -> tuple[messages.ListedToken, ...]:
@@ -365,9 +405,10 @@ class Bucket(Generic[Data]):
         request = messages.Put(
             self.name, *data, replaces, options, expires_at_ms, ttl_ms, described(content_type, tags)
         )
-        if len(request.value) > upload.INLINE_BYTES:
-            return await upload.store(self._core, request, request.value, deadline, session)
-        return await self._call(request, messages.PutDone, deadline, session)
+        if len(request.value) <= upload.INLINE_BYTES:
+            with contextlib.suppress(errors.NeedsUpload):
+                return await self._call(request, messages.PutDone, deadline, session)
+        return await upload.store(self._core, request, request.value, deadline, session)
 
     async def put_from(
         self,
@@ -422,9 +463,47 @@ class Bucket(Generic[Data]):
         """
         request = messages.Get(self.name, check_key(key, self.text), self._options(r, None, strict, None, False))
         found = await self._call(request, messages.GetDone, deadline, session)
+        if _holds_large(found) and self._core.topology.is_consensus(self.name):
+            found = dataclasses.replace(found, versions=(await self._inlined(key, found.versions[0], deadline),))
         if not any_size and _holds_large(found):
             raise LargeValue
         return found
+
+    async def _inlined(
+        self, key: Data, version: messages.Version[Data], deadline: float | None
+    ) -> messages.Version[Data]:
+        """With versioning, a small value may be stored like a large one. This fetches its bytes."""
+        if version.large is None or version.size > upload.INLINE_BYTES:
+            return version
+        value = b"".join([piece async for piece in self.pieces(key, version, deadline=deadline)])
+        return dataclasses.replace(version, value=cast(Data, value.decode() if self.text else value), large=None)
+
+    async def versions(self, key: Data, *, deadline: float | None = None) -> tuple[messages.KeyVersion[Data], ...]:
+        """The metadata of a key's versions and delete markers in a ``consensus`` bucket, the newest first."""
+        request = messages.GetVersions(self.name, check_key(key, self.text), None, messages.Options(draw_operation()))
+        return (await self._call(request, messages.KeyVersions, deadline)).versions
+
+    async def get_version(self, key: Data, revision: int, *, deadline: float | None = None) -> messages.Version[Data]:
+        """Reads one version. If it is over 1 MiB, its ``value`` is empty; read it with :meth:`pieces` or :meth:`get_into`.
+
+        :raises NoSuchVersion: if the key has no such version, or that is a delete marker.
+        """
+        request = messages.GetVersions(
+            self.name, check_key(key, self.text), revision, messages.Options(draw_operation())
+        )
+        for found in (await self._call(request, messages.KeyVersions, deadline)).versions:
+            if found.revision == revision and not found.is_marker:
+                return await self._inlined(key, found.version, deadline)
+        raise errors.NoSuchVersion
+
+    async def delete_version(self, key: Data, revision: int, *, deadline: float | None = None) -> None:
+        """Permanently removes a version or delete marker. If it is the newest, the next one becomes current.
+
+        :raises NoSuchVersion: if the key does not have it.
+        """
+        edit, options = messages.RemoveVersion(), messages.Options(draw_operation())
+        request = messages.EditVersion(self.name, check_key(key, self.text), revision, edit, None, options)
+        await self._call(request, messages.PutDone, deadline)
 
     async def stat(
         self,

@@ -32,8 +32,10 @@ from kvorum.errors import (
     EarlierAttemptUnknown,
     InvalidArgument,
     KvorumError,
+    NeedsUpload,
     NoAnswer,
     NoSuchBucket,
+    NoSuchVersion,
     OldNode,
     OutcomeUnknown,
     Overloaded,
@@ -43,6 +45,7 @@ from kvorum.errors import (
     SessionUnmet,
     StaleOperation,
     Stopping,
+    TooManyVersions,
     Unavailable,
     Uncovered,
 )
@@ -109,6 +112,8 @@ _WRITES = (
     messages.ChangeCluster,
     messages.FinishUpload,
     messages.AbortUpload,
+    messages.DeleteBucket,
+    messages.EditVersion,
 )
 
 _BULK = (messages.PutPiece, messages.SealPart, messages.GetRange)
@@ -679,7 +684,7 @@ def _settles_retry(error: RequestError | None) -> bool:
     """Whether this reply to a retry proves that no attempt was or will be applied. Only ``consensus`` buckets send it unwrapped."""
     if isinstance(error, InvalidArgument):
         return error.argument == Argument.NOTHING_TO_DELETE
-    return isinstance(error, ConditionFailed)
+    return isinstance(error, ConditionFailed | NoSuchVersion | TooManyVersions | NeedsUpload)
 
 
 def _lacks_holders(error: RequestError) -> bool:

@@ -46,7 +46,9 @@ class Updater(Generic[Data]):
     async def write(self, value: Data) -> messages.PutDone | None:
         """Replaces the value that was read. If another write has intervened, backs off and returns ``None``."""
         old = self._old
-        revision, content_type, tags = (old.dot.counter, old.content_type, old.tags) if old else (0, None, None)
+        revision, content_type, tags = (old.dot.counter, old.content_type, old.tags) if old else (0, None, {})
+        # The S3 gateway's tags describe the old bytes.
+        tags = {name: text for name, text in tags.items() if not name.startswith(":")}
         try:
             return await self._bucket.put(
                 self._key, value, if_revision=revision, content_type=content_type, tags=tags, deadline=self._deadline

@@ -101,12 +101,16 @@ class Argument(OpenEnum):
     CONDITION = 24
     OPERATION_TIME = 25
     MAJORITY = 26
+    VERSIONING = 27
+    DEFAULT_BUCKET = 28
 
 
 _REMEDIES = {
     Argument.COPIES: "a value over 1 MiB needs a bucket with 3 copies or more",
     Argument.CONDITION: "a condition needs a bucket with the rule consensus",
     Argument.OPERATION_TIME: "use an id from kvorum.draw_operation(), and check that the clock is not over a minute fast",
+    Argument.VERSIONING: "versions need a consensus bucket; once enabled, versioning can only be suspended",
+    Argument.DEFAULT_BUCKET: "the bucket default cannot be deleted",
     Argument.MAJORITY: "a consensus bucket keeps 3 copies or more and always uses a majority: leave out r and w",
 }
 
@@ -585,6 +589,60 @@ class UnknownError(RequestError):
         self.code = code  # type: ignore[misc]
 
 
+class MergeRule(OpenEnum):
+    """How concurrent versions are merged."""
+
+    SIBLINGS = 1
+    COUNTER = 2
+    SET = 3
+    MAP = 4
+    LOSSY_LWW = 5
+    REGISTER = 6
+    CONSENSUS = 7
+
+
+@dataclass(eq=False)
+class BucketNotEmpty(RequestError):
+    """The bucket has keys, versions or delete markers."""
+
+    code = 35
+    _text = "the bucket is not empty"
+
+
+@dataclass(eq=False)
+class BucketBeingRemoved(RequestError):
+    """Use the same rule and replication factor, or wait a few minutes while all nodes are up."""
+
+    code = 36
+    _text = "a deleted bucket of this name, with another rule or n, is still being removed"
+    rule: MergeRule
+    n: int
+
+
+@dataclass(eq=False)
+class NoSuchVersion(RequestError):
+    """The key has no version with this revision."""
+
+    code = 37
+    _text = "no such version"
+
+
+@dataclass(eq=False)
+class TooManyVersions(RequestError):
+    """The key is at its limit of versions."""
+
+    code = 38
+    _text = "the key has 1,000 versions, or 4 MiB of them in its record: remove old versions first"
+
+
+@dataclass(eq=False)
+class NeedsUpload(RequestError):
+    """The key's record has no room for this item of a batch."""
+
+    code = 39
+    _text = "the key's versions fill its record: store this value with a single put"
+
+
 ERRORS: dict[int, type[RequestError]] = {
     kind.code: kind
     for kind in (
@@ -592,7 +650,8 @@ ERRORS: dict[int, type[RequestError]] = {
         TooLarge, TooManySiblings, DeadlineExceeded, WrongLayout, Moved, Damaged, NotAllowed, UnsupportedVersion, Uncovered,
         DiskFull, Stopping, Unauthenticated, Forbidden, NoSuchToken,
         EarlierAttemptUnknown, ClockSkew, SessionUnmet, LargeValue, NoSuchUpload, PartsMissing, Replaced, OldNode,
-        ChangeRefused, MemoryFull, ConditionFailed, StaleOperation,
+        ChangeRefused, MemoryFull, ConditionFailed, StaleOperation, BucketNotEmpty, BucketBeingRemoved, NoSuchVersion,
+        TooManyVersions, NeedsUpload,
     )
 }  # fmt: skip
 """Every error that a node of this version sends, by its code."""

@@ -8,10 +8,11 @@ import time
 from dataclasses import dataclass
 from typing import Annotated, Any, Generic
 
-from kvorum.about import UNTOLD, About
+from kvorum.about import UNTOLD, About, Tag
 from kvorum.changes import ChangeStep, ClusterDone
 from kvorum.data import Data
 from kvorum.errors import ERRORS, OpenEnum, OwnerCause, RequestError, UnknownError
+from kvorum.errors import MergeRule as MergeRule
 from kvorum.testimony import AskTasks, SetTasksFloor, TasksDone, TombstonesDone, WhyDone
 from kvorum.wire import Choice, Context, Name
 
@@ -32,7 +33,9 @@ REDUNDANCY = 16
 """Feature bit: the node tracks the redundancy of large values."""
 CONSENSUS = 64
 """Feature bit: the client or node supports ``consensus`` buckets."""
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS
+OBJECTS = 128
+"""Feature bit: the node supports versions, deleting buckets and the scopes of tokens."""
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS
 """All features that this client supports."""
 
 BucketName = Annotated[str, Name]
@@ -340,18 +343,6 @@ class GetDiagnosis:
     sections: tuple[str, ...]
 
 
-class MergeRule(OpenEnum):
-    """How concurrent versions are merged."""
-
-    SIBLINGS = 1
-    COUNTER = 2
-    SET = 3
-    MAP = 4
-    LOSSY_LWW = 5
-    REGISTER = 6
-    CONSENSUS = 7
-
-
 @dataclass(frozen=True)
 class AskCluster:
     """Requests the members and the progress of a layout change."""
@@ -371,6 +362,23 @@ _CLASSES = {1: 1, 2: 2, 3: 0, 4: 4, 5: 5}
 """The replication class of each number of copies."""
 
 
+class Versioning(OpenEnum):
+    """Whether writes keep the values that they replace."""
+
+    OFF = 1
+    ENABLED = 2
+    SUSPENDED = 3
+
+
+@dataclass(frozen=True)
+class BucketState:
+    """The state of a ``consensus`` bucket. Clients can set only its versioning."""
+
+    versioning: Versioning = Versioning.OFF
+    created_ms: int = 0
+    is_deleted: bool = False
+
+
 @dataclass(frozen=True)
 class BucketSettings:
     """The settings of a bucket. ``None`` for ``r`` or ``w`` means a majority of the owners."""
@@ -380,6 +388,11 @@ class BucketSettings:
     r: int | None = None
     w: int | None = None
     ttl_ms: int | None = None
+    state: BucketState | None = None
+
+    def with_versioning(self, versioning: Versioning = Versioning.ENABLED) -> BucketSettings:
+        """A copy with this versioning, which needs the rule ``CONSENSUS``."""
+        return dataclasses.replace(self, state=BucketState(versioning))
 
     def with_n(self, n: int) -> BucketSettings:
         """A copy with the replication factor ``n``, from 1 to 5. A smaller cluster keeps one replica per member until it grows.
@@ -530,6 +543,7 @@ class BeginUpload:
     bucket: BucketName
     key: bytes
     options: Options
+    ttl_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -696,11 +710,41 @@ class TokenTerms:
 
 
 @dataclass(frozen=True)
+class PrefixGrant:
+    """``READ``, ``WRITE`` or both on the keys of one bucket that begin with a prefix."""
+
+    bucket: BucketName
+    prefix: bytes
+    rights: int
+
+
+@dataclass(frozen=True)
+class S3Key:
+    """The token's id is an S3 access key."""
+
+    secret: bytes | None = dataclasses.field(repr=False)
+
+
+@dataclass(frozen=True)
+class S3Anonymous:
+    """The token's grants apply to every S3 request."""
+
+
+@dataclass(frozen=True)
+class TokenScope:
+    """What a token allows beyond its terms."""
+
+    prefixes: tuple[PrefixGrant, ...] = ()
+    s3: Annotated[S3Key | S3Anonymous, Choice({1: S3Key, 2: S3Anonymous}, lambda _: None)] | None = None
+
+
+@dataclass(frozen=True)
 class CreateToken:
     """Registers an access token."""
 
     id: int
     terms: TokenTerms
+    scope: TokenScope = TokenScope()
 
 
 @dataclass(frozen=True)
@@ -721,6 +765,71 @@ class RevokeCertificates:
     """Sends a node a signed DER certificate revocation list. An empty one only queries the current lists."""
 
     list: bytes
+
+
+@dataclass(frozen=True)
+class DeleteBucket(ShowBucket):
+    """Deletes an empty bucket."""
+
+
+@dataclass(frozen=True)
+class BucketVacancy:
+    """Checks that no member has a record of a deleted bucket."""
+
+    name: BucketName
+    options: Options
+
+
+@dataclass(frozen=True)
+class GatewayTokens:
+    """Lists the tokens that S3 gateways honour."""
+
+
+@dataclass(frozen=True)
+class GetVersions:
+    """Reads the metadata of all versions of a key, and the bytes of one."""
+
+    bucket: BucketName
+    key: bytes
+    revision: int | None
+    options: Options
+
+
+@dataclass(frozen=True)
+class ListVersions:
+    """Lists keys with their metadata."""
+
+    list: List
+    history: bool
+
+    @property
+    def options(self) -> Options:
+        return self.list.options
+
+
+@dataclass(frozen=True)
+class RemoveVersion:
+    """Removes a version permanently."""
+
+
+@dataclass(frozen=True)
+class Retag:
+    """Replaces a version's tags that begin with a prefix."""
+
+    prefix: str
+    tags: tuple[Tag, ...]
+
+
+@dataclass(frozen=True)
+class EditVersion:
+    """Changes one version of a key."""
+
+    bucket: BucketName
+    key: bytes
+    revision: int
+    edit: Annotated[RemoveVersion | Retag, Choice({1: RemoveVersion, 2: Retag})]
+    condition: int | None
+    options: Options
 
 
 REQUEST = Choice(
@@ -750,10 +859,13 @@ REQUEST = Choice(
         34: AskCluster,
         35: ChangeCluster,
         36: SetTasksFloor,
+        37: DeleteBucket,
+        38: BucketVacancy,
         40: CreateToken,
         41: ListTokens,
         42: RevokeToken,
         43: RevokeCertificates,
+        44: GatewayTokens,
         50: BeginUpload,
         51: PlacePart,
         52: PutPiece,
@@ -768,6 +880,9 @@ REQUEST = Choice(
         81: LocatePart,
         82: ListAtRisk,
         83: DiscardParts,
+        84: GetVersions,
+        85: ListVersions,
+        86: EditVersion,
     }
 )
 
@@ -1305,6 +1420,7 @@ class ListedToken:
     revoked_at_ms: int | None
     in_flight: int | None = None
     rate: int | None = None
+    scope: TokenScope = TokenScope()
 
 
 @dataclass(frozen=True)
@@ -1439,6 +1555,39 @@ class SessionDone:
 
 
 DataResponse = PutDone | GetDone | ListDone | BatchPutDone | BatchGetDone | UpdateDone | MergedDone
+
+
+@dataclass(frozen=True)
+class KeyVersion(Generic[Data]):
+    """A version of a key, or a delete marker."""
+
+    version: Version[Data]
+    is_null: bool
+    """It was written without versioning, so the next such write replaces it."""
+    is_marker: bool
+
+    @property
+    def revision(self) -> int:
+        return self.version.dot.counter
+
+
+@dataclass(frozen=True)
+class KeyVersions(Generic[Data]):
+    """A key and its versions, the newest first."""
+
+    key: Data
+    versions: tuple[KeyVersion[Data], ...]
+
+
+@dataclass(frozen=True)
+class VersionPage:
+    """A page of keys with their versions."""
+
+    items: tuple[KeyVersions[bytes], ...]
+    next: bytes | None
+    prefixes: tuple[bytes, ...]
+
+
 RESPONSE = Choice(
     {
         1: Failed,
@@ -1473,6 +1622,8 @@ RESPONSE = Choice(
         58: UploadsDone,
         81: PartHolders,
         82: AtRiskPage,
+        84: KeyVersions,
+        85: VersionPage,
     }
 )
 
@@ -1480,16 +1631,17 @@ UploadRequest = (
     BeginUpload | PlacePart | PutPiece | SealPart | GetUploadedParts | FinishUpload | AbortUpload | GetRange | TakeParts
     | PutFragment | LocatePart | DiscardParts
 )  # fmt: skip
-DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Update | UploadRequest
+VersionRequest = GetVersions | ListVersions | EditVersion
+DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Update | UploadRequest | VersionRequest
 Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
-    | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates | SetTasksFloor
+    | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates | SetTasksFloor | BucketVacancy | GatewayTokens
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
-    | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists
+    | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists | KeyVersions | VersionPage
 )  # fmt: skip
 
 
@@ -1497,6 +1649,8 @@ def with_options(request: DataRequest, deadline_ms: int, retry: bool, operation:
     """A copy of the request with a new deadline, a new retry flag and optionally a new operation id."""
     operation = operation or request.options.operation
     options = dataclasses.replace(request.options, operation=operation, deadline_ms=deadline_ms, retry=retry)
+    if isinstance(request, ListVersions):
+        return ListVersions(dataclasses.replace(request.list, options=options), request.history)
     return dataclasses.replace(request, options=options)
 
 
@@ -1504,6 +1658,10 @@ def needs(request: Request) -> int:
     """The features that a node needs for a request. An older node would ignore part of it, or fail without naming the cause."""
     if isinstance(request, InSession):
         return needs(request.request)
+    if isinstance(request, VersionRequest | DeleteBucket):
+        return OBJECTS
+    if isinstance(request, CreateToken) and request.scope != TokenScope():
+        return OBJECTS
     if isinstance(request, Put | Delete | FinishUpload) and isinstance(request.replaces, Revision):
         return CONSENSUS
     if isinstance(request, BatchPut) and any(isinstance(item.replaces, Revision) for item in request.items):

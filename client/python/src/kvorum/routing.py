@@ -17,7 +17,7 @@ from kvorum.blake3 import hash16
 _FORMAT = 1
 
 
-_FOR_A_KEY = (
+_FOR_A_KEY = (messages.GetVersions, messages.EditVersion,
     messages.Put, messages.Get, messages.Delete, messages.Update,
     messages.BeginUpload, messages.GetUploadedParts, messages.FinishUpload,
 )  # fmt: skip

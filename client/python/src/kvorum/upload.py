@@ -22,6 +22,7 @@ from kvorum.errors import (
     Forbidden,
     KvorumError,
     Limit,
+    NeedsUpload,
     NoAnswer,
     NoSuchBucket,
     NoSuchUpload,
@@ -80,8 +81,11 @@ async def store(
     try:
         value = await source.read(0, INLINE_BYTES + 1)
         if len(value) <= INLINE_BYTES:
-            put = dataclasses.replace(put, value=value)
-            return await core.call(put, messages.PutDone, deadline, session)
+            with contextlib.suppress(NeedsUpload):
+                return await core.call(dataclasses.replace(put, value=value), messages.PutDone, deadline, session)
+            # The key may remember the refusal under the first id.
+            operation = (int.from_bytes(put.options.operation) ^ 1 << 64).to_bytes(16)
+            put = dataclasses.replace(put, options=dataclasses.replace(put.options, operation=operation))
         del value
         if (size := await source.size()) is not None and size > PARTS * PART_BYTES:
             raise TooLarge(Limit.VALUE, size, PARTS * PART_BYTES)

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use kvorum_protocol::ContentHash;
 use kvorum_protocol::message::{GetRange, LocatePart, PutPiece, Request, RequestError, Response};
 use kvorum_ring::NodeId;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, OwnedSemaphorePermit};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 use crate::bucket::{Bucket, Reply, Settings};
@@ -20,7 +20,7 @@ use crate::error::{ErrorKind, OperationError};
 
 /// Routing state shared by the pieces of one part.
 pub(super) struct Route {
-    bucket: Bucket,
+    pub(super) bucket: Bucket,
     deadline: Duration,
     /// Whether to use the direct path. After one failure, the rest of the part goes through a gateway node.
     is_direct: AtomicBool,
@@ -46,7 +46,16 @@ impl Route {
         Settings { deadline: self.deadline, ..Settings::new(&self.bucket.client) }
     }
 
-    fn ready<T>(&self, request: Request, accept: fn(Response) -> Option<T>) -> Ready<T> {
+    /// Whether a transfer with `in_flight` pieces may start another one. Keep the result until that piece has ended.
+    pub(super) fn admit(&self, in_flight: usize) -> Option<Option<OwnedSemaphorePermit>> {
+        match in_flight {
+            0 => Some(None),
+            crate::limits::PIECES_UNDER_WAY.. => None,
+            _ => self.bucket.client.shared.spare_pieces.clone().try_acquire_owned().ok().map(Some),
+        }
+    }
+
+    pub(super) fn ready<T>(&self, request: Request, accept: fn(Response) -> Option<T>) -> Ready<T> {
         let mut settings = self.settings();
         settings.options = request.options().cloned().unwrap_or(settings.options);
         settings.read(&self.bucket, request, accept)
@@ -153,7 +162,7 @@ async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 }
 
 /// Unwraps a task's result. Only a runtime shutdown cancels the task, and that cancels the caller too.
-async fn outcome<T>(ended: Result<T, JoinError>) -> T {
+pub(crate) async fn outcome<T>(ended: Result<T, JoinError>) -> T {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(returned) => returned,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

@@ -34,6 +34,7 @@ pub struct OpenRequest {
     key: Bytes,
     value: GetValue,
     range: (Bound<u64>, Bound<u64>),
+    is_exact: bool,
     settings: Settings,
 }
 
@@ -49,6 +50,7 @@ impl Bucket {
             key: key.into(),
             value: value.clone(),
             range: (Bound::Unbounded, Bound::Unbounded),
+            is_exact: false,
             settings: Settings::new(&self.client),
         }
     }
@@ -61,18 +63,24 @@ impl OpenRequest {
         self
     }
 
+    /// Reads exactly this version or fails, instead of opening a value that has replaced it.
+    pub fn exact(mut self) -> OpenRequest {
+        self.is_exact = true;
+        self
+    }
+
     /// Waits for the first bytes. If the value is replaced before they arrive, opens the new value instead: see [`Reader::value`].
     ///
     /// # Errors
     /// [`OperationError`]; [`RequestError::Replaced`] when the key has been deleted, or holds siblings now.
     pub async fn send(self) -> Result<Reader, OperationError> {
-        let OpenRequest { bucket, key, mut value, range, settings } = self;
+        let OpenRequest { bucket, key, mut value, range, is_exact, settings } = self;
         let key = settings.key(&key)?;
         if value.left_out.is_some() && value.large.is_none() {
             // A small value from a stat: fetch its bytes with a get.
             let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
             let Reply { answer, node, attempts, operation } = get.send().await?;
-            let is_only = answer.values.len() == 1;
+            let is_only = answer.values.len() == 1 && !is_exact;
             let found = answer.values.into_iter().find(|found| is_only || found.dot == value.dot);
             let kind = ErrorKind::Answered { node, error: RequestError::Replaced };
             value = found.ok_or(OperationError { operation, attempts, retried: false, kind })?;
@@ -84,7 +92,7 @@ impl OpenRequest {
                     reader.put_back(first.unwrap_or_default());
                     return Ok(reader);
                 }
-                Err(error) if is_replaced(&error) => error,
+                Err(error) if is_replaced(&error) && !is_exact => error,
                 Err(error) => return Err(error),
             };
             let get = bucket.get(key.to_bytes()).any_size().deadline(settings.deadline);
@@ -101,7 +109,7 @@ impl OpenRequest {
 }
 
 fn is_replaced(error: &OperationError) -> bool {
-    matches!(&error.kind, ErrorKind::Answered { error: RequestError::Replaced, .. })
+    error.refusal() == Some(&RequestError::Replaced)
 }
 
 /// Explains to a person why a large value could not be opened or read, with the names of the nodes at fault.
@@ -175,6 +183,7 @@ pub struct Reader {
 struct Prefetch {
     part: usize,
     offset: u32,
+    _permit: Option<tokio::sync::OwnedSemaphorePermit>,
     length: u32,
     answer: JoinHandle<Result<Reply<Fetched>, OperationError>>,
 }
@@ -279,7 +288,9 @@ impl Reader {
 
     fn prefetch(&mut self) {
         let Some(manifest) = &self.value.large else { return };
-        while self.next < self.end && self.asked.len() < limits::PIECES_UNDER_WAY {
+        while self.next < self.end
+            && let Some(_permit) = self.route.admit(self.asked.len())
+        {
             let Some(part) = manifest.parts.get(self.part) else { return };
             let offset = self.next - self.part_begin;
             if offset >= u64::from(part.length) {
@@ -295,7 +306,7 @@ impl Reader {
             let to_end = u32::try_from(self.end - self.next).unwrap_or(u32::MAX);
             let length = to_piece_end.min(part.length - offset).min(to_end);
             let answer = self.ask(part, offset, length);
-            self.asked.push_back(Prefetch { part: self.part, offset, length, answer });
+            self.asked.push_back(Prefetch { part: self.part, offset, length, answer, _permit });
             self.next += u64::from(length);
         }
     }

@@ -4,22 +4,15 @@
 //! slow, so the rest of the upload has a longer deadline.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use bytes::Bytes;
-use kvorum_protocol::limits::{PARTS, PIECE_BYTES};
-use kvorum_protocol::message::{
-    ErrorClass, FinishUpload, PlacePart, Placed, PutDone, PutPiece, Request, RequestError,
-    Response, SealPart, Sealed,
-};
-use kvorum_protocol::{Actor, ContentHash, Key, Part, PartPlace};
-use kvorum_ring::NodeId;
-use tokio::task::JoinSet;
+use kvorum_protocol::limits::PARTS;
+use kvorum_protocol::message::{ErrorClass, FinishUpload, PutDone, Request, RequestError};
+use kvorum_protocol::{Actor, Key, Part};
 
-use super::piece::{Route, same};
-use super::store::{Progress, PutFromRequest, refusal};
+use super::part::OpenPart;
+use super::store::{Progress, PutFromRequest};
 use crate::bucket::{Reply, accept_put, wire_replaces};
-use crate::call::{Ready, extended, only};
+use crate::call::extended;
 use crate::error::{OperationError, PutError};
 use crate::limits;
 
@@ -103,8 +96,9 @@ impl<'a> Sending<'a> {
         let mut attempt = 1;
         loop {
             // This request has its own retries, so its failure is final.
-            let placed = self.place(number).send().await?;
-            match self.part_at(placed.answer.place, placed.node).await {
+            let (bucket, deadline) = (&self.put.bucket, self.put.settings.deadline);
+            let placed = OpenPart::place(bucket, self.key, (self.upload, number), deadline).await?;
+            match self.fill(placed, self.begin_of(number)).await {
                 Err(PutError::Operation(error))
                     if attempt < limits::PART_ATTEMPTS && may_go_elsewhere(&error) =>
                 {
@@ -121,79 +115,27 @@ impl<'a> Sending<'a> {
         }
     }
 
-    fn place(&self, number: u32) -> Ready<Placed> {
-        let settings = self.put.fresh();
-        let request = Request::PlacePart(PlacePart {
-            bucket: self.put.bucket.name.clone(),
-            key: self.key.clone(),
-            upload: self.upload,
-            number,
-            options: settings.options.clone(),
-        });
-        settings.read(&self.put.bucket, request, only!(Response::Placed))
-    }
-
-    /// Sends the pieces of a part, a few at a time, and seals it. `gateway` placed the part, so it is known to reach the holders.
-    async fn part_at(&mut self, place: PartPlace, gateway: NodeId) -> Result<Part, PutError> {
-        let part_bytes = self.put.bucket.client.shared.cut.part_bytes;
-        let piece_bytes = place.coding.piece_bytes.clamp(1, PIECE_BYTES);
-        let begin = self.begin_of(place.number);
-        let route = Arc::new(Route::new(&self.put.bucket, self.put.settings.deadline));
-        let (mut hashes, mut length, mut stored) = (BTreeMap::new(), 0, 0);
-        let (mut under_way, mut is_read) = (JoinSet::new(), false);
-        loop {
-            while !is_read && under_way.len() < limits::PIECES_UNDER_WAY {
-                let most = piece_bytes.min(part_bytes - length);
-                let bytes = self.put.source.read(begin, length.into(), most as usize).await?;
-                let (sent, number) = (bytes.len() as u32, length / piece_bytes);
-                length += sent;
-                is_read = sent < most || length == part_bytes;
-                if sent > 0 {
-                    let (route, piece) = (Arc::clone(&route), self.piece(&place, number, bytes));
-                    under_way
-                        .spawn(async move { (number, sent, route.store(piece, gateway).await) });
-                }
+    async fn fill(&mut self, mut part: OpenPart, begin: u64) -> Result<Part, PutError> {
+        let mut is_read = false;
+        while !is_read && part.room() > 0 {
+            let permit = part.admit().await?;
+            if part.stored > 0 {
+                self.report_progress(part.stored.into());
             }
-            let Some(ended) = under_way.join_next().await else { break };
-            let (number, sent, hash) = ended.expect("a request does not panic");
-            hashes.insert(number, hash?);
-            stored += u64::from(sent);
-            self.report_progress(stored);
+            let bytes = self.put.source.read(begin, part.length.into(), part.room()).await?;
+            is_read = bytes.len() < part.room();
+            if !bytes.is_empty() {
+                part.send(bytes, permit);
+            }
         }
-        let sealed = self.seal(place, length).at(Some(gateway)).send().await?;
-        let hashes: Vec<ContentHash> = hashes.into_values().collect();
-        let is_same = sealed.part.hash == ContentHash::of_part(&hashes);
-        same(&sealed, is_same && sealed.part.length == length)?;
-        Ok(sealed.answer.part)
-    }
-
-    fn piece(&self, place: &PartPlace, piece: u32, bytes: Bytes) -> PutPiece {
-        PutPiece {
-            bucket: self.put.bucket.name.clone(),
-            key: self.key.clone(),
-            upload: self.upload,
-            place: place.clone(),
-            piece,
-            bytes,
-            options: self.put.fresh().options,
+        while part.await_piece().await? {
+            self.report_progress(part.stored.into());
         }
-    }
-
-    fn seal(&self, place: PartPlace, length: u32) -> Ready<Sealed> {
-        let settings = self.put.fresh();
-        let request = Request::SealPart(SealPart {
-            bucket: self.put.bucket.name.clone(),
-            key: self.key.clone(),
-            upload: self.upload,
-            place,
-            length,
-            options: settings.options.clone(),
-        });
-        settings.read(&self.put.bucket, request, only!(Response::Sealed)).bulk().placed()
+        Ok(part.seal().await?)
     }
 
     /// Makes the value visible. Resends any parts that were lost in the meantime.
-    async fn finish(&mut self, parts: &mut [Part]) -> Result<Reply<PutDone>, PutError> {
+    pub(super) async fn finish(&mut self, parts: &mut [Part]) -> Result<Reply<PutDone>, PutError> {
         let mut settings = self.put.settings.clone();
         let mut attempt = 1;
         loop {
@@ -213,7 +155,7 @@ impl<'a> Sending<'a> {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            let mut missing = match refusal(&error) {
+            let mut missing = match error.refusal() {
                 Some(RequestError::PartsMissing { numbers }) => numbers.clone(),
                 // After a lost response, the call reports only "unknown" and hides a later `PartsMissing`. A new call reveals it.
                 _ if !error.is_not_applied() && attempt == 1 => Vec::new(),
@@ -255,7 +197,7 @@ async fn pause_after(attempt: u32) {
 
 /// Whether a new placement might succeed.
 fn may_go_elsewhere(error: &OperationError) -> bool {
-    let is_full = refusal(error) == Some(&RequestError::DiskFull);
+    let is_full = error.refusal() == Some(&RequestError::DiskFull);
     is_full || !matches!(error.class(), ErrorClass::NotFound | ErrorClass::Refused)
 }
 

@@ -91,6 +91,12 @@ impl Source {
         Source::stream(Chunks { chunks: chunks.into_iter(), rest: Bytes::new() })
     }
 
+    /// A stream of which no part can be read again.
+    pub(crate) fn consumed() -> Source {
+        let reader = BufReader::new(Box::new(tokio::io::empty()) as Box<_>);
+        Source(Kind::Stream(Stream { reader, part: u64::MAX, read: 0, kept: None }))
+    }
+
     /// Peeks at the first `length` bytes without consuming them. Returns fewer only if the source is shorter.
     pub(crate) async fn head(&mut self, length: usize) -> io::Result<Bytes> {
         let Kind::Stream(stream) = &mut self.0 else { return self.read(0, 0, length).await };

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_protocol::message::{PutDone, RequestError};
-use kvorum_protocol::{About, Context, OperationId, Replaces, SessionToken};
+use kvorum_protocol::{About, Actor, Context, OperationId, Part, Replaces, SessionToken};
 
 use super::sending::Sending;
 use super::source::Source;
 use crate::bucket::{Bucket, PutRequest, Reply, Settings, settings};
-use crate::error::{ErrorKind, OperationError, PutError};
+use crate::error::{OperationError, PutError};
 
 /// The progress of an upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -74,21 +74,51 @@ impl Bucket {
 }
 
 impl PutRequest {
-    /// Sends a value that does not fit into one request.
-    pub(crate) async fn send_large(
-        mut self,
-        session: Option<&mut SessionToken>,
+    /// Finishes an upload with the parts from its [`PartsWriter`](super::PartsWriter)s, which replace this request's value. After a failed
+    /// condition the upload stays open.
+    ///
+    /// # Errors
+    /// [`OperationError`]; [`RequestError::NoSuchUpload`] if it has ended.
+    pub async fn finish(
+        self,
+        upload: Actor,
+        mut parts: Vec<Part>,
     ) -> Result<Reply<PutDone>, OperationError> {
-        let value = std::mem::take(&mut self.value);
-        let (operation, length) = (self.settings.options.operation, value.len() as u64);
-        // Box the future, so that its size does not burden every small put.
-        let sent = Box::pin(PutFromRequest::new(self, value.into()).run(session)).await;
-        sent.map_err(|error| match error {
-            PutError::Operation(error) => error,
-            PutError::Source(_) | PutError::TooLarge => {
-                unreachable!("{length} bytes in memory can be read: {operation}")
+        let key = self.settings.key(&self.key)?;
+        let mut put = PutFromRequest::new(self, Source::consumed());
+        Sending::new(&mut put, &key, upload).finish(&mut parts).await.map_err(without_source)
+    }
+
+    pub(crate) async fn run(
+        mut self,
+        mut session: Option<&mut SessionToken>,
+    ) -> Result<Reply<PutDone>, OperationError> {
+        let first = self.settings.options.operation;
+        if !self.is_large() {
+            let sent = match &mut session {
+                Some(session) => self.clone().ready()?.send_in(session).await,
+                None => self.clone().ready()?.send().await,
+            };
+            if !matches!(&sent, Err(it) if it.refusal() == Some(&RequestError::NeedsUpload)) {
+                return sent;
             }
+            // The key may remember the refusal under the first id.
+            self.settings.options.operation.0 ^= 1 << 64;
+        }
+        let (value, operation) = (std::mem::take(&mut self.value), self.settings.options.operation);
+        // Box the future, so that its size does not burden every small put.
+        let sent = Box::pin(PutFromRequest::new(self, value.into()).upload(session)).await;
+        sent.map_err(without_source).map_err(|error| match error.operation.is_same(operation) {
+            true => OperationError { operation: first.at(error.operation.time_us()), ..error },
+            false => error,
         })
+    }
+}
+
+fn without_source(error: PutError) -> OperationError {
+    match error {
+        PutError::Operation(error) => error,
+        PutError::Source(_) | PutError::TooLarge => unreachable!("bytes in memory can be read"),
     }
 }
 
@@ -147,13 +177,16 @@ impl PutFromRequest {
         let inline_bytes = cut.inline_bytes;
         let head = self.source.head(inline_bytes + 1).await?;
         if head.len() <= inline_bytes {
-            let ready = self.small(head).ready()?;
-            return Ok(match session {
-                Some(session) => ready.send_in(session).await?,
-                None => ready.send().await?,
-            });
+            return Ok(self.small(head).run(session).await?);
         }
         drop(head);
+        self.upload(session).await
+    }
+
+    async fn upload(
+        mut self,
+        session: Option<&mut SessionToken>,
+    ) -> Result<Reply<PutDone>, PutError> {
         let reply = self.large().await?;
         let Some(session) = session else { return Ok(reply) };
         // An upload cannot be part of a session, so read the key to add the new version to it.
@@ -174,7 +207,7 @@ impl PutFromRequest {
         let mut begin = self.fresh();
         begin.options.w = self.settings.options.w;
         begin.options.strict = self.settings.options.strict;
-        let upload = self.bucket.begin_upload(&key, &begin).await?;
+        let upload = self.bucket.begin_upload(&key, &begin, None).await?;
         let parts = match found {
             Some(interrupted) => self.take_over(&key, upload, interrupted).await,
             None => BTreeMap::new(),
@@ -192,13 +225,5 @@ impl PutFromRequest {
     /// The settings with a new operation id.
     pub(super) fn fresh(&self) -> Settings {
         Settings { deadline: self.settings.deadline, ..Settings::new(&self.bucket.client) }
-    }
-}
-
-/// The node's error for this attempt, without the wrapper of a retry.
-pub(super) fn refusal(error: &OperationError) -> Option<&RequestError> {
-    match &error.kind {
-        ErrorKind::Answered { error, .. } => Some(error.of_attempt()),
-        _ => None,
     }
 }

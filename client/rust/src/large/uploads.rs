@@ -1,5 +1,7 @@
 //! Starts, lists and aborts multipart uploads. The cluster aborts an unfinished upload after 30 days.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kvorum_protocol::message::{
     BeginUpload, List, Nothing, PutDone, Request, RequestError, Response, TakeParts, UploadRequest,
@@ -67,8 +69,25 @@ impl Bucket {
         settings.write(self, request, accept_put).send().await
     }
 
-    /// Removes an upload's parts immediately. Safe only for this client's own upload, if `FinishUpload` was never sent.
-    pub(super) async fn discard_parts(
+    /// Starts an upload for [`Bucket::write_parts`]. A `consensus` bucket aborts it after `ttl`, unless it is finished.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn start_upload(
+        &self,
+        key: &Key,
+        ttl: Option<Duration>,
+    ) -> Result<Actor, OperationError> {
+        let mut settings = Settings::new(&self.client);
+        settings.options.strict = true;
+        self.begin_upload(key, &settings, ttl.map(|ttl| ttl.as_millis() as u64)).await
+    }
+
+    /// Removes an upload's parts immediately. **Safe only if no client has ever tried to finish it, or will.**
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn discard_parts(
         &self,
         key: &Key,
         upload: Actor,
@@ -83,9 +102,10 @@ impl Bucket {
         &self,
         key: &Key,
         settings: &Settings,
+        ttl_ms: Option<u64>,
     ) -> Result<Actor, OperationError> {
         let (bucket, key, options) = (self.name.clone(), key.clone(), settings.options.clone());
-        let request = Request::BeginUpload(BeginUpload { bucket, key, options });
+        let request = Request::BeginUpload(BeginUpload { bucket, key, options, ttl_ms });
         let begun = settings.write(self, request, accept_put).send().await;
         begun.map(|done| done.dot.actor).map_err(|error| {
             let is_certain = error.is_not_applied();

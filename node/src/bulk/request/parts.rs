@@ -144,9 +144,9 @@ impl FindParts {
                 turn.answer(Response::UploadedParts(UploadedParts { parts }))
             }
             Wanted::Finish(finish) => {
-                let has = |(number, part): &(u32, &Part)| {
-                    self.good.get(&(*number, part.id)) == Some(*part)
-                };
+                // Parts may be stored in any order, so their numbers need not be their positions.
+                let good = BTreeSet::from_iter(self.good.values());
+                let has = |(_, part): &(u32, &Part)| good.contains(part);
                 let numbered = (0..).zip(&finish.parts);
                 let numbers: Vec<u32> =
                     numbered.filter(|part| !has(part)).map(|(number, _)| number).collect();

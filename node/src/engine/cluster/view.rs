@@ -45,7 +45,7 @@ pub struct ClusterView {
     pub gone: Vec<MemberView>,
     /// The layout, and the phase of any layout change.
     pub epoch: Arc<Epoch>,
-    /// The buckets with their settings.
+    /// The buckets with their settings. Deleted ones stay until GC has removed their records.
     pub buckets: BTreeMap<BucketName, BucketSettings>,
     /// The keys that seal and open clients' contexts.
     pub context_keys: ContextKeys,
@@ -150,6 +150,16 @@ impl ClusterView {
     /// Whether a bucket exists and has the rule `consensus`.
     pub(crate) fn is_consensus(&self, name: &BucketName) -> bool {
         self.buckets.get(name).is_some_and(|settings| settings.rule == MergeRule::Consensus)
+    }
+
+    /// Whether a bucket is deleted, and not yet removed.
+    pub(crate) fn is_deleted(&self, name: &BucketName) -> bool {
+        self.buckets.get(name).is_some_and(BucketSettings::is_deleted)
+    }
+
+    /// The buckets that clients can use.
+    pub(crate) fn live_buckets(&self) -> impl Iterator<Item = (&BucketName, &BucketSettings)> {
+        self.buckets.iter().filter(|(_, settings)| !settings.is_deleted())
     }
 
     /// Fails unless every member supports these features. A node without large values would return an open upload as an empty value, and

@@ -85,7 +85,7 @@ impl RequestContext<'_> {
     fn check_buckets(&self, target: &Layout) -> Result<(), ChangeRefusal> {
         let members = target.members().len();
         let shrinks = members < self.view.epoch.voters().len();
-        for (bucket, settings) in &self.view.buckets {
+        for (bucket, settings) in self.view.live_buckets() {
             let needed = settings.r.max(settings.w).unwrap_or(1);
             if shrinks && usize::from(needed) > members {
                 return Err(ChangeRefusal::TooFewOwners { bucket: bucket.to_string(), needed });

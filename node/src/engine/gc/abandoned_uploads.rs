@@ -7,7 +7,6 @@
 //! An upload's age is measured by wall clocks, so a wrong clock can abort it early. Its client then gets "no such upload". No stored value
 //! is lost.
 
-use bytes::Bytes;
 use kvorum_protocol::message::{
     List, OpenUpload, Request, RequestOptions, Response, TaskKind, UploadRequest, Uploads,
 };
@@ -72,19 +71,8 @@ struct Search {
 impl Search {
     fn new<'a>(buckets: impl Iterator<Item = &'a BucketName>) -> Search {
         let page = |bucket: &BucketName| {
-            let (bucket, prefix, after) = (bucket.clone(), Bytes::new(), None);
-            let limit = bounds::LIST_PAGE_ITEMS as u32;
-            let options = RequestOptions::new(OperationId(0));
-            Request::Uploads(List {
-                bucket,
-                prefix,
-                after,
-                limit,
-                partial: true,
-                options,
-                delimiter: Bytes::new(),
-                quorum: false,
-            })
+            let list = List::new(bucket.clone(), RequestOptions::new(OperationId(0)));
+            Request::Uploads(List { partial: true, ..list })
         };
         Search { requests: buckets.map(page).collect(), asked: None }
     }
@@ -115,15 +103,20 @@ impl Search {
         if let Some(after) = page.next {
             self.requests.push(Request::Uploads(List { after: Some(after), ..list }));
         }
-        let abort = |OpenUpload { key, upload, .. }| {
-            // No client uses this operation id.
-            let id = OperationId(u128::from(turn.token.0 ^ upload.0) << 64);
-            let options = RequestOptions::new(id.at(turn.now.wall_ms.saturating_mul(1_000)));
-            Request::AbortUpload(UploadRequest { bucket: bucket.clone(), key, upload, options })
-        };
         let old = page.uploads.into_iter().filter(|open| open.begun_ms <= old_ms);
-        self.requests.extend(old.map(abort));
+        self.requests.extend(old.map(|open| abort(turn, &bucket, open)));
     }
+}
+
+/// A request to abort an upload, with an operation id that no client uses.
+pub(super) fn abort(
+    turn: &Turn<'_>,
+    bucket: &BucketName,
+    OpenUpload { key, upload, .. }: OpenUpload,
+) -> Request {
+    let id = OperationId(u128::from(turn.token.0 ^ upload.0) << 64);
+    let options = RequestOptions::new(id.at(turn.now.wall_ms.saturating_mul(1_000)));
+    Request::AbortUpload(UploadRequest { bucket: bucket.clone(), key, upload, options })
 }
 
 impl Machine for Search {

@@ -9,11 +9,13 @@
 mod paxos;
 
 use kvorum_protocol::message::{
-    ArgumentKind, GetDone, GetValue, LimitKind, OwnerCause, OwnerFailure, PutDone, Request,
-    RequestError, Response,
+    ArgumentKind, GetDone, GetValue, GetVersions, KeyVersion, KeyVersions, LimitKind, OwnerCause,
+    OwnerFailure, PutDone, Request, RequestError, Response,
 };
-use kvorum_protocol::version::{ConditionalWrite, Decision};
-use kvorum_protocol::{Change, Clock, Context, Dot, RecordKey, Replaces, limits as bounds};
+use kvorum_protocol::version::{ConditionalWrite, Decision, HistoryEntry};
+use kvorum_protocol::{
+    Change, Clock, Context, Dot, RecordKey, Replaces, Versioning, limits as bounds,
+};
 use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
 
@@ -59,7 +61,12 @@ impl Consensus {
         }
     }
 
-    pub(crate) fn write(write: Write, relay: Relay, deadline_ns: u64) -> Consensus {
+    pub(crate) fn write(
+        write: Write,
+        versioning: Versioning,
+        relay: Relay,
+        deadline_ns: u64,
+    ) -> Consensus {
         let Write { place, replaces, change, operation, about, retry, .. } = write;
         let condition = match replaces {
             _ if matches!(change, Change::Begin { .. } | Change::Abort { .. }) => None,
@@ -68,6 +75,10 @@ impl Consensus {
             Replaces::Revision { revision } => Some(revision),
             Replaces::Context { context } => Some(context.iter().map(|it| it.1).max().unwrap_or(0)),
         };
+        let upload_ttl_ms = match &relay.request {
+            Request::BeginUpload(begin) => begin.ttl_ms,
+            _ => None,
+        };
         let mut machine = Consensus::new(place, relay, deadline_ns);
         let (is_retry, may_be_applied) = (retry, retry);
         machine.paxos.write = Some(ConditionalWrite {
@@ -75,6 +86,8 @@ impl Consensus {
             condition,
             operation,
             about,
+            versioning,
+            upload_ttl_ms,
             is_retry,
             may_be_applied,
         });
@@ -239,16 +252,27 @@ impl Consensus {
 
     fn read(&self, turn: &Turn<'_>, chosen: &Chosen) -> Response {
         let (is_stored, about_only) = match self.request.bare() {
+            Request::GetVersions(get) => return Response::Versions(versions(get, chosen)),
             Request::GetStored(get) => (true, get.about_only),
             request => (false, matches!(request, Request::Get(get) if get.about_only)),
         };
         let hides = turn.has_planted(Planted::ExpiryUnwritten);
-        let set = chosen.set.iter().filter(|set| !(hides && set.has_expired(turn.now.wall_ms)));
-        let versions = set.flat_map(|set| set.versions());
-        let shown = versions.filter(|(_, version)| !version.is_open() || is_stored && about_only);
-        let mut values: Vec<GetValue> = shown.map(resolve::value).collect();
+        let set = chosen.set.as_ref().filter(|set| !(hides && set.has_expired(turn.now.wall_ms)));
+        let value = set.and_then(|set| set.current());
+        let mut values: Vec<GetValue> = match set {
+            // Fragment GC needs everything that has fragments: open uploads and older versions too.
+            Some(set) if is_stored && about_only => {
+                let keeps_old = !turn.has_planted(Planted::OldVersionsCollected);
+                let large = set.versions().iter().filter(|it| {
+                    it.1.is_open()
+                        || keeps_old && it.1.large.is_some()
+                        || Some(it.0) == value.map(|it| it.0)
+                });
+                large.map(resolve::value).collect()
+            }
+            _ => value.map(resolve::value).into_iter().collect(),
+        };
         values.iter_mut().filter(|_| about_only).for_each(GetValue::leave_out);
-        let value = chosen.set.as_ref().and_then(|set| set.values().next());
         let done = GetDone {
             values,
             context: value.map(|(dot, _)| self.context(turn, *dot)),
@@ -266,6 +290,17 @@ impl Consensus {
     }
 }
 
+fn versions(get: &GetVersions, chosen: &Chosen) -> KeyVersions {
+    let history = chosen.set.iter().flat_map(|set| set.history()).enumerate();
+    let versions =
+        history.map(|(age, (version, HistoryEntry { revision, is_null, is_marker }))| {
+            let version = KeyVersion { value: resolve::value(version), is_null, is_marker };
+            let is_wanted = get.revision == Some(revision) || get.revision == Some(0) && age == 0;
+            if is_wanted { version } else { version.metadata() }
+        });
+    KeyVersions { key: get.key.clone(), versions: versions.collect() }
+}
+
 /// The revision of an applied write, or the error for any other.
 fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
     let invalid = |argument| RequestError::InvalidArgument { argument };
@@ -274,6 +309,10 @@ fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
         Decision::ConditionFailed(revision) => RequestError::ConditionFailed { revision },
         Decision::NothingToDelete => invalid(ArgumentKind::NothingToDelete),
         Decision::NoSuchUpload => RequestError::NoSuchUpload,
+        Decision::TooManyVersions => RequestError::TooManyVersions,
+        Decision::NeedsUpload => RequestError::NeedsUpload,
+        Decision::NoSuchVersion => RequestError::NoSuchVersion,
+        Decision::InvalidTags => invalid(ArgumentKind::About),
         Decision::TooManyUploads => {
             let limit = bounds::CONSENSUS_UPLOADS as u64;
             RequestError::TooLarge { what: LimitKind::Record, size: limit + 1, limit }

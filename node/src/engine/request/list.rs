@@ -19,7 +19,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    Get, List as ListRequest, MergeRule, Request, RequestError, RequestOptions, Response,
+    Get, GetVersions, List as ListRequest, ListVersions, MergeRule, Request, RequestError,
+    RequestOptions, Response,
 };
 use kvorum_protocol::{BucketName, Key, OperationId, Rollup};
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
@@ -52,6 +53,15 @@ pub(crate) struct Listing {
     pub(crate) is_quorum: bool,
     /// The number of owners to scan per partition.
     pub(crate) r: usize,
+    pub(crate) detail: Detail,
+}
+
+/// What a listing reports about each key. The index has only the sizes, so anything more takes a get for each key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Detail {
+    Sizes,
+    Metadata,
+    History,
 }
 
 impl Listing {
@@ -145,8 +155,12 @@ impl List {
 
     /// Starts the scans of all partitions.
     fn scan_all(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // Under other rules there are neither siblings nor uploads.
-        if self.listing.wanted == Wanted::Keys || self.listing.rule.is_plain() {
+        let may_exist = match self.listing.wanted {
+            Wanted::Keys => true,
+            Wanted::Siblings => self.listing.rule == MergeRule::Siblings,
+            Wanted::Uploads => self.listing.rule.is_plain(),
+        };
+        if may_exist {
             let all = turn.view.layout().partitions().partitions();
             let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
             self.cover(turn, each.collect(), self.listing.after.clone());
@@ -319,13 +333,17 @@ impl List {
     }
 
     /// Starts more gets beside the pending ones. After the last one, replies.
-    fn await_gets(&mut self, turn: &mut Turn<'_>, page: Page, mut gets: usize) -> Progress {
+    fn await_gets(&mut self, turn: &mut Turn<'_>, mut page: Page, mut gets: usize) -> Progress {
+        if page.detail_bytes > limits::LIST_DETAIL_BYTES {
+            page.truncate(self.checked);
+        }
         let options = RequestOptions {
             r: Some(small(self.listing.r)),
             strict: true,
             ..RequestOptions::new(OperationId(turn.token.0.into()))
         };
-        let disputes_all = self.listing.is_quorum && self.listing.rule == MergeRule::Consensus;
+        let disputes_all = self.listing.detail != Detail::Sizes
+            || self.listing.is_quorum && self.listing.rule == MergeRule::Consensus;
         while gets < turn.shrink.size(limits::LIST_GETS)
             && let Some(found) = page.entries.get(self.checked)
         {
@@ -340,12 +358,14 @@ impl List {
             }
             if !self.uncovered.contains(&partition) {
                 let (bucket, key) = (self.listing.bucket.clone(), found.entry.key.clone());
-                let get = Get { bucket, key, options: options.clone(), about_only: true };
-                turn.begin(SubRequest {
-                    index,
-                    request: Request::Get(get),
-                    deadline_ns: self.deadline_ns,
-                });
+                let options = options.clone();
+                let request = match self.listing.detail {
+                    Detail::History => {
+                        Request::GetVersions(GetVersions { bucket, key, revision: None, options })
+                    }
+                    _ => Request::Get(Get { bucket, key, options, about_only: true }),
+                };
+                turn.begin(SubRequest { index, request, deadline_ns: self.deadline_ns });
                 gets += 1;
             }
         }
@@ -362,6 +382,9 @@ impl List {
     fn answer(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
         let (rule, uncovered) = (self.listing.rule, self.uncovered.iter().copied().collect());
         let response = match self.listing.wanted {
+            _ if self.listing.detail != Detail::Sizes => {
+                page.versions(rule).map(Response::VersionPage)
+            }
             Wanted::Keys => page.keys(rule, uncovered).map(Response::List),
             Wanted::Siblings => page.keys(rule, uncovered).map(Response::Conflicts),
             Wanted::Uploads => Ok(Response::Uploads(page.uploads(uncovered))),
@@ -404,6 +427,10 @@ impl Machine for List {
         let list =
             ListRequest { bucket, prefix, after, limit, partial, options, delimiter, quorum };
         let request = match wanted {
+            _ if self.listing.detail != Detail::Sizes => Request::ListVersions(ListVersions {
+                list,
+                history: self.listing.detail == Detail::History,
+            }),
             Wanted::Keys => Request::List(list),
             Wanted::Siblings => Request::Conflicts(list),
             Wanted::Uploads => Request::Uploads(list),
@@ -449,6 +476,10 @@ impl Machine for List {
         let found = &mut page.entries[index];
         if found.correct(response).is_err() {
             self.uncovered.insert(self.listing.partition_of(turn, &found.entry.key));
+        }
+        match self.listing.detail {
+            Detail::Sizes => found.versions = Vec::new(),
+            _ => page.detail_bytes += found.detail_bytes(),
         }
         self.await_gets(turn, page, gets - 1)
     }

@@ -7,13 +7,14 @@
 use std::sync::Arc;
 
 use kvorum_protocol::message::{
-    ArgumentKind, BatchGet, BatchPut, BeginUpload, BucketSettings, Delete, Features, FinishUpload,
-    Get as GetRequest, LimitKind, List as ListRequest, MergeRule, Put as PutRequest, Repair,
-    RepairTarget, Request, RequestError, RequestOptions, Update, UploadRequest,
+    ArgumentKind, BatchGet, BatchPut, BeginUpload, BucketSettings, Delete, EditVersion, Features,
+    FinishUpload, Get as GetRequest, LimitKind, List as ListRequest, ListVersions, MergeRule,
+    Put as PutRequest, Repair, RepairTarget, Request, RequestError, RequestOptions, Update,
+    UploadRequest,
 };
 use kvorum_protocol::{
-    About, Change, Context, Finish, Manifest, Replaces, Session, SessionToken, Stamping,
-    limits as bounds,
+    About, BucketName, Change, Context, Finish, Key, Manifest, Replaces, Session, SessionToken,
+    Stamping, limits as bounds,
 };
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{Now, Wanted};
@@ -23,13 +24,14 @@ use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClusterView, Place};
 use crate::engine::epochs::status::Status;
+use crate::engine::gc::deleted_buckets::Vacancy;
 use crate::engine::kernel::machine::{Machine, small};
 use crate::engine::planted::Planted;
 use crate::engine::request::batch::Batch;
 use crate::engine::request::consensus::Consensus;
 use crate::engine::request::forward::{Forward, Relay};
 use crate::engine::request::get::{Get, Read, ReadMode};
-use crate::engine::request::list::{List, Listing};
+use crate::engine::request::list::{Detail, List, Listing};
 use crate::engine::request::put::{Put, Write};
 use crate::engine::request::session::KeySession;
 use crate::engine::request::why::Why;
@@ -90,6 +92,15 @@ impl RequestContext<'_> {
             Request::GetStored(ref get) => {
                 Task::Read(Read { look: ReadMode::Stored, ..self.check_get(get)? })
             }
+            Request::EditVersion(ref edit) => Task::Write(self.check_edit(edit)?),
+            Request::GetVersions(ref get) => {
+                let place = self.versioned_place(&get.bucket, &get.key)?;
+                return Ok(Box::new(Consensus::new(place, Relay { request, hops }, deadline_ns)));
+            }
+            Request::ListVersions(list) => return self.list_versions(list, deadline_ns),
+            Request::BucketVacancy { name, options } => {
+                return Ok(Box::new(Vacancy::new(name, options, deadline_ns)));
+            }
             Request::InSession { session, request } => {
                 return self.in_session(session, *request, hops, deadline_ns);
             }
@@ -130,7 +141,13 @@ impl RequestContext<'_> {
     ) -> Result<Box<dyn Machine>, RequestError> {
         let task = match task {
             Task::Write(write) if write.rule == MergeRule::Consensus => {
-                return Ok(Box::new(Consensus::write(write, Relay { request, hops }, deadline_ns)));
+                let versioning = self.view.bucket(&write.place.key.bucket)?.versioning();
+                return Ok(Box::new(Consensus::write(
+                    write,
+                    versioning,
+                    Relay { request, hops },
+                    deadline_ns,
+                )));
             }
             Task::Read(read) if read.rule == MergeRule::Consensus => {
                 return Ok(Box::new(Consensus::new(
@@ -329,7 +346,27 @@ impl RequestContext<'_> {
         if delete.replaces == Replaces::Nothing {
             return Err(invalid(ArgumentKind::NothingToDelete));
         }
-        self.check_write(place, &delete.replaces, Change::Delete, &delete.options)
+        let mut write =
+            self.check_write(place, &delete.replaces, Change::Delete, &delete.options)?;
+        if write.rule == MergeRule::Consensus {
+            // A delete marker has a time.
+            write.about = self.about(&write.about)?;
+        }
+        Ok(write)
+    }
+
+    fn check_edit(&self, edit: &EditVersion) -> Result<Write, RequestError> {
+        let place = self.versioned_place(&edit.bucket, &edit.key)?;
+        let change = Change::Edit(edit.revision, Box::new(edit.edit.clone()));
+        let replaces =
+            edit.condition.map_or(Replaces::Latest, |revision| Replaces::Revision { revision });
+        self.check_write(place, &replaces, change, &edit.options)
+    }
+
+    fn versioned_place(&self, bucket: &BucketName, key: &Key) -> Result<Place, RequestError> {
+        let place = self.view.place(bucket, key)?;
+        self.view.knows(Features::OBJECTS)?;
+        self.view.is_consensus(bucket).then_some(place).ok_or(invalid(ArgumentKind::Versioning))
     }
 
     fn check_update(&self, update: &Update) -> Result<Write, RequestError> {
@@ -409,6 +446,24 @@ impl RequestContext<'_> {
         wanted: Wanted,
         deadline_ns: u64,
     ) -> Result<Box<dyn Machine>, RequestError> {
+        let options = list.options.clone();
+        Ok(Box::new(List::new(self.check_list(list, wanted)?, options, deadline_ns)))
+    }
+
+    fn list_versions(
+        &self,
+        ListVersions { list, history }: ListVersions,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let options = list.options.clone();
+        let listing =
+            self.check_list(ListRequest { quorum: true, partial: false, ..list }, Wanted::Keys)?;
+        let has_history = history && listing.rule == MergeRule::Consensus;
+        let detail = if has_history { Detail::History } else { Detail::Metadata };
+        Ok(Box::new(List::new(Listing { detail, ..listing }, options, deadline_ns)))
+    }
+
+    fn check_list(&self, list: ListRequest, wanted: Wanted) -> Result<Listing, RequestError> {
         let BucketSettings { class, rule, w, .. } = *self.view.bucket(&list.bucket)?;
         let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
         if limit == 0 {
@@ -421,13 +476,13 @@ impl RequestContext<'_> {
             }
             self.view.knows(Features::LISTINGS)?;
         }
-        let ListRequest { bucket, prefix, delimiter, after, partial, quorum, options, .. } = list;
+        let ListRequest { bucket, prefix, delimiter, after, partial, quorum, .. } = list;
         let quorum = quorum || rule == MergeRule::Consensus && wanted == Wanted::Keys;
         // Any n - W + 1 owners include one of the W that have a write.
         let n = self.view.replica_sets(class, PartitionId(0)).serving.len();
         let w = w.map_or(n / 2 + 1, usize::from).max(1);
         let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
-        let listing = Listing {
+        Ok(Listing {
             class,
             rule,
             bucket,
@@ -439,8 +494,8 @@ impl RequestContext<'_> {
             wanted,
             is_quorum: quorum,
             r,
-        };
-        Ok(Box::new(List::new(listing, options, deadline_ns)))
+            detail: Detail::Sizes,
+        })
     }
 
     fn check_batch_put(&self, batch: &BatchPut) -> Result<(), RequestError> {

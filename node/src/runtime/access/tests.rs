@@ -118,7 +118,11 @@ fn requests(name: &str) -> Vec<Request> {
         Request::Hints(HintsAsk { paused: None }),
         Request::Tasks(TasksAsk { kinds: Vec::new(), paused: None }),
         Request::TasksFloor { bytes_per_s: 1 << 20 },
-        Request::TokenCreate(TokenCreate { id: TokenId(9), terms: terms(9, &["*:read"], None) }),
+        Request::TokenCreate(TokenCreate {
+            id: TokenId(9),
+            terms: terms(9, &["*:read"], None),
+            scope: Default::default(),
+        }),
         Request::TokenList(Nothing {}),
         Request::TokenRevoke(TokenRevoke { id: TokenId(9), revoked_at_ms: 1 }),
         Request::CertificateRevoke(CertificateRevoke { list: Vec::new().into() }),

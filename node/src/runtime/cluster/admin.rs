@@ -7,13 +7,13 @@ use std::fmt::Write;
 
 use kvorum_gossip::FactKey;
 use kvorum_protocol::message::{
-    ArgumentKind, Bucket, Buckets, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel,
-    LimitKind, NodeStatus, PeerStatus, Revocation, StatusDone, TargetHints, Task, TaskKind,
-    TaskState, TaskStatus, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TopologyDone,
-    TopologyNode,
+    ArgumentKind, Bucket, Buckets, DiagSection, Diagnosis, Features, HintsDone, LayoutHash,
+    LayoutLabel, LimitKind, NodeStatus, PeerStatus, Revocation, StatusDone, TargetHints, Task,
+    TaskKind, TaskState, TaskStatus, TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms,
+    Tokens, TopologyDone, TopologyNode,
 };
 use kvorum_protocol::{
-    BucketName, BucketSettings, Request, RequestError, Response, TokenId, codec, limits,
+    BucketName, BucketSettings, Request, RequestError, Response, Rights, TokenId, codec, limits,
 };
 use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::ShardStats;
@@ -47,6 +47,12 @@ impl Cluster {
                 return self.create_bucket((client, request_id), set.bucket);
             }
             Request::BucketSet(set) => return self.set_bucket((client, request_id), set.bucket),
+            Request::BucketDelete(asked) => {
+                return self.delete_bucket((client, request_id), asked.name, None);
+            }
+            Request::GatewayTokens(_) => {
+                Ok(Response::Tokens(Tokens { tokens: self.access.for_gateways() }))
+            }
             Request::TokenList(_) => Ok(self.tokens()),
             Request::TokenCreate(create) => return self.create_token(client, request_id, create),
             Request::TokenRevoke(revoke) => return self.revoke_token(client, request_id, revoke),
@@ -62,12 +68,12 @@ impl Cluster {
             name: name.clone(),
             settings: settings.clone(),
         };
-        let seen = self.view.buckets.iter().filter(|(name, _)| self.access.sees(caller, name));
+        let seen = self.view.live_buckets().filter(|(name, _)| self.access.sees(caller, name));
         Response::Buckets(Buckets { buckets: seen.map(bucket).collect() })
     }
 
     fn show(&self, name: BucketName) -> Result<Response, RequestError> {
-        let settings = self.view.buckets.get(&name).ok_or(RequestError::NoSuchBucket)?.clone();
+        let settings = self.settings_of(&name)?.clone();
         Ok(Response::Buckets(Buckets { buckets: vec![Bucket { name, settings }] }))
     }
 
@@ -344,11 +350,14 @@ impl Cluster {
         request_id: u64,
         create: TokenCreate,
     ) {
-        let TokenCreate { id, terms } = create;
-        let written = match self.check_token(id, &terms) {
+        let TokenCreate { id, terms, scope } = create;
+        let written = match self.check_token(id, &terms, &scope) {
             Err(error) => Err(error),
             Ok(IsNew(false)) => Ok(()),
             Ok(IsNew(true)) => {
+                if scope != TokenScope::default() {
+                    self.facts.write(FactKey::token_scope(id.0), codec::encode(&scope));
+                }
                 let written = self.facts.write(FactKey::token(id.0), codec::encode(&terms));
                 tracing::info!(token = %id, name = %terms.name, "access token created");
                 written.map(|_| ()).ok_or_else(|| too_many_tokens(self.access.len()))
@@ -393,14 +402,26 @@ impl Cluster {
     }
 
     /// Validates a new token. Creating an identical token again succeeds, and returns `IsNew(false)`.
-    fn check_token(&self, id: TokenId, terms: &TokenTerms) -> Result<IsNew, RequestError> {
+    fn check_token(
+        &self,
+        id: TokenId,
+        terms: &TokenTerms,
+        scope: &TokenScope,
+    ) -> Result<IsNew, RequestError> {
+        if *scope != TokenScope::default() {
+            self.view.knows(Features::OBJECTS)?;
+        }
         let invalid = |argument| RequestError::InvalidArgument { argument };
-        let (size, limit) = (terms.grants.len() as u64, limits::TOKEN_GRANTS as u64);
+        let (size, limit) =
+            ((terms.grants.len() + scope.prefixes.len()) as u64, limits::TOKEN_GRANTS as u64);
         if size > limit {
             return Err(RequestError::TooLarge { what: LimitKind::Grants, size, limit });
         }
-        let is_known = |rights: kvorum_protocol::Rights| rights.is_known();
-        if terms.grants.is_empty() || !terms.grants.iter().all(|grant| is_known(grant.rights)) {
+        let is_for_keys = |rights: Rights| rights.is_known() && !rights.contains(Rights::ADMIN);
+        if size == 0
+            || !terms.grants.iter().all(|it| it.rights.is_known())
+            || !scope.prefixes.iter().all(|it| is_for_keys(it.rights))
+        {
             return Err(invalid(ArgumentKind::Rights));
         }
         if terms.in_flight == Some(0) || terms.rate == Some(0) {

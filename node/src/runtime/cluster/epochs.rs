@@ -31,9 +31,13 @@ impl Cluster {
     /// Records the features in a peer's greeting. Its member entry keeps all features even after a downgrade. An older release must still
     /// block layout changes, and its rules for large values must apply.
     pub(crate) fn greeted(&mut self, peer: NodeId, features: Features) {
-        let lacking =
-            (Features::EPOCHS | Features::REDUNDANCY | Features::MACHINES | Features::CONSENSUS).0
-                & !features.0;
+        let lacking = (Features::EPOCHS
+            | Features::REDUNDANCY
+            | Features::MACHINES
+            | Features::CONSENSUS
+            | Features::OBJECTS)
+            .0
+            & !features.0;
         if self.lacking_features.insert(peer, lacking).unwrap_or(0) != lacking {
             if self.view.epoch.consensus.is_some() && !features.contains(Features::CONSENSUS) {
                 tracing::error!(%peer, "treating this peer as down: the cluster has consensus buckets, which its release lacks. Upgrade it");

@@ -497,3 +497,47 @@ fn a_diagnosis_has_the_sections_that_were_asked_for() {
     );
     assert_eq!(sections(&["facts"]), ["facts"]);
 }
+
+/// Lets `seconds` pass, and answers each check of a deleted bucket with "vacant".
+fn pass_vacant(cluster: &mut Cluster, seconds: std::ops::Range<u64>) {
+    for second in seconds {
+        cluster.tick(second * 1_000_000_000);
+        while let Some(output) = cluster.poll_output() {
+            match output {
+                ClusterOutput::Ask { number, .. } => {
+                    cluster.answered(number, Response::Done(Default::default()))
+                }
+                ClusterOutput::Save(_) => cluster.saved(),
+                _ => {}
+            }
+        }
+    }
+}
+
+#[test]
+fn a_deleted_name_is_freed_after_the_longest_request_unless_another_node_has_created_it_again() {
+    let (mut one, mut two) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
+    let mut deleted = BucketSettings::default();
+    deleted.state.get_or_insert_default().is_deleted = true;
+    for name in ["freed", "revived"] {
+        ask(&mut one, create(name, deleted.clone()));
+    }
+    connect(&mut one, &mut two);
+    one.peer_down(NodeId(2));
+    two.peer_down(NodeId(1));
+    ask(&mut two, create("revived", BucketSettings::default()));
+
+    let counter =
+        BucketSettings { rule: kvorum_protocol::MergeRule::Counter, ..BucketSettings::default() };
+    pass_vacant(&mut one, 0..61);
+    assert!(matches!(
+        error(ask(&mut one, create("freed", counter.clone()))),
+        RequestError::BucketBeingRemoved { .. }
+    ));
+    pass_vacant(&mut one, 61..80);
+    connect(&mut one, &mut two);
+    for node in [&one, &two] {
+        assert!(node.view().buckets.keys().eq(&["default", "revived"].map(named)));
+    }
+    assert!(matches!(ask(&mut two, create("freed", counter)), Response::Buckets(_)));
+}

@@ -156,7 +156,8 @@ impl Clients {
         let without = without_large_values(response)
             .filter(|_| self.lacks(client, Features::LARGE_VALUES))
             .or_else(|| {
-                without_consensus(response).filter(|_| self.lacks(client, Features::CONSENSUS))
+                let Response::Buckets(done) = response else { return None };
+                self.lacks(client, Features::CONSENSUS).then(|| without_consensus(done.clone()))
             });
         let response = without.as_ref().unwrap_or(response);
         if let Some(span) = self.spans.remove(&(client, request_id)) {
@@ -197,13 +198,11 @@ impl Clients {
 }
 
 /// Reports `consensus` buckets as `siblings` buckets, because released clients fail to connect if a rule is unknown.
-fn without_consensus(response: &Response) -> Option<Response> {
-    let Response::Buckets(done) = response else { return None };
-    let mut done = done.clone();
+fn without_consensus(mut done: kvorum_protocol::message::Buckets) -> Response {
     for bucket in done.buckets.iter_mut().filter(|it| it.settings.rule == MergeRule::Consensus) {
         bucket.settings.rule = MergeRule::Siblings;
     }
-    Some(Response::Buckets(done))
+    Response::Buckets(done)
 }
 
 /// Replaces each large value in a reply with an error. `None` if there is none.

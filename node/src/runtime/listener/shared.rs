@@ -190,6 +190,7 @@ impl ClientPort {
                 Err(CertificateRefusal::NotAMember(node))
             }
             PeerName::Client | PeerName::Node(_) => Ok(Shown::Certificate),
+            PeerName::Gateway => Ok(Shown::Gateway),
             // A scraper's certificate is valid only on admin ports. Here its owner needs a token.
             PeerName::Scraper => Ok(Shown::Nothing),
         }

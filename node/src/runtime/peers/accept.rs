@@ -181,7 +181,9 @@ impl Acceptor {
     fn identify(&self, connection: &Connection) -> Result<NodeId, CloseCode> {
         let peer = match PeerName::of(&verified_chain(connection)) {
             Ok(PeerName::Node(peer)) => peer,
-            Ok(PeerName::Client | PeerName::Scraper) => return Err(CloseCode::Client),
+            Ok(PeerName::Client | PeerName::Scraper | PeerName::Gateway) => {
+                return Err(CloseCode::Client);
+            }
             Err(_) => return Err(CloseCode::Unnamed),
         };
         if self.address_book.is_gone(peer) { Err(CloseCode::Gone) } else { Ok(peer) }

@@ -24,8 +24,8 @@ use tokio::task::{JoinHandle, spawn_blocking, spawn_local};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::identity::{
-    CLIENT_NAME, CredentialFiles, Credentials, CredentialsError, ExpiryStage, METRICS_FILE,
-    METRICS_NAME, PeerName, REVOKED_FILE,
+    CLIENT_NAME, CredentialFiles, Credentials, CredentialsError, ExpiryStage, GATEWAY_NAME,
+    METRICS_FILE, METRICS_NAME, PeerName, REVOKED_FILE,
 };
 use crate::runtime::clock::Clock;
 use crate::runtime::error::RunError;
@@ -55,6 +55,9 @@ impl Home {
             }
             PeerName::Client => {
                 Err(RunError::OtherNode { configured, certified: CLIENT_NAME.to_owned() })
+            }
+            PeerName::Gateway => {
+                Err(RunError::OtherNode { configured, certified: GATEWAY_NAME.to_owned() })
             }
             PeerName::Scraper => {
                 Err(RunError::OtherNode { configured, certified: METRICS_NAME.to_owned() })

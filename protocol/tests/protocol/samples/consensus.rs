@@ -10,7 +10,11 @@ use kvorum_protocol::{
 use super::{OPERATION, WRITTEN_MS, bucket, key, value};
 
 pub(crate) fn requests() -> [Request; 2] {
-    let settings = BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
+    let settings = BucketSettings {
+        rule: MergeRule::Consensus,
+        state: Some(super::versions::STATE),
+        ..BucketSettings::default()
+    };
     let replaces = Replaces::Revision { revision: 300 };
     let options = RequestOptions::new(OPERATION.at(WRITTEN_MS * 1_000));
     [
@@ -23,7 +27,16 @@ pub(crate) fn requests() -> [Request; 2] {
 pub(crate) fn write(number: u64, change: Change, condition: Option<u64>) -> ConditionalWrite {
     let operation = OperationId(u128::from(number) << 64).at(WRITTEN_MS * 1_000 + number);
     let about = About::default();
-    ConditionalWrite { change, condition, operation, about, is_retry: false, may_be_applied: false }
+    ConditionalWrite {
+        change,
+        condition,
+        operation,
+        about,
+        versioning: Default::default(),
+        upload_ttl_ms: None,
+        is_retry: false,
+        may_be_applied: false,
+    }
 }
 
 pub(crate) fn decide(set: &mut VersionSet, write: ConditionalWrite) -> Decision {

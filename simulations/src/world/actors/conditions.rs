@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use kvorum_node::engine::{Input, Judged};
 use kvorum_protocol::message::{
-    BeginUpload, FinishUpload, GetDone, GetOutcome, ListDone, PutOutcome, Request, RequestError,
-    Response,
+    BeginUpload, EditVersion, FinishUpload, GetDone, GetOutcome, GetVersions, ListDone, PutOutcome,
+    Request, RequestError, Response,
 };
-use kvorum_protocol::{Coding, ContentHash, Dot, Part, PartId, Replaces};
+use kvorum_protocol::{Coding, ContentHash, Dot, Part, PartId, Replaces, VersionEdit};
 use kvorum_ring::PartitionId;
 
 use crate::checkers::p13_integrity;
 use crate::checkers::p26_linearizability::{self, Answer, Call, Write};
+use crate::checkers::versions::Versions;
 use crate::history::Outcome;
 use crate::oracle::WriteId;
 use crate::plan::{ContextChoice, Operation, OperationKind, Rule};
@@ -41,6 +42,9 @@ pub(crate) struct Registers {
     pub(crate) began: BTreeMap<WriteId, (i64, u64)>,
     /// For each key, the listings that covered it, and whether they included it.
     listings: BTreeMap<u16, Vec<(Call, bool)>>,
+    versions: BTreeMap<u16, Versions>,
+    /// The deletes that remove a version instead, each with its revision.
+    removals: BTreeMap<WriteId, u64>,
 }
 
 impl Registers {
@@ -69,12 +73,16 @@ pub(crate) fn answers(response: &Response) -> Vec<Result<Answer, &RequestError>>
     };
     let failed = |error| match error {
         &RequestError::ConditionFailed { revision } => Ok(Answer::Saw(revision)),
-        _ if error.settles_retry() => Ok(Answer::Saw(0)),
+        RequestError::InvalidArgument { .. } if error.settles_retry() => Ok(Answer::Saw(0)),
         _ => Err(error),
     };
     match response.bare() {
         Response::Put(done) => vec![Ok(Answer::Applied(done.revision()))],
         Response::Get(done) => vec![Ok(read(done))],
+        Response::Versions(done) => {
+            let current = done.versions.first().filter(|it| !it.is_marker);
+            vec![Ok(Answer::Saw(current.map_or(0, |it| it.revision())))]
+        }
         Response::Error { error } => vec![failed(error)],
         Response::BatchPut(batch) => Vec::from_iter(batch.outcomes.iter().map(|it| match it {
             PutOutcome::Done(done) => Ok(Answer::Applied(done.revision())),
@@ -109,6 +117,15 @@ impl World {
             _ => return,
         };
         for (key, id) in operation.keys().iter().zip(operation.id..) {
+            let marks = deletes && self.plan.versioning;
+            if marks
+                && id.is_multiple_of(2)
+                && let Some(revision) =
+                    self.registers.versions.entry(*key).or_default().begin_removal()
+            {
+                self.registers.removals.insert(id, revision);
+                continue;
+            }
             let told = self.registers.told.entry(*key).or_insert_with(|| vec![0]);
             let condition = match replaces {
                 ContextChoice::Nothing => Some(0).filter(|_| !deletes),
@@ -117,7 +134,7 @@ impl World {
                 _ => None,
             };
             let expires = expires && self.plan.lifelike.is_none();
-            self.registers.writes.insert(id, Write { deletes, condition, expires });
+            self.registers.writes.insert(id, Write { deletes, condition, expires, marks });
         }
     }
 
@@ -150,7 +167,12 @@ impl World {
                     (put.bucket.clone(), put.key.clone(), put.options.clone());
                 let Some((_, begun)) = self.registers.uploads.get(&operation.id) else {
                     options.operation.0 |= 1 << 64;
-                    return Request::BeginUpload(BeginUpload { bucket, key, options });
+                    return Request::BeginUpload(BeginUpload {
+                        bucket,
+                        key,
+                        options,
+                        ttl_ms: None,
+                    });
                 };
                 return Request::FinishUpload(FinishUpload {
                     bucket,
@@ -162,6 +184,25 @@ impl World {
                     expires_at_ms: None,
                     ttl_ms: None,
                     about: put.about.clone(),
+                });
+            }
+            Request::Get(get) if self.plan.versioning && operation.id.is_multiple_of(2) => {
+                let (bucket, key, options) =
+                    (get.bucket.clone(), get.key.clone(), get.options.clone());
+                return Request::GetVersions(GetVersions { bucket, key, revision: None, options });
+            }
+            Request::Delete(delete) if self.registers.removals.contains_key(&operation.id) => {
+                let (bucket, key, options) =
+                    (delete.bucket.clone(), delete.key.clone(), delete.options.clone());
+                let (revision, edit) =
+                    (self.registers.removals[&operation.id], VersionEdit::Remove);
+                return Request::EditVersion(EditVersion {
+                    bucket,
+                    key,
+                    revision,
+                    edit,
+                    condition: None,
+                    options,
                 });
             }
             Request::Put(put) => put.replaces = replaces,
@@ -195,6 +236,15 @@ impl World {
                     (running.attempt + 1, Vec::new(), None);
                 return self.send_attempt(attempt.slot, 0);
             }
+            Response::Versions(done) => {
+                let (key, read) = (
+                    operation.keys()[0],
+                    Vec::from_iter(done.versions.iter().map(|it| it.revision())),
+                );
+                let versions = self.registers.versions.entry(key).or_default();
+                let checked = versions.check(&read, self.registers.began[&operation.id].0);
+                self.report(checked, None, Some(key));
+            }
             Response::List(done) => self.note_listing(&operation, done),
             _ => {}
         }
@@ -202,12 +252,22 @@ impl World {
         for ((result, key), id) in
             answers(response).into_iter().zip(operation.keys()).zip(operation.id..)
         {
+            let now = self.schedule.now_ns() as i64;
+            let versions = self.registers.versions.entry(*key).or_default();
             match result {
+                Ok(_) if self.registers.removals.contains_key(&id) => {
+                    versions.remove(self.registers.removals[&id], now)
+                }
                 Err(error) if is_uncertain || !error.of_attempt().is_not_applied() => {
                     self.end_row(id, Outcome::Indeterminate)
                 }
                 Err(_) => self.end_row(id, Outcome::Failed),
                 Ok(answer) => {
+                    if let Answer::Applied(revision) = answer
+                        && !self.registers.writes[&id].expires
+                    {
+                        versions.add(revision, now);
+                    }
                     if let Answer::Applied(it) | Answer::Saw(it) | Answer::Read(it, _) = answer {
                         self.registers.told.entry(*key).or_default().push(it);
                     }

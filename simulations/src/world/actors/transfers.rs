@@ -305,7 +305,7 @@ impl World {
         let upload = transfer.upload.unwrap_or(Actor(0));
         let (expires_at_ms, ttl_ms, replaces) = (None, None, transfer.replaces.clone());
         match transfer.step.clone() {
-            Step::Begin => Request::BeginUpload(BeginUpload { bucket, key, options }),
+            Step::Begin => Request::BeginUpload(BeginUpload { bucket, key, options, ttl_ms: None }),
             Step::Take(from) => {
                 Request::TakeParts(TakeParts { bucket, key, upload, from, options })
             }

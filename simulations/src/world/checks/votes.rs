@@ -75,8 +75,13 @@ fn describe(set: &VersionSet) -> (Position, State) {
     let (ballot, (accepted, count)) = (|it: Ballot| (it.round, it.actor), set.rank());
     let operations = set.agreement().into_iter().flat_map(|it| it.operations());
     let state = State {
-        revision: set.values().map(|(dot, _)| dot.counter).sum(),
-        actors: set.versions().iter().map(|(dot, _)| dot.actor.0).collect(),
+        revision: set.revision(),
+        actors: set
+            .versions()
+            .iter()
+            .filter(|it| it.1.size() > 0 || it.1.is_open())
+            .map(|(dot, _)| dot.actor.0)
+            .collect(),
         operations: operations.map(|(id, _)| (id.0 >> 96) as u32).collect(),
     };
     (Position { rank: (ballot(accepted), count), promised: ballot(set.promised()) }, state)
@@ -119,7 +124,7 @@ impl World {
                 let (at, state) = describe(set);
                 steps[place].applied = Some(at);
                 self.log(Some(node), Some(key), || format!("holds {at:x?} {state:?}"));
-                self.acceptors.records.insert((node, key), (at, state.revision > 0));
+                self.acceptors.records.insert((node, key), (at, set.live() > 0));
                 let checked = self.acceptors.votes.entry(key).or_default().apply(at, state);
                 self.report(checked, Some(node), Some(key));
                 if let StoreEvent::Voted { decision: Some(Decision::Applied(_)), .. } = event {

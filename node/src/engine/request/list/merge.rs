@@ -85,7 +85,8 @@ impl Pages {
             if let Some(found) = self.entries.get_mut(&entry.key) {
                 found.agreeing += usize::from(entry.digest.is_some() && found.entry == entry);
             } else if self.rollup.make_room(&mut self.entries, &entry.key) {
-                self.entries.insert(entry.key.clone(), Found { entry, agreeing: 1 });
+                self.entries
+                    .insert(entry.key.clone(), Found { entry, agreeing: 1, versions: Vec::new() });
             }
         }
         if let Some(last) = last {
@@ -141,7 +142,7 @@ impl Pages {
             // All received keys are returned, so the next page starts at the slowest scan's position.
             self.bound().flatten().cloned()
         };
-        Page { entries, next, rollup: self.rollup.clone() }
+        Page { entries, next, rollup: self.rollup.clone(), detail_bytes: 0 }
     }
 
     /// The keys before which no further key can arrive.

@@ -1,12 +1,16 @@
 //! Converts a merged page into the client's response: drops deleted keys, and replaces representative keys with their prefixes.
 
+use std::collections::BTreeMap;
+
 use kvorum_protocol::message::{
-    GetValue, ListDone, ListItem, MergeRule, OpenUpload, RequestError, Response, Uploads,
+    GetValue, KeyVersion, KeyVersions, ListDone, ListItem, MergeRule, OpenUpload, RequestError,
+    Response, Uploads, VersionPage,
 };
 use kvorum_protocol::{Key, Rollup, Upload};
 use kvorum_ring::PartitionId;
 
 use crate::engine::kernel::machine::error_of;
+use crate::limits;
 use crate::peer_message::PeerEntry;
 
 /// A key that is live on at least one owner.
@@ -15,9 +19,17 @@ pub(super) struct Found {
     pub(super) entry: PeerEntry,
     /// The number of owners that returned exactly this entry.
     pub(super) agreeing: usize,
+    /// The metadata that a get has returned.
+    pub(super) versions: Vec<KeyVersion>,
 }
 
 impl Found {
+    /// An upper estimate of the encoded size of its versions.
+    pub(super) fn detail_bytes(&self) -> usize {
+        let abouts = self.versions.iter().map(|it| &it.value.about);
+        abouts.map(|it| 64 + it.bytes() + 6 * it.tags().len()).sum()
+    }
+
     /// Updates the entry from a get's response.
     ///
     /// # Errors
@@ -27,6 +39,12 @@ impl Found {
             Response::Get(done) => {
                 self.entry.siblings = done.values.len() as u32;
                 self.entry.value_bytes = done.values.iter().map(GetValue::size).sum();
+                let version =
+                    |value| KeyVersion { value, is_null: true, is_marker: false }.metadata();
+                self.versions = done.values.into_iter().map(version).collect();
+            }
+            Response::Versions(done) => {
+                (self.entry.siblings, self.versions) = (done.versions.len() as u32, done.versions)
             }
             Response::Merged(done) => self.entry.siblings = done.value.is_some().into(),
             other => return Err(error_of(other)),
@@ -42,6 +60,8 @@ pub(super) struct Page {
     /// The next page starts after this key.
     pub(super) next: Option<Key>,
     pub(super) rollup: Rollup,
+    /// The size of the metadata received so far.
+    pub(super) detail_bytes: usize,
 }
 
 /// The page is empty and ends at a deleted key that looks like a prefix. As a client's cursor, that key would skip the whole prefix.
@@ -57,7 +77,7 @@ impl Page {
         rule: MergeRule,
         uncovered: Vec<PartitionId>,
     ) -> Result<ListDone, NoCursor> {
-        let Page { entries, mut next, rollup } = self;
+        let Page { entries, mut next, rollup, .. } = self;
         let (mut items, mut prefixes) = (Vec::new(), Vec::new());
         for PeerEntry { key, siblings, value_bytes, .. } in
             entries.into_iter().map(|found| found.entry)
@@ -85,6 +105,35 @@ impl Page {
             }
         }
         Ok(ListDone { items, next, uncovered, prefixes })
+    }
+
+    /// Ends the page after `length` keys, at least one.
+    pub(super) fn truncate(&mut self, length: usize) {
+        if length < self.entries.len() {
+            self.entries.truncate(length);
+            self.next = self.entries.last().map(|it| it.entry.key.clone());
+        }
+    }
+
+    /// Like [`Page::keys`], with as many keys as have room for their metadata.
+    pub(super) fn versions(mut self, rule: MergeRule) -> Result<VersionPage, NoCursor> {
+        let mut bytes = 0;
+        let fits = |found: &&Found| {
+            bytes += found.detail_bytes();
+            bytes <= limits::LIST_DETAIL_BYTES
+        };
+        self.truncate(self.entries.iter().take_while(fits).count().max(1));
+        let taken = self
+            .entries
+            .iter_mut()
+            .map(|it| (it.entry.key.clone(), std::mem::take(&mut it.versions)));
+        let mut versions = BTreeMap::from_iter(taken);
+        let ListDone { items, next, prefixes, .. } = self.keys(rule, Vec::new())?;
+        let item = |ListItem { key, .. }| KeyVersions {
+            versions: versions.remove(&key).unwrap_or_default(),
+            key,
+        };
+        Ok(VersionPage { items: items.into_iter().map(item).collect(), next, prefixes })
     }
 
     /// The open uploads of the page's keys.

@@ -1,0 +1,169 @@
+//! `kv s3`: runs an S3 gateway until a signal arrives.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::{Client, Config};
+use kvorum_node::config::{LogConfig, LogFormat};
+use kvorum_s3::{Options, SPARE_PIECES, Server, StartError};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::{Value, json};
+
+use crate::admin::node;
+use crate::connect::{connect_with, explain};
+use crate::terminal::args::{ConnectionArguments, duration};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::Output;
+use crate::terminal::signals::Signals;
+use crate::terminal::wait_on;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kv s3                              plain HTTP at 127.0.0.1:7390
+  kv s3 --listen 0.0.0.0:443 --tls-cert s3.pem --tls-key s3.key --domain s3.example.com
+  kv s3 --config gateway/config.toml --admin 127.0.0.1:7391
+
+A gateway stores nothing, so any number of them can serve one cluster. See docs/use/s3.md.
+";
+
+/// Arguments of `kv s3`.
+#[derive(Debug, Clone, Args)]
+#[command(mut_arg("timeout", |it| it.default_value("20s").help("How long one request to the cluster may take, retries included")))]
+pub(crate) struct S3Arguments {
+    /// The address for S3 requests; port 0 picks a free one
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7390")]
+    listen: SocketAddr,
+    /// The certificate chain for HTTPS, in PEM; it is read again when it changes
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The private key of that certificate, in PEM
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Allow plain HTTP beyond loopback, because a proxy terminates TLS
+    #[arg(long, conflicts_with = "tls_cert")]
+    behind_proxy: bool,
+    /// A host name under which BUCKET.NAME addresses a bucket; may be repeated
+    #[arg(long = "domain", value_name = "NAME", default_value = "localhost", value_parser = dns_name)]
+    domains: Vec<String>,
+    /// The region that buckets report
+    #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = dns_name)]
+    region: String,
+    /// Accept and honour the ACLs public-read and public-read-write
+    #[arg(long)]
+    public_acls: bool,
+    /// The address for /metrics, /healthz and /readyz, in plain HTTP [default: none]
+    #[arg(long, value_name = "IP:PORT")]
+    admin: Option<SocketAddr>,
+    /// How long a client may send nothing; it may read nothing for three times as long
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = duration)]
+    idle_timeout: Duration,
+    /// How long a single put may take; if the gateway dies, the put's space is freed after this time
+    #[arg(long, value_name = "TIME", default_value = "6h", value_parser = duration)]
+    put_timeout: Duration,
+    /// For tests: the length of a day in lifecycle rules
+    #[arg(long, hide = true, default_value = "1d", value_parser = duration)]
+    lifecycle_day: Duration,
+    /// Log level; info includes the access log, and warn leaves it out
+    #[arg(long, value_name = "LEVEL", default_value = "info", value_parser = LogConfig::parse_level)]
+    log_level: String,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+fn dns_name(text: &str) -> Result<String, &'static str> {
+    let is_label =
+        |it: &str| !it.is_empty() && it.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
+    text.split('.')
+        .all(is_label)
+        .then(|| text.to_ascii_lowercase())
+        .ok_or("write letters, digits, hyphens and dots, without a scheme or a port")
+}
+
+impl S3Arguments {
+    /// The defaults, at this port of 127.0.0.1.
+    pub(crate) fn at(port: u16) -> S3Arguments {
+        let matches = S3Arguments::augment_args(clap::Command::new("s3")).get_matches_from(["s3"]);
+        let mut defaults: S3Arguments =
+            clap::FromArgMatches::from_arg_matches(&matches).expect("no argument is required");
+        defaults.listen.set_port(port);
+        defaults
+    }
+
+    pub(crate) async fn start(&self, client: &Client) -> Outcome<Server> {
+        let S3Arguments {
+            listen,
+            admin,
+            domains,
+            region,
+            public_acls,
+            idle_timeout,
+            put_timeout,
+            lifecycle_day,
+            tls_cert,
+            tls_key,
+            ..
+        } = self.clone();
+        let options = Options {
+            listen,
+            admin,
+            tls: tls_cert.zip(tls_key),
+            domains,
+            region,
+            public_acls,
+            idle_timeout,
+            put_timeout,
+            lifecycle_day,
+        };
+        Server::start(client.clone(), options).await.map_err(|error| match error {
+            StartError::Cluster(error) => {
+                explain::operation("start the gateway", &error, &client.topology())
+            }
+            StartError::Listen(..) | StartError::StateBucket => {
+                Failure::new(ExitCode::Refused, error.to_string())
+            }
+            _ => Failure::usage(error.to_string()),
+        })
+    }
+}
+
+pub(crate) fn endpoint(server: &Server) -> String {
+    format!(
+        "{}://{}",
+        if server.options().tls.is_some() { "https" } else { "http" },
+        server.options().listen
+    )
+}
+
+pub(crate) fn run(options: &S3Arguments, output: Output) -> Outcome<ExitCode> {
+    if !options.listen.ip().is_loopback() && options.tls_cert.is_none() && !options.behind_proxy {
+        return Err(Failure::usage("plain HTTP is allowed on loopback only").advise(
+            "Give --tls-cert and --tls-key, or --behind-proxy if a proxy terminates TLS.",
+        ));
+    }
+    // `s3s` logs every refused request as an error, and signatures at lower levels.
+    let format = if output.is_json() { LogFormat::Json } else { LogFormat::Text };
+    node::begin(&LogConfig { level: format!("{},s3s=off", options.log_level), format })?;
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    wait_on(tokio::runtime::Builder::new_multi_thread(), async {
+        let client =
+            connect_with(&options.connection, output, |it: Config| it.spare_pieces(SPARE_PIECES))
+                .await?;
+        let (server, mut signals) = (options.start(&client).await?, Signals::watch()?);
+        let admin: Value = server.options().admin.map(|it| format!("http://{it}")).into();
+        match output.is_json() {
+            true => output
+                .json(&json!({ "ready": true, "endpoint": endpoint(&server), "admin": admin }))?,
+            false => output.line(&format!(
+                "{}  S3 at {}",
+                output.style().good("ready"),
+                endpoint(&server)
+            ))?,
+        }
+        server.run(signals.first()).await;
+        Ok(ExitCode::Success)
+    })
+}

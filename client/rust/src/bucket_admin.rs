@@ -1,0 +1,180 @@
+//! Creates, changes, empties and deletes buckets.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvorum_protocol::limits::DEADLINE_MAX_MS;
+use kvorum_protocol::message::{
+    Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, KeyVersions,
+    Nothing, Request, Response,
+};
+use kvorum_protocol::{BucketName, ErrorClass, MergeRule, VersionEdit, Versioning};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::bucket::{Bucket, ListRequest};
+use crate::call::{Call, Reply, only};
+use crate::client::Client;
+use crate::error::OperationError;
+use crate::limits;
+
+impl Client {
+    /// Creates a bucket. It keeps three copies of each key unless the settings say otherwise: [`BucketSettings::with_n`].
+    ///
+    /// # Errors
+    /// [`OperationError`]; [`BucketExists`](kvorum_protocol::RequestError::BucketExists) when there is one of this name;
+    /// [`ChangeRefused`](kvorum_protocol::RequestError::ChangeRefused) if it is the first bucket with this replication factor, and the
+    /// cluster cannot change its layout now.
+    pub async fn create_bucket(
+        &self,
+        name: BucketName,
+        settings: BucketSettings,
+    ) -> Result<Reply<Buckets>, OperationError> {
+        let bucket = BucketDescription { name, settings };
+        self.buckets(Request::BucketCreate(BucketSet { bucket }), true).await
+    }
+
+    /// Changes a bucket's settings, except the number of copies and the merge rule.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn set_bucket(
+        &self,
+        name: BucketName,
+        settings: BucketSettings,
+    ) -> Result<Reply<Buckets>, OperationError> {
+        let bucket = BucketDescription { name, settings };
+        self.buckets(Request::BucketSet(BucketSet { bucket }), true).await
+    }
+
+    /// A bucket's settings.
+    ///
+    /// # Errors
+    /// [`OperationError`]; [`NoSuchBucket`](kvorum_protocol::RequestError::NoSuchBucket) when there is none.
+    pub async fn show_bucket(&self, name: BucketName) -> Result<Reply<Buckets>, OperationError> {
+        self.buckets(Request::BucketShow(BucketRequest { name }), false).await
+    }
+
+    /// All buckets.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn list_buckets(&self) -> Result<Reply<Buckets>, OperationError> {
+        self.buckets(Request::BucketList(Nothing {}), false).await
+    }
+
+    /// Enables or suspends [versioning](crate::versions), and waits briefly until the reachable nodes know that.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn set_versioning(
+        &self,
+        name: BucketName,
+        versioning: Versioning,
+    ) -> Result<Reply<Buckets>, OperationError> {
+        let settings = self.settings_of(&name).await?.with_versioning(versioning);
+        let reply = self.set_bucket(name.clone(), settings).await?;
+        self.await_bucket(&name, reply.buckets.first().map(|it| &it.settings)).await;
+        Ok(reply)
+    }
+
+    /// Deletes an empty bucket, and aborts its uploads. [`Bucket::clear`] empties one. The name is free at once for the same rule and
+    /// replication factor, and for others once all members have removed the bucket's tombstones.
+    ///
+    /// # Errors
+    /// [`OperationError`]; [`BucketNotEmpty`](kvorum_protocol::RequestError::BucketNotEmpty) if it has keys or versions.
+    pub async fn delete_bucket(&self, name: BucketName) -> Result<(), OperationError> {
+        let request = Request::BucketDelete(BucketRequest { name: name.clone() });
+        // The node may have to scan many tombstones.
+        let call = Call::new(
+            request,
+            Client::draw_operation(),
+            Duration::from_millis(DEADLINE_MAX_MS.into()),
+        );
+        self.shared.call(Call { is_write: true, ..call }, only!(Response::Done)).await?;
+        self.await_bucket(&name, None).await;
+        Ok(())
+    }
+
+    /// Waits until every reachable node has these settings for a bucket, or with `None` has no such bucket. Gives up after
+    /// [`limits::BUCKET_SPREAD_PATIENCE`].
+    pub async fn await_bucket(&self, name: &BucketName, wanted: Option<&BucketSettings>) {
+        let _ = timeout(limits::BUCKET_SPREAD_PATIENCE, async {
+            for node in self.topology().nodes.iter().filter(|node| node.up) {
+                let show = || Request::BucketShow(BucketRequest { name: name.clone() });
+                while match self.ask_node(node.id, show(), only!(Response::Buckets)).await {
+                    Ok(shown) => shown.buckets.first().map(|it| &it.settings) != wanted,
+                    Err(error) => error.class() == ErrorClass::NotFound && wanted.is_some(),
+                } {
+                    sleep(limits::BACKOFF_FIRST).await;
+                }
+            }
+            // Requests are routed, and retried, by the buckets in the topology.
+            self.refresh_topology().await
+        })
+        .await;
+    }
+
+    async fn settings_of(&self, name: &BucketName) -> Result<BucketSettings, OperationError> {
+        let accept = |response| match response {
+            Response::Buckets(mut shown) => Some(shown.buckets.pop()?.settings),
+            _ => None,
+        };
+        let request = Request::BucketShow(BucketRequest { name: name.clone() });
+        Ok(self.ask_any(request, false, accept).await?.answer)
+    }
+
+    async fn buckets(
+        &self,
+        request: Request,
+        is_write: bool,
+    ) -> Result<Reply<Buckets>, OperationError> {
+        self.ask_any(request, is_write, only!(Response::Buckets)).await
+    }
+}
+
+impl Bucket {
+    /// **Permanently deletes all keys with all their versions.** Calls `progress` after each key.
+    ///
+    /// # Errors
+    /// [`OperationError`]. Some keys may be deleted; call it again for the rest.
+    pub async fn clear(&self, mut progress: impl FnMut()) -> Result<(), OperationError> {
+        let (rule, mut after) = (self.client.settings_of(&self.name).await?.rule, None);
+        loop {
+            let list = after.into_iter().fold(self.list(Bytes::new()), ListRequest::after);
+            let page = list.send_versions(true).await?.answer;
+            for items in page.items.chunks(limits::DELETES_AT_ONCE) {
+                let deletes = items.iter().map(|item| self.clone().clear_key(rule, item.clone()));
+                for result in JoinSet::from_iter(deletes).join_all().await {
+                    result?;
+                    progress();
+                }
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn clear_key(self, rule: MergeRule, item: KeyVersions) -> Result<(), OperationError> {
+        let key = item.key.to_bytes();
+        let unless_gone = |result: Result<_, OperationError>| match result {
+            Err(error) if error.class() != ErrorClass::NotFound => Err(error),
+            _ => Ok(()),
+        };
+        if rule != MergeRule::Consensus {
+            // The coordinator may lack a version that the listing has found.
+            let read = self.get_stored(key.clone()).any_size().strict().send().await?;
+            let context = read.answer.context.unwrap_or(kvorum_protocol::Context::EMPTY);
+            return unless_gone(self.delete(key).context(context).strict().send().await);
+        }
+        // The oldest goes first, so that no old value becomes current.
+        for version in item.versions.iter().rev() {
+            unless_gone(
+                self.edit_version(key.clone(), version.revision(), VersionEdit::Remove, None).await,
+            )?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,102 @@
+//! The S3 calls. `s3s` answers `NotImplemented` to those that are not listed here, and passes a POST form to `put_object`.
+
+mod acl;
+mod bucket;
+mod complete;
+mod content;
+mod copy;
+pub(crate) mod cors;
+mod delete;
+pub(crate) mod lifecycle;
+pub(crate) mod list;
+pub(crate) mod multipart;
+mod read;
+mod tagging;
+mod write;
+
+use hyper::StatusCode;
+use s3s::{S3, S3Request, S3Response, S3Result, dto};
+
+use crate::access::{Call, Need};
+use crate::error::custom;
+use crate::http::Hooks;
+
+/// Lists the calls with their functions, and then the settings that no bucket has, each with S3's error for that or `None`.
+macro_rules! calls {
+    (
+        $($module:ident::$call:ident($input:ident) -> $output:ident;)*
+        ---
+        $($getter:ident($asked:ident) -> $empty:ident = $code:expr;)*
+    ) => {
+        #[async_trait::async_trait]
+        impl S3 for Hooks {
+            $(async fn $call(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
+                let (call, input) = Call::of(&self.0, request)?;
+                $module::$call(call, input).await.map(S3Response::new)
+            })*
+
+            $(async fn $getter(&self, request: S3Request<dto::$asked>) -> S3Result<S3Response<dto::$empty>> {
+                let (call, input) = Call::of(&self.0, request)?;
+                call.bucket(&input.bucket, Need::See).await?;
+                match $code {
+                    Some(code) => Err(custom(StatusCode::NOT_FOUND, code, "The bucket has no such configuration.")),
+                    None => Ok(S3Response::new(Default::default())),
+                }
+            })*
+        }
+    };
+}
+
+calls! {
+    acl::get_bucket_acl(GetBucketAclInput) -> GetBucketAclOutput;
+    acl::put_bucket_acl(PutBucketAclInput) -> PutBucketAclOutput;
+    acl::get_object_acl(GetObjectAclInput) -> GetObjectAclOutput;
+    acl::put_object_acl(PutObjectAclInput) -> PutObjectAclOutput;
+    bucket::create_bucket(CreateBucketInput) -> CreateBucketOutput;
+    bucket::delete_bucket(DeleteBucketInput) -> DeleteBucketOutput;
+    bucket::head_bucket(HeadBucketInput) -> HeadBucketOutput;
+    bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput;
+    bucket::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
+    bucket::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
+    bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput;
+    copy::copy_object(CopyObjectInput) -> CopyObjectOutput;
+    copy::upload_part_copy(UploadPartCopyInput) -> UploadPartCopyOutput;
+    cors::get_bucket_cors(GetBucketCorsInput) -> GetBucketCorsOutput;
+    cors::put_bucket_cors(PutBucketCorsInput) -> PutBucketCorsOutput;
+    cors::delete_bucket_cors(DeleteBucketCorsInput) -> DeleteBucketCorsOutput;
+    delete::delete_object(DeleteObjectInput) -> DeleteObjectOutput;
+    delete::delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput;
+    lifecycle::get_bucket_lifecycle_configuration(GetBucketLifecycleConfigurationInput) -> GetBucketLifecycleConfigurationOutput;
+    lifecycle::put_bucket_lifecycle_configuration(PutBucketLifecycleConfigurationInput) -> PutBucketLifecycleConfigurationOutput;
+    lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
+    list::list_objects(ListObjectsInput) -> ListObjectsOutput;
+    list::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
+    list::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
+    list::list_multipart_uploads(ListMultipartUploadsInput) -> ListMultipartUploadsOutput;
+    multipart::create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput;
+    multipart::upload_part(UploadPartInput) -> UploadPartOutput;
+    multipart::list_parts(ListPartsInput) -> ListPartsOutput;
+    multipart::abort_multipart_upload(AbortMultipartUploadInput) -> AbortMultipartUploadOutput;
+    complete::complete_multipart_upload(CompleteMultipartUploadInput) -> CompleteMultipartUploadOutput;
+    read::get_object(GetObjectInput) -> GetObjectOutput;
+    read::head_object(HeadObjectInput) -> HeadObjectOutput;
+    read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
+    tagging::get_bucket_tagging(GetBucketTaggingInput) -> GetBucketTaggingOutput;
+    tagging::put_bucket_tagging(PutBucketTaggingInput) -> PutBucketTaggingOutput;
+    tagging::delete_bucket_tagging(DeleteBucketTaggingInput) -> DeleteBucketTaggingOutput;
+    tagging::get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput;
+    tagging::put_object_tagging(PutObjectTaggingInput) -> PutObjectTaggingOutput;
+    tagging::delete_object_tagging(DeleteObjectTaggingInput) -> DeleteObjectTaggingOutput;
+    write::put_object(PutObjectInput) -> PutObjectOutput;
+    ---
+    get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = Some("NoSuchBucketPolicy");
+    get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput = Some("ServerSideEncryptionConfigurationNotFoundError");
+    get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput = Some("NoSuchWebsiteConfiguration");
+    get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput = Some("ReplicationConfigurationNotFoundError");
+    get_object_lock_configuration(GetObjectLockConfigurationInput) -> GetObjectLockConfigurationOutput = Some("ObjectLockConfigurationNotFoundError");
+    get_public_access_block(GetPublicAccessBlockInput) -> GetPublicAccessBlockOutput = Some("NoSuchPublicAccessBlockConfiguration");
+    get_bucket_ownership_controls(GetBucketOwnershipControlsInput) -> GetBucketOwnershipControlsOutput = Some("OwnershipControlsNotFoundError");
+    get_bucket_logging(GetBucketLoggingInput) -> GetBucketLoggingOutput = None;
+    get_bucket_notification_configuration(GetBucketNotificationConfigurationInput) -> GetBucketNotificationConfigurationOutput = None;
+    get_bucket_accelerate_configuration(GetBucketAccelerateConfigurationInput) -> GetBucketAccelerateConfigurationOutput = None;
+}

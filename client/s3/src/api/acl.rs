@@ -1,0 +1,123 @@
+//! Canned ACLs. One account owns everything, so an ACL only says what the public may do.
+
+use kvorum_protocol::{Rights, Tag};
+use s3s::dto::{self, AccessControlPolicy, Grant, Grantee, Permission};
+use s3s::{S3Result, s3_error};
+
+use super::{read, tagging};
+use crate::access::{Call, Need};
+use crate::error::require;
+use crate::object::{self, ACL, OWNER};
+
+const EVERYONE: &str = "http://acs.amazonaws.com/groups/global/AllUsers";
+
+/// What the request's canned ACL, or the same as a list of grants, allows everyone.
+pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3Result<Rights> {
+    let mut public = match call.header("x-amz-acl").unwrap_or_default() {
+        "" | "private" | "bucket-owner-read" | "bucket-owner-full-control" => Rights::NONE,
+        "public-read" => Rights::READ,
+        "public-read-write" => Rights::READ | Rights::WRITE,
+        other @ ("authenticated-read" | "aws-exec-read" | "log-delivery-write") => {
+            return Err(s3_error!(NotImplemented, "The ACL {other} is not implemented."));
+        }
+        other => return Err(s3_error!(InvalidArgument, "{other} is not a canned ACL.")),
+    };
+    for Grant { grantee, permission } in policy.and_then(|it| it.grants).unwrap_or_default() {
+        let grantee = grantee.and_then(|it| it.uri.or(it.id));
+        public = match (grantee.as_deref(), permission.as_ref().map(Permission::as_str)) {
+            (Some(OWNER), Some(Permission::FULL_CONTROL)) => public,
+            (Some(EVERYONE), Some(Permission::READ)) => public | Rights::READ,
+            (Some(EVERYONE), Some(Permission::WRITE)) => public | Rights::WRITE,
+            _ => {
+                return Err(s3_error!(
+                    NotImplemented,
+                    "ACLs that name users are not implemented. Give each user an S3 key with grants."
+                ));
+            }
+        };
+    }
+    require!(
+        public == Rights::NONE || call.gateway.options.public_acls,
+        AccessDenied,
+        "Public ACLs are off. The operator can allow them with --public-acls."
+    );
+    Ok(public)
+}
+
+/// The tag for an object's ACL. As in S3, the permission to write means nothing on an object.
+pub(super) fn tag(public: Rights) -> Option<Tag> {
+    public.contains(Rights::READ).then(|| object::tag(ACL, "public-read"))
+}
+
+fn grants(call: &Call, public: Rights) -> Option<Vec<Grant>> {
+    let grant = |kind, id: Option<&str>, permission| {
+        let (uri, id) = (id.is_none().then(|| EVERYONE.into()), id.map(str::to_owned));
+        let grantee = Grantee {
+            display_name: id.clone(),
+            email_address: None,
+            id,
+            type_: dto::Type::from_static(kind),
+            uri,
+        };
+        Grant { grantee: Some(grantee), permission: Some(Permission::from_static(permission)) }
+    };
+    let all = [(Rights::READ, Permission::READ), (Rights::WRITE, Permission::WRITE)].into_iter();
+    let public =
+        all.filter(|(right, _)| public.contains(*right) && call.gateway.options.public_acls);
+    let owner = grant(dto::Type::CANONICAL_USER, Some(OWNER), Permission::FULL_CONTROL);
+    Some(
+        public
+            .map(|(_, permission)| grant(dto::Type::GROUP, None, permission))
+            .chain([owner])
+            .collect(),
+    )
+}
+
+pub(super) async fn get_bucket_acl(
+    call: Call,
+    input: dto::GetBucketAclInput,
+) -> S3Result<dto::GetBucketAclOutput> {
+    let bucket = call.bucket(&input.bucket, Need::See).await?;
+    let public = call.gateway.catalog.read_configuration(&bucket).await?.public;
+    Ok(dto::GetBucketAclOutput { grants: grants(&call, public), owner: object::owner() })
+}
+
+pub(super) async fn put_bucket_acl(
+    call: Call,
+    input: dto::PutBucketAclInput,
+) -> S3Result<dto::PutBucketAclOutput> {
+    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let public = requested(&call, input.access_control_policy)?;
+    if public != call.gateway.catalog.read_configuration(&bucket).await?.public {
+        call.gateway.catalog.configure(&bucket, |it| it.public = public).await?;
+    }
+    Ok(dto::PutBucketAclOutput::default())
+}
+
+pub(super) async fn get_object_acl(
+    call: Call,
+    input: dto::GetObjectAclInput,
+) -> S3Result<dto::GetObjectAclOutput> {
+    let bucket = call.bucket(&input.bucket, Need::Read(&input.key)).await?;
+    let object = read::stat(&call, &bucket, &input.key, input.version_id.as_deref()).await?;
+    let public = object.value.about.tag(ACL).map_or(Rights::NONE, |_| Rights::READ);
+    Ok(dto::GetObjectAclOutput {
+        grants: grants(&call, public),
+        owner: object::owner(),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn put_object_acl(
+    call: Call,
+    input: dto::PutObjectAclInput,
+) -> S3Result<dto::PutObjectAclOutput> {
+    let tags = Vec::from_iter(tag(requested(&call, input.access_control_policy)?));
+    if !tags.is_empty() {
+        // Otherwise a key that may only write could read any object by making it public.
+        call.bucket(&input.bucket, Need::Read(&input.key)).await?;
+    }
+    tagging::retag(&call, (&input.bucket, &input.key, input.version_id.as_deref()), ACL, tags)
+        .await?;
+    Ok(dto::PutObjectAclOutput::default())
+}

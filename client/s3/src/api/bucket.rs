@@ -1,0 +1,167 @@
+//! Creates, deletes and lists buckets, and sets their versioning.
+
+use kvorum_protocol::{RequestError, Rights, Versioning};
+use s3s::dto::{self, BucketVersioningStatus, MFADelete};
+use s3s::{S3Result, s3_error};
+
+use super::acl;
+use crate::access::{Call, Need};
+use crate::error::{require, translate};
+use crate::object;
+
+/// In this region, S3 reports no location, and creating one's own bucket again succeeds.
+const FIRST_REGION: &str = "us-east-1";
+
+pub(super) async fn create_bucket(
+    call: Call,
+    input: dto::CreateBucketInput,
+) -> S3Result<dto::CreateBucketOutput> {
+    let (catalog, name, region) =
+        (&call.gateway.catalog, &input.bucket, &call.gateway.options.region);
+    let public = acl::requested(&call, None)?;
+    let configuration = input.create_bucket_configuration.unwrap_or_default();
+    require!(
+        configuration.bucket.is_none() && configuration.location.is_none(),
+        NotImplemented,
+        "Directory buckets are not implemented."
+    );
+    let is_here = configuration
+        .location_constraint
+        .is_none_or(|it| it.as_str() == region || it.as_str().is_empty());
+    require!(is_here, InvalidLocationConstraint, "The gateway's region is {region}.");
+    let mut is_new = false;
+    if call.is_granted(name, Need::Admin) {
+        match catalog.create(&name.parse().map_err(|_| s3_error!(InvalidBucketName))?).await {
+            Err(error) if error.refusal() != Some(&RequestError::BucketExists) => {
+                return Err(translate(error));
+            }
+            created => is_new = created.is_ok(),
+        }
+    }
+    // Some clients create their bucket before each upload, even without the right to.
+    let bucket = match catalog.find(|known| known.buckets.get(name).cloned()).await? {
+        Some(bucket) if call.is_granted(name, Need::See) => bucket,
+        None if call.is_granted(name, Need::Admin) => {
+            return Err(s3_error!(
+                BucketAlreadyExists,
+                "A bucket whose rule S3 cannot use has this name."
+            ));
+        }
+        _ => return Err(call.denied()),
+    };
+    if !is_new {
+        let is_same =
+            region == FIRST_REGION && catalog.configuration(&bucket).await?.public == public;
+        require!(is_same, BucketAlreadyOwnedByYou, "The bucket exists, and was not changed.");
+    } else if public != Rights::NONE {
+        catalog.configure(&bucket, |it| it.public = public).await?;
+    }
+    Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
+}
+
+pub(super) async fn delete_bucket(
+    call: Call,
+    input: dto::DeleteBucketInput,
+) -> S3Result<dto::DeleteBucketOutput> {
+    let (bucket, catalog) = (call.bucket(&input.bucket, Need::Admin).await?, &call.gateway.catalog);
+    catalog.client.delete_bucket(bucket.keys.name().clone()).await.map_err(translate)?;
+    // A configuration that stays behind applies to no other bucket.
+    let _ = tokio::join!(catalog.state.delete(bucket.state_key()).send(), catalog.refresh());
+    Ok(dto::DeleteBucketOutput::default())
+}
+
+pub(super) async fn head_bucket(
+    call: Call,
+    input: dto::HeadBucketInput,
+) -> S3Result<dto::HeadBucketOutput> {
+    call.bucket(&input.bucket, Need::See).await?;
+    Ok(dto::HeadBucketOutput {
+        bucket_region: Some(call.gateway.options.region.clone()),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn list_buckets(
+    call: Call,
+    input: dto::ListBucketsInput,
+) -> S3Result<dto::ListBucketsOutput> {
+    call.token.as_ref().ok_or_else(|| call.denied())?;
+    let (most, region) = (input.max_buckets.unwrap_or(10_000), &call.gateway.options.region);
+    require!(
+        (1..=10_000).contains(&most),
+        InvalidArgument,
+        "max-buckets must be from 1 to 10,000."
+    );
+    call.gateway.catalog.refresh().await.map_err(translate)?;
+    let known = call.gateway.catalog.known()?;
+    let mut wanted = known.buckets.iter().filter(|(name, _)| {
+        Some(*name) > input.continuation_token.as_ref()
+            && name.starts_with(input.prefix.as_deref().unwrap_or_default())
+            && input.bucket_region.as_ref().is_none_or(|it| it == region)
+            && call.is_granted(name, Need::See)
+    });
+    let buckets =
+        Vec::from_iter(wanted.by_ref().take(most as usize).map(|(name, bucket)| dto::Bucket {
+            bucket_region: Some(region.clone()),
+            creation_date: Some(object::timestamp(bucket.created_ms())),
+            name: Some(name.clone()),
+        }));
+    let continuation_token = wanted.next().and(buckets.last()).and_then(|it| it.name.clone());
+    Ok(dto::ListBucketsOutput {
+        buckets: Some(buckets),
+        continuation_token,
+        owner: object::owner(),
+        prefix: input.prefix,
+    })
+}
+
+pub(super) async fn get_bucket_location(
+    call: Call,
+    input: dto::GetBucketLocationInput,
+) -> S3Result<dto::GetBucketLocationOutput> {
+    call.bucket(&input.bucket, Need::See).await?;
+    let region = Some(call.gateway.options.region.clone()).filter(|it| it != FIRST_REGION);
+    Ok(dto::GetBucketLocationOutput { location_constraint: region.map(Into::into) })
+}
+
+pub(super) async fn get_bucket_versioning(
+    call: Call,
+    input: dto::GetBucketVersioningInput,
+) -> S3Result<dto::GetBucketVersioningOutput> {
+    call.gateway.catalog.refresh().await.map_err(translate)?;
+    let status = match call.bucket(&input.bucket, Need::See).await?.settings.versioning() {
+        Versioning::Off => None,
+        Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
+        Versioning::Suspended => Some(BucketVersioningStatus::SUSPENDED),
+    };
+    Ok(dto::GetBucketVersioningOutput {
+        status: status.map(BucketVersioningStatus::from_static),
+        mfa_delete: None,
+    })
+}
+
+pub(super) async fn put_bucket_versioning(
+    call: Call,
+    input: dto::PutBucketVersioningInput,
+) -> S3Result<dto::PutBucketVersioningOutput> {
+    let (bucket, catalog) = (call.bucket(&input.bucket, Need::Admin).await?, &call.gateway.catalog);
+    bucket.require_consensus("Versioning")?;
+    let dto::VersioningConfiguration { mfa_delete, status } = input.versioning_configuration;
+    require!(
+        mfa_delete.is_none_or(|it| it.as_str() == MFADelete::DISABLED),
+        NotImplemented,
+        "MFA delete is not implemented."
+    );
+    let versioning = match status.as_ref().map(BucketVersioningStatus::as_str) {
+        Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,
+        Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
+        _ => return Err(s3_error!(MalformedXML, "The status must be Enabled or Suspended.")),
+    };
+    catalog
+        .client
+        .set_versioning(bucket.keys.name().clone(), versioning)
+        .await
+        .map_err(translate)?;
+    catalog.refresh().await.map_err(translate)?;
+    Ok(dto::PutBucketVersioningOutput::default())
+}

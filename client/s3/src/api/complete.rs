@@ -1,0 +1,221 @@
+//! Completes a multipart upload.
+//!
+//! In a `consensus` bucket, the native finish decides every race with another completion or an abort. The loser, and any retry, succeeds if
+//! the key holds this upload's object with the ETag of its own parts.
+
+use bytes::Bytes;
+use kvorum_protocol::message::GetValue;
+use kvorum_protocol::{About, ContentHash, Part, codec};
+use s3s::crypto::{Checksum as _, Md5};
+use s3s::dto::{self, ChecksumType, CompletedPart};
+use s3s::{S3ErrorCode, S3Result, s3_error};
+
+use super::lifecycle;
+use super::multipart::{Open, StoredPart, Upload};
+use super::write::{Payload, Target};
+use crate::access::Call;
+use crate::checksum::{Algorithm, Checksum, checksum_fields, with_checksum};
+use crate::error::{require, translate};
+use crate::{limits, object};
+
+pub(super) async fn complete_multipart_upload(
+    call: Call,
+    input: dto::CompleteMultipartUploadInput,
+) -> S3Result<dto::CompleteMultipartUploadOutput> {
+    let target = Target::of(&call, &input.bucket, &input.key).await?;
+    let upload =
+        Upload::named(&call.gateway.catalog.state, &target.bucket, &input.key, &input.upload_id)?;
+    let listed = input.multipart_upload.and_then(|it| it.parts).unwrap_or_default();
+    require!(
+        (1..=limits::PARTS as usize).contains(&listed.len()),
+        MalformedXML,
+        "List 1 to 10,000 parts."
+    );
+    let digests = Vec::from_iter(listed.iter().filter_map(md5_of));
+    let etag = format!("{}-{}", object::hex(Md5::checksum(digests.as_flattened())), listed.len());
+    let stored = match complete(&call, &target, &upload, listed, &etag).await {
+        Err(error)
+            if matches!(
+                error.code(),
+                S3ErrorCode::NoSuchUpload
+                    | S3ErrorCode::InvalidPart
+                    | S3ErrorCode::PreconditionFailed
+            ) =>
+        {
+            let read = target
+                .bucket
+                .keys
+                .stat(target.key.to_bytes())
+                .strict()
+                .send()
+                .await
+                .map_err(translate)?;
+            let is_same = |it: &GetValue| {
+                (it.dot.actor == upload.native
+                    || it.size() == 0 && *error.code() == S3ErrorCode::NoSuchUpload)
+                    && object::etag(it).value() == etag
+            };
+            read.answer.values.into_iter().find(is_same).ok_or(error)?
+        }
+        completed => completed?,
+    };
+    // The object is stored, so these may fail. An empty object has left its native upload open.
+    let _ = if stored.size() == 0 { upload.abort().await.map(drop) } else { upload.forget().await };
+    let checksum = object::checksum(&stored);
+    Ok(with_checksum!(
+        checksum,
+        dto::CompleteMultipartUploadOutput {
+            checksum_type: checksum.as_ref().map(Checksum::kind),
+            e_tag: Some(object::etag(&stored)),
+            expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
+            location: Some(format!(
+                "/{}/{}",
+                input.bucket,
+                String::from_iter(form_urlencoded::byte_serialize(input.key.as_bytes()))
+            )),
+            version_id: target.version_id(&stored),
+            bucket: Some(input.bucket),
+            key: Some(input.key),
+            ..Default::default()
+        }
+    ))
+}
+
+fn md5_of(part: &CompletedPart) -> Option<[u8; 16]> {
+    u128::from_str_radix(part.e_tag.as_ref()?.value(), 16).ok().map(u128::to_be_bytes)
+}
+
+async fn complete(
+    call: &Call,
+    target: &Target,
+    upload: &Upload,
+    listed: Vec<CompletedPart>,
+    etag: &str,
+) -> S3Result<GetValue> {
+    let open = upload.open().await?;
+    let parts = chosen_parts(upload, listed).await?;
+    let size: u64 = parts.iter().map(|it| it.size).sum();
+    require!(
+        call.header("x-amz-mp-object-size").is_none_or(|it| it.parse() == Ok(size)),
+        InvalidRequest,
+        "The parts have {size} bytes, which differs from x-amz-mp-object-size."
+    );
+    let about = metadata(&open, etag, checksum(call, &open, &parts)?, &parts);
+    let parts = Vec::from_iter(parts.into_iter().flat_map(|it| it.parts));
+    if !target.bucket.is_consensus() {
+        claim(upload, open, &parts).await?;
+    }
+    let payload = if size == 0 {
+        Payload::Inline(Bytes::new())
+    } else {
+        Payload::Uploaded(upload.native, parts)
+    };
+    target.commit(&payload, about, size).await
+}
+
+async fn chosen_parts(upload: &Upload, listed: Vec<CompletedPart>) -> S3Result<Vec<StoredPart>> {
+    let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
+    require!(
+        numbers.is_sorted_by(|left, right| left < right),
+        InvalidPartOrder,
+        "List the parts in ascending order, each once."
+    );
+    let mut parts: Vec<StoredPart> = Vec::new();
+    for ((mut listed, found), number) in
+        listed.into_iter().zip(upload.parts(&numbers).await?).zip(&numbers)
+    {
+        let found = found.map(|it| it.0).filter(|it| md5_of(&listed) == Some(it.md5));
+        let part = found.ok_or_else(|| {
+            s3_error!(InvalidPart, "Part {number} was not uploaded, or has another ETag.")
+        })?;
+        for (value, algorithm) in checksum_fields!(listed).into_iter().zip(Algorithm::ALL) {
+            let given =
+                value.take().filter(|it| !it.is_empty()).map(|value| Checksum { algorithm, value });
+            require!(
+                given.is_none() || given == part.checksum(),
+                InvalidPart,
+                "Part {number} has another checksum."
+            );
+        }
+        require!(
+            parts.last().is_none_or(|it| it.size >= limits::LEAST_PART_BYTES),
+            EntityTooSmall,
+            "Each part but the last has at least 5 MiB."
+        );
+        parts.push(part);
+    }
+    Ok(parts)
+}
+
+/// The object's checksum, which must be the one that the request announces.
+fn checksum(call: &Call, open: &Open, parts: &[StoredPart]) -> S3Result<Option<Checksum>> {
+    let (announced, asked) =
+        (Checksum::announced(&call.headers)?, call.header("x-amz-checksum-type"));
+    let kind = open.kind.as_ref().map(ChecksumType::as_str).or(asked);
+    require!(
+        asked.is_none() || asked == kind,
+        BadDigest,
+        "The upload was created with another checksum type."
+    );
+    let algorithm = open
+        .algorithm
+        .or(announced.as_ref().map(|it| it.algorithm))
+        .unwrap_or(Algorithm::Crc64Nvme);
+    let parts = Vec::from_iter(parts.iter().map(|it| (it.checksum(), it.size)));
+    let actual = Checksum::of_parts(algorithm, kind == Some(ChecksumType::COMPOSITE), &parts);
+    let is_actual = |it: Checksum| {
+        actual.as_ref().is_some_and(|actual| {
+            it.algorithm == algorithm && [&actual.value, actual.digest()].contains(&&*it.value)
+        })
+    };
+    require!(announced.is_none_or(is_actual), BadDigest, "The object does not match its checksum.");
+    Ok(actual)
+}
+
+fn metadata(open: &Open, etag: &str, checksum: Option<Checksum>, parts: &[StoredPart]) -> About {
+    let digests = [
+        Some(object::tag(object::ETAG, etag)),
+        checksum.map(|it| object::tag(object::CHECKSUM, it.text())),
+    ];
+    let mut about = open
+        .record
+        .about
+        .retagged(object::CHECKSUM, &Vec::from_iter(digests.into_iter().flatten()));
+    let runs = parts
+        .chunk_by(|left, right| left.size == right.size)
+        .map(|run| format!("{}*{}", run[0].size, run.len()));
+    let sums = parts.iter().filter_map(|it| Some(open.algorithm.and(it.checksum())?.value));
+    for (name, list) in [
+        (object::PART_SIZES, Vec::from_iter(runs).join(",")),
+        (object::PART_CHECKSUMS, Vec::from_iter(sums).join(",")),
+    ] {
+        if (1..=limits::PART_LIST_BYTES).contains(&list.len()) {
+            about = Some(object::with_tags(&about, &[object::tag(name, list)]))
+                .filter(About::is_valid)
+                .unwrap_or(about);
+        }
+    }
+    About { written_ms: None, ..about }
+}
+
+/// A `siblings` bucket could acknowledge two different finishes of one upload. So the first writes a hash of its parts into the record.
+async fn claim(upload: &Upload, mut open: Open, parts: &Vec<Part>) -> S3Result<()> {
+    let claim = ContentHash::of_piece(&codec::encode(parts)).0.to_vec();
+    if open.record.value.is_empty() {
+        let put = upload
+            .state
+            .put(upload.open_key(), claim.clone())
+            .about(open.record.about)
+            .ttl(limits::UPLOAD_AGE);
+        match put.if_revision(open.record.dot.counter).send().await {
+            Err(error) if error.failed_at_revision().is_some() => open = upload.open().await?,
+            claimed => return claimed.map(drop).map_err(translate),
+        }
+    }
+    require!(
+        open.record.value == claim,
+        OperationAborted,
+        "The upload is being completed with other parts."
+    );
+    Ok(())
+}

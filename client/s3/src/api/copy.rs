@@ -1,0 +1,146 @@
+//! Copies. They move the bytes through the gateway, because fragments belong to one key.
+
+use kvorum_protocol::About;
+use kvorum_protocol::message::GetValue;
+use s3s::dto::{self, CopySource, ETag, Range};
+use s3s::{S3Result, s3_error};
+
+use super::content::Content;
+use super::multipart::Upload;
+use super::write::{Target, complete_metadata};
+use super::{lifecycle, read, tagging};
+use crate::access::Call;
+use crate::checksum::{Algorithm, with_checksum};
+use crate::error::require;
+use crate::object::{self, described};
+use crate::{limits, now_ms};
+
+fn address(source: &CopySource) -> S3Result<read::Address<'_>> {
+    match source {
+        CopySource::Bucket { bucket, key, version_id } => Ok((bucket, key, version_id.as_deref())),
+        _ => Err(s3_error!(NotImplemented, "Access points are not implemented.")),
+    }
+}
+
+/// Opens the source. Without an algorithm, the copy gets that of the source.
+async fn open(
+    call: &Call,
+    source: read::Address<'_>,
+    range: Option<&str>,
+    algorithm: Option<Algorithm>,
+) -> S3Result<(GetValue, Content)> {
+    for _ in 0..limits::CONFLICTS {
+        let (bucket, version) = read::readable(call, source, true).await?;
+        let is_modified = read::check_conditions(call, "x-amz-copy-source-", &version.value)?;
+        require!(
+            is_modified,
+            PreconditionFailed,
+            "The source does not meet the request's condition."
+        );
+        let range = match range.map(Range::parse) {
+            None => 0..version.value.size(),
+            Some(Ok(Range::Int { first, last: Some(last) })) => first..last + 1,
+            Some(_) => {
+                return Err(s3_error!(
+                    InvalidArgument,
+                    "The source's range must be bytes=FIRST-LAST."
+                ));
+            }
+        };
+        require!(
+            range.end <= version.value.size(),
+            InvalidRange,
+            "The range ends beyond the source."
+        );
+        if let Some(reader) = read::open(&bucket, source.1, &version.value, range.clone()).await? {
+            read::shown_id(&bucket, &version)
+                .inspect(|id| call.tracked.set_header("x-amz-copy-source-version-id", id));
+            let algorithm = algorithm.or(object::checksum(&version.value).map(|it| it.algorithm));
+            return Ok((
+                version.value,
+                Content::of_object(reader, range.end - range.start, algorithm)?,
+            ));
+        }
+    }
+    Err(s3_error!(SlowDown, "The source keeps changing."))
+}
+
+fn replaces(call: &Call, directive: &str) -> S3Result<bool> {
+    let value = call.header(directive).unwrap_or("COPY");
+    require!(
+        matches!(value, "COPY" | "REPLACE"),
+        InvalidArgument,
+        "{directive} must be COPY or REPLACE."
+    );
+    Ok(value == "REPLACE")
+}
+
+pub(super) async fn copy_object(
+    call: Call,
+    mut input: dto::CopyObjectInput,
+) -> S3Result<dto::CopyObjectOutput> {
+    let (target, source) =
+        (Target::of(&call, &input.bucket, &input.key).await?, address(&input.copy_source)?);
+    let algorithm =
+        input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
+    let (original, content) = open(&call, source, None, algorithm).await?;
+    let about = if replaces(&call, "x-amz-metadata-directive")? {
+        described!(input)
+    } else {
+        let changes = source != (&input.bucket, &input.key, None)
+            || algorithm.is_some()
+            || input.storage_class.is_some();
+        require!(
+            changes,
+            InvalidRequest,
+            "A copy of an object onto itself must replace its metadata."
+        );
+        let own = [
+            object::ETAG,
+            object::CHECKSUM,
+            object::PART_SIZES,
+            object::PART_CHECKSUMS,
+            object::OBJECT_TAG,
+            object::ACL,
+        ];
+        own.iter().fold(About { written_ms: None, ..original.about.clone() }, |about, name| {
+            about.retagged(name, &[])
+        })
+    };
+    let tags = match replaces(&call, "x-amz-tagging-directive")? {
+        true => tagging::in_header(input.tagging.as_deref()),
+        false => tagging::of(&original.about),
+    };
+    let stored = target.store(&call, content, complete_metadata(&call, &about, &tags)?).await?;
+    let result = dto::CopyObjectResult {
+        e_tag: Some(object::etag(&stored)),
+        last_modified: Some(object::modified(&stored)),
+        ..Default::default()
+    };
+    Ok(dto::CopyObjectOutput {
+        copy_object_result: Some(with_checksum!(object::checksum(&stored), result)),
+        expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
+        version_id: target.version_id(&stored),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn upload_part_copy(
+    call: Call,
+    input: dto::UploadPartCopyInput,
+) -> S3Result<dto::UploadPartCopyOutput> {
+    let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
+    let algorithm = upload.open().await?.algorithm;
+    let (source, range) = (address(&input.copy_source)?, input.copy_source_range.as_deref());
+    let (_, content) = open(&call, source, range, algorithm.or(Some(Algorithm::Crc64Nvme))).await?;
+    let part = upload.store_part(input.part_number, content).await?;
+    let result = dto::CopyPartResult {
+        e_tag: Some(ETag::Strong(object::hex(part.md5))),
+        last_modified: Some(object::timestamp(now_ms())),
+        ..Default::default()
+    };
+    Ok(dto::UploadPartCopyOutput {
+        copy_part_result: Some(with_checksum!(algorithm.and(part.checksum()), result)),
+        ..Default::default()
+    })
+}

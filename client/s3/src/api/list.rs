@@ -1,0 +1,367 @@
+//! Lists objects, versions and multipart uploads. A native page can be short, so one S3 page may take several.
+
+use std::collections::VecDeque;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use kvorum_client::Bucket;
+use kvorum_client::bucket::ListRequest;
+use kvorum_protocol::Key;
+use kvorum_protocol::message::{KeyVersion, KeyVersions};
+use s3s::dto::{self, CommonPrefix, EncodingType};
+use s3s::{S3Result, s3_error};
+
+use super::multipart;
+use crate::access::{Call, Need};
+use crate::catalog::S3Bucket;
+use crate::error::{require, translate};
+use crate::{limits, object};
+
+/// A native listing, one key at a time. A common prefix is a key without versions.
+pub(crate) struct Scan {
+    request: ListRequest,
+    history: bool,
+    limit: usize,
+    ready: VecDeque<KeyVersions>,
+    has_more: bool,
+}
+
+impl Scan {
+    /// All keys with a prefix.
+    pub(crate) fn new(keys: &Bucket, prefix: &str, history: bool) -> Scan {
+        Scan {
+            request: keys.list(prefix.to_owned()),
+            history,
+            limit: limits::PAGE,
+            ready: VecDeque::new(),
+            has_more: true,
+        }
+    }
+
+    /// Begins after `marker`, and expects that `most` keys are wanted.
+    pub(super) fn after(mut self, marker: &str, most: usize) -> S3Result<Scan> {
+        if !marker.is_empty() {
+            self.request = self.request.after(
+                Key::new(marker.to_owned())
+                    .map_err(|_| s3_error!(InvalidArgument, "The marker is too long."))?,
+            );
+        }
+        Ok(Scan { limit: (most + 1).min(limits::PAGE), ..self })
+    }
+
+    pub(crate) async fn next(&mut self) -> S3Result<Option<KeyVersions>> {
+        while self.ready.is_empty() && self.has_more {
+            let page = self
+                .request
+                .clone()
+                .limit(self.limit as u32)
+                .send_versions(self.history)
+                .await
+                .map_err(translate)?
+                .answer;
+            self.ready.extend(page.items.into_iter().chain(
+                page.prefixes.into_iter().map(|key| KeyVersions { key, versions: Vec::new() }),
+            ));
+            self.ready.make_contiguous().sort_by(|left, right| left.key.cmp(&right.key));
+            // A short page means tombstones, which larger pages skip faster.
+            (self.has_more, self.limit) = (page.next.is_some(), (8 * self.limit).min(limits::PAGE));
+            self.request = page.next.into_iter().fold(self.request.clone(), ListRequest::after);
+        }
+        Ok(self.ready.pop_front())
+    }
+}
+
+pub(super) fn page_size(asked: Option<i32>) -> S3Result<usize> {
+    require!(
+        asked.is_none_or(|it| it >= 0),
+        InvalidArgument,
+        "The size of a page cannot be negative."
+    );
+    Ok(asked.map_or(limits::PAGE, |it| limits::PAGE.min(it as usize)))
+}
+
+/// The parameters that all listings have.
+struct Query {
+    bucket: S3Bucket,
+    prefix: String,
+    delimiter: Option<String>,
+    most: usize,
+    is_encoded: bool,
+}
+
+/// A version and whether it is its key's newest, or with `None` a common prefix.
+type Entry = (String, Option<(KeyVersion, bool)>);
+
+macro_rules! query {
+    ($call:ident, $input:ident, $most:ident) => {{
+        let (prefix, encoding) = ($input.prefix.unwrap_or_default(), $input.encoding_type.as_ref());
+        require!(
+            encoding.is_none_or(|it| it.as_str() == EncodingType::URL),
+            InvalidArgument,
+            "The only encoding type is `url`."
+        );
+        let bucket = $call.bucket(&$input.bucket, Need::List(&prefix)).await?;
+        let delimiter = $input.delimiter.filter(|it| !it.is_empty());
+        Query {
+            bucket,
+            prefix,
+            delimiter,
+            most: page_size($input.$most)?,
+            is_encoded: encoding.is_some(),
+        }
+    }};
+}
+
+impl Query {
+    fn encode(&self, text: &str) -> String {
+        match self.is_encoded {
+            true => String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()))
+                .replace('+', "%20")
+                .replace("%2F", "/"),
+            false => text.to_owned(),
+        }
+    }
+
+    /// The common prefix into which a key is rolled up.
+    fn prefix_of<'a>(&self, key: &'a str) -> Option<&'a str> {
+        let delimiter = self.delimiter.as_deref()?;
+        let at = key.strip_prefix(&self.prefix)?.find(delimiter)?;
+        Some(&key[..self.prefix.len() + at + delimiter.len()])
+    }
+
+    /// Fills a page with the entries after `marker`. Returns whether it is truncated.
+    async fn fill(&self, page: &mut Vec<Entry>, marker: &str, history: bool) -> S3Result<bool> {
+        let mut scan = Scan::new(&self.bucket.keys, &self.prefix, history)
+            .after(self.prefix_of(marker).unwrap_or(marker), self.most)?;
+        scan.request = scan.request.delimiter(self.delimiter.clone().unwrap_or_default());
+        while self.most > 0 && page.len() <= self.most {
+            if page.len() == limits::PAGE && scan.ready.is_empty() {
+                // Making sure would take another native page. At worst, the client's next page is empty.
+                return Ok(scan.has_more);
+            }
+            let Some(KeyVersions { key, mut versions }) = scan.next().await? else { break };
+            let Some(name) = object::name(&key) else { continue };
+            if !self.bucket.is_consensus() {
+                versions = Vec::from_iter(object::newest(versions.into_iter().map(|it| it.value)));
+            }
+            page.extend(versions.is_empty().then(|| (name.to_owned(), None)));
+            page.extend(
+                versions
+                    .into_iter()
+                    .zip(0..)
+                    .map(|(it, age)| (name.to_owned(), Some((it, age == 0)))),
+            );
+        }
+        let is_truncated = page.len() > self.most && self.most > 0;
+        page.truncate(self.most);
+        Ok(is_truncated)
+    }
+
+    fn prefixes<T>(&self, page: &[(String, Option<T>)]) -> Option<Vec<CommonPrefix>> {
+        let prefixes = page.iter().filter(|(_, it)| it.is_none());
+        Some(prefixes.map(|(name, _)| CommonPrefix { prefix: Some(self.encode(name)) }).collect())
+    }
+
+    fn objects(&self, page: &[Entry], has_owner: bool) -> Option<Vec<dto::Object>> {
+        let objects = page.iter().filter_map(|(name, it)| Some((name, &it.as_ref()?.0.value)));
+        Some(Vec::from_iter(objects.map(|(name, value)| dto::Object {
+            e_tag: Some(object::etag(value)),
+            key: Some(self.encode(name)),
+            last_modified: Some(object::modified(value)),
+            owner: has_owner.then(object::owner).flatten(),
+            size: Some(value.size() as i64),
+            storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
+            ..Default::default()
+        })))
+    }
+
+    /// The versions of `key` that are older than the one with this id, which may have been removed.
+    async fn older_versions(&self, key: &str, id: &str) -> S3Result<Vec<Entry>> {
+        require!(!key.is_empty(), InvalidArgument, "A version-id marker needs a key marker.");
+        let revision = object::revision_in(id)?;
+        if !self.bucket.is_consensus()
+            || !key.starts_with(&self.prefix)
+            || self.prefix_of(key).is_some()
+        {
+            return Ok(Vec::new());
+        }
+        let versions = self
+            .bucket
+            .keys
+            .versions(key.to_owned(), None)
+            .await
+            .map_err(translate)?
+            .answer
+            .versions;
+        let revision = revision.or(versions.iter().find(|it| it.is_null).map(KeyVersion::revision));
+        let older = versions
+            .into_iter()
+            .zip(0..)
+            .filter(|(it, _)| it.revision() < revision.unwrap_or(u64::MAX));
+        Ok(older.map(|(it, age)| (key.to_owned(), Some((it, age == 0)))).collect())
+    }
+}
+
+pub(super) async fn list_objects(
+    call: Call,
+    input: dto::ListObjectsInput,
+) -> S3Result<dto::ListObjectsOutput> {
+    let (query, marker, mut page) =
+        (query!(call, input, max_keys), input.marker.unwrap_or_default(), Vec::new());
+    let is_truncated = query.fill(&mut page, &marker, false).await?;
+    Ok(dto::ListObjectsOutput {
+        common_prefixes: query.prefixes(&page),
+        contents: query.objects(&page, true),
+        delimiter: query.delimiter.as_ref().map(|it| query.encode(it)),
+        encoding_type: input.encoding_type,
+        is_truncated: Some(is_truncated),
+        marker: Some(query.encode(&marker)),
+        max_keys: input.max_keys.or(Some(query.most as i32)),
+        name: Some(input.bucket),
+        next_marker: page.last().filter(|_| is_truncated).map(|it| query.encode(&it.0)),
+        // Amazon's SDKs do not decode this one.
+        prefix: Some(query.prefix),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn list_objects_v2(
+    call: Call,
+    input: dto::ListObjectsV2Input,
+) -> S3Result<dto::ListObjectsV2Output> {
+    let (query, mut page) = (query!(call, input, max_keys), Vec::new());
+    let marker = match input.continuation_token.as_ref().filter(|it| !it.is_empty()) {
+        Some(token) => BASE64.decode(token).ok().and_then(|it| String::from_utf8(it).ok()),
+        None => Some(input.start_after.clone().unwrap_or_default()),
+    };
+    let marker =
+        marker.ok_or_else(|| s3_error!(InvalidArgument, "The continuation token is invalid."))?;
+    let is_truncated = query.fill(&mut page, &marker, false).await?;
+    Ok(dto::ListObjectsV2Output {
+        common_prefixes: query.prefixes(&page),
+        contents: query.objects(&page, input.fetch_owner == Some(true)),
+        continuation_token: input.continuation_token,
+        delimiter: query.delimiter.as_ref().map(|it| query.encode(it)),
+        encoding_type: input.encoding_type,
+        is_truncated: Some(is_truncated),
+        key_count: Some(page.len() as i32),
+        max_keys: input.max_keys.or(Some(query.most as i32)),
+        name: Some(input.bucket),
+        next_continuation_token: page
+            .last()
+            .filter(|_| is_truncated)
+            .map(|it| BASE64.encode(&it.0)),
+        prefix: Some(query.encode(&query.prefix)),
+        start_after: input.start_after.map(|it| query.encode(&it)),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn list_object_versions(
+    call: Call,
+    input: dto::ListObjectVersionsInput,
+) -> S3Result<dto::ListObjectVersionsOutput> {
+    let (query, marker) = (query!(call, input, max_keys), input.key_marker.unwrap_or_default());
+    let id = input.version_id_marker.unwrap_or_default();
+    let mut page =
+        if id.is_empty() { Vec::new() } else { query.older_versions(&marker, &id).await? };
+    let is_truncated = query.fill(&mut page, &marker, true).await?;
+    let (mut versions, mut markers, last) =
+        (Vec::new(), Vec::new(), page.last().filter(|_| is_truncated));
+    for (name, (version, is_latest)) in
+        page.iter().filter_map(|(name, it)| Some((name, it.as_ref()?)))
+    {
+        let (key, is_latest, owner) = (Some(query.encode(name)), Some(*is_latest), object::owner());
+        let (last_modified, version_id) =
+            (Some(object::modified(&version.value)), Some(object::version_id(version)));
+        match version.is_marker {
+            true => markers.push(dto::DeleteMarkerEntry {
+                is_latest,
+                key,
+                last_modified,
+                owner,
+                version_id,
+            }),
+            false => versions.push(dto::ObjectVersion {
+                e_tag: Some(object::etag(&version.value)),
+                size: Some(version.value.size() as i64),
+                storage_class: Some(dto::ObjectVersionStorageClass::from_static("STANDARD")),
+                is_latest,
+                key,
+                last_modified,
+                owner,
+                version_id,
+                ..Default::default()
+            }),
+        }
+    }
+    Ok(dto::ListObjectVersionsOutput {
+        common_prefixes: query.prefixes(&page),
+        delete_markers: Some(markers),
+        delimiter: query.delimiter.as_ref().map(|it| query.encode(it)),
+        encoding_type: input.encoding_type,
+        is_truncated: Some(is_truncated),
+        key_marker: Some(query.encode(&marker)),
+        max_keys: Some(query.most as i32),
+        name: Some(input.bucket),
+        next_key_marker: last.map(|it| query.encode(&it.0)),
+        next_version_id_marker: last.and_then(|it| Some(object::version_id(&it.1.as_ref()?.0))),
+        prefix: Some(query.encode(&query.prefix)),
+        version_id_marker: Some(id),
+        versions: Some(versions),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn list_multipart_uploads(
+    call: Call,
+    input: dto::ListMultipartUploadsInput,
+) -> S3Result<dto::ListMultipartUploadsOutput> {
+    let (query, marker) = (query!(call, input, max_uploads), input.key_marker.unwrap_or_default());
+    let (start, id) =
+        (multipart::open_prefix(&query.bucket), input.upload_id_marker.unwrap_or_default());
+    // Upload ids are hex digits, so `~` skips all uploads of the marker's key.
+    let after = format!("{start}{marker}\0{}", if id.is_empty() { "~" } else { &id });
+    let mut scan =
+        Scan::new(&call.gateway.catalog.state, &format!("{start}{}", query.prefix), false)
+            .after(&after, query.most)?;
+    let mut page: Vec<(String, Option<(String, u64)>)> = Vec::new();
+    while page.len() <= query.most
+        && let Some(record) = scan.next().await?
+    {
+        let Some((key, id, begun_ms)) = multipart::listed(&query.bucket, &record) else { continue };
+        match query.prefix_of(key) {
+            Some(prefix) if prefix <= page.last().map_or(&*marker, |it| &it.0) => {}
+            Some(prefix) => page.push((prefix.to_owned(), None)),
+            None => page.push((key.to_owned(), Some((id.to_owned(), begun_ms)))),
+        }
+    }
+    let is_truncated = page.len() > query.most && query.most > 0;
+    page.truncate(query.most);
+    let uploads = page.iter().filter_map(|(key, it)| Some((key, it.clone()?))).map(
+        |(key, (id, begun_ms))| dto::MultipartUpload {
+            initiated: Some(object::timestamp(begun_ms)),
+            initiator: multipart::initiator(),
+            key: Some(query.encode(key)),
+            owner: object::owner(),
+            storage_class: Some(dto::StorageClass::from_static("STANDARD")),
+            upload_id: Some(id),
+            ..Default::default()
+        },
+    );
+    Ok(dto::ListMultipartUploadsOutput {
+        bucket: Some(input.bucket),
+        common_prefixes: query.prefixes(&page),
+        delimiter: query.delimiter.as_ref().map(|it| query.encode(it)),
+        encoding_type: input.encoding_type,
+        is_truncated: Some(is_truncated),
+        key_marker: Some(query.encode(&marker)),
+        max_uploads: Some(query.most as i32),
+        next_key_marker: page.last().map(|it| query.encode(&it.0)),
+        next_upload_id_marker: page.last().and_then(|it| Some(it.1.clone()?.0)),
+        prefix: Some(query.encode(&query.prefix)),
+        upload_id_marker: Some(id),
+        uploads: Some(uploads.collect()),
+        ..Default::default()
+    })
+}

@@ -1,0 +1,367 @@
+//! Multipart uploads. Each is one native upload, in which an S3 part is one or more native parts. `complete` finishes it.
+//!
+//! | key in `s3_state` | content |
+//! |---|---|
+//! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE` |
+//! | `part/UPLOAD/NUMBER` | a [`StoredPart`] |
+//!
+//! A part's record is written once its bytes are durable and verified, so a gateway can die at any step. If a part is sent twice, the later
+//! record counts, and fragment GC removes the bytes that the object does not use.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use kvorum_client::Bucket;
+use kvorum_protocol::message::{GetOutcome, GetValue, KeyVersions};
+use kvorum_protocol::{Actor, ErrorClass, Key, Part, RequestError, codec};
+use s3s::dto::{self, ChecksumAlgorithm, ChecksumType, ETag};
+use s3s::{S3Error, S3Result, s3_error};
+
+use super::content::Content;
+use super::list::{Scan, page_size};
+use super::tagging;
+use super::write::{Target, complete_metadata};
+use crate::access::{Call, Need};
+use crate::catalog::S3Bucket;
+use crate::checksum::{Algorithm, Checksum, with_checksum};
+use crate::error::{require, translate};
+use crate::object::{self, described};
+use crate::{limits, now_ms};
+
+kvorum_protocol::wire_struct! {
+    pub(super) struct StoredPart {
+        pub(super) size: u64,
+        pub(super) md5: [u8; 16],
+        checksum: String,
+        pub(super) parts: Vec<Part>,
+    }
+}
+
+impl StoredPart {
+    pub(super) fn checksum(&self) -> Option<Checksum> {
+        Checksum::parse(&self.checksum)
+    }
+}
+
+/// The name of an upload, which may have ended.
+#[derive(Clone)]
+pub(crate) struct Upload {
+    pub(super) state: Bucket,
+    bucket: S3Bucket,
+    key: Key,
+    /// The time in 12 hex digits, so that a key's uploads are listed by age, and the native upload in 16.
+    id: String,
+    pub(super) native: Actor,
+}
+
+/// An upload's `open` record.
+pub(super) struct Open {
+    pub(super) record: GetValue,
+    pub(super) algorithm: Option<Algorithm>,
+    pub(super) kind: Option<ChecksumType>,
+}
+
+pub(crate) fn open_prefix(bucket: &S3Bucket) -> String {
+    format!("open/{}/{}/", bucket.keys.name(), bucket.created_ms())
+}
+
+/// The key, upload id and time of a listed `open` record.
+pub(crate) fn listed<'a>(
+    bucket: &S3Bucket,
+    record: &'a KeyVersions,
+) -> Option<(&'a str, &'a str, u64)> {
+    let (key, id) = str::from_utf8(record.key.as_bytes())
+        .ok()?
+        .strip_prefix(&open_prefix(bucket))?
+        .rsplit_once('\0')?;
+    Some((key, id, record.versions.first()?.value.about.written_ms?))
+}
+
+pub(super) fn initiator() -> Option<dto::Initiator> {
+    object::owner().map(|dto::Owner { display_name, id }| dto::Initiator { display_name, id })
+}
+
+fn no_such_upload() -> S3Error {
+    s3_error!(NoSuchUpload, "The upload does not exist, or was completed or aborted.")
+}
+
+impl Upload {
+    pub(crate) fn named(
+        state: &Bucket,
+        bucket: &S3Bucket,
+        key: &str,
+        id: &str,
+    ) -> S3Result<Upload> {
+        let number = u128::from_str_radix(id, 16)
+            .ok()
+            .filter(|it| format!("{it:028x}") == id)
+            .ok_or_else(no_such_upload)?;
+        Ok(Upload {
+            state: state.clone(),
+            bucket: bucket.clone(),
+            key: object::key(key)?,
+            id: id.into(),
+            native: Actor(number as u64),
+        })
+    }
+
+    pub(super) async fn of(call: &Call, bucket: &str, key: &str, id: &str) -> S3Result<Upload> {
+        Upload::named(
+            &call.gateway.catalog.state,
+            &call.bucket(bucket, Need::Write(key)).await?,
+            key,
+            id,
+        )
+    }
+
+    pub(super) fn open_key(&self) -> Bytes {
+        [open_prefix(&self.bucket).as_bytes(), self.key.as_bytes(), b"\0", self.id.as_bytes()]
+            .concat()
+            .into()
+    }
+
+    fn part_key(&self, number: i32) -> String {
+        format!("part/{}/{number:05}", self.id)
+    }
+
+    fn scan_parts(&self) -> Scan {
+        Scan::new(&self.state, &format!("part/{}/", self.id), false)
+    }
+
+    pub(super) async fn open(&self) -> S3Result<Open> {
+        let record = self
+            .state
+            .get(self.open_key())
+            .send()
+            .await
+            .map_err(translate)?
+            .answer
+            .values
+            .pop()
+            .ok_or_else(no_such_upload)?;
+        let (algorithm, kind) =
+            object::checksum(&record).map(|it| (it.algorithm, it.value.into())).unzip();
+        Ok(Open { record, algorithm, kind })
+    }
+
+    pub(super) async fn store_part(&self, number: i32, content: Content) -> S3Result<StoredPart> {
+        require!(
+            (1..=limits::PARTS).contains(&number),
+            InvalidArgument,
+            "A part number is from 1 to 10,000."
+        );
+        let (verified, parts) =
+            content.store(self.bucket.keys.write_parts(self.key.clone(), self.native)).await?;
+        let part = StoredPart {
+            size: verified.size,
+            md5: verified.md5,
+            checksum: verified.checksum.text(),
+            parts,
+        };
+        self.state
+            .put(self.part_key(number), codec::encode(&part))
+            .ttl(limits::UPLOAD_AGE)
+            .send()
+            .await
+            .map_err(translate)?;
+        Ok(part)
+    }
+
+    /// The parts with these numbers, each with its time.
+    pub(super) async fn parts(
+        &self,
+        numbers: &[i32],
+    ) -> S3Result<Vec<Option<(StoredPart, dto::Timestamp)>>> {
+        let mut parts = Vec::new();
+        for numbers in numbers.chunks(limits::PAGE / 4) {
+            let keys = numbers
+                .iter()
+                .map(|it| object::key(&self.part_key(*it)))
+                .collect::<S3Result<_>>()?;
+            for outcome in
+                self.state.get_batch(keys).send().await.map_err(translate)?.answer.outcomes
+            {
+                let GetOutcome::Done(read) = outcome else {
+                    return Err(s3_error!(
+                        ServiceUnavailable,
+                        "The record of a part cannot be read now."
+                    ));
+                };
+                parts.push(read.values.first().and_then(|it| {
+                    Some((codec::decode(it.value.clone()).ok()?, object::modified(it)))
+                }));
+            }
+        }
+        Ok(parts)
+    }
+
+    /// Aborts the native upload, and deletes the records. Returns whether it was open.
+    pub(crate) async fn abort(self) -> S3Result<bool> {
+        match self.bucket.keys.abort_upload(self.key.to_bytes(), self.native).await {
+            Err(error) if error.refusal() != Some(&RequestError::NoSuchUpload) => {
+                Err(translate(error))
+            }
+            aborted => self.forget().await.map(|()| aborted.is_ok()),
+        }
+    }
+
+    /// Deletes the records of an upload that has ended.
+    pub(super) async fn forget(self) -> S3Result<()> {
+        match self.state.delete(self.open_key()).send().await {
+            Err(error) if error.class() == ErrorClass::NotFound => return Ok(()),
+            deleted => deleted.map_err(translate)?,
+        };
+        // Records that this misses expire.
+        tokio::spawn(async move {
+            let (mut scan, mut deletes) = (self.scan_parts(), Vec::new());
+            while let Ok(Some(part)) = scan.next().await {
+                deletes.push(part.key.to_bytes());
+            }
+            stream::iter(deletes)
+                .map(|key| self.state.delete(key).send())
+                .buffer_unordered(limits::DELETES_AT_ONCE)
+                .count()
+                .await;
+        });
+        Ok(())
+    }
+}
+
+/// The checksum type of a new upload.
+fn checksum_type(
+    algorithm: Option<Algorithm>,
+    asked: Option<&str>,
+) -> S3Result<Option<&'static str>> {
+    match (algorithm, asked) {
+        (None, None) => Ok(None),
+        (Some(it), None | Some(ChecksumType::COMPOSITE)) if it != Algorithm::Crc64Nvme => {
+            Ok(Some(ChecksumType::COMPOSITE))
+        }
+        (Some(it), None | Some(ChecksumType::FULL_OBJECT)) if it.crc().is_some() => {
+            Ok(Some(ChecksumType::FULL_OBJECT))
+        }
+        _ => {
+            Err(s3_error!(InvalidRequest, "The checksum type does not fit the checksum algorithm."))
+        }
+    }
+}
+
+pub(super) async fn create_multipart_upload(
+    call: Call,
+    mut input: dto::CreateMultipartUploadInput,
+) -> S3Result<dto::CreateMultipartUploadOutput> {
+    let Target { bucket, key, .. } = Target::of(&call, &input.bucket, &input.key).await?;
+    let about = complete_metadata(
+        &call,
+        &described!(input),
+        &tagging::in_header(input.tagging.as_deref()),
+    )?;
+    let algorithm =
+        input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
+    let kind = checksum_type(algorithm, input.checksum_type.as_ref().map(ChecksumType::as_str))?;
+    let checksum = algorithm.zip(kind).map(|(algorithm, kind)| {
+        object::tag(object::CHECKSUM, format!("{}:{kind}", algorithm.name()))
+    });
+    let native = bucket.keys.start_upload(&key, None).await.map_err(translate)?;
+    let upload = Upload::named(
+        &call.gateway.catalog.state,
+        &bucket,
+        &input.key,
+        &format!("{:012x}{:016x}", now_ms(), native.0),
+    )?;
+    let put = upload
+        .state
+        .put(upload.open_key(), "")
+        .about(object::with_tags(&about, checksum.as_slice()));
+    put.ttl(limits::UPLOAD_AGE).send().await.map_err(translate)?;
+    Ok(dto::CreateMultipartUploadOutput {
+        bucket: Some(input.bucket),
+        checksum_algorithm: input.checksum_algorithm,
+        checksum_type: kind.map(ChecksumType::from_static),
+        key: Some(input.key),
+        upload_id: Some(upload.id),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn upload_part(
+    call: Call,
+    input: dto::UploadPartInput,
+) -> S3Result<dto::UploadPartOutput> {
+    let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
+    let algorithm = upload.open().await?.algorithm;
+    let part = upload
+        .store_part(
+            input.part_number,
+            Content::of_body(&call, input.body, input.content_length, algorithm)?,
+        )
+        .await?;
+    let is_wanted = algorithm.is_some()
+        || call.header("x-amz-trailer").is_some()
+        || Checksum::announced(&call.headers)?.is_some();
+    Ok(with_checksum!(
+        part.checksum().filter(|_| is_wanted),
+        dto::UploadPartOutput {
+            e_tag: Some(ETag::Strong(object::hex(part.md5))),
+            ..Default::default()
+        }
+    ))
+}
+
+pub(super) async fn list_parts(
+    call: Call,
+    input: dto::ListPartsInput,
+) -> S3Result<dto::ListPartsOutput> {
+    let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
+    let (open, most) = (upload.open().await?, page_size(input.max_parts)?);
+    let after = input.part_number_marker.unwrap_or(0).clamp(0, limits::PARTS);
+    let (mut scan, mut numbers) =
+        (upload.scan_parts().after(&upload.part_key(after), most)?, Vec::<i32>::new());
+    while numbers.len() <= most
+        && let Some(record) = scan.next().await?
+    {
+        numbers.extend(
+            object::name(&record.key).and_then(|it| it.rsplit('/').next()?.parse::<i32>().ok()),
+        );
+    }
+    let is_truncated = numbers.len() > most && most > 0;
+    numbers.truncate(most);
+    let parts =
+        upload.parts(&numbers).await?.into_iter().zip(&numbers).filter_map(|(found, number)| {
+            let (part, modified) = found?;
+            Some(with_checksum!(
+                open.algorithm.and(part.checksum()),
+                dto::Part {
+                    e_tag: Some(ETag::Strong(object::hex(part.md5))),
+                    last_modified: Some(modified),
+                    part_number: Some(*number),
+                    size: Some(part.size as i64),
+                    ..Default::default()
+                }
+            ))
+        });
+    Ok(dto::ListPartsOutput {
+        bucket: Some(input.bucket),
+        checksum_algorithm: open.algorithm.map(|it| ChecksumAlgorithm::from_static(it.name())),
+        checksum_type: open.kind,
+        initiator: initiator(),
+        is_truncated: Some(is_truncated),
+        key: Some(input.key),
+        max_parts: Some(most as i32),
+        next_part_number_marker: numbers.last().copied(),
+        owner: object::owner(),
+        part_number_marker: Some(after),
+        parts: Some(parts.collect()),
+        storage_class: Some(dto::StorageClass::from_static("STANDARD")),
+        upload_id: Some(input.upload_id),
+        ..Default::default()
+    })
+}
+
+pub(super) async fn abort_multipart_upload(
+    call: Call,
+    input: dto::AbortMultipartUploadInput,
+) -> S3Result<dto::AbortMultipartUploadOutput> {
+    let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
+    upload.open().await?;
+    upload.abort().await?.then(dto::AbortMultipartUploadOutput::default).ok_or_else(no_such_upload)
+}

@@ -1,0 +1,247 @@
+//! Writes an object. It becomes visible by one native write, after all its bytes are durable and verified.
+
+use bytes::{Bytes, BytesMut};
+use kvorum_client::Bucket;
+use kvorum_protocol::limits::INLINE_VALUE_BYTES;
+use kvorum_protocol::message::GetValue;
+use kvorum_protocol::{About, Actor, Context, Key, Part, Versioning};
+use s3s::dto::{self, ETagCondition};
+use s3s::{S3Result, s3_error};
+
+use super::content::Content;
+use super::{acl, lifecycle, tagging};
+use crate::access::{Call, Need};
+use crate::catalog::S3Bucket;
+use crate::checksum::with_checksum;
+use crate::error::{conflict, require, translate};
+use crate::object::{self, described};
+use crate::{limits, now_ms};
+
+/// A write's `If-Match` and `If-None-Match`.
+#[derive(Default, PartialEq)]
+pub(super) struct Condition {
+    pub(super) matching: Option<ETagCondition>,
+    pub(super) not_matching: Option<ETagCondition>,
+}
+
+impl Condition {
+    pub(super) fn of(call: &Call) -> S3Result<Condition> {
+        let parse = |name| {
+            call.header(name)
+                .map(str::parse)
+                .transpose()
+                .map_err(|_| s3_error!(InvalidArgument, "{name} must be an ETag or *."))
+        };
+        Ok(Condition { matching: parse("if-match")?, not_matching: parse("if-none-match")? })
+    }
+
+    pub(super) fn check(&self, current: Option<&GetValue>) -> S3Result<()> {
+        require!(
+            current.is_some() || self.matching.is_none(),
+            NoSuchKey,
+            "The specified key does not exist."
+        );
+        let matches = |it: &Option<ETagCondition>| Some(object::matches(it.as_ref()?, current?));
+        let holds =
+            matches(&self.matching) != Some(false) && matches(&self.not_matching) != Some(true);
+        require!(holds, PreconditionFailed, "The object does not meet the request's condition.");
+        Ok(())
+    }
+}
+
+/// The key that a call may write, and its condition.
+pub(super) struct Target {
+    pub(super) bucket: S3Bucket,
+    pub(super) key: Key,
+    pub(super) condition: Condition,
+}
+
+pub(super) enum Payload {
+    Inline(Bytes),
+    Uploaded(Actor, Vec<Part>),
+}
+
+impl Target {
+    pub(super) async fn of(call: &Call, bucket: &str, key: &str) -> S3Result<Target> {
+        let (bucket, condition) =
+            (call.bucket(bucket, Need::Write(key)).await?, Condition::of(call)?);
+        if condition != Condition::default() {
+            bucket.require_consensus("A conditional write")?;
+        }
+        Ok(Target { bucket, key: object::key(key)?, condition })
+    }
+
+    /// Checks the condition now, and returns the revision at which it holds.
+    async fn check(&self) -> S3Result<Option<u64>> {
+        if self.condition == Condition::default() {
+            return Ok(None);
+        }
+        let read = self.bucket.keys.stat(self.key.to_bytes()).send().await.map_err(translate)?;
+        self.condition.check(read.values.first()).map(|()| Some(read.revision()))
+    }
+
+    /// Stores an object, and returns its metadata.
+    pub(super) async fn store(
+        &self,
+        call: &Call,
+        mut content: Content,
+        about: About,
+    ) -> S3Result<GetValue> {
+        let mut is_large = content.announced.is_some_and(|it| it > INLINE_VALUE_BYTES as u64);
+        let mut head =
+            BytesMut::with_capacity(content.announced.filter(|_| !is_large).unwrap_or(0) as usize);
+        while !is_large && let Some(bytes) = content.next().await? {
+            head.extend_from_slice(&bytes);
+            is_large = head.len() > INLINE_VALUE_BYTES;
+        }
+        let mut abort = AbortOnDrop { upload: None, may_be_finished: false };
+        let (verified, payload) = match is_large {
+            false => (content.verify()?, Payload::Inline(head.freeze())),
+            true => {
+                Box::pin(async {
+                    self.check().await?;
+                    let (keys, ttl) = (&self.bucket.keys, Some(call.gateway.options.put_timeout));
+                    let upload = keys.start_upload(&self.key, ttl).await.map_err(translate)?;
+                    abort.upload = Some((keys.clone(), self.key.clone(), upload));
+                    let mut writer = keys.write_parts(self.key.clone(), upload);
+                    writer.write(&std::mem::take(&mut head)).await.map_err(translate)?;
+                    content
+                        .store(writer)
+                        .await
+                        .map(|(verified, parts)| (verified, Payload::Uploaded(upload, parts)))
+                })
+                .await?
+            }
+        };
+        let digests = [
+            object::tag(object::ETAG, object::hex(verified.md5)),
+            object::tag(object::CHECKSUM, verified.checksum.text()),
+        ];
+        abort.may_be_finished = true;
+        let stored =
+            self.commit(&payload, object::with_tags(&about, &digests), verified.size).await?;
+        abort.upload = None;
+        Ok(stored)
+    }
+
+    /// Makes an object visible if the condition holds, and returns its metadata.
+    pub(super) async fn commit(
+        &self,
+        payload: &Payload,
+        mut about: About,
+        size: u64,
+    ) -> S3Result<GetValue> {
+        let bytes = if let Payload::Inline(bytes) = payload { bytes.clone() } else { Bytes::new() };
+        let is_create =
+            self.condition == Condition { matching: None, not_matching: Some(ETagCondition::Any) };
+        for _ in 0..limits::CONFLICTS {
+            let mut put = self.bucket.keys.put(self.key.to_bytes(), bytes.clone());
+            if !self.bucket.is_consensus() {
+                // The new value must count as the newest even beside a sibling from a fast clock.
+                let read = self
+                    .bucket
+                    .keys
+                    .stat(self.key.to_bytes())
+                    .strict()
+                    .send()
+                    .await
+                    .map_err(translate)?;
+                let newest_ms = read.values.iter().filter_map(|it| it.about.written_ms).max();
+                about.written_ms = Some(now_ms().max(newest_ms.unwrap_or(0).saturating_add(1)));
+                put = put.strict().context(read.answer.context.unwrap_or(Context::EMPTY));
+            } else if is_create {
+                put = put.if_absent();
+            } else if let Some(revision) = self.check().await? {
+                put = put.if_revision(revision);
+            }
+            let put = put.about(about.clone());
+            let result = match payload {
+                Payload::Inline(_) => put.send().await,
+                Payload::Uploaded(upload, parts) => {
+                    Box::pin(put.finish(*upload, parts.clone())).await
+                }
+            };
+            if is_create || !matches!(&result, Err(error) if error.failed_at_revision().is_some()) {
+                let value = GetValue::new(result.map_err(translate)?.dot, Bytes::new());
+                about.written_ms.get_or_insert(now_ms());
+                return Ok(GetValue { about, left_out: Some(size), ..value });
+            }
+        }
+        Err(conflict())
+    }
+
+    /// The id to report for a new version.
+    pub(super) fn version_id(&self, stored: &GetValue) -> Option<String> {
+        (self.bucket.settings.versioning() == Versioning::Enabled)
+            .then(|| object::dot_id(stored.dot))
+    }
+}
+
+/// Aborts the upload of a put that fails, or whose client disconnects.
+struct AbortOnDrop {
+    upload: Option<(Bucket, Key, Actor)>,
+    may_be_finished: bool,
+}
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        let (Some((keys, key, upload)), may_be_finished) =
+            (self.upload.take(), self.may_be_finished)
+        else {
+            return;
+        };
+        // If this fails, the upload expires.
+        tokio::spawn(async move {
+            if !may_be_finished {
+                let _ = keys.discard_parts(&key, upload).await;
+            }
+            let _ = keys.abort_upload(key.to_bytes(), upload).await;
+        });
+    }
+}
+
+/// Adds the request's ACL and these tags to an object's metadata, and checks it.
+pub(super) fn complete_metadata(call: &Call, about: &About, tags: &[dto::Tag]) -> S3Result<About> {
+    let mut tags = tagging::stored(tags)?;
+    tags.extend(acl::tag(acl::requested(call, None)?));
+    object::check(object::with_tags(about, &tags))
+}
+
+pub(super) async fn put_object(
+    mut call: Call,
+    mut input: dto::PutObjectInput,
+) -> S3Result<dto::PutObjectOutput> {
+    let mut tags = tagging::in_header(input.tagging.as_deref());
+    let form = call.tracked.lock().form.take();
+    // A form's fields take the place of the headers, which its policy does not cover.
+    if let Some(mut fields) = form {
+        if let Some(acl) = fields.remove("acl") {
+            fields.insert("x-amz-acl", acl);
+        }
+        if let Some(xml) = fields.get("tagging") {
+            let parsed = crate::catalog::from_xml::<dto::Tagging>(xml.as_bytes());
+            tags = parsed
+                .ok_or_else(|| s3_error!(MalformedXML, "The field `tagging` is not a tag set."))?
+                .tag_set;
+        }
+        call.headers = fields;
+        input.content_length.get_or_insert(0);
+    }
+    let target = Target::of(&call, &input.bucket, &input.key).await?;
+    let about = complete_metadata(&call, &described!(input), &tags)?;
+    let content = Content::of_body(&call, input.body, input.content_length, None)?;
+    let stored = target.store(&call, content, about).await?;
+    // `s3s` leaves it out of its answer to a form.
+    call.tracked.set_header("etag", format!("\"{}\"", object::etag(&stored).value()));
+    let checksum = object::checksum(&stored);
+    Ok(with_checksum!(
+        checksum,
+        dto::PutObjectOutput {
+            checksum_type: checksum.as_ref().map(|it| it.kind()),
+            e_tag: Some(object::etag(&stored)),
+            expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
+            version_id: target.version_id(&stored),
+            ..Default::default()
+        }
+    ))
+}

@@ -1,0 +1,276 @@
+//! Caches the cluster's S3 keys and buckets, and each bucket's S3 configuration. All are read again every second, and on a miss.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use kvorum_client::{Bucket, Client, OperationError};
+use kvorum_protocol::access::S3Role;
+use kvorum_protocol::message::ListedToken;
+use kvorum_protocol::{BucketName, BucketSettings, MergeRule, RequestError, Rights, codec};
+use s3s::dto::{
+    BucketLifecycleConfiguration, CORSConfiguration, CORSRule, LifecycleRule, Tag, Tagging,
+};
+use s3s::{S3Result, s3_error, xml};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{StartError, require, translate};
+use crate::limits;
+
+/// The bucket for the gateways' own records. S3 cannot name it, because of the underscore.
+pub const STATE_BUCKET: &str = "s3_state";
+
+pub(crate) struct Catalog {
+    pub(crate) client: Client,
+    pub(crate) state: Bucket,
+    known: Mutex<Arc<Known>>,
+    refreshing: tokio::sync::Mutex<()>,
+    configurations: Mutex<BTreeMap<BucketName, (Instant, Arc<Configuration>)>>,
+}
+
+/// The result of one refresh.
+#[derive(Default)]
+pub(crate) struct Known {
+    began: Option<Instant>,
+    /// By access key.
+    pub(crate) tokens: BTreeMap<String, Arc<ListedToken>>,
+    pub(crate) anonymous: Vec<Arc<ListedToken>>,
+    /// The buckets that S3 can name and use.
+    pub(crate) buckets: BTreeMap<String, S3Bucket>,
+}
+
+/// A bucket with its settings.
+#[derive(Clone)]
+pub(crate) struct S3Bucket {
+    pub(crate) keys: Bucket,
+    pub(crate) settings: BucketSettings,
+}
+
+impl S3Bucket {
+    pub(crate) fn is_consensus(&self) -> bool {
+        self.settings.rule == MergeRule::Consensus
+    }
+
+    pub(crate) fn require_consensus(&self, what: &str) -> S3Result<()> {
+        require!(
+            self.is_consensus(),
+            NotImplemented,
+            "{what} needs a bucket with the rule `consensus`, as CreateBucket makes."
+        );
+        Ok(())
+    }
+
+    pub(crate) fn created_ms(&self) -> u64 {
+        self.settings.state.unwrap_or_default().created_ms
+    }
+
+    /// The key of its configuration. A later bucket of the same name has another one.
+    pub(crate) fn state_key(&self) -> String {
+        format!("bucket/{}/{}", self.keys.name(), self.created_ms())
+    }
+}
+
+kvorum_protocol::wire_struct! {
+    /// A bucket's configuration as it is stored. The documents are S3's XML, and empty if they are not set.
+    #[derive(Default)]
+    pub(crate) struct Stored {
+        pub(crate) public: Rights,
+        pub(crate) cors: Bytes,
+        pub(crate) lifecycle: Bytes,
+        pub(crate) tagging: Bytes,
+    }
+}
+
+/// A bucket's configuration.
+#[derive(Default)]
+pub(crate) struct Configuration {
+    created_ms: u64,
+    /// What its canned ACL allows everyone.
+    pub(crate) public: Rights,
+    pub(crate) cors: Vec<CORSRule>,
+    pub(crate) lifecycle: Vec<LifecycleRule>,
+    pub(crate) tags: Vec<Tag>,
+}
+
+impl Catalog {
+    pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
+        let state = client.bucket(STATE_BUCKET).expect("a bucket name");
+        let (known, refreshing, configurations) = Default::default();
+        let catalog = Catalog { client, state, known, refreshing, configurations };
+        catalog.refresh().await?;
+        match catalog.create(catalog.state.name()).await {
+            Err(error) if error.refusal() != Some(&RequestError::BucketExists) => Err(error.into()),
+            _ => match catalog.client.topology().buckets.get(catalog.state.name()) {
+                Some(settings) if settings.rule != MergeRule::Consensus => {
+                    Err(StartError::StateBucket)
+                }
+                _ => Ok(catalog),
+            },
+        }
+    }
+
+    pub(crate) async fn create(&self, name: &BucketName) -> Result<(), OperationError> {
+        let settings = BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
+        let made = self.client.create_bucket(name.clone(), settings).await?;
+        self.client.await_bucket(name, made.buckets.first().map(|it| &it.settings)).await;
+        self.refresh().await
+    }
+
+    /// Refreshes for ever.
+    pub(crate) async fn follow(&self) {
+        loop {
+            sleep(limits::REFRESH).await;
+            if let Err(error) = self.refresh().await {
+                tracing::warn!(%error, "cannot read the S3 keys and buckets from the cluster");
+            }
+        }
+    }
+
+    /// Reads the keys and buckets. Concurrent callers share one read, so a flood of misses costs the nodes little.
+    pub(crate) async fn refresh(&self) -> Result<(), OperationError> {
+        let asked = Some(Instant::now());
+        let _alone = self.refreshing.lock().await;
+        let (before, began) = (Arc::clone(&lock(&self.known)), Some(Instant::now()));
+        if before.began > asked {
+            return Ok(());
+        }
+        let (listed, buckets) =
+            tokio::try_join!(self.client.gateway_tokens(), self.client.list_buckets())?;
+        // Tokens are never removed, and a node that lags must not undo a revocation.
+        let mut tokens = before.tokens.clone();
+        for token in listed.answer.tokens {
+            if tokens.get(&token.id.to_string()).is_none_or(|it| it.revoked_at_ms.is_none()) {
+                tokens.insert(token.id.to_string(), token.into());
+            }
+        }
+        let anonymous =
+            tokens.values().filter(|it| it.scope.s3 == Some(S3Role::Anonymous)).cloned().collect();
+        let usable = buckets.answer.buckets.into_iter().filter(|it| {
+            it.settings.rule.is_plain() && s3s::path::check_bucket_name(it.name.as_str())
+        });
+        let buckets = BTreeMap::from_iter(usable.map(|it| {
+            (
+                it.name.to_string(),
+                S3Bucket {
+                    keys: self.client.bucket_named(it.name.detached()),
+                    settings: it.settings,
+                },
+            )
+        }));
+        lock(&self.configurations).retain(|name, _| buckets.contains_key(name.as_str()));
+        *lock(&self.known) = Arc::new(Known { began, tokens, anonymous, buckets });
+        Ok(())
+    }
+
+    pub(crate) fn known(&self) -> S3Result<Arc<Known>> {
+        let known = Arc::clone(&lock(&self.known));
+        require!(
+            known.began.is_some_and(|it| it.elapsed() < limits::STALE),
+            ServiceUnavailable,
+            "The gateway cannot reach any node."
+        );
+        Ok(known)
+    }
+
+    /// Looks something up, and again after a refresh if it is missing.
+    pub(crate) async fn find<T>(&self, find: impl Fn(&Known) -> Option<T>) -> S3Result<Option<T>> {
+        if let found @ Some(_) = find(&*self.known()?) {
+            return Ok(found);
+        }
+        self.refresh().await.map_err(translate)?;
+        Ok(find(&*self.known()?))
+    }
+
+    pub(crate) async fn bucket(&self, name: &str) -> S3Result<S3Bucket> {
+        let found = self.find(|known| known.buckets.get(name).cloned()).await?;
+        found.ok_or_else(|| s3_error!(NoSuchBucket, "The bucket does not exist."))
+    }
+
+    /// A configuration that is at most a second old.
+    pub(crate) async fn configuration(&self, bucket: &S3Bucket) -> S3Result<Arc<Configuration>> {
+        match self.cached(bucket).filter(|(at, _)| at.elapsed() < limits::REFRESH) {
+            Some((_, configuration)) => Ok(configuration),
+            None => self.read_configuration(bucket).await,
+        }
+    }
+
+    /// Like [`Catalog::configuration`], for a header that is not worth a delay or an error.
+    pub(crate) async fn configuration_if_quick(
+        &self,
+        bucket: &S3Bucket,
+    ) -> Option<Arc<Configuration>> {
+        match timeout(limits::REFRESH / 4, self.configuration(bucket)).await {
+            Ok(Ok(configuration)) => Some(configuration),
+            _ => Some(self.cached(bucket)?.1),
+        }
+    }
+
+    fn cached(&self, bucket: &S3Bucket) -> Option<(Instant, Arc<Configuration>)> {
+        let cached = lock(&self.configurations).get(bucket.keys.name()).cloned();
+        cached.filter(|(_, it)| it.created_ms == bucket.created_ms())
+    }
+
+    pub(crate) async fn read_configuration(
+        &self,
+        bucket: &S3Bucket,
+    ) -> S3Result<Arc<Configuration>> {
+        let began = Instant::now();
+        let read = Box::pin(self.state.get(bucket.state_key()).send()).await.map_err(translate)?;
+        let stored = decode(read.values.first().map(|it| &it.value[..]));
+        let configuration = Arc::new(Configuration {
+            created_ms: bucket.created_ms(),
+            public: stored.public,
+            cors: from_xml(&stored.cors).map_or(Vec::new(), |it: CORSConfiguration| it.cors_rules),
+            lifecycle: from_xml(&stored.lifecycle)
+                .map_or(Vec::new(), |it: BucketLifecycleConfiguration| it.rules),
+            tags: from_xml(&stored.tagging).map_or(Vec::new(), |it: Tagging| it.tag_set),
+        });
+        let mut cached = lock(&self.configurations);
+        if cached.get(bucket.keys.name()).is_none_or(|(at, _)| *at < began) {
+            cached.insert(bucket.keys.name().clone(), (began, Arc::clone(&configuration)));
+        }
+        Ok(configuration)
+    }
+
+    pub(crate) async fn configure(
+        &self,
+        bucket: &S3Bucket,
+        change: impl Fn(&mut Stored) + Sync,
+    ) -> S3Result<()> {
+        bucket.require_consensus("This configuration")?;
+        let changed = |old: Option<&[u8]>| {
+            let mut stored = decode(old);
+            change(&mut stored);
+            codec::encode(&stored)
+        };
+        // Three documents share one inline value.
+        let most = kvorum_protocol::limits::INLINE_VALUE_BYTES / 4;
+        require!(
+            changed(None).len() <= most,
+            MaxMessageLengthExceeded,
+            "A configuration has at most {most} bytes."
+        );
+        self.state.update_with(bucket.state_key(), changed).await.map_err(translate)?;
+        self.read_configuration(bucket).await.map(drop)
+    }
+}
+
+fn decode(stored: Option<&[u8]>) -> Stored {
+    stored.and_then(|it| codec::decode(Bytes::copy_from_slice(it)).ok()).unwrap_or_default()
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn from_xml<T: for<'a> xml::Deserialize<'a>>(bytes: &[u8]) -> Option<T> {
+    T::deserialize(&mut xml::Deserializer::new(bytes)).ok()
+}
+
+pub(crate) fn to_xml(document: &impl xml::Serialize) -> S3Result<Bytes> {
+    let mut bytes = Vec::new();
+    document
+        .serialize(&mut xml::Serializer::new(&mut bytes))
+        .map_err(|_| s3_error!(MalformedXML))?;
+    Ok(bytes.into())
+}

@@ -1,0 +1,255 @@
+//! Computes and verifies `Content-MD5` and S3's checksums.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use crc_fast::CrcAlgorithm;
+use hyper::HeaderMap;
+use s3s::crypto::{Checksum as _, Md5, Sha1, Sha256};
+use s3s::dto::ChecksumType;
+use s3s::{S3Result, s3_error};
+
+use crate::error::require;
+use crate::http::header;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Algorithm {
+    Crc32,
+    Crc32c,
+    Crc64Nvme,
+    Sha1,
+    Sha256,
+}
+
+impl Algorithm {
+    pub(crate) const ALL: [Algorithm; 5] =
+        [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
+
+    pub(crate) fn name(self) -> &'static str {
+        ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"][self as usize]
+    }
+
+    pub(crate) fn named(name: &str) -> S3Result<Algorithm> {
+        let found = Self::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name));
+        found.ok_or_else(|| {
+            s3_error!(NotImplemented, "The checksum algorithm {name} is not implemented.")
+        })
+    }
+
+    /// For a CRC: its parameters and its length in bytes.
+    pub(crate) fn crc(self) -> Option<(CrcAlgorithm, usize)> {
+        match self {
+            Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
+            Self::Crc32c => Some((CrcAlgorithm::Crc32Iscsi, 4)),
+            Self::Crc64Nvme => Some((CrcAlgorithm::Crc64Nvme, 8)),
+            Self::Sha1 | Self::Sha256 => None,
+        }
+    }
+}
+
+/// A checksum in base64. That of a composite checksum, the checksum of the parts' checksums, ends in `-` and the number of parts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Checksum {
+    pub(crate) algorithm: Algorithm,
+    pub(crate) value: String,
+}
+
+impl Checksum {
+    /// The one checksum among these headers or trailers.
+    pub(crate) fn announced(headers: &HeaderMap) -> S3Result<Option<Checksum>> {
+        let named = headers.iter().filter_map(|(name, value)| {
+            Some((name.as_str().strip_prefix("x-amz-checksum-")?, value))
+        });
+        let mut all = named.filter(|(name, _)| !matches!(*name, "algorithm" | "type" | "mode"));
+        let Some((name, value)) = all.next() else { return Ok(None) };
+        require!(all.next().is_none(), InvalidRequest, "Send only one x-amz-checksum header.");
+        Ok(Some(Checksum {
+            algorithm: Algorithm::named(name)?,
+            value: value.to_str().unwrap_or_default().to_owned(),
+        }))
+    }
+
+    /// The stored form, `ALGORITHM:VALUE`.
+    pub(crate) fn text(&self) -> String {
+        format!("{}:{}", self.algorithm.name(), self.value)
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Checksum> {
+        let (name, value) = text.split_once(':')?;
+        Some(Checksum { algorithm: Algorithm::named(name).ok()?, value: value.to_owned() })
+    }
+
+    pub(crate) fn kind(&self) -> ChecksumType {
+        ChecksumType::from_static(if self.value.contains('-') {
+            ChecksumType::COMPOSITE
+        } else {
+            ChecksumType::FULL_OBJECT
+        })
+    }
+
+    /// The value without a number of parts.
+    pub(crate) fn digest(&self) -> &str {
+        self.value.split('-').next().unwrap_or_default()
+    }
+
+    /// The checksum of an object, from the checksums and lengths of its parts. `None` if a part has another algorithm.
+    pub(crate) fn of_parts(
+        algorithm: Algorithm,
+        is_composite: bool,
+        parts: &[(Option<Checksum>, u64)],
+    ) -> Option<Checksum> {
+        let (mut composite, mut whole) = (Hasher::new(algorithm), 0);
+        for (part, length) in parts {
+            let bytes =
+                BASE64.decode(&part.as_ref().filter(|it| it.algorithm == algorithm)?.value).ok()?;
+            composite.update(&bytes);
+            if !is_composite {
+                let crc = bytes.iter().fold(0, |crc, byte| crc << 8 | u64::from(*byte));
+                whole = crc_fast::checksum_combine(algorithm.crc()?.0, whole, crc, *length);
+            }
+        }
+        let value = match is_composite {
+            true => format!("{}-{}", composite.finish(), parts.len()),
+            false => BASE64.encode(&whole.to_be_bytes()[8 - algorithm.crc()?.1..]),
+        };
+        Some(Checksum { algorithm, value })
+    }
+}
+
+/// The checksum fields of one of `s3s`'s structs, in the order of [`Algorithm::ALL`].
+macro_rules! checksum_fields {
+    ($it:expr) => {
+        [
+            &mut $it.checksum_crc32,
+            &mut $it.checksum_crc32c,
+            &mut $it.checksum_crc64nvme,
+            &mut $it.checksum_sha1,
+            &mut $it.checksum_sha256,
+        ]
+    };
+}
+
+/// Adds an optional [`Checksum`] to one of `s3s`'s structs.
+macro_rules! with_checksum {
+    ($checksum:expr, $output:expr) => {{
+        let mut output = $output;
+        if let Some($crate::checksum::Checksum { algorithm, value }) = $checksum {
+            *$crate::checksum::checksum_fields!(output)[algorithm as usize] = Some(value);
+        }
+        output
+    }};
+}
+pub(crate) use {checksum_fields, with_checksum};
+
+enum Hasher {
+    Crc(Box<crc_fast::Digest>, usize),
+    Sha1(Sha1),
+    Sha256(Sha256),
+}
+
+impl Hasher {
+    fn new(algorithm: Algorithm) -> Hasher {
+        match algorithm.crc() {
+            Some((crc, length)) => Hasher::Crc(crc_fast::Digest::new(crc).into(), length),
+            None if algorithm == Algorithm::Sha1 => Hasher::Sha1(Sha1::new()),
+            None => Hasher::Sha256(Sha256::new()),
+        }
+    }
+
+    fn update(&mut self, bytes: &[u8]) {
+        match self {
+            Hasher::Crc(hasher, _) => hasher.update(bytes),
+            Hasher::Sha1(hasher) => hasher.update(bytes),
+            Hasher::Sha256(hasher) => hasher.update(bytes),
+        }
+    }
+
+    fn finish(self) -> String {
+        match self {
+            Hasher::Crc(hasher, length) => {
+                BASE64.encode(&hasher.finalize().to_be_bytes()[8 - length..])
+            }
+            Hasher::Sha1(hasher) => BASE64.encode(hasher.finalize()),
+            Hasher::Sha256(hasher) => BASE64.encode(hasher.finalize()),
+        }
+    }
+}
+
+/// Hashes a body, and compares the results with those that its request has announced.
+pub(crate) struct Verifier {
+    md5: Md5,
+    hasher: Hasher,
+    algorithm: Algorithm,
+    expected_md5: Option<[u8; 16]>,
+    expected: Option<Checksum>,
+    has_trailer: bool,
+}
+
+impl Verifier {
+    /// `required` is the algorithm of a multipart upload or a copy. If none is named anywhere, it is CRC64NVME, as in S3.
+    pub(crate) fn new(headers: &HeaderMap, required: Option<Algorithm>) -> S3Result<Verifier> {
+        let expected_md5 = headers.get("content-md5").map(|text| {
+            let digest = BASE64.decode(text).ok().and_then(|it| it.try_into().ok());
+            digest.ok_or_else(|| s3_error!(InvalidDigest, "Content-MD5 is not 16 bytes in base64."))
+        });
+        let expected = Checksum::announced(headers)?;
+        let trailer =
+            header(headers, "x-amz-trailer").map(|it| it.rsplit('-').next().unwrap_or(it));
+        let mut named =
+            Vec::from_iter(required.into_iter().chain(expected.as_ref().map(|it| it.algorithm)));
+        let wanted = header(headers, "x-amz-sdk-checksum-algorithm")
+            .or(header(headers, "x-amz-checksum-algorithm"));
+        named.extend(
+            trailer.or(wanted.filter(|_| named.is_empty())).map(Algorithm::named).transpose()?,
+        );
+        named.dedup();
+        require!(
+            named.len() < 2,
+            InvalidRequest,
+            "The checksum must be {}, not {}.",
+            named[0].name(),
+            named[1].name()
+        );
+        let algorithm = named.pop().unwrap_or(Algorithm::Crc64Nvme);
+        let (md5, hasher, expected_md5) =
+            (Md5::new(), Hasher::new(algorithm), expected_md5.transpose()?);
+        Ok(Verifier {
+            md5,
+            hasher,
+            algorithm,
+            expected_md5,
+            expected,
+            has_trailer: trailer.is_some(),
+        })
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        self.md5.update(bytes);
+        self.hasher.update(bytes);
+    }
+
+    pub(crate) fn finish(self, trailers: Option<HeaderMap>) -> S3Result<([u8; 16], Checksum)> {
+        let (md5, checksum) = (
+            self.md5.finalize(),
+            Checksum { algorithm: self.algorithm, value: self.hasher.finish() },
+        );
+        let trailer = Checksum::announced(&trailers.unwrap_or_default())?;
+        require!(
+            trailer.is_some() || !self.has_trailer,
+            IncompleteBody,
+            "The announced trailer is missing."
+        );
+        require!(
+            self.expected_md5.is_none_or(|it| it == md5),
+            BadDigest,
+            "The body does not match Content-MD5."
+        );
+        let matches = self.expected.iter().chain(&trailer).all(|it| *it == checksum);
+        require!(
+            matches,
+            BadDigest,
+            "The body does not match its {} checksum.",
+            self.algorithm.name()
+        );
+        Ok((md5, checksum))
+    }
+}

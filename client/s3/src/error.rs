@@ -1,0 +1,112 @@
+//! Errors at startup, and the translation of the cluster's errors into S3's.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use hyper::StatusCode;
+use kvorum_client::OperationError;
+use kvorum_protocol::message::{ArgumentKind, LimitKind};
+use kvorum_protocol::{ErrorClass, RequestError};
+use rustls::pki_types::pem;
+use s3s::{S3Error, S3ErrorCode};
+
+/// Why a gateway did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// An address is in use, or not one of this machine.
+    #[error("cannot listen on {0}: {1}")]
+    Listen(SocketAddr, io::Error),
+    /// A TLS file cannot be read.
+    #[error("cannot read {}: {}", .0.display(), .1)]
+    File(PathBuf, io::Error),
+    /// A TLS file has other content. The parser's message is not shown, because it may quote the key.
+    #[error("{} does not contain the expected PEM: --tls-cert takes certificates, and --tls-key a private key", .0.display())]
+    Pem(PathBuf, pem::Error),
+    /// The key does not fit the certificate.
+    #[error("the certificate and the key cannot be used together: {0}")]
+    Tls(#[from] rustls::Error),
+    /// The cluster is unavailable, or refuses the gateway.
+    #[error(transparent)]
+    Cluster(#[from] OperationError),
+    /// A bucket with another rule has the name of the gateway's own.
+    #[error(
+        "the gateway needs the bucket name s3_state, which a bucket with another rule than `consensus` has: delete that bucket"
+    )]
+    StateBucket,
+}
+
+/// Translates an error of the cluster. An unknown outcome is always a 503, so that it is never taken for a failed condition.
+pub(crate) fn translate(error: OperationError) -> S3Error {
+    let code = match (error.class(), error.refusal()) {
+        (ErrorClass::Unknown, _) => S3ErrorCode::ServiceUnavailable,
+        (_, Some(RequestError::Overloaded { .. })) => S3ErrorCode::SlowDown,
+        (_, Some(RequestError::NoSuchBucket)) => S3ErrorCode::NoSuchBucket,
+        (_, Some(RequestError::NoSuchUpload)) => S3ErrorCode::NoSuchUpload,
+        (_, Some(RequestError::NoSuchVersion)) => S3ErrorCode::NoSuchVersion,
+        (_, Some(RequestError::BucketNotEmpty)) => S3ErrorCode::BucketNotEmpty,
+        (_, Some(RequestError::BucketExists)) => S3ErrorCode::BucketAlreadyExists,
+        (_, Some(RequestError::BucketBeingRemoved { .. })) => S3ErrorCode::OperationAborted,
+        (_, Some(RequestError::ConditionFailed { .. })) => S3ErrorCode::PreconditionFailed,
+        (_, Some(RequestError::InvalidArgument { argument: ArgumentKind::About })) => {
+            S3ErrorCode::MetadataTooLarge
+        }
+        (_, Some(RequestError::TooLarge { what: LimitKind::Buckets, .. })) => {
+            S3ErrorCode::TooManyBuckets
+        }
+        (_, Some(RequestError::TooLarge { what: LimitKind::Parts, .. })) => {
+            S3ErrorCode::EntityTooLarge
+        }
+        (_, Some(RequestError::DiskFull | RequestError::MemoryFull)) => {
+            return custom(
+                StatusCode::INSUFFICIENT_STORAGE,
+                "InsufficientStorage",
+                error.to_string(),
+            );
+        }
+        (ErrorClass::Usage, _) | (_, Some(RequestError::TooManyVersions)) => {
+            S3ErrorCode::InvalidRequest
+        }
+        (ErrorClass::Damaged, _) => S3ErrorCode::InternalError,
+        _ => S3ErrorCode::ServiceUnavailable,
+    };
+    S3Error::with_message(code, error.to_string())
+}
+
+/// An error whose code `s3s` does not know, or maps to another status than S3 does.
+pub(crate) fn custom(
+    status: StatusCode,
+    code: &'static str,
+    message: impl Into<String>,
+) -> S3Error {
+    let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message.into());
+    error.set_status_code(status);
+    error
+}
+
+pub(crate) fn wrong_payload_hash() -> S3Error {
+    custom(
+        StatusCode::BAD_REQUEST,
+        "XAmzContentSHA256Mismatch",
+        "The body does not match x-amz-content-sha256.",
+    )
+}
+
+pub(crate) fn conflict() -> S3Error {
+    custom(
+        StatusCode::CONFLICT,
+        "ConditionalRequestConflict",
+        "Other writes to the key kept intervening. Try again.",
+    )
+}
+
+/// Returns the S3 error with this code and message unless the condition holds.
+macro_rules! require {
+    ($condition:expr, $($error:tt)+) => {
+        let holds: bool = $condition;
+        if !holds {
+            return Err(s3s::s3_error!($($error)+));
+        }
+    };
+}
+pub(crate) use require;

@@ -1,0 +1,186 @@
+//! POST forms. `s3s` checks their policy, but drops the fields `acl` and `tagging`, and does not replace `${filename}`.
+//!
+//! So the form is parsed here, and written again with a new boundary. Both parsers then see exactly the same fields.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, stream};
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::{HeaderMap, Method};
+use memchr::memmem::find;
+use s3s::dto::StreamingBlob;
+use s3s::post_policy::{PostPolicy, PostPolicyCondition};
+use s3s::{HttpRequest, HttpResponse, S3Result, s3_error};
+
+use super::{Tracked, element, header, screen};
+use crate::error::require;
+use crate::{Gateway, limits};
+
+pub(super) fn is_form(request: &HttpRequest) -> bool {
+    let is_multipart = |it: &str| it.to_ascii_lowercase().starts_with("multipart/form-data");
+    request.method() == Method::POST
+        && header(request.headers(), "content-type").is_some_and(is_multipart)
+}
+
+pub(super) async fn normalise(
+    gateway: &Arc<Gateway>,
+    request: &mut HttpRequest,
+    tracked: &Tracked,
+) -> S3Result<()> {
+    let length = tracked
+        .lock()
+        .length
+        .ok_or_else(|| s3_error!(MissingContentLength, "A form needs a Content-Length."))?
+        as usize;
+    require!(
+        length <= limits::BUFFERED_BYTES + limits::FORM_FIELDS_BYTES,
+        EntityTooLarge,
+        "A form's file has at most 16 MiB. Use a presigned PUT."
+    );
+    let reserved =
+        gateway.unsigned_memory.reserve(length + length.min(limits::TRANSFER_BYTES)).await?;
+    tracked.lock().reserved.push(reserved);
+    let mut body = BytesMut::with_capacity(length);
+    while let Some(bytes) = request.body_mut().next().await {
+        body.extend_from_slice(&bytes.map_err(|_| s3_error!(IncompleteBody))?);
+    }
+    let boundary =
+        header(request.headers(), "content-type").and_then(|it| parameter(it, "boundary"));
+    let parsed = boundary.and_then(|boundary| parse(&body.freeze(), boundary));
+    let (fields, file) = parsed.ok_or_else(|| {
+        s3_error!(
+            MalformedPOSTRequest,
+            "A form has up to 20 KiB of distinct fields, and then the field `file`."
+        )
+    })?;
+    screen::check_features(&fields)?;
+    check_policy(&fields)?;
+
+    let boundary = format!("{:032x}", rand::random::<u128>());
+    let start = format!("--{boundary}\r\nContent-Disposition: form-data; name=");
+    let field = |name: &HeaderName| {
+        format!(
+            "{start}\"{name}\"\r\n\r\n{}\r\n",
+            header(&fields, name.as_str()).unwrap_or_default()
+        )
+    };
+    let head = String::from_iter(fields.keys().map(field))
+        + &start
+        + "\"file\"; filename=\"file\"\r\n\r\n";
+    let pieces = [head.into(), file, format!("\r\n--{boundary}--\r\n").into()];
+    *request.body_mut() =
+        StreamingBlob::wrap(stream::iter(pieces.map(Ok::<Bytes, Infallible>))).into();
+    let content_type = format!("multipart/form-data; boundary={boundary}");
+    request.headers_mut().insert(CONTENT_TYPE, content_type.try_into().expect("it is ASCII"));
+    tracked.lock().form = Some(fields);
+    Ok(())
+}
+
+/// The fields and the file. As in S3, anything after the file is ignored.
+fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
+    let (delimiter, mut fields) = (format!("\r\n--{boundary}"), Vec::new());
+    let mut at = find(body, &delimiter.as_bytes()[2..])? + delimiter.len() - 2;
+    let (filename, file) = loop {
+        let start = Some(at + find(&body[at..], b"\r\n\r\n")? + 4)
+            .filter(|it| *it <= limits::FORM_FIELDS_BYTES)?;
+        let end = start + find(&body[start..], delimiter.as_bytes())?;
+        let mut lines = str::from_utf8(&body[at..start]).ok()?.lines();
+        let disposition =
+            lines.find(|it| it.to_ascii_lowercase().starts_with("content-disposition:"))?;
+        let name = HeaderName::try_from(parameter(disposition, "name")?).ok()?;
+        if name == "file" {
+            break (parameter(disposition, "filename").unwrap_or_default(), body.slice(start..end));
+        }
+        fields.push((name, str::from_utf8(&body[start..end]).ok()?));
+        at = end + delimiter.len();
+    };
+    let (mut map, filename) = (HeaderMap::new(), filename.rsplit(['/', '\\']).next()?);
+    for (name, value) in fields {
+        let value = match name.as_str() {
+            "tagging" => value.replace(['\r', '\n'], " "),
+            _ => value.replacen(
+                "${filename}",
+                filename.get(..filename.len().min(limits::KEY_BYTES + 1))?,
+                2,
+            ),
+        };
+        map.insert(name, HeaderValue::try_from(value).ok()?).is_none().then_some(())?;
+    }
+    Some((map, file))
+}
+
+/// The value of `; name=value` or `; name="value"` in a header.
+fn parameter<'a>(header: &'a str, name: &str) -> Option<&'a str> {
+    let mut rests = header.match_indices(';').map(|(at, _)| header[at + 1..].trim_start());
+    let value = rests.find_map(|rest| rest.strip_prefix(name)?.strip_prefix('='))?;
+    match value.strip_prefix('"') {
+        Some(quoted) => quoted.split('"').next(),
+        None => value.split(';').next(),
+    }
+}
+
+/// A policy without a condition on the bucket would be valid for every bucket of its signer.
+fn check_policy(fields: &HeaderMap) -> S3Result<()> {
+    let Some(policy) = header(fields, "policy") else { return Ok(()) };
+    require!(
+        fields.contains_key("signature") || fields.contains_key("x-amz-signature"),
+        InvalidArgument,
+        "The form has a policy but no signature."
+    );
+    let policy = PostPolicy::from_base64(policy)
+        .map_err(|error| s3_error!(InvalidPolicyDocument, "The policy is invalid: {error}"))?;
+    let names_bucket = policy.conditions.iter().any(|it| match it {
+        PostPolicyCondition::Eq { field, .. } | PostPolicyCondition::StartsWith { field, .. } => {
+            field == "bucket"
+        }
+        PostPolicyCondition::ContentLengthRange { .. } => false,
+    });
+    require!(names_bucket, AccessDenied, "The policy has no condition on the bucket.");
+    Ok(())
+}
+
+/// `s3s` reports an unmet condition as an invalid policy. S3 denies access. S3 also quotes the ETag in a redirect.
+pub(super) fn correct(mut response: HttpResponse) -> S3Result<HttpResponse> {
+    let parts = header(response.headers(), "location")
+        .and_then(|it| it.rsplit_once("&etag="))
+        .and_then(|(url, rest)| Some((url, rest.split_at_checked(32)?)));
+    if let Some(Ok(location)) =
+        parts.map(|(url, (etag, rest))| format!("{url}&etag=%22{etag}%22{rest}").try_into())
+    {
+        response.headers_mut().insert("location", location);
+    }
+    let xml = response.body().bytes().unwrap_or_default();
+    let message =
+        str::from_utf8(&xml).ok().and_then(|xml| element(xml, "Message")).unwrap_or_default();
+    let is_unmet = message.starts_with("Policy condition")
+        || message.to_ascii_lowercase().starts_with("bucket");
+    require!(
+        !is_unmet || response.status() != hyper::StatusCode::BAD_REQUEST,
+        AccessDenied,
+        "{}",
+        message.replace("&apos;", "'")
+    );
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse;
+    use crate::fuzz::Target;
+
+    const FORM: &str = "--b\r\nContent-Disposition: form-data; name=\"Key\"\r\n\r\na/${filename}\r\n\
+        --b\r\nContent-Disposition: form-data; name=file; filename=\"C:\\x;y.txt\"\r\n\r\nhello\r\n--b--\r\n";
+
+    #[test]
+    fn fuzz_forms() {
+        let (fields, file) = parse(&FORM.into(), "b").unwrap();
+        assert_eq!((fields["key"].as_bytes(), &file[..]), (&b"a/x;y.txt"[..], &b"hello"[..]));
+        Target::new([FORM]).run(|input| {
+            let (fields, file) = parse(&input.to_vec().into(), "b")?;
+            assert!(!fields.contains_key("file") && !file.windows(5).any(|it| it == b"\r\n--b"));
+            Some(())
+        });
+    }
+}

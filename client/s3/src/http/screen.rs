@@ -1,0 +1,215 @@
+//! Refuses requests whose signature leaves too much out, and those that ask for something that the gateway would not do.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use hyper::header::{HeaderName, HeaderValue};
+use hyper::{HeaderMap, Method, Uri};
+use s3s::{HttpRequest, S3Result, s3_error};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc2822;
+
+use super::header;
+use crate::error::require;
+use crate::{limits, now_ms, object};
+
+/// Headers by the beginning of their names after `x-amz-`, each with the values that ask for nothing.
+const NOT_IMPLEMENTED: [(&str, &[&str]); 13] = [
+    ("server-side-encryption", &[]),
+    ("copy-source-server-side-encryption", &[]),
+    ("object-lock-", &[]),
+    ("bucket-object-lock-enabled", &["false"]),
+    ("grant-", &[]),
+    ("object-ownership", &["ObjectWriter", "BucketOwnerPreferred"]),
+    ("storage-class", &["STANDARD", ""]),
+    ("website-redirect-location", &[]),
+    ("write-offset-bytes", &[]),
+    ("rename-source", &[]),
+    ("if-match-initiated-time", &[]),
+    ("mfa", &[]),
+    ("security-token", &[""]),
+];
+
+type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
+
+/// A V2 signature in `s3s` omits a repeated parameter, although it still selects the call.
+pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
+    let mut query = Query::new();
+    for (name, value) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+        require!(
+            query.insert(name, value).is_none(),
+            InvalidArgument,
+            "A query parameter appears twice."
+        );
+    }
+    Ok(query)
+}
+
+/// The checks before the signature's.
+pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
+    let uri = request.uri().clone();
+    let (query, headers) = (query(&uri)?, request.headers_mut());
+    let is_presigned = query.contains_key("X-Amz-Signature") || query.contains_key("Signature");
+    // `s3s` treats these as absent, so it would read the request differently from this module.
+    for (name, value) in headers.iter().filter(|(name, _)| is_significant(name.as_str())) {
+        let is_single =
+            headers.get_all(name).iter().count() == 1 || name == "x-amz-object-attributes";
+        require!(
+            is_single && str::from_utf8(value.as_bytes()).is_ok(),
+            InvalidArgument,
+            "The header {name} is repeated or not UTF-8."
+        );
+    }
+    match header(headers, "authorization") {
+        Some(_) if is_presigned => {
+            return Err(s3_error!(InvalidArgument, "Sign either the headers or the query."));
+        }
+        Some("") => return Err(s3_error!(AccessDenied, "The Authorization header is empty.")),
+        Some(v2) if v2.starts_with("AWS ") => {
+            require!(
+                v2.contains(':'),
+                InvalidArgument,
+                "The Authorization header must be `AWS KEY:SIGNATURE`."
+            );
+            check_date(header(headers, "x-amz-date").or(header(headers, "date")))?;
+        }
+        Some(v4) => {
+            let [_, names] = Vec::from_iter(v4.split("SignedHeaders="))[..] else {
+                return Err(s3_error!(
+                    AuthorizationHeaderMalformed,
+                    "The Authorization header must have one list of SignedHeaders."
+                ));
+            };
+            check_signed(headers, names.split(',').next().unwrap_or_default())?;
+        }
+        None if query.contains_key("X-Amz-Signature") => {
+            let expires_s = query.get("X-Amz-Expires").and_then(|it| it.parse().ok()).unwrap_or(0);
+            require!(
+                (1..=limits::PRESIGNED_S).contains(&expires_s),
+                AccessDenied,
+                "X-Amz-Expires must be from a second to a week."
+            );
+            check_signed(headers, query.get("X-Amz-SignedHeaders").map_or("", |it| it))?;
+        }
+        None => {}
+    }
+    if is_presigned { add_query_headers(&query, headers) } else { Ok(()) }
+}
+
+fn is_significant(name: &str) -> bool {
+    name.starts_with("x-amz-")
+        || name.starts_with("if-")
+        || matches!(name, "authorization" | "host" | "date" | "content-type" | "content-md5")
+}
+
+/// An unsigned header could turn a presigned put into a copy of another key.
+fn check_signed(headers: &HeaderMap, signed: &str) -> S3Result<()> {
+    let names = headers.keys().map(HeaderName::as_str);
+    for name in names
+        .filter(|it| it.starts_with("x-amz-") && *it != "x-amz-content-sha256" || *it == "host")
+    {
+        require!(
+            signed.split(';').any(|it| it == name),
+            AccessDenied,
+            "The header {name} is not signed."
+        );
+    }
+    Ok(())
+}
+
+/// Without this check, a request with a V2 signature could be replayed for ever.
+fn check_date(date: Option<&str>) -> S3Result<()> {
+    let at_s = date
+        .and_then(|it| OffsetDateTime::parse(it, &Rfc2822).ok())
+        .and_then(|it| u64::try_from(it.unix_timestamp()).ok());
+    let at_s = at_s.ok_or_else(|| {
+        s3_error!(AccessDenied, "A signature needs a valid Date or x-amz-date header.")
+    })?;
+    require!(
+        at_s.abs_diff(now_ms() / 1_000) <= limits::SKEW_S.into(),
+        RequestTimeTooSkewed,
+        "The request's time is over 15 minutes off."
+    );
+    Ok(())
+}
+
+/// Some SDKs move a presigned request's headers into its query.
+fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()> {
+    for (name, value) in query.iter().filter(|(name, _)| name.starts_with("x-amz-")) {
+        // An SDK that chooses the algorithm itself signs the checksum of an empty body, before the real body is known.
+        if name == "x-amz-checksum-crc32"
+            && value == "AAAAAA=="
+            && query.contains_key("x-amz-sdk-checksum-algorithm")
+        {
+            continue;
+        }
+        let parsed = HeaderName::try_from(&**name).ok().zip(HeaderValue::try_from(&**value).ok());
+        let (name, value) = parsed.ok_or_else(|| {
+            s3_error!(InvalidArgument, "The query parameter {name} is not a valid header.")
+        })?;
+        require!(
+            *headers.entry(&name).or_insert(value.clone()) == value,
+            InvalidArgument,
+            "{name} differs between the query and the headers."
+        );
+    }
+    Ok(())
+}
+
+/// The checks once the call is known.
+pub(super) fn check_call(
+    call: &str,
+    method: &Method,
+    uri: &Uri,
+    headers: &HeaderMap,
+) -> S3Result<()> {
+    let is_write = matches!(call, "PutObject" | "CopyObject" | "DeleteObject");
+    // `s3s` takes an unknown subresource for the object or bucket itself, which these calls would overwrite or delete.
+    if is_write || matches!(call, "CreateBucket" | "DeleteBucket") {
+        for name in query(uri)?.keys().map(|name| name.to_ascii_lowercase()) {
+            let is_known = matches!(
+                &*name,
+                "awsaccesskeyid" | "signature" | "expires" | "content-type" | "content-md5"
+            ) || name.starts_with("x-");
+            let is_version = call == "DeleteObject"
+                && name == "versionid"
+                && query(uri)?.contains_key("versionId");
+            require!(
+                is_known || is_version,
+                NotImplemented,
+                "The query parameter {name} is not implemented for {call}."
+            );
+        }
+    }
+    for (name, value) in
+        headers.iter().filter(|(name, _)| !method.is_safe() && name.as_str().starts_with("if-"))
+    {
+        let is_known = (is_write || call == "CompleteMultipartUpload")
+            && matches!(name.as_str(), "if-match" | "if-none-match");
+        require!(is_known, NotImplemented, "The header {name} is not implemented for {call}.");
+        require!(!value.is_empty(), InvalidArgument, "The header {name} is empty.");
+    }
+    check_features(headers)
+}
+
+/// Checks headers, or the fields of a form.
+pub(super) fn check_features(headers: &HeaderMap) -> S3Result<()> {
+    for (name, value) in headers {
+        let Some(rest) = name.as_str().strip_prefix("x-amz-") else { continue };
+        let is_other = |harmless: &[&str]| {
+            !harmless.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(value.as_bytes()))
+        };
+        let is_refused = NOT_IMPLEMENTED
+            .iter()
+            .any(|(start, harmless)| rest.starts_with(start) && is_other(harmless));
+        require!(!is_refused, NotImplemented, "{name} asks for a feature that is not implemented.");
+        let names_owner = matches!(rest, "expected-bucket-owner" | "source-expected-bucket-owner");
+        require!(
+            !names_owner || value == object::OWNER,
+            AccessDenied,
+            "The owner of every bucket is `{}`.",
+            object::OWNER
+        );
+    }
+    Ok(())
+}

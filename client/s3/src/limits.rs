@@ -1,0 +1,78 @@
+//! The gateway's limits, each with its reason. "S3" means that Amazon documents the same limit.
+
+use std::time::Duration;
+
+/// Open connections. Further ones wait in the kernel's queue.
+pub(crate) const CONNECTIONS: usize = 1_024;
+
+/// A connection's read buffer, which also bounds a request's headers. A smaller one costs more system calls in a large put.
+pub(crate) const BUFFER_BYTES: usize = 256 << 10;
+
+/// The memory that the bodies of signed requests may reserve together: enough for 80 large transfers.
+pub(crate) const MEMORY_BYTES: usize = 320 << 20;
+
+/// The same for unsigned requests and forms, whose bodies may be read before their rights are known.
+pub(crate) const UNSIGNED_MEMORY_BYTES: usize = 96 << 20;
+
+/// The most that one body reserves: a piece with its parity and copies, or the XML that lists 10,000 parts.
+pub(crate) const TRANSFER_BYTES: usize = 4 << 20;
+
+/// How long a request waits for memory before it gets `SlowDown`. Clients usually time out after 60 seconds.
+pub(crate) const MEMORY_PATIENCE: Duration = Duration::from_secs(30);
+
+/// The value for [`kvorum_client::Config::spare_pieces`]: four to eight transfers run at full speed.
+pub const SPARE_PIECES: u16 = 16;
+
+/// A POST form or a signed chunk, both of which `s3s` keeps in memory until it has checked them.
+pub(crate) const BUFFERED_BYTES: usize = 16 << 20;
+
+/// The fields before the file of a POST form (S3).
+pub(crate) const FORM_FIELDS_BYTES: usize = 20 << 10;
+
+/// A slower client uses up its idle timeout, so that it cannot hold memory for ever by sending a byte now and then.
+pub(crate) const SLOWEST_BYTES_PER_S: u32 = 4 << 10;
+
+/// How long unread input is discarded before a connection is closed. Closing at once would reset it, and the client would miss the error.
+pub(crate) const LINGER: Duration = Duration::from_secs(2);
+
+/// How long a stopping gateway waits for its requests. It is below the systemd unit's timeout.
+pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(25);
+
+/// How long keys, buckets and their configurations are cached.
+pub(crate) const REFRESH: Duration = Duration::from_secs(1);
+
+/// After this long without a refresh, the gateway refuses requests, because it may have missed a revocation.
+pub(crate) const STALE: Duration = Duration::from_secs(15);
+
+/// One put or part (S3).
+pub(crate) const PUT_BYTES: u64 = 5 << 30;
+
+/// The smallest part, except for the last (S3).
+pub(crate) const LEAST_PART_BYTES: u64 = 5 << 20;
+
+/// The highest part number (S3).
+pub(crate) const PARTS: i32 = 10_000;
+
+/// The entries of a page, the keys of a multi-delete, and the rules of a lifecycle configuration (S3).
+pub(crate) const PAGE: usize = 1_000;
+
+/// A key (S3).
+pub(crate) const KEY_BYTES: usize = 1_024;
+
+/// The list of an object's parts, which shares 4 KiB with its other metadata.
+pub(crate) const PART_LIST_BYTES: usize = 1_024;
+
+/// The lifetime of a presigned URL or form (S3).
+pub(crate) const PRESIGNED_S: u32 = 7 * 86_400;
+
+/// The difference between a client's clock and the gateway's (S3).
+pub(crate) const SKEW_S: u32 = 15 * 60;
+
+/// The records of a multipart upload expire when the cluster aborts it.
+pub(crate) const UPLOAD_AGE: Duration = Duration::from_secs(30 * 86_400);
+
+/// How often a call starts over because another write has intervened.
+pub(crate) const CONFLICTS: usize = 16;
+
+/// Concurrent deletes of one call. They share the nodes' syncs.
+pub(crate) const DELETES_AT_ONCE: usize = 32;

@@ -1,0 +1,218 @@
+//! Accepts connections, bounds their number and their idle time, and stops gracefully.
+
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use kvorum_client::Client;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Sleep, interval, sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use crate::catalog::Catalog;
+use crate::http::{Budget, Router};
+use crate::metrics::{self, Metrics};
+use crate::tls::Tls;
+use crate::{Gateway, Options, StartError, limits, sweep};
+
+/// A gateway that has reached its cluster and opened its ports.
+pub struct Server {
+    gateway: Arc<Gateway>,
+    listener: TcpListener,
+    admin: Option<TcpListener>,
+    tls: Tls,
+}
+
+impl Server {
+    /// Opens the ports, and creates the bucket `s3_state` if necessary. `client` needs a gateway's or the operator's certificate.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub async fn start(client: Client, mut options: Options) -> Result<Server, StartError> {
+        let mut tls = Tls::default();
+        tls.load(options.tls.as_ref())?;
+        let listener = bind(&mut options.listen).await?;
+        let admin = match &mut options.admin {
+            Some(address) => Some(bind(address).await?),
+            None => None,
+        };
+        let gateway = Arc::new(Gateway {
+            options,
+            catalog: Catalog::open(client).await?,
+            metrics: Metrics::default(),
+            memory: Budget::new(limits::MEMORY_BYTES),
+            unsigned_memory: Budget::new(limits::UNSIGNED_MEMORY_BYTES),
+        });
+        Ok(Server { gateway, listener, admin, tls })
+    }
+
+    /// The settings, with the actual ports.
+    pub fn options(&self) -> &Options {
+        &self.gateway.options
+    }
+
+    /// Serves until `stop` completes. Then it closes the ports, and gives the requests in flight 25 seconds to end.
+    pub async fn run(self, stop: impl Future<Output = ()>) {
+        let Server { gateway, listener, admin, mut tls } = self;
+        let (router, (stopping, stopped)) = (Arc::new(Router::new(&gateway)), watch::channel(()));
+        let (mut background, mut connections, mut probes) =
+            (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let shared = Arc::clone(&gateway);
+        background.spawn(async move { shared.catalog.follow().await });
+        background.spawn(sweep::run(Arc::clone(&gateway)));
+        let connection = |peer, is_admin| Connection {
+            router: Arc::clone(&router),
+            stopped: stopped.clone(),
+            peer,
+            is_admin,
+        };
+        let (mut stop, mut reload) = (pin!(stop), interval(5 * limits::REFRESH));
+        loop {
+            tokio::select! {
+                () = &mut stop => break,
+                Some(_) = connections.join_next() => {}
+                Some(_) = probes.join_next() => {}
+                Some((stream, peer)) = accept(Some(&listener)), if connections.len() < limits::CONNECTIONS => {
+                    connections.spawn(connection(peer, false).run(stream, tls.acceptor.clone()));
+                }
+                Some((stream, peer)) = accept(admin.as_ref()), if probes.len() < limits::CONNECTIONS / 16 => {
+                    probes.spawn(connection(peer, true).run(stream, None));
+                }
+                _ = reload.tick() => if let Err(error) = tls.load(gateway.options.tls.as_ref()) {
+                    tracing::warn!(%error, "keeping the previous certificate");
+                },
+            }
+            gateway.metrics.connections.store(connections.len() as u64, Ordering::Relaxed);
+        }
+        drop((listener, admin, probes, stopping));
+        let _ = timeout(limits::STOP_PATIENCE, async {
+            while connections.join_next().await.is_some() {}
+        })
+        .await;
+    }
+}
+
+async fn bind(address: &mut SocketAddr) -> Result<TcpListener, StartError> {
+    let bound = TcpListener::bind(*address).await.and_then(|it| Ok((it.local_addr()?, it)));
+    let (actual, listener) = bound.map_err(|error| StartError::Listen(*address, error))?;
+    *address = actual;
+    Ok(listener)
+}
+
+async fn accept(listener: Option<&TcpListener>) -> Option<(TcpStream, SocketAddr)> {
+    loop {
+        match listener?.accept().await {
+            Ok(accepted) => return Some(accepted),
+            Err(error) => tracing::warn!(%error, "cannot accept a connection"),
+        }
+        sleep(limits::REFRESH).await;
+    }
+}
+
+struct Connection {
+    router: Arc<Router>,
+    stopped: watch::Receiver<()>,
+    peer: SocketAddr,
+    is_admin: bool,
+}
+
+impl Connection {
+    async fn run(mut self, mut stream: TcpStream, tls: Option<TlsAcceptor>) {
+        let _ = stream.set_nodelay(true);
+        let ((mut reader, writer), idle) =
+            (stream.split(), self.router.gateway.options.idle_timeout);
+        // A download that is piped into another program may pause for longer than an upload.
+        let io =
+            tokio::io::join(&mut reader, TimedWriter { writer, patience: 3 * idle, stalled: None });
+        match tls {
+            None => self.serve(io).await,
+            Some(tls) => {
+                if let Ok(Ok(io)) = timeout(idle, tls.accept(io)).await {
+                    self.serve(io).await;
+                }
+            }
+        }
+        let _ = timeout(limits::LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+    }
+
+    async fn serve(&mut self, io: impl AsyncRead + AsyncWrite + Unpin) {
+        let (router, peer, is_admin) = (&self.router, self.peer, self.is_admin);
+        let service = service_fn(|request| async move {
+            Ok::<_, Infallible>(match is_admin {
+                true => metrics::answer(&router.gateway, request.uri().path()),
+                false => router.answer(request, peer).await,
+            })
+        });
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(router.gateway.options.idle_timeout);
+        let mut io = TokioIo::new(io);
+        {
+            let mut serving =
+                pin!(builder.max_buf_size(limits::BUFFER_BYTES).serve_connection(&mut io, service));
+            tokio::select! {
+                _ = &mut serving => {}
+                _ = self.stopped.changed() => {
+                    serving.as_mut().graceful_shutdown();
+                    let _ = serving.await;
+                }
+            }
+        }
+        // After a timeout, the client must see the end at once. Otherwise it would reuse the connection.
+        let _ = tokio::io::AsyncWriteExt::shutdown(io.inner_mut()).await;
+    }
+}
+
+/// Fails a write if the client reads nothing for too long.
+struct TimedWriter<W> {
+    writer: W,
+    patience: Duration,
+    stalled: Option<Pin<Box<Sleep>>>,
+}
+
+impl<W: AsyncWrite + Unpin> AsyncWrite for TimedWriter<W> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let TimedWriter { writer, patience, stalled } = self.get_mut();
+        let written = Pin::new(writer).poll_write_vectored(context, slices);
+        if written.is_ready() {
+            *stalled = None;
+            return written;
+        }
+        let stalled = stalled.get_or_insert_with(|| Box::pin(sleep(*patience)));
+        stalled.as_mut().poll(context).map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.writer).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.writer).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,163 @@
+//! Applies the lifecycle rules of all buckets, twice a day.
+//!
+//! Each delete is conditional on the revision that the sweep has read. So a concurrent put wins, and several gateways may sweep at once.
+//! A TTL would not do, because it would destroy objects after their rule was removed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::{TryStreamExt, stream};
+use kvorum_protocol::message::{KeyVersion, KeyVersions};
+use kvorum_protocol::{RequestError, VersionEdit};
+use s3s::S3Result;
+use s3s::dto::LifecycleRule;
+use tokio::time::sleep;
+
+use crate::api::lifecycle::{due_ms, enabled, expires_ms, filter, selects};
+use crate::api::list::Scan;
+use crate::api::multipart::{self, Upload};
+use crate::catalog::S3Bucket;
+use crate::error::translate;
+use crate::{Gateway, limits, now_ms, object};
+
+pub(crate) async fn run(gateway: Arc<Gateway>) {
+    let day = gateway.options.lifecycle_day;
+    // Gateways that start together should not sweep together.
+    sleep((day / 24).mul_f64(rand::random())).await;
+    loop {
+        let known = gateway.catalog.known().unwrap_or_default();
+        for (name, bucket) in known.buckets.iter().filter(|(_, it)| it.is_consensus()) {
+            if let Err(error) =
+                (Sweep { gateway: &gateway, bucket, day_ms: day.as_millis() as u64 }).run().await
+            {
+                gateway.metrics.failed_sweeps.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!(
+                    bucket = name,
+                    error = error.message(),
+                    "the lifecycle rules are left to the next sweep"
+                );
+            }
+        }
+        sleep(day / 2).await;
+    }
+}
+
+struct Sweep<'a> {
+    gateway: &'a Gateway,
+    bucket: &'a S3Bucket,
+    day_ms: u64,
+}
+
+impl Sweep<'_> {
+    async fn run(&self) -> S3Result<()> {
+        let rules = self.rules().await?;
+        let expiring = rules
+            .iter()
+            .filter(|it| it.expiration.is_some() || it.noncurrent_version_expiration.is_some());
+        let mut prefixes =
+            Vec::from_iter(expiring.map(|rule| filter(rule).prefix.unwrap_or_default()));
+        prefixes.sort();
+        prefixes.dedup_by(|longer, shorter| longer.starts_with(&*shorter));
+        for prefix in prefixes {
+            let scan = Scan::new(&self.bucket.keys, &prefix, true);
+            let keys = stream::try_unfold(scan, |mut scan| async {
+                Ok(scan.next().await?.map(|it| (it, scan)))
+            });
+            keys.try_for_each_concurrent(limits::DELETES_AT_ONCE / 4, |key| self.expire(key))
+                .await?;
+        }
+        if rules.iter().any(|it| it.abort_incomplete_multipart_upload.is_some()) {
+            self.abort_uploads().await?;
+        }
+        Ok(())
+    }
+
+    /// The current rules. A sweep can take hours, in which they may change, or another bucket may get the name.
+    async fn rules(&self) -> S3Result<Vec<LifecycleRule>> {
+        let known = self.gateway.catalog.known()?;
+        let Some(bucket) = known.buckets.get(self.bucket.keys.name().as_str()) else {
+            return Ok(Vec::new());
+        };
+        let configuration = self.gateway.catalog.configuration(bucket).await?;
+        Ok(enabled(&configuration.lifecycle).cloned().collect())
+    }
+
+    async fn expire(&self, KeyVersions { key, versions }: KeyVersions) -> S3Result<()> {
+        let (Some(name), Some(newest)) = (object::name(&key), versions.first()) else {
+            return Ok(());
+        };
+        let (rules, keys) = (self.rules().await?, &self.bucket.keys);
+        let current = if newest.is_marker { 0 } else { newest.revision() };
+        for (age, version) in versions.iter().enumerate().rev() {
+            if !rules.iter().any(|rule| {
+                selects(rule, name, &version.value) && is_past(self.due_ms(rule, &versions, age))
+            }) {
+                continue;
+            }
+            let result = match version.revision() == current {
+                true => keys.delete(key.to_bytes()).if_revision(current).send().await,
+                false => {
+                    keys.edit_version(
+                        key.to_bytes(),
+                        version.revision(),
+                        VersionEdit::Remove,
+                        Some(current),
+                    )
+                    .await
+                }
+            };
+            match result {
+                Ok(_) => self.gateway.metrics.expired.fetch_add(1, Ordering::Relaxed),
+                Err(error) if error.refusal().is_some_and(RequestError::settles_retry) => break,
+                Err(error) => return Err(translate(error)),
+            };
+        }
+        Ok(())
+    }
+
+    /// When a rule removes the version that has `age` newer ones.
+    fn due_ms(&self, rule: &LifecycleRule, versions: &[KeyVersion], age: usize) -> Option<u64> {
+        match (age, &versions[age]) {
+            // Removing this marker would bring an older version back.
+            (0, KeyVersion { is_marker: true, .. }) if versions.len() > 1 => None,
+            (0, KeyVersion { is_marker: true, .. })
+                if rule.expiration.as_ref()?.expired_object_delete_marker == Some(true) =>
+            {
+                Some(0)
+            }
+            (0, version) => expires_ms(rule, &version.value, self.day_ms),
+            _ => {
+                let rule = rule.noncurrent_version_expiration.as_ref();
+                let rule =
+                    rule.filter(|it| age > it.newer_noncurrent_versions.unwrap_or(0) as usize)?;
+                due_ms(versions[age - 1].value.about.written_ms, rule.noncurrent_days, self.day_ms)
+            }
+        }
+    }
+
+    async fn abort_uploads(&self) -> S3Result<()> {
+        let state = &self.gateway.catalog.state;
+        let mut scan = Scan::new(state, &multipart::open_prefix(self.bucket), false);
+        while let Some(record) = scan.next().await? {
+            let Some((key, id, begun_ms)) = multipart::listed(self.bucket, &record) else {
+                continue;
+            };
+            let is_due = self.rules().await?.iter().any(|rule| {
+                let days = rule
+                    .abort_incomplete_multipart_upload
+                    .as_ref()
+                    .and_then(|it| it.days_after_initiation);
+                key.starts_with(&filter(rule).prefix.unwrap_or_default())
+                    && is_past(due_ms(Some(begun_ms), days, self.day_ms))
+            });
+            if is_due && Upload::named(state, self.bucket, key, id)?.abort().await? {
+                self.gateway.metrics.expired.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_past(due_ms: Option<u64>) -> bool {
+    due_ms.is_some_and(|it| it <= now_ms())
+}

@@ -1,0 +1,132 @@
+"""A temporary cluster with S3 gateways, all on 127.0.0.1. The environment variable KV names the binary."""
+
+import contextlib
+import json
+import os
+import subprocess
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+import boto3
+import botocore.config
+import botocore.exceptions
+
+MIB = 1 << 20
+EVERYTHING = "*:read,write,admin"
+for name in [name for name in os.environ if name.startswith(("AWS_", "KVORUM_")) or name.lower().endswith("_proxy")]:
+    del os.environ[name]
+os.environ |= {
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "AWS_CONFIG_FILE": os.devnull,
+    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+}
+KV = str(Path(os.environ["KV"]).resolve())
+
+
+def until(condition, seconds=60):
+    """Waits until ``condition`` returns something true, and returns that."""
+    end = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < end, f"not within {seconds} s"
+        time.sleep(0.1)
+    return result
+
+
+def code(call, **arguments):
+    """The S3 error code of a call; ``None`` if it succeeds."""
+    try:
+        call(**arguments)
+    except botocore.exceptions.ClientError as error:
+        return error.response["Error"]["Code"]
+    return None
+
+
+def client(endpoint, key, verify=None, **config):
+    """A client that does not retry, so that every error shows."""
+    defaults = {"signature_version": "s3v4", "retries": {"total_max_attempts": 1}, "max_pool_connections": 64}
+    session = boto3.Session(key["access_key"], key["secret_key"], region_name="us-east-1")
+    return session.client(
+        "s3", endpoint_url=endpoint, verify=verify, config=botocore.config.Config(**defaults | config)
+    )
+
+
+def metrics(address):
+    with urllib.request.urlopen(f"{address}/metrics") as page:
+        lines = [line.rsplit(" ", 1) for line in page.read().decode().splitlines() if line[0] != "#"]
+    return {name: float(value) for name, value in lines}
+
+
+def peak_mib(pid):
+    return int(Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+
+
+class Site(contextlib.ExitStack):
+    """The processes and their directory. Use it in a ``with`` statement."""
+
+    def __init__(self):
+        super().__init__()
+        self.dir = Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.log = self.enter_context((self.dir / "log").open("a"))
+        self.environment = dict(os.environ)
+
+    def cluster(self, nodes=3, *options):
+        self.ready = self.start("dev", "--nodes", nodes, "--port-base", 0, "--dir", "cluster", *options)
+        self.nodes = {node["name"]: node for node in self.ready["nodes"]}
+        self.environment["KVORUM_ENDPOINTS"] = ",".join(self.ready["endpoints"])
+        self.key = self.new_key(EVERYTHING)
+        return self
+
+    def spawn(self, *words, stdout=None):
+        process = subprocess.Popen(
+            list(map(str, words)), cwd=self.dir, env=self.environment, stdout=stdout or self.log, stderr=self.log
+        )
+        self.enter_context(process)
+        self.callback(process.terminate)
+        return process
+
+    def start(self, *words):
+        """Starts a server, and returns the document that it prints when it is ready."""
+        process = self.spawn(KV, *words, "--json", stdout=subprocess.PIPE)
+        line = process.stdout.readline()
+        assert line, (self.dir / "log").read_text()[-2000:]
+        return json.loads(line) | {"process": process}
+
+    def gateway(self, *options, port=0):
+        return self.start("s3", "--listen", f"127.0.0.1:{port}", "--admin", "127.0.0.1:0", *options)
+
+    def restart(self, name):
+        self.nodes[name] = self.start("dev", "--dir", "cluster", "--only", name)["nodes"][0]
+
+    def run(self, *words, exits=0, stdin=b"", **variables):
+        done = subprocess.run(
+            list(map(str, words)),
+            cwd=self.dir,
+            env=self.environment | variables,
+            input=stdin,
+            capture_output=True,
+            check=False,
+        )
+        assert exits in (None, done.returncode), (words, done.returncode, done.stdout[-1000:], done.stderr[-2000:])
+        return done
+
+    def kv(self, *words, **options):
+        return self.run(KV, *words, **options).stdout
+
+    def new_key(self, *grants):
+        return json.loads(
+            self.kv("auth", "create", "test", "--s3", "--json", *(f"--bucket={grant}" for grant in grants))
+        )
+
+    def tls(self):
+        """Writes a self-signed certificate ``s3.pem``, and returns the gateway's options for it."""
+        request = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=s3 -keyout s3.key -out s3.pem"
+        self.run("openssl", *request.split(), "-addext", "subjectAltName=IP:127.0.0.1")
+        return "--tls-cert", "s3.pem", "--tls-key", "s3.key"
+
+    def fragments(self):
+        """The number of fragments on all nodes."""
+        return sum(
+            metrics(f"http://127.0.0.1:{node['admin_port']}")["kvorum_fragments"] for node in self.nodes.values()
+        )

@@ -1,0 +1,95 @@
+"""Grants, anonymous access, and the gateway's own certificate."""
+
+import socket
+
+import botocore
+import pytest
+from harness import EVERYTHING, KV, Site, client, code, until
+
+import kvorum
+
+
+def unsigned(site, s3):
+    return client(s3.meta.endpoint_url, site.key, signature_version=botocore.UNSIGNED)
+
+
+def test_an_s3_key_reaches_only_its_prefix_until_it_is_revoked(site, s3, gateway, bucket, at):
+    s3.put_object(**at, Body=b"secret")
+    key = site.new_key(f"{bucket}/own/:read,write")
+    limited, own = client(gateway["endpoint"], key), at | {"Key": "own/a"}
+    limited.put_object(**own)
+    assert limited.list_objects_v2(Bucket=bucket, Prefix="own/")["KeyCount"] == 1
+    assert [it["Name"] for it in limited.list_buckets()["Buckets"]] == [bucket]
+    assert {
+        *(
+            code(call, **at)
+            for call in (limited.get_object, limited.put_object, limited.delete_object, limited.create_multipart_upload)
+        ),
+        code(limited.copy_object, **own, CopySource=at),
+        code(limited.list_objects, Bucket=bucket, Prefix="own"),
+        code(limited.delete_bucket, Bucket=bucket),
+        limited.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "key"}]})["Errors"][0]["Code"],
+    } == {"AccessDenied"}
+    assert key["secret_key"].encode() not in site.kv("auth", "ls", "--json")
+    site.kv("auth", "revoke", key["id"])
+    until(lambda: code(limited.get_object, **own) == "InvalidAccessKeyId")
+
+
+def test_a_native_token_reaches_only_its_prefix(site, bucket):
+    token = site.kv("auth", "create", "native", "--bucket", f"{bucket}/own/:read,write").decode().strip()
+    with kvorum.connect(*site.ready["endpoints"], token=token) as native:
+        keys = native.bucket(bucket)
+        keys.put(b"own/a", bytes(2 << 20))
+        assert [item.key for item in keys.keys(b"own/")] == [b"own/a"]
+        for call, argument in [
+            (keys.get, b"a"),
+            (keys.page, b"own"),
+            (keys.get_batch, [b"own/a", b"a"]),
+            (native.delete_bucket, bucket),
+        ]:
+            with pytest.raises(kvorum.errors.Forbidden):
+                call(argument)
+
+
+def test_public_acls_count_only_where_the_operator_allows_them(site, s3, other, bucket, at):
+    assert code(other.put_object, **at, ACL="public-read") == "AccessDenied"
+    s3.put_object(**at, ACL="public-read")
+    assert [code(unsigned(site, via).get_object, **at) for via in (s3, other)] == [None, "AccessDenied"]
+    s3.put_object_acl(**at, ACL="private")
+    s3.put_bucket_acl(Bucket=bucket, ACL="public-read-write")
+    anyone = unsigned(site, s3)
+    assert [code(anyone.list_objects, Bucket=bucket), code(anyone.put_object, **at), code(anyone.get_object, **at)] == [
+        None,
+        None,
+        "AccessDenied",
+    ]
+    assert code(anyone.put_object_acl, **at, ACL="public-read") == "AccessDenied"
+    site.kv("auth", "create", "web", "--anonymous", "--bucket", f"{bucket}/ke:read")
+    until(lambda: code(unsigned(site, other).get_object, **at) is None)
+
+
+def test_a_gateways_certificate_serves_objects_and_cannot_change_the_cluster():
+    with Site() as site:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port = free.getsockname()[1]
+        site.kv("cluster", "init", "--out", "c", "--node", f"n1=127.0.0.1:{port - 1}")
+        site.spawn(KV, "node", "start", "c/n1")
+        operator, own = ("--config", "c/client/config.toml"), ("--config", "c/gateway/config.toml")
+        until(lambda: site.run(KV, "status", *operator, exits=None).returncode == 0)
+        site.kv("cert", "create", "c/gateway", "--ca", "c/authority", "--for", "gateway")
+        words = (
+            site.kv("auth", "create", "all", "--s3", "--bucket", EVERYTHING, *operator)
+            .decode()
+            .replace("=", " ")
+            .split()
+        )
+        s3 = client(site.gateway(*own)["endpoint"], {"access_key": words[2], "secret_key": words[4]})
+        s3.create_bucket(Bucket="photos")
+        s3.put_object(Bucket="photos", Key="a", Body=bytes(2 << 20))
+        for command in [
+            f"auth create more --bucket {EVERYTHING}",
+            "auth revoke all",
+            "cluster leave n1 --yes",
+            "tasks pause",
+        ]:
+            site.kv(*command.split(), *own, exits=5)

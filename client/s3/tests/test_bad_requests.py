@@ -1,0 +1,150 @@
+"""Oversized, truncated, slow and wrongly signed requests get S3's error and store nothing."""
+
+import base64
+import http.client
+import re
+import select
+import socket
+import zlib
+from urllib.parse import urlsplit
+
+import pytest
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+from harness import MIB, client, code, peak_mib, until
+from urllib3 import encode_multipart_formdata
+
+UNSIGNED_CHUNKS, SIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
+HELLO = {"x-amz-trailer": "x-amz-checksum-crc32", "x-amz-decoded-content-length": "5"}
+
+
+def begin(url, headers, length, method="PUT"):
+    """Sends the head of a request, and returns the socket."""
+    url = urlsplit(url)
+    lines = "".join(
+        f"{name}: {value}\r\n" for name, value in ({"host": url.netloc, "content-length": length} | headers).items()
+    )
+    connection = socket.create_connection(("127.0.0.1", url.port), timeout=120)
+    connection.sendall(f"{method} {url.path}?{url.query} HTTP/1.1\r\n{lines}\r\n".encode())
+    return connection
+
+
+def end(connection, body=b""):
+    """Sends the body, and returns the error code or else the status."""
+    with connection:
+        connection.sendall(body)
+        (response := http.client.HTTPResponse(connection)).begin()
+        return next(iter(re.findall("<Code>(.*)</Code>", response.read().decode())), response.status)
+
+
+def signed(site, url, headers, payload="UNSIGNED-PAYLOAD"):
+    signer = S3SigV4Auth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", "us-east-1")
+    signer.payload = lambda _: payload
+    signer.add_auth(request := AWSRequest("PUT", url, headers))
+    return dict(request.headers)
+
+
+def trailer(data):
+    return b"0\r\nx-amz-checksum-crc32:%s\r\n\r\n" % base64.b64encode(zlib.crc32(data).to_bytes(4))
+
+
+REFUSED = {
+    "end between chunks": (HELLO, UNSIGNED_CHUNKS, b"5\r\nhello\r\n", "IncompleteBody"),
+    "no trailer": (HELLO, UNSIGNED_CHUNKS, b"5\r\nhello\r\n0\r\n\r\n", "IncompleteBody"),
+    "too few bytes": (HELLO, UNSIGNED_CHUNKS, b"2\r\nhe\r\n" + trailer(b"he"), "IncompleteBody"),
+    "wrong trailer": (HELLO, UNSIGNED_CHUNKS, b"5\r\nhello\r\n" + trailer(b"jello"), "BadDigest"),
+    "huge signed chunk": (HELLO, SIGNED_CHUNKS, b"1000001;chunk-signature=%064d\r\n" % 0, "EntityTooLarge"),
+    "wrong chunk signature": (
+        HELLO,
+        SIGNED_CHUNKS,
+        b"5;chunk-signature=%064d\r\nhello\r\n" % 0,
+        "SignatureDoesNotMatch",
+    ),
+    "over 5 GiB": (HELLO | {"x-amz-decoded-content-length": str(6 << 30)}, UNSIGNED_CHUNKS, b"5", "EntityTooLarge"),
+    "wrong hash": ({}, "0" * 64, bytes(2 * MIB), "XAmzContentSHA256Mismatch"),
+    "wrong MD5": ({"content-md5": "A" * 22 + "=="}, "UNSIGNED-PAYLOAD", bytes(2 * MIB), "BadDigest"),
+    "long metadata": ({"x-amz-meta-a": "a" * 5000}, "UNSIGNED-PAYLOAD", b"", "MetadataTooLarge"),
+    "encryption": ({"x-amz-server-side-encryption": "AES256"}, "UNSIGNED-PAYLOAD", b"", "NotImplemented"),
+    "unknown checksum": ({"x-amz-checksum-sha512": "AA=="}, "UNSIGNED-PAYLOAD", b"", "NotImplemented"),
+}
+
+
+@pytest.mark.parametrize("case", REFUSED)
+def test_a_bad_put_stores_nothing(site, s3, gateway, bucket, at, case):
+    (headers, payload, body, expected), url = REFUSED[case], f"{gateway['endpoint']}/{bucket}/key"
+    assert end(begin(url, signed(site, url, headers, payload), len(body)), body) == expected
+    assert code(s3.head_object, **at) == "404"
+    until(lambda: b"key" not in site.kv("uploads", "ls", "-b", bucket))
+
+
+def test_bad_xml_bodies_and_unknown_subresources_change_nothing(site, s3, gateway, bucket, at):
+    s3.put_object(**at, Body=b"kept")
+    body, url = (
+        b"<Tagging><TagSet><Tag><Key>a</Key><Value>b</Value></Tag></TagSet></Tagging>",
+        f"{gateway['endpoint']}/{bucket}/key?tagging",
+    )
+    assert end(begin(url, signed(site, url, {"content-md5": "A" * 22 + "=="}), len(body)), body) == "BadDigest"
+    assert end(begin(url, signed(site, url, {}, "0" * 64), len(body)), body) == "XAmzContentSHA256Mismatch"
+    assert end(begin(url, {}, 1 << 30)) == "MaxMessageLengthExceeded"
+    assert end(begin(url + "2", signed(site, url + "2", {}), 0)) == "NotImplemented"
+    assert (s3.get_object_tagging(**at)["TagSet"], s3.head_object(**at)["ContentLength"]) == ([], 4)
+
+
+@pytest.mark.parametrize(("version", "refusal"), [("s3v4", "AccessDenied"), ("s3", "SignatureDoesNotMatch")])
+@pytest.mark.parametrize("style", ["path", "virtual"])
+def test_a_presigned_put_allows_only_itself(site, s3, gateway, bucket, at, version, refusal, style):
+    endpoint = gateway["endpoint"].replace("127.0.0.1", "localhost")
+    url = client(endpoint, site.key, signature_version=version, s3={"addressing_style": style}).generate_presigned_url(
+        "put_object", at
+    )
+    assert (bucket in urlsplit(url).netloc) == (style == "virtual")
+    s3.put_object(Bucket=bucket, Key="secret", Body=b"secret")
+    assert end(begin(url, {"x-amz-copy-source": f"{bucket}/secret"}, 0)) == refusal
+    assert end(begin(f"{url}&x-amz-copy-source={bucket}/secret", {}, 0)) == "SignatureDoesNotMatch"
+    assert end(begin(url.replace("/key", "/secret"), {}, 0)) == "SignatureDoesNotMatch"
+    assert end(begin(f"{url}&acl&acl", {}, 0)) == "InvalidArgument"
+    assert end(begin(url, {}, 2), b"ok") == 200
+    assert s3.get_object(**at)["Body"].read() == b"ok"
+
+
+def test_a_form_is_bounded_and_follows_its_policy(s3, bucket):
+    form = s3.generate_presigned_post(bucket, "in/${filename}")
+    for fields, expected in [({"acl": "public-read"}, "AccessDenied"), ({"key": "out"}, "AccessDenied"), ({}, 204)]:
+        body, kind = encode_multipart_formdata(form["fields"] | fields | {"file": ("a.txt", b"hello")})
+        assert end(begin(form["url"], {"content-type": kind}, len(body), "POST"), body) == expected
+    assert s3.get_object(Bucket=bucket, Key="in/a.txt")["Body"].read() == b"hello"
+    assert end(begin(form["url"], {"content-type": kind}, 17 * MIB, "POST")) == "EntityTooLarge"
+
+
+def test_one_huge_unsigned_chunk_is_not_buffered(site, bucket):
+    gateway, data = site.gateway(), bytes(256 * MIB)
+    url, body = f"{gateway['endpoint']}/{bucket}/key", b"%x\r\n%s\r\n%s" % (len(data), data, trailer(data))
+    headers = signed(site, url, HELLO | {"x-amz-decoded-content-length": str(len(data))}, UNSIGNED_CHUNKS)
+    before = peak_mib(gateway["process"].pid)
+    assert end(begin(url, headers, len(body)), body) == 200
+    assert peak_mib(gateway["process"].pid) - before < 160
+
+
+def test_slow_and_vanishing_clients_are_dropped(site, s3, bucket, at):
+    url = f"{site.gateway('--idle-timeout', '1s')['endpoint']}/{bucket}/key"
+    with begin(url, signed(site, url, {}), 9 * MIB) as vanishing:
+        vanishing.sendall(bytes(8 * MIB))
+    slow = begin(url, signed(site, url, {}), 1000)
+    while not select.select([slow], [], [], 0.2)[0]:
+        slow.send(b"x")
+    assert end(slow) == "RequestTimeout"
+    with socket.create_connection(("127.0.0.1", urlsplit(url).port), timeout=60) as silent:
+        silent.send(b"PUT / HTTP/1.1\r\n")
+        assert b"200" not in silent.makefile("rb").read()[:13]
+    until(lambda: b"key" not in site.kv("uploads", "ls", "-b", bucket))
+    assert code(s3.head_object, **at) == "404"
+
+
+def test_a_stopping_gateway_finishes_its_requests(site, bucket):
+    gateway = site.gateway()
+    url = f"{gateway['endpoint']}/{bucket}/key"
+    put = begin(url, signed(site, url, {}) | {"expect": "100-continue"}, 2)
+    assert b" 100 " in put.recv(100)
+    gateway["process"].terminate()
+    assert (end(put, b"ok"), gateway["process"].wait()) == (200, 0)

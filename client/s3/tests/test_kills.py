@@ -1,0 +1,129 @@
+"""Two gateways under load, while a gateway and a node are killed at random moments. KILLS sets the rounds, and SEED their timing."""
+
+import contextlib
+import itertools
+import os
+import random
+import signal
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlsplit
+
+from botocore.exceptions import BotoCoreError, ClientError
+from harness import MIB, Site, client, code, until
+
+FAILURES = (BotoCoreError, ClientError)
+
+
+def content(number):
+    """The bytes of a write, which show its number."""
+    return number.to_bytes(8) * [100, MIB // 4, 6 * MIB // 8][number % 3]
+
+
+class Load:
+    def __init__(self, clients):
+        self.clients, self.stop, self.counts, self.numbers = clients, threading.Event(), Counter(), itertools.count(1)
+
+    def any(self):
+        return random.choice(self.clients)
+
+    def write(self, at, number):
+        data = content(number)
+        if len(data) < 5 * MIB:
+            return self.any().put_object(**at, Body=data)
+        upload = at | {"UploadId": self.any().create_multipart_upload(**at)["UploadId"]}
+        halves = enumerate([data[: 5 * MIB], data[5 * MIB :]], 1)
+        parts = [
+            {"PartNumber": n, "ETag": self.any().upload_part(**upload, PartNumber=n, Body=it)["ETag"]}
+            for n, it in halves
+        ]
+        return self.any().complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+
+    def read(self, at):
+        """The number of the write that a key holds; 0 for none."""
+
+        def attempt():
+            s3 = self.any()
+            with contextlib.suppress(*FAILURES):
+                try:
+                    data = s3.get_object(**at)["Body"].read()
+                except s3.exceptions.NoSuchKey:
+                    return [0]
+                is_whole = data == content(number := int.from_bytes(data[:8]))
+                assert is_whole, f"{at} is partial"
+                return [number]
+
+        return until(attempt)[0]
+
+    def writer(self, name):
+        """Writes each key three times. Returns what each may hold: its last acknowledged write, or one with an unknown outcome."""
+        possible = {}
+        while not self.stop.is_set():
+            at, acknowledged, unknown = {"Bucket": "load", "Key": f"{name}/{len(possible)}"}, 0, set()
+            for number in (next(self.numbers) * (random.random() < 0.8) for _ in range(3)):
+                try:
+                    self.write(at, number) if number else self.any().delete_object(**at)
+                    acknowledged = number
+                except FAILURES:
+                    unknown.add(number)
+                self.counts["unknown" if number in unknown else "acknowledged"] += 1
+                possible[at["Key"]] = unknown | {acknowledged}
+                assert self.read(at) in possible[at["Key"]], f"{at} has lost a write"
+        return possible
+
+    def racer(self):
+        def put(key, number):
+            with contextlib.suppress(BotoCoreError):
+                return code(self.any().put_object, Bucket="load", Key=key, Body=content(number), IfNoneMatch="*")
+            return "unknown"
+
+        possible, numbers = {}, [3 * n + (n % 8 == 0) for n in range(1, 17)]
+        with ThreadPoolExecutor(16) as pool:
+            while not self.stop.is_set():
+                key = f"race/{len(possible)}"
+                results = dict(zip(numbers, pool.map(put, [key] * 16, numbers), strict=True))
+                winners = {number for number, result in results.items() if result is None}
+                assert len(winners) <= 1, results
+                possible[key] = winners or {0} | {
+                    number for number, result in results.items() if result != "PreconditionFailed"
+                }
+                self.counts["races won"] += len(winners)
+        return possible
+
+
+def test_kills_lose_no_object_and_leak_no_space():
+    timing, options = random.Random(os.environ.get("SEED", "1")), ("--put-timeout", "15s", "--lifecycle-day", "1s")
+    with Site() as site, ThreadPoolExecutor() as pool:
+        gateways = [site.cluster(4).gateway(*options), site.gateway(*options)]
+        load = Load([client(gateway["endpoint"], site.key) for gateway in gateways])
+        load.any().create_bucket(Bucket="load")
+        workers = [pool.submit(load.racer), *(pool.submit(load.writer, name) for name in "abc")]
+        try:
+            for _ in range(int(os.environ.get("KILLS", "3"))):
+                node, victim = timing.choice(sorted(site.nodes)), timing.randrange(2)
+                time.sleep(timing.uniform(0.3, 1.5))
+                os.kill(site.nodes[node]["pid"], signal.SIGKILL)
+                time.sleep(timing.random())
+                gateways[victim]["process"].kill()
+                gateways[victim]["process"].wait()
+                gateways[victim] = site.gateway(*options, port=urlsplit(gateways[victim]["endpoint"]).port)
+                site.restart(node)
+            until(
+                lambda: (
+                    min(load.counts["acknowledged"], load.counts["races won"]) > 2 or any(it.done() for it in workers)
+                )
+            )
+        finally:
+            load.stop.set()
+        assert site.fragments() > 0
+        for key, possible in [item for worker in workers for item in worker.result().items()]:
+            at = {"Bucket": "load", "Key": key}
+            assert load.read(at) in possible, f"{key} has lost a write"
+            until(lambda: code(load.any().delete_object, **at) is None)
+        abandoned = site.kv("uploads", "ls", "-b", "load").count(b"/")
+        rule = {"Status": "Enabled", "Prefix": "", "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}
+        load.any().put_bucket_lifecycle_configuration(Bucket="load", LifecycleConfiguration={"Rules": [rule]})
+        until(lambda: site.fragments() == 0, 900)
+        print(f"{dict(load.counts)}; the space of {abandoned} abandoned uploads has returned")

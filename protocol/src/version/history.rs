@@ -1,0 +1,192 @@
+//! Versioning in `consensus` buckets, as in Amazon S3: a key's record keeps its earlier values.
+//!
+//! A put adds a version, and a delete adds a *delete marker*. The *current* value is the version with the highest revision, unless that is
+//! a marker. A write made while versioning is off or suspended is the key's *null version*, and replaces the previous null version. All
+//! other versions stay until a client removes them or they expire.
+//!
+//! Each of these is one write to one record, so a crash leaves nothing to repair. In return, every write carries all versions.
+
+use bytes::Bytes;
+
+use super::clock::Dot;
+use super::conditional::Decision;
+use super::mint::Change;
+use super::set::{Version, VersionSet};
+use crate::about::{About, Tag};
+use crate::limits;
+
+crate::wire_enum! {
+    /// Whether a bucket's writes keep the values that they replace.
+    #[derive(Copy, Default)]
+    pub enum Versioning {
+        /// Versioning was never enabled.
+        #[default]
+        1 = Off,
+        /// Every write adds a version.
+        2 = Enabled,
+        /// Writes replace the null version. The other versions stay.
+        3 = Suspended,
+    }
+}
+
+impl Versioning {
+    /// The inverse of [`Versioning::name`].
+    pub fn named(name: &str) -> Option<Versioning> {
+        [Versioning::Off, Versioning::Enabled, Versioning::Suspended]
+            .into_iter()
+            .find(|it| it.name() == name)
+    }
+
+    /// The name used on the command line and in output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Versioning::Off => "off",
+            Versioning::Enabled => "enabled",
+            Versioning::Suspended => "suspended",
+        }
+    }
+}
+
+crate::wire_struct! {
+    /// A version's role in the history of its key.
+    #[derive(Copy, PartialOrd, Ord)]
+    pub struct HistoryEntry {
+        /// The version's revision.
+        pub revision: u64,
+        /// It is the null version.
+        pub is_null: bool,
+        /// It is a delete marker.
+        pub is_marker: bool,
+    }
+}
+
+crate::wire_enum! {
+    /// A change to one existing version.
+    pub enum VersionEdit {
+        /// Removes it permanently. If it was the newest, the next one becomes current.
+        1 = Remove,
+        /// Changes its tags, and keeps its revision.
+        2 = Retag {
+            /// The tags whose names begin with this are removed first.
+            prefix: String,
+            /// The tags to set.
+            tags: Vec<Tag>,
+        },
+    }
+}
+
+impl VersionSet {
+    /// The version that a get returns.
+    pub fn current(&self) -> Option<&(Dot, Version)> {
+        self.written()
+            .max_by_key(|(dot, _)| dot.counter)
+            .filter(|(dot, _)| !self.entry(*dot).is_marker)
+    }
+
+    /// All versions and delete markers, the newest first.
+    pub fn history(&self) -> Vec<(&(Dot, Version), HistoryEntry)> {
+        let mut all = Vec::from_iter(self.written().map(|it| (it, self.entry(it.0))));
+        all.sort_unstable_by_key(|(_, entry)| std::cmp::Reverse(entry.revision));
+        all
+    }
+
+    /// A null version that is a value needs no stored entry, so buckets without versioning have none.
+    fn entry(&self, dot: Dot) -> HistoryEntry {
+        let (entries, revision) = (self.agreement().map_or(&[][..], |it| &it.history), dot.counter);
+        let place = entries.binary_search_by_key(&revision, |it| it.revision);
+        place.map_or(HistoryEntry { revision, is_null: true, is_marker: false }, |it| entries[it])
+    }
+
+    /// Stores the entry of the newest version.
+    pub(super) fn note(&mut self, entry: HistoryEntry) {
+        let history = &mut self.agreement.get_or_insert_default().history;
+        history.retain(|it| it.revision != entry.revision);
+        history.extend(Some(entry).filter(|it| it.is_marker || !it.is_null));
+    }
+
+    /// Whether a delete adds a marker. A coordinator that has not learned the bucket's setting yet must not uncover an older version.
+    pub(super) fn marks_deletes(&self, versioning: Versioning) -> bool {
+        versioning != Versioning::Off || self.agreement().is_some_and(|it| !it.history.is_empty())
+    }
+
+    /// Whether a put or delete replaces this version.
+    pub(super) fn is_overwritten(
+        &self,
+        (dot, version): &(Dot, Version),
+        versioning: Versioning,
+    ) -> bool {
+        !version.is_open() && versioning != Versioning::Enabled && self.entry(*dot).is_null
+    }
+
+    /// Refuses a write for which the record has no room. A value can always be deleted.
+    pub(super) fn lacks_room(&self, change: &Change, versioning: Versioning) -> Option<Decision> {
+        let new_bytes = match change {
+            Change::Value { bytes, .. } => bytes.len(),
+            Change::Finish(_) => 0,
+            Change::Delete if self.current().is_none() => 0,
+            _ => return None,
+        };
+        let kept =
+            || self.written().filter(|it| !self.is_overwritten(it, versioning)).map(|it| &it.1);
+        let bytes: usize = kept().map(|it| it.record_bytes() + it.about.bytes()).sum();
+        if kept().count() >= limits::VERSIONS || bytes >= limits::SIBLING_BYTES {
+            return Some(Decision::TooManyVersions);
+        }
+        let inline_bytes = new_bytes + kept().map(|it| it.value.len()).sum::<usize>();
+        (inline_bytes > limits::INLINE_VALUE_BYTES && new_bytes > limits::ALWAYS_INLINE_BYTES)
+            .then_some(Decision::NeedsUpload)
+    }
+
+    /// The version's dot, and its new state unless it is removed.
+    pub(super) fn edited(
+        &self,
+        revision: u64,
+        edit: &VersionEdit,
+    ) -> Result<(Dot, Option<Version>), Decision> {
+        let found = self.written().find(|(dot, _)| dot.counter == revision);
+        let (dot, version) = found.ok_or(Decision::NoSuchVersion)?;
+        let VersionEdit::Retag { prefix, tags } = edit else { return Ok((*dot, None)) };
+        let about = version.about.retagged(prefix, tags);
+        match about.is_valid() {
+            true => Ok((*dot, Some(Version { about, ..version.clone() }))),
+            false => Err(Decision::InvalidTags),
+        }
+    }
+
+    /// Whether a version or an open upload has expired by `wall_ms`.
+    pub fn has_expired(&self, wall_ms: u64) -> bool {
+        self.versions.iter().any(|(_, it)| is_expired(it, wall_ms))
+    }
+
+    /// Deletes what has expired. Merely hiding it would let a coordinator with a slower clock return it again. An expired current value
+    /// becomes a delete marker if older versions remain.
+    pub fn delete_expired(&mut self, wall_ms: u64) {
+        if !self.has_expired(wall_ms) {
+            return;
+        }
+        let has_older = self.written().any(|(_, it)| !is_expired(it, wall_ms));
+        let current = self.current().filter(|(_, it)| has_older && is_expired(it, wall_ms));
+        let marker = current.map(|(dot, it)| {
+            let about = About { written_ms: it.expires_at_ms, description: None };
+            (
+                *dot,
+                Version {
+                    value: Bytes::new(),
+                    expires_at_ms: None,
+                    large: None,
+                    about,
+                    ..it.clone()
+                },
+            )
+        });
+        if let Some((dot, _)) = marker {
+            self.note(HistoryEntry { is_marker: true, ..self.entry(dot) });
+        }
+        self.agreement.get_or_insert_default().count += 1;
+        self.replace(|_, (_, it)| is_expired(it, wall_ms), marker);
+    }
+}
+
+fn is_expired(version: &Version, wall_ms: u64) -> bool {
+    version.expires_at_ms.is_some_and(|at_ms| at_ms <= wall_ms)
+}

@@ -1,0 +1,94 @@
+//! Versioning, compared with a list of versions that follows Amazon S3's rules.
+
+use kvorum_protocol::codec::{decode, encode};
+use kvorum_protocol::limits::{ALWAYS_INLINE_BYTES, INLINE_VALUE_BYTES, VERSIONS};
+use kvorum_protocol::version::Decision::{self, Applied};
+use kvorum_protocol::version::{ConditionalWrite, Floor, HistoryEntry};
+use kvorum_protocol::{Change, VersionEdit, VersionSet, Versioning};
+
+use crate::samples::consensus::{decide, leading, write};
+use crate::samples::value;
+use crate::samples::versions::retag;
+use crate::uploads::draw;
+
+fn apply(set: &mut VersionSet, versioning: Versioning, change: Change) -> Decision {
+    decide(set, ConditionalWrite { versioning, ..write(set.rank().1 + 1, change, None) })
+}
+
+fn entries(set: &VersionSet) -> Vec<HistoryEntry> {
+    set.history().into_iter().rev().map(|it| it.1).collect()
+}
+
+fn sized(bytes: usize, expires_at_ms: Option<u64>) -> Change {
+    Change::Value { bytes: vec![0; bytes].into(), expires_at_ms }
+}
+
+#[test]
+fn random_puts_deletes_and_removals_give_the_history_of_the_model() {
+    for first in 0..500 {
+        let (mut seed, mut set, mut model) =
+            (first, leading(Floor::default()), Vec::<HistoryEntry>::new());
+        for revision in 1..30 {
+            let (is_null, kind) = (draw(&mut seed, 3) == 0, draw(&mut seed, 3));
+            let change = if kind == 0 && !model.is_empty() {
+                let removed = model.remove(draw(&mut seed, model.len()));
+                Change::Edit(removed.revision, VersionEdit::Remove.into())
+            } else {
+                model.retain(|it| !(it.is_null && is_null));
+                model.push(HistoryEntry { revision, is_null, is_marker: kind == 1 });
+                if kind == 1 { Change::Delete } else { value("v") }
+            };
+            let versioning = if is_null { Versioning::Suspended } else { Versioning::Enabled };
+            assert_eq!(apply(&mut set, versioning, change), Applied(revision), "seed {first}");
+            set = decode(encode(&set)).unwrap();
+            let current = model.last().filter(|it| !it.is_marker).map_or(0, |it| it.revision);
+            assert_eq!(
+                (&entries(&set), set.revision(), set.is_tombstone()),
+                (&model, current, model.is_empty()),
+                "seed {first}"
+            );
+        }
+    }
+}
+
+#[test]
+fn neither_an_expiry_nor_a_coordinator_with_old_settings_uncovers_an_older_version() {
+    let mut set = leading(Floor::default());
+    apply(&mut set, Versioning::Enabled, value("kept"));
+    apply(&mut set, Versioning::Enabled, sized(1, Some(5)));
+    set.delete_expired(5);
+    assert_eq!((set.revision(), entries(&set).len()), (0, 2));
+    apply(&mut set, Versioning::Off, value("null"));
+    apply(&mut set, Versioning::Off, Change::Delete);
+    assert_eq!((set.revision(), entries(&set).len(), entries(&set)[0].revision), (0, 3, 1));
+}
+
+#[test]
+fn a_full_record_refuses_puts_and_drops_no_version() {
+    let mut set = leading(Floor::default());
+    let mut add = |change| apply(&mut set, Versioning::Enabled, change);
+    assert_eq!(add(sized(INLINE_VALUE_BYTES, None)), Applied(1));
+    assert_eq!(add(sized(ALWAYS_INLINE_BYTES + 1, None)), Decision::NeedsUpload);
+    (1..VERSIONS)
+        .for_each(|_| assert!(matches!(add(sized(ALWAYS_INLINE_BYTES, None)), Applied(_))));
+    assert_eq!(add(value("v")), Decision::TooManyVersions);
+    assert!(matches!(
+        [add(Change::Delete), add(Change::Delete)],
+        [Applied(_), Decision::TooManyVersions]
+    ));
+    assert_eq!(entries(&set).len(), VERSIONS + 1);
+}
+
+#[test]
+fn new_tags_keep_the_revision_and_are_seen_by_anti_entropy() {
+    let mut set = leading(Floor::default());
+    apply(&mut set, Versioning::Off, value("v"));
+    let before = set.live_digest();
+    assert_eq!(
+        apply(&mut set, Versioning::Off, Change::Edit(2, retag().into())),
+        Decision::NoSuchVersion
+    );
+    apply(&mut set, Versioning::Off, Change::Edit(1, retag().into()));
+    assert_eq!((set.revision(), set.current().unwrap().1.about.tag("place")), (1, Some("Lisbon")));
+    assert_ne!(set.live_digest(), before);
+}
