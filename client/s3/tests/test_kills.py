@@ -121,7 +121,7 @@ def test_kills_lose_no_object_and_leak_no_space():
         for key, possible in [item for worker in workers for item in worker.result().items()]:
             at = {"Bucket": "load", "Key": key}
             assert load.read(at) in possible, f"{key} has lost a write"
-            until(lambda: code(load.any().delete_object, **at) is None)
+            until(lambda at=at: code(load.any().delete_object, **at) is None)
         abandoned = site.kv("uploads", "ls", "-b", "load").count(b"/")
         rule = {"Status": "Enabled", "Prefix": "", "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}
         load.any().put_bucket_lifecycle_configuration(Bucket="load", LifecycleConfiguration={"Rules": [rule]})
