@@ -743,7 +743,10 @@ impl Get {
         let first = self.confirmed.as_mut().filter(|(_, copies)| copies.awaits(node));
         if let Some((merged, copies)) = first {
             copies.count(node);
-            self.holdings.was_given(node, merged);
+            // A fallback has stored a hint. Read repair would give it a replica that nothing removes.
+            if self.owners.has(node) {
+                self.holdings.was_given(node, merged);
+            }
         }
         self.check_copies(turn);
     }
