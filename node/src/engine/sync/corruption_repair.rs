@@ -23,7 +23,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::options::Shrink;
 use crate::engine::sync::read_repair::Holdings;
 use crate::limits;
-use crate::peer_message::PeerMessage;
+use crate::peer_message::{FetchOutcome, PeerMessage};
 
 impl Engine {
     /// Queues a damaged record for repair. Hints are not repaired, because the owners have no copy of them.
@@ -48,7 +48,8 @@ impl Engine {
     /// Starts the attempts that are due.
     pub(crate) fn start_corruption_repairs(&mut self, now: Now) {
         while let Some(key) = self.damaged.take_due(now) {
-            let repair = CorruptionRepair { key, phase: AttemptPhase::Waiting };
+            let repair =
+                CorruptionRepair { key, phase: AttemptPhase::Waiting, has_second_loss: false };
             self.start(now, Box::new(repair), None, Kind::Background);
         }
     }
@@ -82,6 +83,8 @@ enum Asked {
 struct CorruptionRepair {
     key: RecordKey,
     phase: AttemptPhase,
+    /// Another node may have lost writes of the key too.
+    has_second_loss: bool,
 }
 
 impl CorruptionRepair {
@@ -109,6 +112,9 @@ impl CorruptionRepair {
     fn ask(&mut self, turn: &mut Turn<'_>, asked: Asked, holdings: Holdings) -> Progress {
         let RecordKey { class, partition, .. } = self.key;
         let (mut nodes, space) = match asked {
+            Asked::Fallbacks if turn.view.epoch.former().is_some() => {
+                (turn.view.holders(class, partition), Space::Hinted)
+            }
             Asked::Fallbacks => (turn.view.fallbacks(class, partition), Space::Hinted),
             _ => (turn.view.owners(class, partition), Space::Owned),
         };
@@ -135,6 +141,10 @@ impl CorruptionRepair {
         let is_complete = nodes.is_complete();
         let has_fallbacks = || !turn.view.fallbacks(self.key.class, self.key.partition).is_empty();
         let next = match asked {
+            // A former owner may have the last copy of a write. It answers like a fallback.
+            Asked::Owners if self.has_second_loss && turn.view.epoch.former().is_some() => {
+                Some(Asked::Fallbacks)
+            }
             Asked::Owners if holdings.merged().is_none() && has_fallbacks() => {
                 Some(Asked::Fallbacks)
             }
@@ -190,10 +200,11 @@ impl Machine for CorruptionRepair {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let (
             AttemptPhase::Asking { nodes, holdings, .. },
-            PeerMessage::Fetched { outcome, transient, .. },
+            PeerMessage::Fetched { outcome, transient, refilling, .. },
         ) = (&mut self.phase, message)
             && nodes.awaits(from)
         {
+            self.has_second_loss |= refilling || matches!(outcome, FetchOutcome::Damaged);
             match holdings.take(from, outcome) {
                 Ok(()) if transient => nodes.fail(from, OwnerCause::Damaged),
                 Ok(()) => nodes.count(from),
