@@ -223,6 +223,13 @@ impl Shard {
         if matches!(self.life, Life::Closed | Life::Poisoned) {
             return;
         }
+        // A record that a read has just loaded must not count as pinned by compaction.
+        if self.table.is_overfull()
+            && self.unindexed.is_empty()
+            && let Some(pinned_from) = self.compaction.pinned_from
+        {
+            self.table.shrink(pinned_from);
+        }
         if let Err(reason) = self.admit(&request) {
             return self.refuse(request.token(), reason);
         }
