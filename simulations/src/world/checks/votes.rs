@@ -170,7 +170,17 @@ impl World {
             match answer {
                 Ok(Answer::Applied(revision)) => {
                     let fits = |count, it: &State| count == revision || remembers(it);
-                    self.check_state(*key, epoch, fits);
+                    // Another write may have proposed the same count under a lower ballot.
+                    let is_known = self
+                        .acceptors
+                        .votes
+                        .entry(*key)
+                        .or_default()
+                        .acknowledge(|count, it| count == revision && remembers(it))
+                        .is_ok();
+                    self.check_state(*key, epoch, |count, it| {
+                        remembers(it) || !is_known && count == revision
+                    });
                     self.report(self.acceptors.votes[key].acknowledge(fits), None, Some(*key));
                 }
                 Ok(Answer::Saw(0)) if !operation.is_write() => {
