@@ -1,5 +1,7 @@
 """Grants, anonymous access, and the gateway's own certificate."""
 
+import contextlib
+import random
 import socket
 
 import botocore
@@ -68,11 +70,18 @@ def test_public_acls_count_only_where_the_operator_allows_them(site, s3, other, 
     until(lambda: code(unsigned(site, other).get_object, **at) is None)
 
 
+def free_ports():
+    """The first of a node's three ports, or None. They are below the range that outgoing connections use."""
+    first = random.randrange(8_000, 9_990)
+    with contextlib.suppress(OSError):
+        for port in range(first, first + 3):
+            socket.create_server(("127.0.0.1", port)).close()
+        return first
+
+
 def test_a_gateways_certificate_serves_objects_and_cannot_change_the_cluster():
     with Site() as site:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
-        site.kv("cluster", "init", "--out", "c", "--node", f"n1=127.0.0.1:{port - 1}")
+        site.kv("cluster", "init", "--out", "c", "--node", f"n1=127.0.0.1:{until(free_ports)}")
         site.spawn(KV, "node", "start", "c/n1")
         operator, own = ("--config", "c/client/config.toml"), ("--config", "c/gateway/config.toml")
         until(lambda: site.run(KV, "status", *operator, exits=None).returncode == 0)

@@ -174,7 +174,7 @@ impl Store {
                 "an event after the last one: {event:?}"
             );
             match event {
-                StoreEvent::Voted { .. } => unreachable!("the simulator tests votes"),
+                StoreEvent::Voted { token, set, .. } => self.of(token).applied = Some(set),
                 StoreEvent::Applied { token, set, minted, changed } => {
                     let outcome = self.of(token);
                     assert!(!outcome.durable, "Applied comes before Durable");
