@@ -96,6 +96,7 @@ fn a_token_made_on_one_node_holds_on_all_and_revoked_on_one_it_holds_nowhere_not
         assert_eq!(refused, RequestError::Unauthenticated { reason });
     }
     cluster.nodes[1].start();
+    cluster.await_peers();
     for node in &cluster.nodes {
         eventually("the revocation, in a greeting", || match bearer(node, &token()) {
             Ok(_) => None,

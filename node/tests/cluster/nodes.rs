@@ -86,6 +86,18 @@ pub(crate) struct TestCluster {
     _root: TempDir,
 }
 
+impl TestCluster {
+    /// Waits until every node reaches all others. A node accepts clients, and gossip, before that.
+    pub(crate) fn await_peers(&self) {
+        for node in &self.nodes {
+            eventually("all peers up", || {
+                let status = node.client().status();
+                status.peers.iter().all(|peer| peer.up).then_some(())
+            });
+        }
+    }
+}
+
 impl Drop for TestCluster {
     fn drop(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| node.running.is_some()) {
@@ -152,12 +164,7 @@ pub(crate) fn provisioned_with(count: u128, dev_plaintext: bool) -> TestCluster 
 pub(crate) fn started(count: u128) -> TestCluster {
     let mut cluster = provisioned(count);
     cluster.nodes.iter_mut().for_each(TestNode::start);
-    for node in &cluster.nodes {
-        eventually("all peers up", || {
-            let status = node.client().status();
-            status.peers.iter().all(|peer| peer.up).then_some(())
-        });
-    }
+    cluster.await_peers();
     cluster
 }
 
