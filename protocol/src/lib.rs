@@ -28,6 +28,7 @@ pub mod rollup;
 pub mod session;
 pub mod text;
 pub mod version;
+pub mod watch;
 
 pub use about::{About, Description, Tag};
 pub use access::{AccessToken, Grant, Rights, ShownToken, TokenDigest, TokenId, TokenName};

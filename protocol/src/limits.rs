@@ -85,6 +85,9 @@ pub const BATCH_ITEMS: usize = 1_024;
 /// Keys in one page of a listing.
 pub const LIST_PAGE_ITEMS: usize = 1_000;
 
+/// Keys in one page of digests. Every page visits every partition, so large pages make a scan of all keys cheaper.
+pub const DIGEST_PAGE_ITEMS: usize = 10_000;
+
 /// Total key bytes in one page of a listing, so that long keys do not slow a page down. [`LIST_PAGE_ITEMS`] applies too.
 pub const LIST_PAGE_BYTES: usize = 1024 * 1024;
 

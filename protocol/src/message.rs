@@ -12,6 +12,7 @@ pub mod request;
 pub mod response;
 pub mod upload;
 pub mod versions;
+pub mod watch;
 pub mod why;
 
 use crate::context::Context;
@@ -51,6 +52,10 @@ pub use upload::{
     UploadedParts,
 };
 pub use versions::{EditVersion, GetVersions, KeyVersion, KeyVersions, ListVersions, VersionPage};
+pub use watch::{
+    BatchGetState, BatchStateDone, DigestPage, GetState, KeyDigest, KeyState, RecentKeys,
+    RecentPage, RecentPosition, StateOutcome,
+};
 pub use why::{
     Happened, KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum,
     LogPlace, PeerSight, Testimony, Way, Why, WhyDone, WriteMode,

@@ -15,7 +15,7 @@ mod machines;
 use crate::plan::{
     Action, ClockPlan, ContextChoice, DetectorPlan, DiskErrorKind, DiskPlan, Fault, GossipPlan,
     IndexDamage, NetworkPlan, Operation, OperationKind, PLAN_FORMAT, Plan, PlanEvent, ReclaimPlan,
-    Rule, Topology,
+    Rule, Topology, WatcherPlan,
 };
 use crate::streams::{Purpose, Stream};
 
@@ -117,6 +117,7 @@ pub fn expand(seed: u64) -> Plan {
         through_codec,
         buggify,
         shrink: shrink(seed),
+        watcher: None,
         missed_keys_bytes: Stream::new(seed, Purpose::Topology, 23).pick(&[0, 500, 1 << 20]),
         read_all_every_ms: Stream::new(seed, Purpose::Topology, 16).pick(&[0, 10, 1_000, 60_000]),
         heal_at_us,
@@ -136,7 +137,19 @@ pub fn expand(seed: u64) -> Plan {
     };
     set_one_clock_wrong(&mut plan);
     specialise(&mut plan);
-    plan
+    Plan { watcher: watcher(seed), ..plan }
+}
+
+/// One plan in four has a watcher. In the others, its reads repair nothing.
+fn watcher(seed: u64) -> Option<WatcherPlan> {
+    let mut own = Stream::new(seed, Purpose::Topology, 300);
+    (own.below(4) == 0).then(|| WatcherPlan {
+        buffer_bytes: own.pick(&[100, 60_000, 60_000]),
+        queue_keys: own.pick(&[2, 1_000, 1_000]),
+        late_turns: own.pick(&[0, 0, 20, 35]),
+        restart_turn: own.pick(&[0, 0, 0, 35]),
+        slow: own.below(4) as u8,
+    })
 }
 
 /// Turns some plans into a scripted failure (an *episode*). May also add large values, machines, layout changes and consensus.

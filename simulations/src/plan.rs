@@ -77,6 +77,9 @@ pub struct Plan {
     /// A node's memory for keys that other owners have missed; 0 disables catch-up.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub missed_keys_bytes: u64,
+    /// A client that watches the bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watcher: Option<WatcherPlan>,
     /// When all faults end and the healed phase begins.
     pub heal_at_us: u64,
     /// If set, the run ends with a power cut that does this damage to all indexes, and every record is then read again. Before the cut, the
@@ -118,6 +121,22 @@ pub struct Plan {
     pub lifelike: Option<Timing>,
     /// Operations and faults in the order of their times.
     pub events: Vec<PlanEvent>,
+}
+
+/// A client that watches the bucket. It polls and reads in turns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WatcherPlan {
+    /// A node's memory for recently changed keys.
+    pub buffer_bytes: u16,
+    /// The capacity of the client's queue.
+    pub queue_keys: u16,
+    /// It starts this many turns late.
+    pub late_turns: u8,
+    /// It restarts from its saved state in this turn; 0 for never.
+    pub restart_turn: u8,
+    /// Which of its requests are slow: 1 for polls, 2 for the pages of scans, 3 for reads, 0 for none.
+    pub slow: u8,
 }
 
 /// The merge rule of a plan's bucket, and what puts and deletes do under it.

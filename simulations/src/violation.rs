@@ -55,6 +55,8 @@ pub enum Property {
     P26,
     /// Every answer for such a key is based on a chosen state, and later states continue it.
     P27,
+    /// Once the owners agree, a watcher has their state.
+    P28,
     /// The code did not panic.
     Crash,
 }
@@ -119,6 +121,7 @@ impl Property {
             Self::P25 => "a value lives for its time to live",
             Self::P26 => "keys with consensus are linearizable",
             Self::P27 => "such a key answers only from a chosen state",
+            Self::P28 => "a watch misses no change",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -148,7 +151,8 @@ impl Property {
             | Self::P24
             | Self::P25
             | Self::P26
-            | Self::P27 => FailureClass::Safety,
+            | Self::P27
+            | Self::P28 => FailureClass::Safety,
         }
     }
 }

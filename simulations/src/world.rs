@@ -133,6 +133,8 @@ pub(crate) enum Event {
     Settle { seconds: u64 },
     /// A `why` request for a key is sent.
     Explain { key: u16 },
+    /// A step of the client that watches the bucket.
+    Watcher(actors::watcher::WatcherEvent),
     /// All faults end.
     Heal,
     /// An anti-entropy interval of the final phases ends.
@@ -277,6 +279,7 @@ pub(crate) struct World {
     has_rotted: bool,
     hardware: Hardware,
     watch: Watch,
+    watcher: Option<actors::watcher::Watcher>,
     trace: Trace,
     reached: Reached,
     violation: Option<Violation>,
@@ -361,6 +364,7 @@ impl World {
             has_rotted: false,
             hardware: Hardware::new(&plan),
             watch: Watch::default(),
+            watcher: actors::watcher::Watcher::of(&plan),
             trace: Trace::new(text),
             reached: Reached::default(),
             violation: None,
@@ -379,6 +383,7 @@ impl World {
         self.plan.events = plan;
         self.schedule_explanations();
         self.begin_watch();
+        self.begin_watcher();
         let mut most_events = self.most_events();
         self.schedule.push(self.plan.heal_at_us * 1_000, 0, Event::Heal);
         while self.violation.is_none() {
@@ -492,6 +497,7 @@ impl World {
             Event::Turn(waited) => self.handle_event(*waited),
             Event::Room { node } => self.limit_disk(node),
             Event::Look => self.look(),
+            Event::Watcher(event) => self.handle_watcher(event),
             Event::Exchanged => self.continue_anti_entropy(),
             Event::Reclaimed => self.continue_tombstone_gc(),
             Event::Datagram { from, to, connection, datagram } => {
@@ -646,6 +652,7 @@ impl World {
             StoreEvent::Poisoned { .. } | StoreEvent::Damage(_) | StoreEvent::Closed => (15, 0),
             StoreEvent::Hints { token, .. } => (17, token.0),
             StoreEvent::AllHints { token, .. } => (37, token.0),
+            StoreEvent::Recent { token, .. } => (40, token.0),
             StoreEvent::HintDropped { .. } => (18, 0),
             StoreEvent::HintReadable { .. } => (19, 0),
         };

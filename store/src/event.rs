@@ -2,6 +2,7 @@
 
 use kvorum_antientropy::{LEAVES, Sum};
 use kvorum_protocol::mergeable::OperationRefusal;
+use kvorum_protocol::message::RecentPage;
 use kvorum_protocol::version::Decision;
 use kvorum_protocol::{Clock, Dot, EncodedSet, RecordKey, Run, SetDigest};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
@@ -81,6 +82,13 @@ pub enum StoreEvent {
         result: Result<ScanPage, ReadError>,
         /// The shard is being rebuilt, so the page may lack keys.
         refilling: bool,
+    },
+    /// The answer to [`crate::StoreRequest::Recent`].
+    Recent {
+        /// The request's token.
+        token: Token,
+        /// The page.
+        page: RecentPage,
     },
     /// The answer to [`crate::StoreRequest::Hints`].
     Hints {
@@ -215,6 +223,7 @@ impl StoreEvent {
             | StoreEvent::Inspected { token, .. }
             | StoreEvent::Scanned { token, .. }
             | StoreEvent::Hints { token, .. }
+            | StoreEvent::Recent { token, .. }
             | StoreEvent::Roots { token, .. }
             | StoreEvent::Leaves { token, .. }
             | StoreEvent::Contents { token, .. }

@@ -289,3 +289,9 @@ pub const KEPT_FOR_LOG_SHARE: u64 = 8;
 
 /// The minimum space left to the log: eight segments of [`SEGMENT_BYTES_SMALL`].
 pub const KEPT_FOR_LOG_BYTES_SMALL: u64 = 8 * SEGMENT_BYTES_SMALL as u64;
+
+/// The memory for recently changed keys: about 300,000 short ones.
+pub const RECENT_BYTES: usize = 16 * 1024 * 1024;
+
+/// The part of that memory that one poll examines, on the shard's thread.
+pub const RECENT_PAGE_BYTES: usize = 512 * 1024;

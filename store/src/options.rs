@@ -47,6 +47,8 @@ pub struct ShardOptions {
     pub leaf_key: LeafKey,
     /// Operations that may wait for a read before requests are refused.
     pub queued_operations: usize,
+    /// The memory for recently changed keys.
+    pub recent_bytes: usize,
     /// Entries of one index job.
     pub index_batch: usize,
     /// The number of one-off keys (written once) at which they are indexed without waiting for a sweep.
@@ -100,6 +102,7 @@ impl Default for ShardOptions {
             digests_for_an_answer: limits::DIGESTS_FOR_AN_ANSWER,
             leaf_key: LeafKey::new([0; 32]),
             queued_operations: limits::QUEUED_OPERATIONS,
+            recent_bytes: limits::RECENT_BYTES,
             index_batch: limits::INDEX_BATCH,
             fed_early: limits::FED_EARLY,
             checkpoint_bytes: limits::CHECKPOINT_BYTES,
@@ -158,6 +161,7 @@ impl ShardOptions {
             digests_at_once: 4,
             digests_for_an_answer: 24,
             queued_operations: 256,
+            recent_bytes: 4_096,
             index_batch: 16,
             checkpoint_bytes: 4 * 1024,
             checkpoint_ms: 500,

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvorum_antientropy::Leaves;
 use kvorum_antientropy::walk::Held;
+use kvorum_protocol::message::RecentKeys;
 use kvorum_protocol::version::{Ballot, ConditionalWrite, Floor};
 use kvorum_protocol::{
     About, BucketName, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Run,
@@ -180,6 +181,15 @@ pub enum StoreRequest {
         /// The digest of the set that the owners stored.
         digest: SetDigest,
     },
+    /// List recently changed keys: answered by `Recent`, or by `Refused`.
+    Recent {
+        /// Echoed in the event.
+        token: Token,
+        /// Which keys.
+        request: Box<RecentKeys>,
+        /// A rebuild or a layout change is still copying records to this store.
+        is_copying: bool,
+    },
     /// Wait until all writes applied so far are synced: answered by `Durable`, or by `Refused`.
     Sync {
         /// Echoed in the event.
@@ -215,6 +225,7 @@ impl StoreRequest {
             | StoreRequest::AllHints { token, .. }
             | StoreRequest::Release { token, .. }
             | StoreRequest::Sync { token }
+            | StoreRequest::Recent { token, .. }
             | StoreRequest::BeginRefilling { token }
             | StoreRequest::HintTargets { token, .. } => *token,
         }
@@ -273,6 +284,11 @@ pub enum StoreWrite {
         /// The other node's version set.
         set: EncodedSet,
     },
+    /// Like `Merge`, for a rebuild or a layout change. The key does not count as recently changed.
+    Copy {
+        /// The other node's version set.
+        set: EncodedSet,
+    },
     /// Like `Merge`, but a record with the digest `base` is replaced without being read.
     Supersede {
         /// The other node's version set. Merging that record into it would change nothing.
@@ -317,6 +333,7 @@ impl StoreWrite {
     pub fn set(&self) -> Option<&EncodedSet> {
         match self {
             StoreWrite::Merge { set }
+            | StoreWrite::Copy { set }
             | StoreWrite::Supersede { set, .. }
             | StoreWrite::Heal { set } => Some(set),
             StoreWrite::Vote { set, .. } => set.as_ref(),

@@ -7,7 +7,7 @@
 //! - `table.rs`: the in-memory table. `loads.rs`: cache misses. `lists.rs`: scheduling of reads and scans.
 //! - `backlog.rs`: keys that are not indexed yet. `feed.rs`: index updates and checkpoints.
 //! - `space.rs`: segments, spare files and compaction. `purge.rs`: full compaction that frees index memory.
-//! - `hints.rs`, `trees.rs`, `tombstones.rs`: derived state for hinted handoff, anti-entropy and tombstone GC.
+//! - `hints.rs`, `trees.rs`, `tombstones.rs`, `recent.rs`: derived state for hinted handoff, anti-entropy, tombstone GC and watches.
 //! - `scrub.rs`, `damage.rs`: detection and repair of corruption.
 
 mod backlog;
@@ -18,6 +18,7 @@ mod inspect;
 mod lists;
 mod loads;
 mod purge;
+mod recent;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod table;
@@ -122,6 +123,7 @@ pub struct Shard {
     /// The memory that the index takes.
     index_bytes: u64,
     purge: purge::Purge,
+    recent: recent::Recent,
     refilling: bool,
     /// The newest sequence when this run began.
     before_run: u64,
@@ -192,6 +194,10 @@ impl Shard {
             sum: recovered.sum,
             index_bytes: recovered.index_bytes,
             purge: purge::Purge::new(recovered.markers),
+            recent: recent::Recent::new(
+                Stream::new(seed, "recent").next_u64(),
+                options.recent_bytes,
+            ),
             refilling: recovered.refilling,
             before_run: recovered.next_sequence - 1,
             ending: None,
@@ -278,6 +284,10 @@ impl Shard {
                 self.release(token, slot, (&key, digest));
             }
             StoreRequest::Sync { token } => self.sync(token),
+            StoreRequest::Recent { token, request, is_copying } => {
+                let page = self.recent.page(&request, is_copying);
+                self.events.push_back(StoreEvent::Recent { token, page });
+            }
             StoreRequest::BeginRefilling { .. } => self.begin_new_run(),
             StoreRequest::Read { token, key } => self.read(token, slot, key),
             StoreRequest::Digest { token, key } => self.digest(token, slot, key),
@@ -477,6 +487,7 @@ impl Shard {
 
     /// Begins a new run after a loss: no earlier mark is trusted, and absent keys do not count towards a quorum.
     fn begin_new_run(&mut self) {
+        self.recent.leave_out();
         (self.run, self.before_run) = (Run(self.runs.next_u64()), self.commits.newest);
         if !std::mem::replace(&mut self.refilling, true) {
             self.checkpoint.demand();

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_protocol::message::{
-    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Delete, Get, GetDone, GetOutcome, GetValue,
-    List, ListDone, ListVersions, MergedDone, Put, PutDone, PutItem, PutOutcome, Request,
+    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Delete, DigestPage, Get, GetDone, GetOutcome,
+    GetValue, List, ListDone, ListVersions, MergedDone, Put, PutDone, PutItem, PutOutcome, Request,
     RequestError, RequestOptions, Response, VersionPage, Why, WhyDone,
 };
 use kvorum_protocol::{About, BucketName, Context, Key, OperationId, Replaces, SessionToken};
@@ -77,7 +77,12 @@ impl Bucket {
     /// Stores up to [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS) values. Each succeeds or fails independently. The client retries
     /// only if the whole batch fails.
     pub fn put_batch(&self, items: Vec<PutItem>) -> BatchPutRequest {
-        BatchPutRequest { bucket: self.clone(), items, settings: Settings::new(&self.client) }
+        BatchPutRequest {
+            bucket: self.clone(),
+            items,
+            about: Vec::new(),
+            settings: Settings::new(&self.client),
+        }
     }
 
     /// Reads up to [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS) keys. Each succeeds or fails independently. A value over 1 MiB
@@ -116,6 +121,22 @@ impl Bucket {
     pub fn get_stored(&self, key: impl Into<Bytes>) -> StoredRequest {
         let settings = Settings::new(&self.client);
         StoredRequest { bucket: self.clone(), key: key.into(), any_size: false, settings }
+    }
+
+    /// Replaces the manifest of a small value by its bytes.
+    pub(crate) async fn fetch_bytes(
+        &self,
+        key: Bytes,
+        value: &mut GetValue,
+        deadline: Duration,
+    ) -> Result<(), OperationError> {
+        let (mut reader, mut bytes) =
+            (self.open(key, value).exact().deadline(deadline).send().await?, Vec::new());
+        while let Some(next) = reader.next().await? {
+            bytes.extend_from_slice(&next);
+        }
+        (value.value, value.large) = (bytes.into(), None);
+        Ok(())
     }
 
     /// Collects a report on the key from each owner and fallback, for [`explain`](kvorum_protocol::explain::explain) to interpret. Requires
@@ -459,13 +480,7 @@ impl GetRequest {
 
     async fn with_bytes(&self, mut read: Reply<GetDone>) -> Result<Reply<GetDone>, OperationError> {
         for value in &mut read.answer.values {
-            let open =
-                self.bucket.open(self.key.clone(), value).exact().deadline(self.settings.deadline);
-            let (mut reader, mut bytes) = (open.send().await?, Vec::new());
-            while let Some(next) = reader.next().await? {
-                bytes.extend_from_slice(&next);
-            }
-            (value.value, value.large) = (bytes.into(), None);
+            self.bucket.fetch_bytes(self.key.clone(), value, self.settings.deadline).await?;
         }
         Ok(read)
     }
@@ -519,10 +534,16 @@ impl DeleteRequest {
 pub struct BatchPutRequest {
     bucket: Bucket,
     items: Vec<PutItem>,
+    about: Vec<About>,
     settings: Settings,
 }
 
 impl BatchPutRequest {
+    /// Sets the metadata of the values, in the order of the items.
+    pub fn about(self, about: Vec<About>) -> BatchPutRequest {
+        BatchPutRequest { about, ..self }
+    }
+
     /// Sends the batch.
     ///
     /// # Errors
@@ -535,7 +556,12 @@ impl BatchPutRequest {
         let (bucket, options) = (self.bucket.name.clone(), self.settings.options.clone());
         let items = self.items.into_iter();
         let items = items.map(|item| PutItem { replaces: wire_replaces(item.replaces), ..item });
-        let batch = Request::BatchPut(BatchPut::new(bucket, items.collect(), options));
+        let batch = Request::BatchPut(BatchPut {
+            bucket,
+            items: items.collect(),
+            options,
+            about: self.about,
+        });
         Ok(self.settings.write(&self.bucket, batch, |response| match response {
             Response::BatchPut(done) => {
                 let outcomes = done.outcomes.into_iter().map(|outcome| match outcome {
@@ -658,6 +684,18 @@ impl ListRequest {
     pub async fn send_versions(self, history: bool) -> Result<Reply<VersionPage>, OperationError> {
         let request = Request::ListVersions(ListVersions { list: self.list(), history });
         self.settings.read(&self.bucket, request, only!(Response::VersionPage)).send().await
+    }
+
+    /// Sends the request as a quorum listing with [digests](crate::changes), without a delimiter. The limit may be up to
+    /// [`DIGEST_PAGE_ITEMS`](kvorum_protocol::limits::DIGEST_PAGE_ITEMS).
+    ///
+    /// # Errors
+    /// As for [`ListRequest::send`].
+    pub async fn send_digests(self) -> Result<Reply<DigestPage>, OperationError> {
+        self.settings
+            .read(&self.bucket, Request::ListDigests(self.list()), only!(Response::Digests))
+            .send()
+            .await
     }
 
     fn list(&self) -> List {

@@ -501,7 +501,11 @@ pub(crate) fn is_large(value: &GetValue) -> bool {
 fn can_be_hedged(request: &Request, topology: &Topology) -> bool {
     let is_expensive = matches!(
         request,
-        Request::Repair(_) | Request::Why(_) | Request::Conflicts(_) | Request::ListVersions(_)
+        Request::Repair(_)
+            | Request::Why(_)
+            | Request::Conflicts(_)
+            | Request::ListVersions(_)
+            | Request::ListDigests(_)
     );
     let is_for_one =
         is_expensive || matches!(request, Request::BeginUpload(_) | Request::Change(_));
@@ -513,7 +517,12 @@ fn can_be_hedged(request: &Request, topology: &Topology) -> bool {
 
 /// Whether the topology lists the request's bucket, if it has one. An unlisted bucket may have been created since the last refresh.
 fn is_known(request: &Request, topology: &Topology) -> bool {
-    request.bucket().is_none_or(|bucket| topology.buckets.contains_key(bucket))
+    let bucket = match request {
+        Request::BucketShow(it) | Request::BucketDelete(it) => Some(&it.name),
+        Request::BucketSet(it) => Some(&it.bucket.name),
+        _ => request.bucket(),
+    };
+    bucket.is_none_or(|bucket| topology.buckets.contains_key(bucket))
 }
 
 /// Whether the node does not know the bucket. If the topology lists it, the bucket's metadata has not reached that node yet.

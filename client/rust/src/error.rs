@@ -217,6 +217,25 @@ impl OperationError {
         }
     }
 
+    /// Whether a long-running client should give up: the request is invalid, its bucket is gone, or its credentials are refused.
+    pub fn is_permanent(&self) -> bool {
+        let is_final = |error: &RequestError| {
+            matches!(
+                error,
+                RequestError::NoSuchBucket
+                    | RequestError::Forbidden { .. }
+                    | RequestError::Unauthenticated { .. }
+                    | RequestError::OldNode { .. }
+            )
+        };
+        match &self.kind {
+            ErrorKind::NoNode(causes) => causes
+                .iter()
+                .any(|(_, it)| matches!(it, ConnectError::Refused(error) if is_final(error))),
+            _ => self.class() == ErrorClass::Usage || self.refusal().is_some_and(is_final),
+        }
+    }
+
     /// If the write's condition failed: the key's revision, or 0 if it has no value.
     pub fn failed_at_revision(&self) -> Option<u64> {
         match self.kind {

@@ -35,6 +35,7 @@ pub mod admin;
 pub mod bucket;
 mod bucket_admin;
 mod call;
+pub mod changes;
 mod client;
 mod connection;
 pub mod consensus;
@@ -53,6 +54,7 @@ pub mod session;
 mod transport;
 mod verifier;
 pub mod versions;
+pub mod watch;
 
 pub use bucket::Bucket;
 pub use client::{Client, Config, Place, Topology};

@@ -147,3 +147,18 @@ pub const ANSWER_GRACE: Duration = Duration::from_millis(250);
 
 /// The maximum number of nodes of a cluster: as many as a layout can have.
 pub const NODES: usize = kvorum_ring::limits::MAX_MEMBERS;
+
+/// The interval between two polls of a node for its recently changed keys, and the pause of a watch after a failed request.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Changed keys that wait to be read. If there are more, a scan finds them later.
+pub const CHANGED_KEYS: usize = 250_000;
+
+/// The batches that a watch reads at once.
+pub const WATCH_BATCHES: usize = 4;
+
+/// The keys in each of these batches. Their sizes are unknown, and a node holds all their values until it replies.
+pub const WATCH_BATCH_KEYS: usize = 128;
+
+/// The keys of an oversized batch that are read at once.
+pub const SINGLE_READS: usize = 16;

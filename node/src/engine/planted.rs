@@ -262,6 +262,24 @@ planted_bugs! {
     UploadUnversioned = "201-upload-unversioned",
     /// Bug 202: fragment GC keeps only the current version of a key.
     OldVersionsCollected = "202-old-versions-collected",
+    /// Bug 203: a watch takes notices only from the first owner of a key.
+    WatchHearsOneOwner = "203-watch-hears-one-owner",
+    /// Bug 204: a watch may scan before it has the nodes' positions.
+    WatchScansFirst = "204-watch-scans-first",
+    /// Bug 205: a watch drops the notice of a key that it is reading.
+    WatchDropsNotice = "205-watch-drops-notice",
+    /// Bug 206: a watch ignores a gap during a scan.
+    WatchScansOnce = "206-watch-scans-once",
+    /// Bug 207: a watch does not scan after a node's restart.
+    WatchIgnoresRestart = "207-watch-ignores-restart",
+    /// Bug 208: a watch does not scan after a node's buffer has overflowed.
+    WatchIgnoresOverflow = "208-watch-ignores-overflow",
+    /// Bug 209: a watch drops the notices that its queue has no room for.
+    WatchDropsExcess = "209-watch-drops-excess",
+    /// Bug 210: a watch keeps its first list of members.
+    WatchKeepsMembers = "210-watch-keeps-members",
+    /// Bug 211: a resumed watch does not scan.
+    WatchTrustsState = "211-watch-trusts-state",
 }
 
 impl Planted {

@@ -10,6 +10,7 @@ pub(super) mod get;
 pub(super) mod list;
 pub(super) mod lww_clock_check;
 pub(super) mod put;
+pub(super) mod recent;
 pub(super) mod replay_guard;
 pub(super) mod resolve;
 pub(super) mod resumed_write;

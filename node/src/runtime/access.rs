@@ -14,8 +14,8 @@ use kvorum_gossip::{FactKey, FactKind, FactSet};
 use kvorum_protocol::access::S3Role;
 use kvorum_protocol::codec;
 use kvorum_protocol::message::{
-    AccessRefusal, ListVersions, ListedToken, Needed, Repair, RepairTarget, Revocation, TokenScope,
-    TokenTerms,
+    AccessRefusal, BatchGet, BatchGetState, ListVersions, ListedToken, Needed, Repair,
+    RepairTarget, Revocation, TokenScope, TokenTerms,
 };
 use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, TokenId};
 
@@ -247,12 +247,15 @@ fn all_keys(request: &Request, allows: impl Fn(&[u8]) -> bool) -> bool {
         Request::List(list)
         | Request::Conflicts(list)
         | Request::Uploads(list)
+        | Request::ListDigests(list)
         | Request::ListVersions(ListVersions { list, .. }) => allows(&list.prefix),
+        Request::RecentKeys(recent) => allows(&recent.prefix),
         Request::BatchPut(batch) => {
             !batch.items.is_empty() && batch.items.iter().all(|it| allows(it.key.as_bytes()))
         }
-        Request::BatchGet(batch) => {
-            !batch.keys.is_empty() && batch.keys.iter().all(|key| allows(key.as_bytes()))
+        Request::BatchGet(BatchGet { keys, .. })
+        | Request::BatchGetState(BatchGetState { keys, .. }) => {
+            !keys.is_empty() && keys.iter().all(|key| allows(key.as_bytes()))
         }
         other => other.key().is_some_and(|(_, key)| allows(key.as_bytes())),
     }
@@ -267,7 +270,12 @@ fn need(request: &Request) -> Need<'_> {
         Request::BatchPut(batch) => Need::Rights(&batch.bucket, Rights::WRITE),
         Request::Update(update) => Need::Rights(&update.bucket, Rights::WRITE),
         Request::Get(get) | Request::GetStored(get) => Need::Rights(&get.bucket, Rights::READ),
-        Request::List(list) => Need::Rights(&list.bucket, Rights::READ),
+        Request::List(list) | Request::ListDigests(list) => {
+            Need::Rights(&list.bucket, Rights::READ)
+        }
+        Request::GetState(get) => Need::Rights(&get.bucket, Rights::READ),
+        Request::BatchGetState(batch) => Need::Rights(&batch.bucket, Rights::READ),
+        Request::RecentKeys(recent) => Need::Rights(&recent.bucket, Rights::READ),
         Request::BatchGet(batch) => Need::Rights(&batch.bucket, Rights::READ),
         // Both reveal only the keys of one bucket.
         Request::Why(why) => Need::Rights(&why.bucket, Rights::READ),

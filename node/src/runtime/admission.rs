@@ -576,6 +576,7 @@ pub(crate) fn weight(request: &Request) -> usize {
     match request.bare() {
         Request::BatchPut(batch) => batch.items.len().max(1),
         Request::BatchGet(batch) => batch.keys.len().max(1),
+        Request::BatchGetState(batch) => batch.keys.len().max(1),
         _ => 1,
     }
 }

@@ -729,6 +729,7 @@ impl World {
             StoreRequest::AllHints { .. }
             | StoreRequest::Release { .. }
             | StoreRequest::Sync { .. }
+            | StoreRequest::Recent { .. }
             | StoreRequest::BeginRefilling { .. } => {
                 StoreEvent::Refused { token, reason: StoreRefusal::Closing }
             }
@@ -798,6 +799,7 @@ impl World {
                 StoreEvent::Voted { token, set, decision: None, abstains: self.dice.one_in(4) }
             }
             StoreWrite::Merge { set }
+            | StoreWrite::Copy { set }
             | StoreWrite::Supersede { set, .. }
             | StoreWrite::Heal { set } => {
                 let set = EncodedSet::new(&held.merge(&set));

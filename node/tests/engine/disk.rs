@@ -80,9 +80,10 @@ impl Disk {
         self.now = now;
         let token = request.token();
         let refuses = match &request {
-            StoreRequest::Write { write: StoreWrite::Merge { .. }, .. } => {
-                self.refuses.or(self.refuses_merges)
-            }
+            StoreRequest::Write {
+                write: StoreWrite::Merge { .. } | StoreWrite::Copy { .. },
+                ..
+            } => self.refuses.or(self.refuses_merges),
             _ => self.refuses,
         };
         let answer = match (&request, refuses) {

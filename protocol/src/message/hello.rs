@@ -52,8 +52,11 @@ impl Features {
     pub const CONSENSUS: Features = Features(64);
     /// The node supports versioning, deleting buckets, and the scopes of tokens, on which the S3 gateway relies.
     pub const OBJECTS: Features = Features(128);
+    /// The node supports digests and recently changed keys, on which watches, backups and mirrors rely.
+    pub const WATCH: Features = Features(256);
+
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

@@ -14,6 +14,7 @@ use super::upload::{
     TakeParts, UploadRequest,
 };
 use super::versions::{EditVersion, GetVersions, ListVersions};
+use super::watch::{BatchGetState, GetState, RecentKeys};
 use super::why::Why;
 use crate::about::About;
 use crate::access::{TokenCreate, TokenRevoke, TokenScope};
@@ -406,6 +407,14 @@ crate::wire_enum! {
         85 = ListVersions(list: ListVersions),
         /// Remove a version, or change its tags. Answered by `Put`.
         86 = EditVersion(edit: EditVersion),
+        /// List keys with their digests. It is always a quorum listing, and never partial. Answered by `Digests`.
+        87 = ListDigests(list: List),
+        /// Read a key with its digest. Answered by `State`.
+        88 = GetState(get: GetState),
+        /// Read several keys with their digests. Answered by `BatchState`.
+        89 = BatchGetState(batch: BatchGetState),
+        /// List the keys that have changed on the responding node. Answered by `Recent`.
+        90 = RecentKeys(recent: RecentKeys),
     }
 }
 
@@ -425,7 +434,7 @@ impl Request {
             Request::Put(put) => Some(&put.options),
             Request::Get(get) | Request::GetStored(get) => Some(&get.options),
             Request::Delete(delete) => Some(&delete.options),
-            Request::List(list) => Some(&list.options),
+            Request::List(list) | Request::ListDigests(list) => Some(&list.options),
             Request::BatchPut(batch) => Some(&batch.options),
             Request::BatchGet(batch) => Some(&batch.options),
             Request::Update(update) => Some(&update.options),
@@ -450,6 +459,9 @@ impl Request {
             Request::GetVersions(get) => Some(&get.options),
             Request::ListVersions(it) => Some(&it.list.options),
             Request::EditVersion(edit) => Some(&edit.options),
+            Request::GetState(get) => Some(&get.options),
+            Request::BatchGetState(batch) => Some(&batch.options),
+            Request::RecentKeys(recent) => Some(&recent.options),
             Request::BucketVacancy { options, .. } => Some(options),
             Request::BucketDelete(_) | Request::GatewayTokens(_) => None,
             Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
@@ -468,7 +480,7 @@ impl Request {
             Request::Put(put) => Some(&mut put.options),
             Request::Get(get) | Request::GetStored(get) => Some(&mut get.options),
             Request::Delete(delete) => Some(&mut delete.options),
-            Request::List(list) => Some(&mut list.options),
+            Request::List(list) | Request::ListDigests(list) => Some(&mut list.options),
             Request::BatchPut(batch) => Some(&mut batch.options),
             Request::BatchGet(batch) => Some(&mut batch.options),
             Request::Update(update) => Some(&mut update.options),
@@ -493,6 +505,9 @@ impl Request {
             Request::GetVersions(get) => Some(&mut get.options),
             Request::ListVersions(it) => Some(&mut it.list.options),
             Request::EditVersion(edit) => Some(&mut edit.options),
+            Request::GetState(get) => Some(&mut get.options),
+            Request::BatchGetState(batch) => Some(&mut batch.options),
+            Request::RecentKeys(recent) => Some(&mut recent.options),
             Request::BucketVacancy { options, .. } => Some(options),
             _ => None,
         }
@@ -540,6 +555,12 @@ impl Request {
             Request::TokenCreate(it) if it.scope != TokenScope::default() => {
                 return Features::OBJECTS;
             }
+            Request::Put(Put { replaces: Replaces::Version { .. }, .. })
+            | Request::FinishUpload(FinishUpload { replaces: Replaces::Version { .. }, .. })
+            | Request::ListDigests(_)
+            | Request::GetState(_)
+            | Request::BatchGetState(_)
+            | Request::RecentKeys(_) => return Features::WATCH,
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
             Request::AtRisk(_) | Request::DiscardParts(_) => return Features::REDUNDANCY,
@@ -573,7 +594,10 @@ impl Request {
             Request::List(list)
             | Request::Uploads(list)
             | Request::Conflicts(list)
+            | Request::ListDigests(list)
             | Request::ListVersions(ListVersions { list, .. }) => Some(&list.bucket),
+            Request::BatchGetState(batch) => Some(&batch.bucket),
+            Request::RecentKeys(recent) => Some(&recent.bucket),
             Request::BatchPut(batch) => Some(&batch.bucket),
             Request::BatchGet(batch) => Some(&batch.bucket),
             other => other.key().map(|(bucket, _)| bucket),
@@ -592,6 +616,7 @@ impl Request {
             }
             Request::Why(why) => Some((&why.bucket, &why.key)),
             Request::GetVersions(get) => Some((&get.bucket, &get.key)),
+            Request::GetState(get) => Some((&get.bucket, &get.key)),
             Request::EditVersion(edit) => Some((&edit.bucket, &edit.key)),
             Request::BeginUpload(begin) => Some((&begin.bucket, &begin.key)),
             Request::PlacePart(place) => Some((&place.bucket, &place.key)),

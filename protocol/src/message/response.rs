@@ -10,6 +10,7 @@ use super::redundancy::AtRiskPage;
 use super::request::{Bucket, Nothing};
 use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedParts};
 use super::versions::{KeyVersions, VersionPage};
+use super::watch::{BatchStateDone, DigestPage, KeyState, RecentPage};
 use super::why::WhyDone;
 use crate::about::About;
 use crate::access::Tokens;
@@ -357,6 +358,14 @@ crate::wire_enum! {
         84 = Versions(done: KeyVersions),
         /// A listing with metadata.
         85 = VersionPage(page: VersionPage),
+        /// A listing with digests.
+        87 = Digests(page: DigestPage),
+        /// A key's state.
+        88 = State(state: KeyState),
+        /// The states of several keys.
+        89 = BatchState(done: BatchStateDone),
+        /// Keys that have changed on a node.
+        90 = Recent(page: RecentPage),
     }
 }
 

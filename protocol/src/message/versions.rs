@@ -82,6 +82,11 @@ crate::wire_struct! {
 }
 
 impl KeyVersion {
+    /// A value of a bucket without versioning.
+    pub fn unversioned(value: GetValue) -> KeyVersion {
+        KeyVersion { value, is_null: true, is_marker: false }
+    }
+
     /// The version's revision.
     pub fn revision(&self) -> u64 {
         self.value.dot.counter

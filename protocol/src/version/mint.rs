@@ -80,9 +80,16 @@ pub enum Replaces<C = Clock> {
         /// The expected revision; 0 if the key must have no value.
         revision: u64,
     },
+    /// Adds a version with this role, to copy a key's history. Only for buckets whose versioning is enabled or suspended.
+    Version {
+        /// It becomes the null version, and replaces the previous one.
+        is_null: bool,
+        /// It is a delete marker. Only for a put, whose value is then ignored.
+        is_marker: bool,
+    },
 }
 
-/// As [`wire_enum!`](crate::wire_enum) would write it: `[1]`, `[2]`, `[3, context]` or `[4, revision]`.
+/// As [`wire_enum!`](crate::wire_enum) would write it: `[1]`, `[2]`, `[3, context]`, `[4, revision]` or `[5, is_null, is_marker]`.
 impl<C: Wire> Wire for Replaces<C> {
     fn write(&self, writer: &mut Writer<'_>) {
         let (tag, context) = match self {
@@ -93,6 +100,12 @@ impl<C: Wire> Wire for Replaces<C> {
                 writer.array(2);
                 writer.uint(4);
                 return writer.uint(*revision);
+            }
+            Replaces::Version { is_null, is_marker } => {
+                writer.array(3);
+                writer.uint(5);
+                is_null.write(writer);
+                return is_marker.write(writer);
             }
         };
         writer.array(1 + u32::from(context.is_some()));
@@ -109,6 +122,10 @@ impl<C: Wire> Wire for Replaces<C> {
             2 => Replaces::Nothing,
             3 => Replaces::Context { context: reader.field(&mut fields)? },
             4 => Replaces::Revision { revision: reader.field(&mut fields)? },
+            5 => Replaces::Version {
+                is_null: reader.field(&mut fields)?,
+                is_marker: reader.field(&mut fields)?,
+            },
             tag => return Err(DecodeError::UnknownTag(tag)),
         };
         reader.close(fields)?;
@@ -277,7 +294,9 @@ impl VersionSet {
         let covered = match replaces {
             Replaces::Context { context: clock } => clock,
             Replaces::Latest => self.visible_clock(),
-            Replaces::Nothing | Replaces::Revision { .. } => Clock::EMPTY,
+            Replaces::Nothing | Replaces::Revision { .. } | Replaces::Version { .. } => {
+                Clock::EMPTY
+            }
         };
         let (mut replaced, versions) = split(&self.versions, &covered);
         // A context covers an open upload only if it was aborted elsewhere, so do not report it as replaced.

@@ -272,6 +272,8 @@ fn any_request() -> impl Strategy<Value = Request> {
         prop::strategy::Just(Replaces::Latest),
         prop::strategy::Just(Replaces::Nothing),
         any::<u64>().prop_map(|revision| Replaces::Revision { revision }),
+        any::<(bool, bool)>()
+            .prop_map(|(is_null, is_marker)| Replaces::Version { is_null, is_marker }),
         bytes.clone().prop_map(|bytes| Replaces::Context {
             context: kvorum_protocol::Context::from_bytes(bytes)
         }),

@@ -3,6 +3,7 @@
 mod change;
 pub(crate) mod consensus;
 pub(crate) mod versions;
+mod watch;
 pub(crate) mod why;
 
 use bytes::Bytes;
@@ -352,7 +353,8 @@ pub(crate) fn requests() -> Vec<Request> {
         }),
         Request::GetStored(Get::new(bucket(), key("greeting"), options())),
     ];
-    let later = consensus::requests().into_iter().chain(versions::requests());
+    let later =
+        consensus::requests().into_iter().chain(versions::requests()).chain(watch::requests());
     requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
     requests
 }
@@ -871,6 +873,7 @@ pub(crate) fn responses() -> Vec<Response> {
     responses.extend(answers_of_uploads());
     responses.push(Response::Cluster(change::cluster_done()));
     responses.extend(versions::responses());
+    responses.extend(watch::responses());
     responses
 }
 

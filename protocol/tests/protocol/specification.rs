@@ -159,6 +159,7 @@ fn the_documented_limits_match_the_code() {
             with_commas(limits::LIST_PAGE_ITEMS),
             limits::LIST_PAGE_BYTES >> 20
         ),
+        format!("| page of digests | 1 to {} keys", with_commas(limits::DIGEST_PAGE_ITEMS)),
         format!("| deadline | 1 to {} ms |", with_commas(limits::DEADLINE_MAX_MS as usize)),
         format!(
             "{} s, and {} later writes",

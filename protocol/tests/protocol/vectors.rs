@@ -84,6 +84,11 @@ const REQUESTS: &[&str] = &[
     "get-versions-request",
     "list-versions-request",
     "edit-version-request",
+    "list-digests-request",
+    "get-state-request",
+    "batch-get-state-request",
+    "recent-keys-request",
+    "put-version-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -163,6 +168,10 @@ const RESPONSES: &[&str] = &[
     "cluster-response",
     "versions-response",
     "version-page-response",
+    "digests-response",
+    "state-response",
+    "batch-state-response",
+    "recent-response",
 ];
 
 /// The files of `samples::greetings`, in order.

@@ -7,3 +7,4 @@ pub(super) mod faults;
 pub(super) mod operators;
 pub(super) mod transfers;
 pub(super) mod triggers;
+pub(super) mod watcher;

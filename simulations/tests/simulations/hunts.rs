@@ -112,6 +112,12 @@ const SEEDS: &[(&str, u64)] = &[
     ("200-judged-by-majority", 1391),
     ("201-upload-unversioned", 1607),
     ("202-old-versions-collected", 1607),
+    ("203-watch-hears-one-owner", 446),
+    ("204-watch-scans-first", 48),
+    ("205-watch-drops-notice", 1241),
+    ("208-watch-ignores-overflow", 57),
+    ("210-watch-keeps-members", 343),
+    ("211-watch-trusts-state", 82),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -172,7 +178,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 136, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 145, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

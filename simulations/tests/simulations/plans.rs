@@ -34,6 +34,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         buggify: 0,
         shrink: 0,
         read_all_every_ms: 0,
+        watcher: None,
         missed_keys_bytes: 0,
         heal_at_us: 0,
         final_cut: None,

@@ -49,6 +49,7 @@ impl Shard {
             if in_doubt && current.is_none() {
                 self.report_doubt(&key);
             }
+            self.recent.note(&key);
             let record = match &current {
                 Some(record) => Record { set: set.clone(), mark, ..Record::clone(record) },
                 None => Record { mark, in_doubt, ..Record::new(key.detached(), set.clone()) },

@@ -82,6 +82,7 @@ impl Shard {
             | StoreRequest::Hints { .. }
             | StoreRequest::AllHints { .. }
             | StoreRequest::Sync { .. }
+            | StoreRequest::Recent { .. }
             | StoreRequest::BeginRefilling { .. }
             | StoreRequest::HintTargets { .. } => false,
         };
@@ -166,6 +167,7 @@ impl Shard {
         }
         #[cfg(feature = "planted")]
         let bug = planted::UploadBug::of(self.options.planted, current, &write);
+        let is_copy = matches!(write, StoreWrite::Copy { .. });
         let applied = match write {
             StoreWrite::Update { replaces, change, operation, about } => {
                 #[cfg(feature = "planted")]
@@ -174,9 +176,9 @@ impl Shard {
                 let current = shown.as_ref().or(current);
                 self.mint(slot, current, (replaces, change), operation, about)
             }
-            StoreWrite::Merge { set } | StoreWrite::Supersede { set, .. } => {
-                self.merge(slot, &key, current, &set, false)
-            }
+            StoreWrite::Merge { set }
+            | StoreWrite::Copy { set }
+            | StoreWrite::Supersede { set, .. } => self.merge(slot, &key, current, &set, false),
             StoreWrite::Heal { set } => self.merge(slot, &key, current, &set, true),
             StoreWrite::Vote { set, proposal } => {
                 return self.vote(token, (slot, key), set, proposal);
@@ -199,6 +201,10 @@ impl Shard {
             if in_doubt && current.is_none() {
                 // Ask the other replicas again, now that there is a record to repair.
                 self.report_doubt(&key);
+            }
+            match is_copy {
+                true => self.recent.leave_out(),
+                false => self.recent.note(&key),
             }
             let was_best_effort = current.map_or(hint.is_some(), |record| record.spare);
             let record = Record {
@@ -336,6 +342,7 @@ impl Shard {
     /// Replaces a record that `set` supersedes.
     pub(super) fn overwrite(&mut self, token: Token, slot: Slot, set: &EncodedSet) {
         let (key, set) = (self.table.entry(slot).key.clone(), set.detached());
+        self.recent.note(&key);
         self.append(Some(slot), EntryBody::Record(Record::new(key, set.clone()).into()));
         self.events.push_back(StoreEvent::Applied { token, set, minted: None, changed: true });
         self.await_sync(token, Some(slot));

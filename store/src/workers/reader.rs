@@ -195,6 +195,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         page: &mut Page,
     ) -> Result<(), IndexError> {
         let bounds = Bounds::of(range, partition);
+        let mut taken = 0;
         // The overlay is in index order, so the keys of a partition are adjacent.
         let first = overlay.partition_point(|known| known.key[..] < bounds.start[..]);
         for known in
@@ -231,9 +232,17 @@ impl<F: Files, I: Index> Reader<F, I> {
                     false => (entry.values, entry.value_bytes),
                 };
                 let is_in_doubt = entry.has_uploads || (range.unexpired_only && values.0 > 1);
-                let in_doubt = is_in_doubt.then_some((partition, *entry));
+                let in_doubt = is_in_doubt.then(|| (partition, Box::new(*entry)));
                 let digest = range.digests.then_some(entry.digest);
-                page.add(key.clone(), Counted { values, uploads: Vec::new(), digest, in_doubt })?;
+                let counted = Counted { values, uploads: Vec::new(), digest, in_doubt };
+                if let Some(quota) = page.quota {
+                    taken += 1;
+                    if taken == quota {
+                        page.bound = page.bound.take().into_iter().chain([key.clone()]).min();
+                    }
+                    return page.add(key, counted);
+                }
+                page.add(key.clone(), counted)?;
                 next = page.rollup.skipped(&page.keys, &key).map(|rolled| bounds.behind(&rolled));
                 if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
@@ -281,7 +290,7 @@ struct Counted {
     uploads: Vec<Upload>,
     digest: Option<u128>,
     /// Set if the record at this entry must be read, because values may have expired or uploads are open.
-    in_doubt: Option<(PartitionId, IndexEntry)>,
+    in_doubt: Option<(PartitionId, Box<IndexEntry>)>,
 }
 
 impl Counted {
@@ -291,7 +300,8 @@ impl Counted {
             Wanted::Keys => true,
             Wanted::Siblings => self.values.0 > 1,
             Wanted::Uploads => {
-                let has_uploads = self.in_doubt.is_some_and(|(_, entry)| entry.has_uploads);
+                let has_uploads =
+                    self.in_doubt.as_ref().is_some_and(|(_, entry)| entry.has_uploads);
                 has_uploads || !self.uploads.is_empty()
             }
         }
@@ -320,6 +330,10 @@ struct Page {
     looks_at: usize,
     /// Some partition was looked at only up to this key, so the page ends here.
     bound: Option<Key>,
+    /// For a scan of digests: the most keys to take from one partition. Hashing spreads keys evenly, so that the lowest such limit usually
+    /// lies just beyond the page. Few keys are then collected in vain, and they go to `unsorted` instead of `keys`.
+    quota: Option<usize>,
+    unsorted: Vec<(Key, Counted)>,
 }
 
 impl Page {
@@ -332,7 +346,21 @@ impl Page {
             _ => share.max(limits::RARE_KEYS_LOOKED_FOR_LEAST),
         };
         let (keys, most) = (BTreeMap::new(), range.limit as usize + 1);
-        Page { keys, wanted: range.wanted, rollup, live_only, most, wall_ms, looks_at, bound: None }
+        let mean = most.div_ceil(range.partitions.len().max(1));
+        let quota =
+            (range.digests && looks_at == usize::MAX).then(|| mean + (16 * mean).isqrt() + 4);
+        Page {
+            keys,
+            wanted: range.wanted,
+            quota,
+            unsorted: Vec::new(),
+            rollup,
+            live_only,
+            most,
+            wall_ms,
+            looks_at,
+            bound: None,
+        }
     }
 
     /// Whether to stop at this key because it is past `bound`. Sets `bound` when `looked` reaches the partition's budget.
@@ -352,6 +380,13 @@ impl Page {
 
     /// Adds a key. Breaks when the page is full of lower ones.
     fn add(&mut self, key: Key, counted: Counted) -> ControlFlow<()> {
+        if self.quota.is_some() {
+            if self.bound.as_ref().is_some_and(|bound| key > *bound) {
+                return ControlFlow::Break(());
+            }
+            self.unsorted.push((key, counted));
+            return ControlFlow::Continue(());
+        }
         let is_wanted =
             counted.is_wanted(self.wanted) && !(self.live_only && counted.values.0 == 0);
         if !is_wanted || !self.rollup.make_room(&mut self.keys, &key) {
@@ -368,13 +403,14 @@ impl Page {
     }
 
     /// The lowest keys, at most `limit`.
-    fn finish(mut self, limit: usize) -> Lowest {
-        if let Some(bound) = &self.bound {
-            self.keys.retain(|key, _| key <= bound);
-        }
-        let is_full = self.keys.len() > limit;
+    fn finish(self, limit: usize) -> Lowest {
+        let mut keys = self.unsorted;
+        keys.extend(self.keys);
+        keys.retain(|(key, _)| self.bound.as_ref().is_none_or(|bound| key <= bound));
+        keys.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+        let is_full = keys.len() > limit;
         let more = is_full || self.bound.is_some();
-        let keys = self.keys.into_iter().take(limit).collect();
+        keys.truncate(limit);
         Lowest { keys, more, through: self.bound.filter(|_| !is_full) }
     }
 }

@@ -266,3 +266,29 @@ fn a_page_ends_at_a_representative_key_whose_expiry_only_its_record_shows() {
     assert!(first.keys.is_empty() && first.more, "{first:?}");
     assert_eq!(scan(first.through).keys[0].key.to_string(), "a/2");
 }
+
+#[test]
+fn pages_of_digests_are_complete_even_if_few_partitions_have_all_keys() {
+    let mut store =
+        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+    for number in 0..400 {
+        store.put(&format!("k{number}"), "v");
+        store.settle();
+    }
+    let partitions = Vec::from_iter(0..256);
+    let (mut found, mut after, mut short_pages) = (Vec::new(), None, 0);
+    loop {
+        let range = ScanRange { digests: true, ..range(&partitions, "", after, 200) };
+        let token = store.submit(|token| StoreRequest::Scan { token, range });
+        store.settle();
+        let page = store.outcome(token).scanned.unwrap().unwrap();
+        found.extend(page.keys.iter().map(|it| (it.key.to_string(), it.values)));
+        if !page.more {
+            break;
+        }
+        short_pages += usize::from(page.keys.len() < 200);
+        after = page.through.or(page.keys.last().map(|it| it.key.clone()));
+    }
+    assert!(short_pages > 0);
+    assert_eq!(found, list(&mut store, &partitions, "", 200));
+}

@@ -221,6 +221,7 @@ impl Store {
                 StoreEvent::Tombstones { token, result } => {
                     self.of(token).tombstones = Some(result)
                 }
+                StoreEvent::Recent { .. } => unreachable!("no test here polls"),
                 StoreEvent::HintTargets { token, holds, targets } => {
                     self.of(token).hint_targets = Some((holds, targets));
                 }

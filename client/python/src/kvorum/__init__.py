@@ -14,7 +14,7 @@ See :mod:`kvorum.aio` for the asyncio API, :mod:`kvorum.errors` for exceptions, 
 
 from kvorum import aio, errors
 from kvorum.aio import put_item
-from kvorum.client import Bucket, Client, connect
+from kvorum.client import Bucket, Client, Watch, connect
 from kvorum.endpoint import Endpoint, Identity
 from kvorum.errors import ConditionFailed, ConnectError, KvorumError, NoAnswer, ProtocolError, RequestError
 from kvorum.messages import (
@@ -57,6 +57,7 @@ from kvorum.messages import (
 )
 from kvorum.routing import Place, Topology
 from kvorum.session import Session
+from kvorum.watch import WatchEvent
 
 __all__ = [
     "ADMIN",
@@ -107,6 +108,8 @@ __all__ = [
     "UpdateDone",
     "Version",
     "Versioning",
+    "Watch",
+    "WatchEvent",
     "aio",
     "connect",
     "draw_operation",

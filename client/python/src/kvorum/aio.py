@@ -38,6 +38,8 @@ from kvorum.messages import draw_operation
 from kvorum.routing import Topology
 from kvorum.session import Session
 from kvorum.source import Given
+from kvorum.watch import Feed
+from kvorum.watch import Watch as Watch
 
 KEY_BYTES = 4096
 PAGE_ITEMS = 1000
@@ -726,6 +728,16 @@ class Bucket(Generic[Data]):
         async for page in self.pages(prefix, limit=limit, partial=partial, quorum=quorum, deadline=deadline):
             for item in page.items:
                 yield item
+
+    def watch(self, prefix: Data | Literal[b""] = b"", state: bytes | None = None) -> Watch[Data]:
+        """Delivers every key that begins with ``prefix``, and then each key's latest state at least once, deletes included.
+
+        A watch may skip intermediate values and has no order across keys, but never goes back to a replaced value. It retries through
+        node failures, and raises only permanent errors such as :class:`NoSuchBucket` or :class:`Forbidden`.
+
+        :param state: skip the keys that are unchanged since :meth:`Watch.state` returned this, however long ago.
+        """
+        return Watch(Feed(Bucket(self._core, self.name), sent(prefix, self.text), state), self.text)
 
     async def put_batch(
         self,

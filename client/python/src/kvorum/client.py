@@ -20,16 +20,17 @@ import selectors
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, Unpack, overload
 
 from kvorum import aio, messages
 from kvorum.consensus import Updater
 from kvorum.data import Data
 from kvorum.download import File
 from kvorum.endpoint import Endpoint, Identity
-from kvorum.errors import ConnectError
+from kvorum.errors import ConnectError, KvorumError
 from kvorum.processes import Inherited, leave_to_parent
 from kvorum.routing import Topology
+from kvorum.watch import WatchEvent
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -305,3 +306,48 @@ class Bucket(_Blocking[aio.Bucket[Data]], Generic[Data]):
             after = page.next
             if after is None:
                 return
+
+    def watch(self, prefix: Data | Literal[b""] = b"", state: bytes | None = None) -> Watch[Data]:
+        """Watches the keys that begin with ``prefix``: see :meth:`kvorum.aio.Bucket.watch`."""
+        return Watch(self._background, self._client.watch(prefix, state))
+
+
+class Watch(_Blocking[aio.Watch[Data]], Generic[Data]):
+    """The blocking form of :class:`kvorum.aio.Watch`. One thread at a time may take events, and any thread may close it."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_error: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> WatchEvent[Data]:
+        if (event := self.next()) is None:
+            raise StopIteration
+        return event
+
+    def next(self, timeout: float | None = None) -> WatchEvent[Data] | None:
+        """Waits for the next event. Returns ``None`` after ``timeout`` seconds, or if the watch is closed."""
+        return self._client._take() if self._background.run(self._client._feed.wait(timeout)) else None
+
+    def catch_up(self) -> Iterator[WatchEvent[Data]]:
+        """Yields events until all changes from before the start of the watch have been delivered. The watch stays open."""
+        while self._background.run(self._client._feed.wait(backlog_only=True)):
+            yield self._client._take()
+
+    def state(self) -> bytes:
+        """The keys and digests of the events returned so far, to resume from. Save it only after handling those events."""
+        return self._client.state()
+
+    @property
+    def error(self) -> KvorumError | None:
+        """The error that delays the watch at present, if any."""
+        return self._client.error
+
+    def close(self) -> None:
+        """Stops polling, and ends the iteration."""
+        with contextlib.suppress(ConnectError):
+            self._background.run(self._client.close())

@@ -677,7 +677,8 @@ def _can_be_hedged(request: messages.Request, topology: Topology) -> bool:
     """A hedged ``BeginUpload`` would start a second upload. The failed condition of a batch item would not cover the hedge."""
     if isinstance(request, messages.BatchPut):
         return topology.knows_bucket_of(request) and not topology.is_consensus(request.bucket)
-    return not isinstance(request, messages.BeginUpload)
+    # A page of digests is slow even on a healthy node.
+    return not isinstance(request, messages.BeginUpload | messages.ListDigests)
 
 
 def _settles_retry(error: RequestError | None) -> bool:

@@ -35,7 +35,10 @@ CONSENSUS = 64
 """Feature bit: the client or node supports ``consensus`` buckets."""
 OBJECTS = 128
 """Feature bit: the node supports versions, deleting buckets and the scopes of tokens."""
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS
+WATCH = 256
+"""Feature bit: the node supports digests and recently changed keys."""
+
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS | WATCH
 """All features that this client supports."""
 
 BucketName = Annotated[str, Name]
@@ -119,7 +122,17 @@ class Revision:
     revision: int
 
 
-Replaces = Annotated[Latest | Nothing | Read | Revision, Choice({1: Latest, 2: Nothing, 3: Read, 4: Revision})]
+@dataclass(frozen=True)
+class AsVersion:
+    """A write adds a version with this role, to copy a key's history."""
+
+    is_null: bool
+    is_marker: bool
+
+
+Replaces = Annotated[
+    Latest | Nothing | Read | Revision | AsVersion, Choice({1: Latest, 2: Nothing, 3: Read, 4: Revision, 5: AsVersion})
+]
 
 
 @dataclass(frozen=True)
@@ -832,6 +845,49 @@ class EditVersion:
     options: Options
 
 
+@dataclass(frozen=True)
+class ListDigests(List):
+    """Lists keys with their digests, always from a quorum."""
+
+
+@dataclass(frozen=True)
+class GetState:
+    """Reads a key with its digest, from enough owners to find every acknowledged write."""
+
+    bucket: BucketName
+    key: bytes
+    stored: bool
+    options: Options
+
+
+@dataclass(frozen=True)
+class BatchGetState:
+    """Reads several keys with their digests; each succeeds or fails independently."""
+
+    bucket: BucketName
+    keys: tuple[bytes, ...]
+    stored: bool
+    options: Options
+
+
+@dataclass(frozen=True)
+class RecentPosition:
+    """A position in one node's buffer of recently changed keys."""
+
+    buffer: int
+    offset: int
+
+
+@dataclass(frozen=True)
+class RecentKeys:
+    """Asks which keys have changed on the responding node."""
+
+    bucket: BucketName
+    prefix: bytes
+    position: RecentPosition | None
+    options: Options
+
+
 REQUEST = Choice(
     {
         10: Put,
@@ -883,6 +939,10 @@ REQUEST = Choice(
         84: GetVersions,
         85: ListVersions,
         86: EditVersion,
+        87: ListDigests,
+        88: GetState,
+        89: BatchGetState,
+        90: RecentKeys,
     }
 )
 
@@ -1588,6 +1648,50 @@ class VersionPage:
     prefixes: tuple[bytes, ...]
 
 
+@dataclass(frozen=True)
+class KeyDigest:
+    """A listed key. Its digest is ``None`` if the owners differ."""
+
+    key: bytes
+    digest: bytes | None
+    value_bytes: int
+
+
+@dataclass(frozen=True)
+class DigestPage:
+    """A page of keys with their digests, in key order."""
+
+    items: tuple[KeyDigest, ...]
+    next: bytes | None
+
+
+@dataclass(frozen=True)
+class KeyState:
+    """The state of a key. Its digest changes with every write, and is all zeros if there is no value."""
+
+    digest: bytes
+    versions: tuple[KeyVersion[bytes], ...]
+    merged: Annotated[Joined[bytes], JOINED] | None
+    context: Annotated[bytes, Context]
+
+
+@dataclass(frozen=True)
+class BatchStateDone:
+    """The states of several keys, in request order."""
+
+    outcomes: tuple[Annotated[KeyState | Failed, Choice({1: KeyState, 2: Failed})], ...]
+
+
+@dataclass(frozen=True)
+class RecentPage:
+    """Keys that have changed on one node. After a gap, any key may have changed."""
+
+    keys: tuple[bytes, ...]
+    position: RecentPosition
+    is_gap: bool
+    has_more: bool
+
+
 RESPONSE = Choice(
     {
         1: Failed,
@@ -1624,6 +1728,10 @@ RESPONSE = Choice(
         82: AtRiskPage,
         84: KeyVersions,
         85: VersionPage,
+        87: DigestPage,
+        88: KeyState,
+        89: BatchStateDone,
+        90: RecentPage,
     }
 )
 
@@ -1632,7 +1740,10 @@ UploadRequest = (
     | PutFragment | LocatePart | DiscardParts
 )  # fmt: skip
 VersionRequest = GetVersions | ListVersions | EditVersion
-DataRequest = Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Update | UploadRequest | VersionRequest
+WatchRequest = ListDigests | GetState | BatchGetState | RecentKeys
+DataRequest = (
+    Put | Get | GetStored | Delete | List | BatchPut | BatchGet | Update | UploadRequest | VersionRequest | WatchRequest
+)
 Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
@@ -1642,6 +1753,7 @@ Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
     | TombstonesDone | WhyDone | ConflictsDone | Buckets | Tokens | StoredDone | Placed | PieceDone | Sealed | UploadedParts
     | RangeDone | UploadsDone | PartHolders | ClusterDone | AtRiskPage | RevocationLists | KeyVersions | VersionPage
+    | DigestPage | KeyState | BatchStateDone | RecentPage
 )  # fmt: skip
 
 
@@ -1658,6 +1770,8 @@ def needs(request: Request) -> int:
     """The features that a node needs for a request. An older node would ignore part of it, or fail without naming the cause."""
     if isinstance(request, InSession):
         return needs(request.request)
+    if isinstance(request, WatchRequest) or isinstance(getattr(request, "replaces", None), AsVersion):
+        return WATCH
     if isinstance(request, VersionRequest | DeleteBucket):
         return OBJECTS
     if isinstance(request, CreateToken) and request.scope != TokenScope():

@@ -18,7 +18,7 @@ _FORMAT = 1
 
 
 _FOR_A_KEY = (messages.GetVersions, messages.EditVersion,
-    messages.Put, messages.Get, messages.Delete, messages.Update,
+    messages.Put, messages.Get, messages.GetState, messages.Delete, messages.Update,
     messages.BeginUpload, messages.GetUploadedParts, messages.FinishUpload,
 )  # fmt: skip
 """The requests that are routed by key."""

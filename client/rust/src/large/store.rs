@@ -123,6 +123,11 @@ fn without_source(error: PutError) -> OperationError {
 }
 
 impl PutFromRequest {
+    /// Adds the value to the key's [history](crate::versions) in this role, whether versioning is enabled or suspended. For copying.
+    pub fn version(self, is_null: bool, is_marker: bool) -> PutFromRequest {
+        PutFromRequest { replaces: Replaces::Version { is_null, is_marker }, ..self }
+    }
+
     fn new(put: PutRequest, source: Source) -> PutFromRequest {
         let PutRequest { bucket, key, replaces, expires_at_ms, ttl_ms, about, settings, .. } = put;
         let (resumes, watcher): (_, Watcher) = (false, Box::new(|_| {}));

@@ -401,6 +401,11 @@ async fn a_bucket_that_is_known_but_not_yet_everywhere_is_asked_for_elsewhere() 
     let unknown = client.bucket("unknown").expect("a name");
     let error = unknown.get("k").send().await.expect_err("nobody knows it");
     assert_eq!((error.class(), error.attempts), (ErrorClass::NotFound, 1));
+    for node in &cluster.nodes {
+        node.script([Reaction::Fail(RequestError::NoSuchBucket)]);
+    }
+    let error = client.show_bucket(unknown.name().clone()).await.expect_err("nobody knows it");
+    assert_eq!((error.class(), error.attempts), (ErrorClass::NotFound, 1));
 }
 
 #[tokio::test]

@@ -6,8 +6,8 @@
 //! In a session, the items run concurrently, so each gets a share of the free space in the session token. The reply merges their tokens.
 
 use kvorum_protocol::message::{
-    BatchGet, BatchGetDone, BatchPut, BatchPutDone, Get, GetOutcome, Put, PutItem, PutOutcome,
-    Request, RequestOptions, Response,
+    BatchGet, BatchGetDone, BatchGetState, BatchPut, BatchPutDone, BatchStateDone, Get, GetOutcome,
+    GetState, Put, PutItem, PutOutcome, Request, RequestOptions, Response, StateOutcome,
 };
 use kvorum_protocol::{About, Session};
 use kvorum_ring::KeyHash;
@@ -30,6 +30,7 @@ pub(crate) struct Batch {
 enum Kind {
     Put,
     Get,
+    State,
 }
 
 impl Batch {
@@ -62,6 +63,20 @@ impl Batch {
         Batch::new(Kind::Get, keys.into_iter().map(request).collect(), deadline_ns)
     }
 
+    /// A batch of reads with digests.
+    pub(crate) fn of_states(batch: BatchGetState, deadline_ns: u64) -> Batch {
+        let BatchGetState { bucket, keys, stored, options } = batch;
+        let request = |key| {
+            Request::GetState(GetState {
+                bucket: bucket.clone(),
+                key,
+                stored,
+                options: options.clone(),
+            })
+        };
+        Batch::new(Kind::State, keys.into_iter().map(request).collect(), deadline_ns)
+    }
+
     /// Runs the batch within a session.
     pub(crate) fn in_session(mut self, session: Session) -> Batch {
         self.session = Some(BatchSession::begin(session, &mut self.requests));
@@ -80,6 +95,9 @@ impl Batch {
             Kind::Put => {
                 Response::BatchPut(BatchPutDone { outcomes: answers.map(put_outcome).collect() })
             }
+            Kind::State => Response::BatchState(BatchStateDone {
+                outcomes: answers.map(state_outcome).collect(),
+            }),
             Kind::Get => {
                 Response::BatchGet(BatchGetDone { outcomes: answers.map(get_outcome).collect() })
             }
@@ -129,6 +147,13 @@ fn put_outcome(response: Response) -> PutOutcome {
     match response {
         Response::Put(done) => PutOutcome::Done(done),
         other => PutOutcome::Failed { error: error_of(other) },
+    }
+}
+
+fn state_outcome(response: Response) -> StateOutcome {
+    match response {
+        Response::State(state) => StateOutcome::Done(state),
+        other => StateOutcome::Failed { error: error_of(other) },
     }
 }
 

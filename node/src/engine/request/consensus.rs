@@ -9,8 +9,8 @@
 mod paxos;
 
 use kvorum_protocol::message::{
-    ArgumentKind, GetDone, GetValue, GetVersions, KeyVersion, KeyVersions, LimitKind, OwnerCause,
-    OwnerFailure, PutDone, Request, RequestError, Response,
+    ArgumentKind, GetDone, GetValue, GetVersions, KeyState, KeyVersion, KeyVersions, LimitKind,
+    OwnerCause, OwnerFailure, PutDone, Request, RequestError, Response,
 };
 use kvorum_protocol::version::{ConditionalWrite, Decision, HistoryEntry};
 use kvorum_protocol::{
@@ -68,9 +68,16 @@ impl Consensus {
         deadline_ns: u64,
     ) -> Consensus {
         let Write { place, replaces, change, operation, about, retry, .. } = write;
+        let (change, versioning) = match replaces {
+            Replaces::Version { is_null, is_marker } => (
+                if is_marker { Change::Delete } else { change },
+                if is_null { Versioning::Suspended } else { Versioning::Enabled },
+            ),
+            _ => (change, versioning),
+        };
         let condition = match replaces {
             _ if matches!(change, Change::Begin { .. } | Change::Abort { .. }) => None,
-            Replaces::Latest => None,
+            Replaces::Latest | Replaces::Version { .. } => None,
             Replaces::Nothing => Some(0),
             Replaces::Revision { revision } => Some(revision),
             Replaces::Context { context } => Some(context.iter().map(|it| it.1).max().unwrap_or(0)),
@@ -253,6 +260,7 @@ impl Consensus {
     fn read(&self, turn: &Turn<'_>, chosen: &Chosen) -> Response {
         let (is_stored, about_only) = match self.request.bare() {
             Request::GetVersions(get) => return Response::Versions(versions(get, chosen)),
+            Request::GetState(get) => return Response::State(self.state(turn, chosen, get.stored)),
             Request::GetStored(get) => (true, get.about_only),
             request => (false, matches!(request, Request::Get(get) if get.about_only)),
         };
@@ -284,20 +292,43 @@ impl Consensus {
         if is_stored { Response::Stored(done) } else { Response::Get(done) }
     }
 
+    fn state(&self, turn: &Turn<'_>, chosen: &Chosen, has_history: bool) -> KeyState {
+        let Some(set) = &chosen.set else { return KeyState::default() };
+        let current = set.current().map(|(dot, _)| *dot);
+        let versions = Vec::from_iter(
+            history(chosen).filter(|it| has_history || Some(it.value.dot) == current),
+        );
+        let digest = if versions.is_empty() { 0 } else { set.live_digest().0 };
+        KeyState {
+            digest,
+            versions,
+            merged: None,
+            context: current.map(|dot| self.context(turn, dot)),
+        }
+    }
+
     /// A context that acts as a condition on this value's revision.
     fn context(&self, turn: &Turn<'_>, dot: Dot) -> Context {
         turn.view.context_keys.seal(self.paxos.place.hash, &Clock::of([(dot.actor, dot.counter)]))
     }
 }
 
+fn history(chosen: &Chosen) -> impl Iterator<Item = KeyVersion> {
+    chosen.set.iter().flat_map(|set| set.history()).map(
+        |(version, HistoryEntry { is_null, is_marker, .. })| KeyVersion {
+            value: resolve::value(version),
+            is_null,
+            is_marker,
+        },
+    )
+}
+
 fn versions(get: &GetVersions, chosen: &Chosen) -> KeyVersions {
-    let history = chosen.set.iter().flat_map(|set| set.history()).enumerate();
-    let versions =
-        history.map(|(age, (version, HistoryEntry { revision, is_null, is_marker }))| {
-            let version = KeyVersion { value: resolve::value(version), is_null, is_marker };
-            let is_wanted = get.revision == Some(revision) || get.revision == Some(0) && age == 0;
-            if is_wanted { version } else { version.metadata() }
-        });
+    let versions = history(chosen).enumerate().map(|(age, version)| {
+        let is_wanted =
+            get.revision == Some(version.revision()) || get.revision == Some(0) && age == 0;
+        if is_wanted { version } else { version.metadata() }
+    });
     KeyVersions { key: get.key.clone(), versions: versions.collect() }
 }
 

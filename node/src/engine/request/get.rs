@@ -76,6 +76,8 @@ pub(crate) enum ReadMode {
     About,
     /// The stored representation, for export.
     Stored,
+    /// Like `Shown` or `Stored`, with the digest.
+    State { stored: bool },
 }
 
 impl ReadMode {
@@ -587,6 +589,9 @@ impl Get {
                 ReadMode::Shown => Request::Get(get),
                 ReadMode::About => Request::Get(GetRequest { about_only: true, ..get }),
                 ReadMode::Stored => Request::GetStored(get),
+                ReadMode::State { .. } => {
+                    unreachable!("a strict get outside a session asks no fallback")
+                }
             };
             turn.begin(SubRequest { index: 0, request, deadline_ns: self.deadline_ns });
         }
@@ -780,13 +785,18 @@ impl Get {
         let context = seen.map(|clock| keys.seal(hash, &clock));
         let Read { look, rule, .. } = self.read;
         let shown = match look {
-            ReadMode::Stored => resolve::stored(merged, rule, turn.now.wall_ms),
-            ReadMode::Shown | ReadMode::About => resolve::shown(merged, rule, turn.now.wall_ms),
+            ReadMode::Stored | ReadMode::State { stored: true } => {
+                resolve::stored(merged, rule, turn.now.wall_ms)
+            }
+            _ => resolve::shown(merged, rule, turn.now.wall_ms),
         };
         let shown = match shown {
             Ok(shown) => shown,
             Err(error) => return self.answer(turn, Response::Error { error }),
         };
+        if let ReadMode::State { .. } = look {
+            return self.answer(turn, Response::State(shown.state(merged, context)));
+        }
         let complete = shown.is_found() || self.is_complete(turn);
         let (owners, fallbacks) = (small(self.owners.counted().len()), small(self.at_fallbacks()));
         let needed = small(self.owners.needed());

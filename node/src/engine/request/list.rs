@@ -56,10 +56,12 @@ pub(crate) struct Listing {
     pub(crate) detail: Detail,
 }
 
-/// What a listing reports about each key. The index has only the sizes, so anything more takes a get for each key.
+/// What a listing reports about each key. The index has only sizes and digests, so anything more takes a get for each key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Detail {
     Sizes,
+    /// The client reads the disputed keys itself.
+    Digests,
     Metadata,
     History,
 }
@@ -211,19 +213,23 @@ impl List {
     fn ask(&mut self, turn: &mut Turn<'_>, scan: usize) {
         self.asked += 1;
         let Scan { node, partitions } = &self.scans[scan];
+        let Listing { limit, detail, .. } = self.listing;
+        // Pages of digests are large, so a node returns only its share of the keys.
+        let share = limit * partitions.len() / turn.view.layout().partitions().partitions().count();
+        let limit = if detail == Detail::Digests { share.max(1) } else { limit };
         let range = PeerScan {
             class: self.listing.class,
             partitions: partitions.clone(),
             bucket: self.listing.bucket.clone(),
             prefix: self.listing.prefix.clone(),
             after: self.pages.position(scan).cloned(),
-            limit: turn.shrink.size(self.listing.limit) as u32,
+            limit: turn.shrink.size(limit) as u32,
             siblings_only: self.listing.wanted == Wanted::Siblings,
             // Under other merge rules, concurrent versions form one value.
             unexpired_only: self.listing.rule == MergeRule::Siblings,
             uploads_only: self.listing.wanted == Wanted::Uploads,
             delimiter: self.listing.delimiter.clone(),
-            digests: self.listing.r > 1,
+            digests: self.listing.r > 1 || self.listing.detail == Detail::Digests,
         };
         if *node == turn.me {
             turn.store(StoreRequest::Scan { token: turn.token, range: store_range(range) });
@@ -300,7 +306,13 @@ impl List {
         if !self.uncovered.is_empty() && !self.listing.partial {
             return self.fail(turn);
         }
-        if let Some(page) = self.pages.finished() {
+        // Half a page of digests is cheaper than another round of scans.
+        let enough = if self.listing.detail == Detail::Digests {
+            self.listing.limit.div_ceil(2)
+        } else {
+            self.listing.limit
+        };
+        if let Some(page) = self.pages.finished(enough) {
             return self.confirm(turn, page);
         }
         let scans = self.pages.held_up_by();
@@ -328,7 +340,7 @@ impl List {
             self.pages.close(scan);
             self.scans[scan].partitions.clear();
         }
-        self.checked = 0;
+        self.checked = if self.listing.detail == Detail::Digests { page.entries.len() } else { 0 };
         self.await_gets(turn, page, 0)
     }
 
@@ -382,6 +394,9 @@ impl List {
     fn answer(&mut self, turn: &mut Turn<'_>, page: Page) -> Progress {
         let (rule, uncovered) = (self.listing.rule, self.uncovered.iter().copied().collect());
         let response = match self.listing.wanted {
+            _ if self.listing.detail == Detail::Digests => {
+                Ok(Response::Digests(page.digests(self.listing.r)))
+            }
             _ if self.listing.detail != Detail::Sizes => {
                 page.versions(rule).map(Response::VersionPage)
             }
@@ -427,6 +442,7 @@ impl Machine for List {
         let list =
             ListRequest { bucket, prefix, after, limit, partial, options, delimiter, quorum };
         let request = match wanted {
+            _ if self.listing.detail == Detail::Digests => Request::ListDigests(list),
             _ if self.listing.detail != Detail::Sizes => Request::ListVersions(ListVersions {
                 list,
                 history: self.listing.detail == Detail::History,

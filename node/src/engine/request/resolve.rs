@@ -6,8 +6,10 @@
 
 use kvorum_protocol::limits as bounds;
 use kvorum_protocol::mergeable::{Joined, State, remembering, stamped};
-use kvorum_protocol::message::{GetValue, LimitKind, MergeRule, RequestError};
-use kvorum_protocol::{About, Dot, EncodedSet, Found, OperationId, Version, VersionSet};
+use kvorum_protocol::message::{
+    GetValue, KeyState, KeyVersion, LimitKind, MergeRule, RequestError,
+};
+use kvorum_protocol::{About, Context, Dot, EncodedSet, Found, OperationId, Version, VersionSet};
 
 /// The result of a get.
 pub(crate) enum Shown {
@@ -18,6 +20,21 @@ pub(crate) enum Shown {
 }
 
 impl Shown {
+    /// The answer to `GetState`, for the record that was resolved.
+    pub(crate) fn state(self, set: Option<&EncodedSet>, context: Option<Context>) -> KeyState {
+        let digest = set.filter(|_| self.is_found()).map_or(0, |set| set.live_digest().0);
+        let (values, merged) = match self {
+            Shown::Values(values) => (values, None),
+            Shown::Merged(merged) => (Vec::new(), merged),
+        };
+        KeyState {
+            digest,
+            versions: values.into_iter().map(KeyVersion::unversioned).collect(),
+            merged,
+            context,
+        }
+    }
+
     pub(crate) fn is_found(&self) -> bool {
         match self {
             Shown::Values(values) => !values.is_empty(),

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use kvorum_protocol::message::{
     ArgumentKind, BatchGet, BatchPut, BeginUpload, BucketSettings, Delete, EditVersion, Features,
-    FinishUpload, Get as GetRequest, LimitKind, List as ListRequest, ListVersions, MergeRule,
-    Put as PutRequest, Repair, RepairTarget, Request, RequestError, RequestOptions, Update,
-    UploadRequest,
+    FinishUpload, Get as GetRequest, GetState, LimitKind, List as ListRequest, ListVersions,
+    MergeRule, Put as PutRequest, Repair, RepairTarget, Request, RequestError, RequestOptions,
+    Update, UploadRequest,
 };
 use kvorum_protocol::{
     About, BucketName, Change, Context, Finish, Key, Manifest, Replaces, Session, SessionToken,
-    Stamping, limits as bounds,
+    Stamping, Versioning, limits as bounds,
 };
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{Now, Wanted};
@@ -33,6 +33,7 @@ use crate::engine::request::forward::{Forward, Relay};
 use crate::engine::request::get::{Get, Read, ReadMode};
 use crate::engine::request::list::{Detail, List, Listing};
 use crate::engine::request::put::{Put, Write};
+use crate::engine::request::recent::Recent;
 use crate::engine::request::session::KeySession;
 use crate::engine::request::why::Why;
 use crate::engine::sync::repair::RepairKey;
@@ -91,6 +92,17 @@ impl RequestContext<'_> {
             Request::Get(ref get) => Task::Read(self.check_get(get)?),
             Request::GetStored(ref get) => {
                 Task::Read(Read { look: ReadMode::Stored, ..self.check_get(get)? })
+            }
+            Request::GetState(ref get) => Task::Read(self.check_state(get)?),
+            Request::BatchGetState(batch) => {
+                self.check_watch(&batch.bucket)?;
+                check_batch(batch.keys.len())?;
+                return Ok(Box::new(Batch::of_states(batch, deadline_ns)));
+            }
+            Request::ListDigests(list) => return self.list_digests(list, deadline_ns),
+            Request::RecentKeys(recent) => {
+                self.check_watch(&recent.bucket)?;
+                return Ok(Box::new(Recent(recent)));
             }
             Request::EditVersion(ref edit) => Task::Write(self.check_edit(edit)?),
             Request::GetVersions(ref get) => {
@@ -393,6 +405,14 @@ impl RequestContext<'_> {
             return Err(invalid(ArgumentKind::StrictWriteQuorum));
         }
         check_consensus(settings.rule, replaces, options).map_err(invalid)?;
+        if let Replaces::Version { is_marker, .. } = replaces {
+            self.view.knows(Features::WATCH)?;
+            if settings.versioning() == Versioning::Off
+                || *is_marker && !matches!(change, Change::Value { .. })
+            {
+                return Err(invalid(ArgumentKind::Versioning));
+            }
+        }
         let replaces = match self.replaces(place.hash, replaces)? {
             _ if change.replaces_latest() => Replaces::Latest,
             replaces => replaces,
@@ -423,6 +443,7 @@ impl RequestContext<'_> {
         Ok(match replaces {
             Replaces::Latest => Replaces::Latest,
             Replaces::Nothing => Replaces::Nothing,
+            &Replaces::Version { is_null, is_marker } => Replaces::Version { is_null, is_marker },
             Replaces::Revision { revision } => Replaces::Revision { revision: *revision },
             Replaces::Context { context } => {
                 Replaces::Context { context: self.view.context_keys.open(key, context)? }
@@ -440,6 +461,38 @@ impl RequestContext<'_> {
         Ok(Read { place, rule, look, r, bucket_w, strict, sloppy, session })
     }
 
+    /// A node of an older release could not report its changes.
+    fn check_watch(&self, bucket: &BucketName) -> Result<(), RequestError> {
+        self.view.bucket(bucket)?;
+        self.view.knows(Features::WATCH)
+    }
+
+    fn check_state(&self, get: &GetState) -> Result<Read, RequestError> {
+        self.check_watch(&get.bucket)?;
+        let options = RequestOptions { r: None, strict: true, ..get.options.clone() };
+        let read =
+            self.check_get(&GetRequest::new(get.bucket.clone(), get.key.clone(), options))?;
+        // With less than a majority, the read would need more than a majority to hold its result.
+        let r = (read.place.n() + 1).saturating_sub(read.bucket_w).max(read.place.n() / 2 + 1);
+        Ok(Read { r, look: ReadMode::State { stored: get.stored }, ..read })
+    }
+
+    fn list_digests(
+        &self,
+        list: ListRequest,
+        deadline_ns: u64,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        self.check_watch(&list.bucket)?;
+        let options = list.options.clone();
+        let list =
+            ListRequest { quorum: true, partial: false, delimiter: Default::default(), ..list };
+        Ok(Box::new(List::new(
+            self.check_list(list, Wanted::Keys, Detail::Digests)?,
+            options,
+            deadline_ns,
+        )))
+    }
+
     fn list(
         &self,
         list: ListRequest,
@@ -447,7 +500,7 @@ impl RequestContext<'_> {
         deadline_ns: u64,
     ) -> Result<Box<dyn Machine>, RequestError> {
         let options = list.options.clone();
-        Ok(Box::new(List::new(self.check_list(list, wanted)?, options, deadline_ns)))
+        Ok(Box::new(List::new(self.check_list(list, wanted, Detail::Sizes)?, options, deadline_ns)))
     }
 
     fn list_versions(
@@ -456,20 +509,29 @@ impl RequestContext<'_> {
         deadline_ns: u64,
     ) -> Result<Box<dyn Machine>, RequestError> {
         let options = list.options.clone();
-        let listing =
-            self.check_list(ListRequest { quorum: true, partial: false, ..list }, Wanted::Keys)?;
-        let has_history = history && listing.rule == MergeRule::Consensus;
+        let list = ListRequest { quorum: true, partial: false, ..list };
+        let has_history = history && self.view.is_consensus(&list.bucket);
         let detail = if has_history { Detail::History } else { Detail::Metadata };
-        Ok(Box::new(List::new(Listing { detail, ..listing }, options, deadline_ns)))
+        Ok(Box::new(List::new(self.check_list(list, Wanted::Keys, detail)?, options, deadline_ns)))
     }
 
-    fn check_list(&self, list: ListRequest, wanted: Wanted) -> Result<Listing, RequestError> {
+    fn check_list(
+        &self,
+        list: ListRequest,
+        wanted: Wanted,
+        detail: Detail,
+    ) -> Result<Listing, RequestError> {
         let BucketSettings { class, rule, w, .. } = *self.view.bucket(&list.bucket)?;
         let limit = usize::try_from(list.limit).unwrap_or(usize::MAX);
         if limit == 0 {
             return Err(invalid(ArgumentKind::Empty));
         }
-        check_size(LimitKind::Page, limit, bounds::LIST_PAGE_ITEMS)?;
+        let most = if detail == Detail::Digests {
+            bounds::DIGEST_PAGE_ITEMS
+        } else {
+            bounds::LIST_PAGE_ITEMS
+        };
+        check_size(LimitKind::Page, limit, most)?;
         if !list.is_plain() {
             if wanted != Wanted::Keys {
                 return Err(invalid(ArgumentKind::Malformed));
@@ -494,7 +556,7 @@ impl RequestContext<'_> {
             wanted,
             is_quorum: quorum,
             r,
-            detail: Detail::Sizes,
+            detail,
         })
     }
 

@@ -323,6 +323,11 @@ impl Rebuild {
         self.is_rebuilding() && !self.is_ending
     }
 
+    /// Whether records are being copied to this node, for a rebuild or a layout change.
+    pub(crate) fn is_copying(&self) -> bool {
+        self.purpose.is_some()
+    }
+
     /// The task kind under which the walks are scheduled.
     pub(crate) fn kind(&self) -> TaskKind {
         if self.is_rebuilding() { TaskKind::Refills } else { TaskKind::Moves }

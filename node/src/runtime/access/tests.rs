@@ -4,9 +4,10 @@ use bytes::Bytes;
 use kvorum_gossip::{Fact, FactKey, FactSet, FactVersion};
 use kvorum_protocol::codec::{self, Tagged};
 use kvorum_protocol::message::{
-    AccessRefusal, BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, CertificateRevoke, Delete,
-    Diag, Get, HintsAsk, List, Needed, Nothing, Put, Repair, RepairTarget, Revocation, TasksAsk,
-    TokenCreate, TokenRevoke, TokenTerms, Why,
+    AccessRefusal, BatchGet, BatchGetState, BatchPut, Bucket, BucketRequest, BucketSet,
+    CertificateRevoke, Delete, Diag, Get, GetState, HintsAsk, List, Needed, Nothing, Put,
+    RecentKeys, Repair, RepairTarget, Revocation, TasksAsk, TokenCreate, TokenRevoke, TokenTerms,
+    Why,
 };
 use kvorum_protocol::{
     AccessToken, BucketName, BucketSettings, Key, OperationId, Replaces, Request, RequestError,
@@ -236,4 +237,42 @@ fn nothing_undoes_a_revocation_in_whatever_order_it_comes() {
     let version = FactVersion { lamport: 1, node: NodeId(1) };
     let tokens = known(&[Fact::new(FactKey::token(1), version, "damaged")]);
     assert_eq!(admit(&tokens, &token(1), NOW_MS), Err(AccessRefusal::Wrong));
+}
+
+#[test]
+fn the_requests_of_a_watch_need_the_right_to_read_their_keys() {
+    let (bucket, key, options) =
+        (bucket("shop"), Key::new("cart/1").unwrap(), RequestOptions::new(OperationId(1)));
+    let requests = [
+        Request::ListDigests(List {
+            prefix: key.to_bytes(),
+            ..List::new(bucket.clone(), options.clone())
+        }),
+        Request::GetState(GetState {
+            bucket: bucket.clone(),
+            key: key.clone(),
+            stored: true,
+            options: options.clone(),
+        }),
+        Request::RecentKeys(RecentKeys {
+            bucket: bucket.clone(),
+            prefix: key.to_bytes(),
+            position: None,
+            options: options.clone(),
+        }),
+        Request::BatchGetState(BatchGetState { bucket, keys: vec![key], stored: true, options }),
+    ];
+    for request in requests {
+        for grant in ["shop:read", "shop:write,admin", "other:read"] {
+            let tokens = known(&[made(&terms(1, &[grant], None), 1, 1)]);
+            assert_eq!(
+                tokens.check(Caller::Token(TokenId(1)), &request, NOW_MS).is_ok(),
+                grant == "shop:read"
+            );
+        }
+        assert!(
+            super::all_keys(&request, |it| it.starts_with(b"cart/"))
+                && !super::all_keys(&request, |it| it.starts_with(b"user/"))
+        );
+    }
 }

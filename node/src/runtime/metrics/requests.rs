@@ -41,14 +41,18 @@ impl Operation {
     pub(crate) fn of(request: &Request) -> Operation {
         match request.bare() {
             Request::Put(_) | Request::BeginUpload(_) | Request::FinishUpload(_) => Operation::Put,
-            Request::Get(_) | Request::GetStored(_) | Request::GetVersions(_) => Operation::Get,
+            Request::Get(_)
+            | Request::GetStored(_)
+            | Request::GetVersions(_)
+            | Request::GetState(_) => Operation::Get,
             Request::Delete(_) | Request::AbortUpload(_) => Operation::Delete,
             Request::List(_)
             | Request::Conflicts(_)
             | Request::Uploads(_)
+            | Request::ListDigests(_)
             | Request::ListVersions(_) => Operation::List,
             Request::BatchPut(_) => Operation::BatchPut,
-            Request::BatchGet(_) => Operation::BatchGet,
+            Request::BatchGet(_) | Request::BatchGetState(_) => Operation::BatchGet,
             Request::Update(_) | Request::EditVersion(_) => Operation::Update,
             _ => Operation::Admin,
         }

@@ -6,7 +6,7 @@
 //! 2. In plans with gossip, a node fails and returns (see `machines::detectors`).
 //! 3. Anti-entropy runs until nothing is left to repair. All owners of a key must then hold the same live versions, and each Merkle tree
 //!    must match its owner's records.
-//! 4. Each key gets a strict read from all its owners, and all records are checked.
+//! 4. Each key gets a strict read from all its owners, a watcher catches up, and all records are checked.
 //! 5. In plans with tombstone GC, all tombstones must be removed.
 //! 6. In plans with large values, redundancy must be restored (see `fragment_upkeep`).
 //! 7. In half of the plans, the simulator removes the tombstones on which all owners agree, may damage the open indexes and force
@@ -92,6 +92,8 @@ pub(crate) enum Phase {
     Comparing(Comparison),
     /// Keys are read, one at a time.
     Reading(Reading),
+    /// The watcher catches up after this round of reads.
+    Watching(u8),
     /// The owners' records are read from their stores, one key at a time. `left` ends with the next key.
     Looking {
         found: Records,
@@ -238,6 +240,7 @@ impl World {
                 self.read_next(Reading { round: 1, left, events: self.events, owed: false })
             }
             Phase::Reading(reading) => self.read_next(reading),
+            Phase::Watching(round) => self.look_at_records(Look::AfterReads(round)),
             Phase::Looking { found, look, left } => self.look_at_next(found, look, left),
             Phase::Reclaiming(_) => self.look_at_records(Look::AfterTombstoneGc),
             Phase::Maintenance(Maintenance { found, .. }) => self.begin_last_cut(&found),
@@ -495,7 +498,8 @@ impl World {
         let allowed = 10_000 + keys * nodes * limits::HEALED_EVENTS_PER_KEY_AND_NODE;
         let checked = p19_liveness::check_rest(self.events - reading.events, allowed);
         self.report(checked, None, None);
-        self.look_at_records(Look::AfterReads(reading.round))
+        self.phase = Phase::Watching(reading.round);
+        self.resume_watcher() || self.next_phase()
     }
 
     /// Begins to read every key's record from the stores of all its owners.
@@ -538,6 +542,7 @@ impl World {
             return self.compare_trees(Comparison::Exchanged);
         }
         self.check_found(found);
+        self.check_watcher();
         if look == Look::AfterTombstoneGc {
             for (key, records) in (0..).zip(found) {
                 self.check_tombstone_gc(key, &self.held(key, records));
@@ -797,6 +802,7 @@ impl World {
             }
             (StoreEvent::Read { result: Ok(held), .. }, Phase::Looking { found, .. }) => {
                 let digest = held.as_ref().map_or(0, |set| set.live_digest().0);
+                self.watcher.iter_mut().for_each(|it| it.expect(key as u16, held.as_ref()));
                 self.live.extend(held.iter().flat_map(|set| parts_of(set)));
                 found[key][place] = Some(held.as_ref().map(|set| seen(set)).unwrap_or_default());
                 let (_, partition) = self.partition_of(key as u16);

@@ -43,6 +43,7 @@ use crate::violation::{Property, Violation};
 use crate::world::actors::clients::Held;
 use crate::world::actors::operators::OPERATORS;
 use crate::world::actors::transfers::TRANSFERS;
+use crate::world::actors::watcher::WATCHER;
 use crate::world::{Attempt, Event, World};
 
 /// In set buckets, a delete removes the elements of this many preceding operations.
@@ -89,6 +90,9 @@ impl World {
         }
         if client == TRANSFERS {
             return self.answer_transfer(number, request_id, response);
+        }
+        if client == WATCHER {
+            return self.answer_watcher(request_id, response);
         }
         if client == OPERATORS {
             return self.answer_operator(number, request_id, response);

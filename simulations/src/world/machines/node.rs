@@ -836,10 +836,6 @@ fn cut_page(page: &mut RecordsPage, most: usize) {
 }
 
 fn shard_options(plan: &Plan) -> ShardOptions {
-    #[cfg_attr(
-        not(feature = "planted"),
-        expect(unused_mut, reason = "only mutated to plant a bug")
-    )]
     let mut options = match plan.lifelike {
         Some(_) => {
             let segment_bytes = limits::SEGMENT_MIB << 20;
@@ -847,6 +843,7 @@ fn shard_options(plan: &Plan) -> ShardOptions {
         }
         None => small_shard(plan),
     };
+    options.recent_bytes = plan.watcher.map_or(0, |it| it.buffer_bytes.into());
     #[cfg(feature = "planted")]
     {
         options.planted = plan.planted.as_deref().and_then(kvorum_store::Planted::named);

@@ -101,9 +101,9 @@ impl Pages {
         self.positions[scan].last.clone()
     }
 
-    /// The result page, once enough keys are settled or all scans are closed.
-    pub(super) fn finished(&self) -> Option<Page> {
-        let is_enough = self.settled().count() >= self.limit;
+    /// The result page, once `enough` keys are settled or all scans are closed.
+    pub(super) fn finished(&self, enough: usize) -> Option<Page> {
+        let is_enough = self.settled().count() >= enough;
         (is_enough || self.open().next().is_none()).then(|| self.page())
     }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use kvorum_protocol::message::{
-    GetValue, KeyVersion, KeyVersions, ListDone, ListItem, MergeRule, OpenUpload, RequestError,
-    Response, Uploads, VersionPage,
+    DigestPage, GetValue, KeyDigest, KeyVersion, KeyVersions, ListDone, ListItem, MergeRule,
+    OpenUpload, RequestError, Response, Uploads, VersionPage,
 };
 use kvorum_protocol::{Key, Rollup, Upload};
 use kvorum_ring::PartitionId;
@@ -39,8 +39,7 @@ impl Found {
             Response::Get(done) => {
                 self.entry.siblings = done.values.len() as u32;
                 self.entry.value_bytes = done.values.iter().map(GetValue::size).sum();
-                let version =
-                    |value| KeyVersion { value, is_null: true, is_marker: false }.metadata();
+                let version = |value| KeyVersion::unversioned(value).metadata();
                 self.versions = done.values.into_iter().map(version).collect();
             }
             Response::Versions(done) => {
@@ -105,6 +104,16 @@ impl Page {
             }
         }
         Ok(ListDone { items, next, uncovered, prefixes })
+    }
+
+    /// The page's keys, with the digests on which `quorum` owners agree.
+    pub(super) fn digests(self, quorum: usize) -> DigestPage {
+        let item = |Found { entry, agreeing, .. }| KeyDigest {
+            key: entry.key,
+            digest: entry.digest.filter(|_| agreeing >= quorum),
+            value_bytes: entry.value_bytes,
+        };
+        DigestPage { items: self.entries.into_iter().map(item).collect(), next: self.next }
     }
 
     /// Ends the page after `length` keys, at least one.

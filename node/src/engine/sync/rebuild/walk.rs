@@ -5,7 +5,7 @@ use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep};
 use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
 use kvorum_ring::NodeId;
-use kvorum_store::{Fetch, RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+use kvorum_store::{Fetch, RecordsRange, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
 
 use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
@@ -250,7 +250,8 @@ struct RebuildRecord {
 
 impl RebuildRecord {
     fn merge(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.merge(self.key.clone(), self.set.clone());
+        let (key, write) = (self.key.clone(), StoreWrite::Copy { set: self.set.clone() });
+        turn.store(StoreRequest::Write { token: turn.token, key, hint: None, write });
         Progress::Waiting
     }
 

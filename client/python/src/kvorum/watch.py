@@ -1,0 +1,352 @@
+"""Watches the keys of a prefix, by the rules in section 23 of ``protocol/README.md``.
+
+Polls and scans only name the keys that may have changed. Their state comes from strict reads, one at a time for each key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
+
+import msgpack
+
+from kvorum import errors, messages
+from kvorum.connection import CONNECT_PATIENCE_S
+from kvorum.data import Data, returned
+
+if TYPE_CHECKING:
+    from kvorum.aio import Bucket
+
+POLL_INTERVAL_S = 0.2
+"""The interval between two polls of a node, and the pause after a failed request."""
+
+CHANGED_KEYS = 250_000
+"""The most keys that wait to be read. If there are more, a scan finds them later."""
+
+DIGEST_PAGE_ITEMS = 10_000
+BATCH_KEYS = 128
+BATCH_READERS = 4
+SINGLE_READERS = 16
+
+_ABSENT = bytes(16)
+_PERMANENT = (
+    errors.NoSuchBucket, errors.Forbidden, errors.Unauthenticated, errors.OldNode, errors.InvalidArgument, errors.TooLarge,
+)  # fmt: skip
+
+T = TypeVar("T")
+
+
+@dataclasses.dataclass(frozen=True)
+class WatchEvent(Generic[Data]):
+    """The new state of a key."""
+
+    key: Data
+    versions: tuple[messages.Version[Data], ...]
+    """Several are siblings. Read a large one with :meth:`Bucket.pieces <kvorum.aio.Bucket.pieces>`."""
+    merged: messages.Joined[Data] | None
+    """The value of a CRDT."""
+    context: bytes
+    """Pass it to a write to replace exactly these versions."""
+
+    @property
+    def values(self) -> tuple[Data, ...]:
+        """The values alone. Raises :class:`LargeValue` if one is over 1 MiB."""
+        if any(version.large for version in self.versions):
+            raise errors.LargeValue
+        return tuple(version.value for version in self.versions)
+
+    @property
+    def deleted(self) -> bool:
+        """Whether the key was deleted or has expired."""
+        return not self.versions and self.merged is None
+
+
+class Watch(Generic[Data]):
+    """An endless iterator of events. It starts with the first wait for an event. Cancelling a wait loses no event."""
+
+    def __init__(self, feed: Feed, text: bool) -> None:
+        self._feed, self._text = feed, text
+        self._delivered = dict(feed.digests)
+
+    def __del__(self) -> None:
+        self._feed.is_closed = True
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> WatchEvent[Data]:
+        if not await self._feed.wait():
+            raise StopAsyncIteration
+        return self._take()
+
+    async def catch_up(self) -> AsyncIterator[WatchEvent[Data]]:
+        """Yields events until all changes from before the start of the watch have been delivered. The watch stays open."""
+        while await self._feed.wait(backlog_only=True):
+            yield self._take()
+
+    def state(self) -> bytes:
+        """The keys and digests of the events returned so far, to resume from. Save it only after handling those events."""
+        return bytes(msgpack.packb(self._delivered))
+
+    @property
+    def error(self) -> errors.KvorumError | None:
+        """The error that delays the watch at present, if any."""
+        return next(iter(self._feed.delays.copy().values()), None)
+
+    async def close(self) -> None:
+        """Stops polling, and ends the iteration."""
+        await self._feed.close()
+
+    def _take(self) -> WatchEvent[Any]:
+        """The blocking client calls this in the caller's thread, so that an interrupted wait loses no event."""
+        event, digest, _ = self._feed.events.popleft()
+        decoded = returned(event) if self._text else event
+        _note(self._delivered, event.key, digest)
+        return decoded
+
+
+class Feed:
+    """The background tasks of a watch. They do not refer to the :class:`Watch`, so dropping that ends them."""
+
+    def __init__(self, bucket: Bucket, prefix: bytes, state: bytes | None) -> None:
+        self.digests = {} if state is None else _parse_state(state, prefix)
+        """The digest of each key's last read."""
+        self.events: deque[tuple[WatchEvent, bytes, bool]] = deque()
+        """Each with its digest, and whether it was read after catching up."""
+        self.delays: dict[bytes | str, errors.KvorumError] = {}
+        """The last error of each key that cannot be read, of the polls and of the scan."""
+        self.is_closed = False
+        self._bucket, self._core, self._prefix = bucket, bucket._core, prefix
+        self._tasks: list[asyncio.Task[None]] = []
+        self._progress = asyncio.Event()
+        self._pending: set[bytes] = set()
+        self._ready: deque[bytes] = deque()
+        """The pending keys that are not being read, the oldest first."""
+        self._reading: set[bytes] = set()
+        self._failed: asyncio.Queue[bytes] = asyncio.Queue()
+        self._backlog: set[bytes] = set()
+        """The unread keys of the first scan."""
+        self._has_gap, self._has_positions, self._has_scanned = True, False, False
+        self._failure: BaseException | None = None
+
+    async def wait(self, timeout_s: float | None = None, backlog_only: bool = False) -> bool:
+        """Waits for an event. Returns whether there is one."""
+        if self.is_closed:
+            return False
+        if not self._tasks:
+            self._home = self._core.home
+            jobs = [
+                self._poll,
+                self._scan,
+                *[self._read_batches] * BATCH_READERS,
+                *[self._read_failed] * SINGLE_READERS,
+            ]
+            self._tasks = [asyncio.create_task(job()) for job in jobs]
+            for task in self._tasks:
+                task.add_done_callback(self._stop)
+        if self._tasks[0].get_loop() is not asyncio.get_running_loop():
+            raise RuntimeError("this watch belongs to another process or event loop: start a new one from its state()")
+        if not self.events:
+            self._progress.set()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._until(lambda: self.events or self._failure or (backlog_only and self._is_caught_up))
+        if self._failure and not self.events and not self.is_closed:
+            raise self._failure
+        return bool(self.events) and not (backlog_only and self.events[0][2])
+
+    async def close(self) -> None:
+        """Cancels the tasks. In a forked child, they are not running."""
+        self.is_closed = True
+        if self._tasks and self._tasks[0].get_loop() is asyncio.get_running_loop():
+            self._tasks[0].cancel()
+            await asyncio.wait(self._tasks)
+
+    def _stop(self, ended: asyncio.Task[None]) -> None:
+        """Ends all tasks when one has ended."""
+        error = None if ended.cancelled() else ended.exception()
+        self._failure = self._failure or error or errors.ConnectError("this client is closed")
+        for task in self._tasks:
+            task.cancel()
+        self._progress.set()
+
+    @property
+    def _is_caught_up(self) -> bool:
+        return self._has_scanned and not self._backlog
+
+    async def _until(self, condition: Callable[[], object]) -> None:
+        while not condition():
+            self._progress.clear()
+            await self._progress.wait()
+
+    def _queue(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            if key not in self._pending and key not in self._reading:
+                self._ready.append(key)
+            self._pending.add(key)
+        self._progress.set()
+
+    async def _poll(self) -> None:
+        """Polls in rounds, so that the notices of one write usually cause one read. A late answer counts for a later round."""
+        polls: dict[bytes, asyncio.Task[messages.RecentPage | errors.KvorumError]] = {}
+        positions: dict[bytes, messages.RecentPosition] = {}
+        failures: dict[bytes, errors.KvorumError] = {}
+        members, now = self._core.topology.nodes.keys(), asyncio.get_running_loop().time
+        try:
+            while not self.is_closed and not self._home.is_closed:
+                next_round = now() + POLL_INTERVAL_S
+                before, members = members, self._core.topology.nodes.keys()
+                self._has_gap |= bool(before - members)
+                for node in members - polls.keys():
+                    polls[node] = asyncio.create_task(self._poll_node(node, positions.get(node)))
+                await asyncio.wait(polls.values(), timeout=POLL_INTERVAL_S)
+                for node in [node for node, poll in polls.items() if poll.done()]:
+                    page = polls.pop(node).result()
+                    if isinstance(page, errors.KvorumError):
+                        failures[node] = page
+                        continue
+                    failures.pop(node, None)
+                    positions[node] = page.position
+                    is_full = len(self._pending) + len(self._reading) >= CHANGED_KEYS
+                    self._has_gap |= page.is_gap or (is_full and not self._pending.issuperset(page.keys))
+                    self._queue(() if is_full else page.keys)
+                    if page.has_more:
+                        next_round = now()
+                with self._retrying("poll"):
+                    if members <= failures.keys():
+                        raise max((failures[node] for node in members), key=_is_permanent)
+                self._has_positions = members <= positions.keys() | failures.keys()
+                self._progress.set()
+                await asyncio.sleep(next_round - now())
+        finally:
+            for poll in polls.values():
+                poll.cancel()
+
+    async def _poll_node(
+        self, node: bytes, position: messages.RecentPosition | None
+    ) -> messages.RecentPage | errors.KvorumError:
+        request = messages.RecentKeys(self._bucket.name, self._prefix, position, _options())
+        try:
+            return await self._core.ask_node(node, request, messages.RecentPage)
+        except errors.KvorumError as error:
+            return error
+
+    async def _scan(self) -> None:
+        # A scan that begins before a node's first answer has to be repeated.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_PATIENCE_S):
+                await self._until(lambda: self._has_positions)
+        while True:
+            await self._until(lambda: self._has_gap)
+            self._has_gap = False
+            # A read from before the gap may return a value that has since been deleted.
+            self._queue(self._reading)
+            missing, after, is_last = set(self.digests), None, False
+            while not is_last:
+                await self._until(lambda: len(self._pending) + len(self._reading) <= CHANGED_KEYS // 2)
+                page = await self._list(after)
+                after, is_last = page.next, page.next is None
+                missing.difference_update(item.key for item in page.items)
+                changed = [item.key for item in page.items if item.digest != self.digests.get(item.key, _ABSENT)]
+                changed += sorted(missing) if is_last else []
+                self._queue(changed)
+                if not self._has_scanned:
+                    self._backlog.update(changed)
+            self._has_scanned = True
+
+    async def _list(self, after: bytes | None) -> messages.DigestPage:
+        request = messages.ListDigests(self._bucket.name, self._prefix, after, DIGEST_PAGE_ITEMS, False, _options())
+        while True:
+            with self._retrying("scan"):
+                return await self._call(request, messages.DigestPage)
+            await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _read_batches(self) -> None:
+        while True:
+            await self._until(lambda: self._ready and len(self.events) < BATCH_KEYS)
+            keys = tuple(self._ready.popleft() for _ in range(min(len(self._ready), BATCH_KEYS)))
+            self._pending.difference_update(keys)
+            self._reading.update(keys)
+            unread = set(keys)
+            with contextlib.suppress(errors.KvorumError):
+                request = messages.BatchGetState(self._bucket.name, keys, False, _options())
+                done = await self._call(request, messages.BatchStateDone)
+                for key, outcome in zip(keys, done.outcomes, strict=True):
+                    if isinstance(outcome, messages.KeyState):
+                        await self._finish(key, outcome)
+                        unread.remove(key)
+            for key in unread:
+                self._failed.put_nowait(key)
+
+    async def _read_failed(self) -> None:
+        """Reads single keys from their owners: their batch may have been too large, or its node cut off."""
+        while True:
+            key = await self._failed.get()
+            await self._until(lambda: len(self.events) < BATCH_KEYS)
+            with self._retrying(key):
+                request = messages.GetState(self._bucket.name, key, False, _options())
+                await self._finish(key, await self._call(request, messages.KeyState))
+                continue
+            await asyncio.sleep(POLL_INTERVAL_S)
+            self._failed.put_nowait(key)
+
+    async def _finish(self, key: bytes, state: messages.KeyState) -> None:
+        if state.digest != self.digests.get(key, _ABSENT):
+            versions = tuple([await self._bucket._inlined(key, found.version, None) for found in state.versions])
+            event = WatchEvent(key, versions, state.merged, state.context)
+            self.events.append((event, state.digest, self._is_caught_up))
+            _note(self.digests, key, state.digest)
+        self._reading.remove(key)
+        self._backlog.discard(key)
+        if key in self._pending:
+            self._ready.append(key)
+        self._progress.set()
+
+    async def _call(self, request: messages.Request, kind: type[T]) -> T:
+        if self._home.is_closed:
+            # A request would open the client's connections again.
+            raise errors.ConnectError("this client is closed")
+        return await self._core.call(request, kind)
+
+    @contextlib.contextmanager
+    def _retrying(self, subject: bytes | str) -> Iterator[None]:
+        """Records and suppresses a transient error."""
+        try:
+            yield
+            self.delays.pop(subject, None)
+        except errors.KvorumError as error:
+            if _is_permanent(error):
+                raise
+            self.delays[subject] = error.with_traceback(None)
+
+
+def _is_permanent(error: errors.KvorumError) -> bool:
+    return isinstance(error.refusal if isinstance(error, errors.ConnectError) else error, _PERMANENT)
+
+
+def _options() -> messages.Options:
+    return messages.Options(messages.draw_operation())
+
+
+def _note(digests: dict[bytes, bytes], key: bytes, digest: bytes) -> None:
+    digests[key] = digest
+    if digest == _ABSENT:
+        del digests[key]
+
+
+def _parse_state(state: bytes, prefix: bytes) -> dict[bytes, bytes]:
+    with contextlib.suppress(ValueError, TypeError):
+        saved = msgpack.unpackb(state)
+        if isinstance(saved, dict) and all(isinstance(digest, bytes) for digest in saved.values()):
+            return {key: digest for key, digest in saved.items() if key.startswith(prefix)}
+    raise ValueError("state must be the complete bytes that a watch's state() returned")

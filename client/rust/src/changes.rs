@@ -1,0 +1,242 @@
+//! Finds and reads changed keys: the parts of a [`Watch`](crate::watch::Watch), for programs that keep their own state.
+//!
+//! A key's *digest* changes with every write. A program saves the digests of its [reads](Bucket::states), and compares them with a
+//! [listing](Bucket::digests) to find what has changed since. [`Changes`] finds changed keys sooner. See [`kvorum_protocol::watch`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use kvorum_protocol::limits::DIGEST_PAGE_ITEMS;
+use kvorum_protocol::message::{
+    BatchGetState, DigestPage, GetState, KeyState, RecentKeys, RecentPage, StateOutcome,
+};
+use kvorum_protocol::watch::ChangeQueue;
+use kvorum_protocol::{Key, Request, RequestError, Response};
+use kvorum_ring::NodeId;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::bucket::{ListRequest, Reply, Settings, context};
+use crate::call::only;
+use crate::{Bucket, ErrorKind, OperationError, limits};
+
+impl Bucket {
+    /// A full page of the keys that begin with `prefix`, with their digests.
+    ///
+    /// # Errors
+    /// As for [`ListRequest::send`].
+    pub async fn digests(
+        &self,
+        prefix: Bytes,
+        after: Option<Key>,
+    ) -> Result<DigestPage, OperationError> {
+        let list = after.into_iter().fold(self.list(prefix), ListRequest::after);
+        Ok(list.limit(DIGEST_PAGE_ITEMS as u32).send_digests().await?.answer)
+    }
+
+    /// Reads a key with its digest, from enough replicas to find every acknowledged write. `stored` is as in [`GetState::stored`].
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn state(&self, key: Key, stored: bool) -> Result<KeyState, OperationError> {
+        let settings = Settings::new(&self.client);
+        let get =
+            GetState { bucket: self.name.clone(), key, stored, options: settings.options.clone() };
+        Ok(with_context(
+            settings
+                .read(self, Request::GetState(get), only!(Response::State))
+                .send()
+                .await?
+                .answer,
+        ))
+    }
+
+    /// [`Bucket::state`] for each of up to [`BATCH_ITEMS`](kvorum_protocol::limits::BATCH_ITEMS) keys. A key that fails is not retried.
+    pub async fn states(
+        &self,
+        keys: &[Key],
+        stored: bool,
+    ) -> Vec<Result<KeyState, OperationError>> {
+        if keys.is_empty() {
+            return Vec::new();
+        }
+        let settings = Settings::new(&self.client);
+        let batch = BatchGetState {
+            bucket: self.name.clone(),
+            keys: keys.to_vec(),
+            stored,
+            options: settings.options.clone(),
+        };
+        let done = settings
+            .read(self, Request::BatchGetState(batch), only!(Response::BatchState))
+            .send()
+            .await;
+        match done {
+            Ok(Reply { answer, node, attempts, operation })
+                if answer.outcomes.len() == keys.len() =>
+            {
+                Vec::from_iter(answer.outcomes.into_iter().map(|outcome| match outcome {
+                    StateOutcome::Done(state) => Ok(with_context(state)),
+                    StateOutcome::Failed { error } => Err(OperationError {
+                        operation,
+                        attempts,
+                        retried: false,
+                        kind: ErrorKind::Answered { node, error },
+                    }),
+                }))
+            }
+            Err(error) if !matches!(error.refusal(), Some(RequestError::TooLarge { .. })) => {
+                vec![Err(error); keys.len()]
+            }
+            _ => self.single_states(keys, stored).await,
+        }
+    }
+
+    /// For a batch that exceeds a frame, or a token's limits.
+    async fn single_states(
+        &self,
+        keys: &[Key],
+        stored: bool,
+    ) -> Vec<Result<KeyState, OperationError>> {
+        let mut states = BTreeMap::new();
+        for keys in keys.chunks(limits::SINGLE_READS) {
+            let reads = keys.iter().zip(states.len()..).map(|(key, index)| {
+                let (bucket, key) = (self.clone(), key.clone());
+                async move { (index, bucket.state(key, stored).await) }
+            });
+            states.extend(JoinSet::from_iter(reads).join_all().await);
+        }
+        states.into_values().collect()
+    }
+
+    /// Starts to poll all nodes for changed keys that begin with `prefix`.
+    pub fn changes(&self, prefix: impl Into<Bytes>) -> Changes {
+        let shared = Arc::new(Shared {
+            bucket: self.clone(),
+            prefix: prefix.into(),
+            queue: Mutex::new(ChangeQueue::new(limits::CHANGED_KEYS)),
+            errors: Mutex::default(),
+            polled: Notify::new(),
+            began: Instant::now(),
+        });
+        Changes { _polling: JoinSet::from_iter([shared.clone().poll_members()]), shared }
+    }
+}
+
+fn with_context(state: KeyState) -> KeyState {
+    KeyState { context: context(state.context), ..state }
+}
+
+/// A queue of changed keys that fills in the background, until it is dropped.
+#[derive(Debug)]
+pub struct Changes {
+    shared: Arc<Shared>,
+    _polling: JoinSet<()>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    bucket: Bucket,
+    prefix: Bytes,
+    queue: Mutex<ChangeQueue>,
+    /// For each member that has been polled, the error of its last poll.
+    errors: Mutex<BTreeMap<NodeId, Option<OperationError>>>,
+    polled: Notify,
+    began: Instant,
+}
+
+impl Changes {
+    /// The queue. Do not hold it while waiting.
+    pub fn queue(&self) -> MutexGuard<'_, ChangeQueue> {
+        lock(&self.shared.queue)
+    }
+
+    /// The time on the queue's clock.
+    pub fn now_ms(&self) -> u64 {
+        self.shared.now_ms()
+    }
+
+    /// Waits until a round of polls has ended.
+    pub async fn polled(&self) {
+        self.shared.polled.notified().await;
+    }
+
+    /// Whether all nodes have had time for their first answers. An earlier scan would have to be repeated.
+    pub fn has_positions(&self) -> bool {
+        lock(&self.shared.errors).len() >= self.shared.bucket.client.topology().nodes.len()
+            || self.shared.began.elapsed() > limits::CONNECT_PATIENCE
+    }
+
+    /// Why no node can be polled, if that is so.
+    pub fn error(&self) -> Option<OperationError> {
+        let errors: Option<Vec<_>> = lock(&self.shared.errors).values().cloned().collect();
+        errors
+            .filter(|_| self.has_positions())?
+            .into_iter()
+            .max_by_key(OperationError::is_permanent)
+    }
+}
+
+impl Shared {
+    /// Never 0, which is the time of the queue's first gap.
+    fn now_ms(&self) -> u64 {
+        self.began.elapsed().as_millis() as u64 + 1
+    }
+
+    /// Polls all members in rounds. Their answers enter the queue together, so that the notices of one write usually cause one read.
+    /// A late answer counts for a later round, so a node that hangs blocks no other.
+    async fn poll_members(self: Arc<Self>) {
+        let (mut asked, mut polls) = (BTreeSet::new(), JoinSet::new());
+        loop {
+            let began = Instant::now();
+            let members =
+                Vec::from_iter(self.bucket.client.topology().nodes.iter().map(|it| it.id));
+            lock(&self.queue).set_members(&members);
+            for node in members.iter().filter(|node| asked.insert(**node)) {
+                polls.spawn(self.clone().poll(*node));
+            }
+            let (mut answers, mut has_more) = (Vec::new(), false);
+            while let Ok(Some(Ok(answer))) =
+                timeout_at(began + limits::POLL_INTERVAL, polls.join_next()).await
+            {
+                answers.push(answer);
+            }
+            for (node, asked_ms, page) in answers {
+                asked.remove(&node);
+                has_more |= page.as_ref().is_ok_and(|page| page.has_more);
+                let error = page.map(|page| lock(&self.queue).receive(node, asked_ms, page)).err();
+                lock(&self.errors).insert(node, error);
+            }
+            lock(&self.errors).retain(|node, _| members.contains(node));
+            self.polled.notify_one();
+            if !has_more {
+                sleep_until(began + limits::POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn poll(
+        self: Arc<Self>,
+        node: NodeId,
+    ) -> (NodeId, u64, Result<RecentPage, OperationError>) {
+        let Bucket { client, name } = &self.bucket;
+        let (position, asked_ms) = (lock(&self.queue).position(node), self.now_ms());
+        let request = RecentKeys {
+            bucket: name.clone(),
+            prefix: self.prefix.clone(),
+            position,
+            options: Settings::new(client).options,
+        };
+        (
+            node,
+            asked_ms,
+            client.ask_node(node, Request::RecentKeys(request), only!(Response::Recent)).await,
+        )
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
