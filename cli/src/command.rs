@@ -6,10 +6,11 @@ use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::{Shell, generate};
 
 use crate::admin::{auth, bucket, cert, init, invite, node, rebalance, s3};
+use crate::copy::{backup, mirror};
 use crate::inspect::{diag, hints, repair, ring, stats, status, tasks, tombstones, top, why};
 use crate::keys::dump::{export, import};
 use crate::keys::{
-    conflicts, crdt, delete, delete_prefix, get, lock, ls, put, stat, uploads, versions,
+    conflicts, crdt, delete, delete_prefix, get, lock, ls, put, stat, uploads, versions, watch,
 };
 use crate::lab::{bench, chaos, demo, dev, sim};
 use crate::terminal::encoding::inert;
@@ -160,6 +161,18 @@ pub(crate) enum Verb {
     /// List and abort interrupted uploads of large values
     #[command(subcommand)]
     Uploads(uploads::UploadsVerb),
+    /// Print keys whenever they change
+    #[command(after_help = watch::EXAMPLES)]
+    Watch(watch::WatchArguments),
+    /// Create, list, verify and prune backups in a directory or an S3 store
+    #[command(subcommand, after_help = backup::EXAMPLES)]
+    Backup(backup::BackupVerb),
+    /// Write a backup to a cluster
+    #[command(after_help = backup::restore::EXAMPLES)]
+    Restore(backup::restore::RestoreArguments),
+    /// Copy all changes to another cluster, continuously
+    #[command(after_help = mirror::EXAMPLES)]
+    Mirror(mirror::MirrorArguments),
     /// Export keys and their values as lines of JSON
     #[command(after_help = export::EXPORT_EXAMPLES)]
     Export(export::ExportArguments),
@@ -277,6 +290,10 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Lock(options) => wait(lock::run(&options, output)),
         Verb::Ls(options) => wait(ls::run(&options, output)),
         Verb::Uploads(verb) => wait(uploads::run(verb, output)),
+        Verb::Watch(options) => wait(watch::run(&options, output)),
+        Verb::Backup(verb) => wait(backup::run(verb, output)),
+        Verb::Restore(options) => wait(backup::restore::run(&options, output)),
+        Verb::Mirror(options) => wait(mirror::run(&options, output)),
         Verb::Export(options) => wait(export::run(&options, output)),
         Verb::Import(options) => wait(import::run(&options, output)),
         Verb::Counter(verb) => wait(crdt::run(verb.resolve(), output)),

@@ -64,7 +64,16 @@ pub(crate) async fn find_and_connect(
     output: Output,
     adjust: impl Fn(Config) -> Config,
 ) -> Outcome<(Found, Client)> {
-    let environment = Environment::read();
+    connect_in(Environment::read(), options, output, adjust).await
+}
+
+/// Like [`find_and_connect`], with other environment variables than those of the process.
+pub(crate) async fn connect_in(
+    environment: Environment,
+    options: &ConnectionArguments,
+    output: Output,
+    adjust: impl Fn(Config) -> Config,
+) -> Outcome<(Found, Client)> {
     let mut found = find(options, &environment)?;
     let open =
         |found: &Found| timeout(options.timeout, Client::connect(adjust(config(found, options))));

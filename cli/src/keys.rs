@@ -14,3 +14,4 @@ pub(crate) mod stat;
 pub(crate) mod transfer;
 pub(crate) mod uploads;
 pub(crate) mod versions;
+pub(crate) mod watch;

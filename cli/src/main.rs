@@ -7,6 +7,7 @@
 mod admin;
 mod command;
 mod connect;
+mod copy;
 #[cfg(test)]
 mod fuzzed;
 mod inspect;

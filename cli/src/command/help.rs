@@ -5,7 +5,7 @@ use std::fmt::Write;
 use clap::Command;
 
 /// The headings of `kv --help`, each with its commands.
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     ("Get started", &["demo", "dev"]),
     (
         "Keys and values",
@@ -16,15 +16,15 @@ const GROUPS: [(&str, &[&str]); 7] = [
             "delete",
             "lock",
             "ls",
+            "watch",
             "conflicts",
             "versions",
             "uploads",
             "bucket",
-            "export",
-            "import",
         ],
     ),
     ("Values that merge (CRDTs)", &["counter", "set", "register", "map"]),
+    ("Back up and copy", &["backup", "restore", "mirror", "export", "import"]),
     ("Run a cluster", &["cluster", "node", "s3", "auth", "cert", "repair", "hints", "tasks"]),
     ("Inspect a cluster", &["status", "stats", "top", "ring", "key", "tombstones", "diag"]),
     ("Measure and simulate", &["bench", "sim", "chaos"]),

@@ -61,6 +61,8 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
         ErrorKind::Answered { error: RequestError::SessionUnmet { .. }, .. } => {
             ExitCode::SessionUnmet
         }
+        // The credentials were revoked after the command had connected.
+        ErrorKind::NoNode(_) if error.is_permanent() && error.is_not_applied() => ExitCode::Refused,
         _ => code_of(error.class()),
     };
     let message = match code {

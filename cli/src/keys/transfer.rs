@@ -20,7 +20,7 @@ use crate::terminal::output::{Output, Step, units};
 const KEYS_IN_FLIGHT: usize = 128;
 
 /// The limit on value bytes in flight. A key that exceeds it is processed alone.
-const BYTES_IN_FLIGHT: u64 = 32 * 1024 * 1024;
+pub(crate) const BYTES_IN_FLIGHT: u64 = 32 * 1024 * 1024;
 
 /// The deadline of a pipelined request. It is a multiple of `--timeout`, because the request queues behind earlier ones.
 pub(crate) fn deadline(options: &ConnectionArguments) -> Duration {

@@ -135,6 +135,8 @@ pub(crate) fn without_context_keys(text: &str) -> String {
     parts.collect()
 }
 
+impl std::error::Error for Failure {}
+
 impl fmt::Display for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.message)

@@ -69,6 +69,30 @@ pub(crate) fn write_text(path: &Path, text: &str) -> Outcome<()> {
     written.map_err(|error| Failure::file("write", path, &error))
 }
 
+/// Writes a program's state. After a crash, the file has either the old or the new bytes.
+pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
+    let write = || {
+        let path = match Target::of(path)? {
+            Target::Stream(mut file) => return file.write_all(bytes),
+            Target::File(path) => path,
+        };
+        let new = beside(&path, "new");
+        let mut file =
+            File::options().read(true).write(true).create(true).truncate(true).open(&new)?;
+        file.write_all(bytes)?;
+        replace(&file, Some(&new), &path).map(drop)
+    };
+    write().map_err(|error| Failure::file("write", path, &error))
+}
+
+/// The bytes of a file; `None` if it does not exist.
+pub(crate) fn read_state(path: &Path) -> Outcome<Option<Vec<u8>>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(|error| Failure::file("read", path, &error)),
+    }
+}
+
 /// The destination of a write.
 pub(crate) enum Target {
     /// An open device, pipe or descriptor of this process, which is written directly.

@@ -119,6 +119,14 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{}", self.stderr_style.escape(text));
     }
 
+    /// Prints a warning on standard error; with `--json`, as a document.
+    pub(crate) fn warn(&self, text: &str) {
+        self.remark(&match self.is_json() {
+            true => serde_json::json!({ "warning": text }).to_string(),
+            false => format!("{} {}", self.remark_style().warn("warning:"), inert(text)),
+        });
+    }
+
     /// Prints a remark only with `-v`. Otherwise `text` is not called.
     pub(crate) fn detail(&self, text: impl FnOnce() -> String) {
         if self.verbose {

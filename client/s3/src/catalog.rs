@@ -64,10 +64,14 @@ impl S3Bucket {
         self.settings.state.unwrap_or_default().created_ms
     }
 
-    /// The key of its configuration. A later bucket of the same name has another one.
     pub(crate) fn state_key(&self) -> String {
-        format!("bucket/{}/{}", self.keys.name(), self.created_ms())
+        configuration_key(self.keys.name(), &self.settings)
     }
+}
+
+/// The key of a bucket's S3 configuration in [`STATE_BUCKET`]. A later bucket of the same name has another one.
+pub fn configuration_key(name: &BucketName, settings: &BucketSettings) -> String {
+    format!("bucket/{name}/{}", settings.state.unwrap_or_default().created_ms)
 }
 
 kvorum_protocol::wire_struct! {

@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use catalog::STATE_BUCKET;
+pub use catalog::{STATE_BUCKET, configuration_key};
 pub use error::StartError;
 pub use limits::SPARE_PIECES;
 pub use server::Server;

@@ -1,4 +1,4 @@
-//! Makes a key hold exactly the values of an import: `--existing replace`.
+//! Makes a key hold exactly the wanted values: for `--existing replace` of an import or a restore, and for a mirror.
 //!
 //! The key is read from a quorum and compared. Plain values are put with the context of that read, under random operation ids, so that the
 //! nodes do not treat them as retries of an earlier import. A CRDT state or timestamped value is merged in if the merge yields exactly that
@@ -8,7 +8,7 @@ use kvorum_client::{Bucket, OperationError, PutError};
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::mergeable::State;
 use kvorum_protocol::message::GetDone;
-use kvorum_protocol::{Key, MergeRule};
+use kvorum_protocol::{ErrorClass, Key, MergeRule};
 
 use crate::keys::dump::line::Held;
 use crate::keys::dump::missing::{self, Content, Done, WritePolicy};
@@ -49,6 +49,7 @@ impl Replacement<'_> {
             }
             match &merged {
                 _ if attempt == attempts => {}
+                _ if wanted.is_empty() => self.delete(&found).await?,
                 Some(held) => self.restore(&found, held, attempt > 0).await?,
                 None => self.put(&found, wanted, incoming).await?,
             }
@@ -63,7 +64,16 @@ impl Replacement<'_> {
         if is_renewed && !self.has_written {
             return Ok(false);
         }
-        let has_stamp_to_ignore = wanted[0].plain && settings.rule == MergeRule::LossyLww;
+        let has_stamp_to_ignore =
+            wanted.iter().all(|it| it.plain) && settings.rule == MergeRule::LossyLww;
+        let lacks_time = |it: &Held| {
+            it.plain
+                && it.about.written_ms.is_some()
+                && found.values.iter().all(|there| there.about.written_ms != it.about.written_ms)
+        };
+        if self.policy.compares_times && !self.has_written && wanted.iter().any(lacks_time) {
+            return Ok(false);
+        }
         let verify = if self.has_written { &[] } else { wanted };
         let mut there = Vec::new();
         for value in &found.values {
@@ -101,6 +111,26 @@ impl Replacement<'_> {
         Ok(())
     }
 
+    async fn delete(&mut self, found: &GetDone) -> Result<(), OperationError> {
+        let Some(context) = found.context.clone().filter(|it| !it.is_empty()) else {
+            return Ok(());
+        };
+        match self
+            .bucket
+            .delete(self.key.to_bytes())
+            .context(context)
+            .deadline(self.policy.deadline)
+            .send()
+            .await
+        {
+            Ok(_) => self.has_written = true,
+            // Another write has intervened, which the next read shows.
+            Err(error) if matches!(error.class(), ErrorClass::NotFound | ErrorClass::Conflict) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     /// Writes a CRDT state or timestamped value, deleting the key first if a merge would give another result. It always deletes after a
     /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge.
     async fn restore(
@@ -116,11 +146,8 @@ impl Replacement<'_> {
         });
         // The cluster rejects an oversized state, so the key must not be deleted for it.
         let fits = !rule.is_mergeable() || held.stored.len() <= INLINE_VALUE_BYTES;
-        let context = found.context.clone().filter(|context| !context.is_empty());
-        if let Some(context) = context.filter(|_| fits && (is_in_the_way || has_failed)) {
-            let delete = self.bucket.delete(self.key.to_bytes()).context(context);
-            delete.deadline(self.policy.deadline).send().await?;
-            self.has_written = true;
+        if fits && (is_in_the_way || has_failed) {
+            self.delete(found).await?;
         }
         self.policy.join(self.bucket, self.key, held).await?;
         self.has_written = true;

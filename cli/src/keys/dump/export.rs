@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Client, OperationError, Reader};
+use futures_util::StreamExt;
+use kvorum_client::{Client, OperationError};
 use kvorum_protocol::message::{Bucket, GetValue};
 use kvorum_protocol::{BucketName, Key, MergeRule};
 use serde_json::{Value, json};
@@ -23,6 +24,7 @@ use tokio::sync::mpsc;
 use crate::connect::{explain, find_and_connect};
 use crate::keys::dump::fingerprint::Fingerprint;
 use crate::keys::dump::line::{self, Held};
+use crate::keys::dump::pieces;
 use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
@@ -69,7 +71,10 @@ impl ExportArguments {
 const LINES_WAITING: usize = 64;
 
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
-    let (found, client) = find_and_connect(&options.connection, output, |config| config).await?;
+    let (found, client) = find_and_connect(&options.connection, output, |config| {
+        config.deadline(deadline(&options.connection))
+    })
+    .await?;
     let buckets = chosen(&client, &options.buckets).await?;
     for bucket in
         buckets.iter().filter(|it| it.settings.versioning() != kvorum_protocol::Versioning::Off)
@@ -141,7 +146,7 @@ fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
 }
 
 /// The named buckets in ascending order, or all buckets if none is named.
-async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
+pub(crate) async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
     let list = client.list_buckets().await;
     let mut buckets =
         list.map_err(|error| failed("list the buckets", &error, client))?.answer.buckets;
@@ -252,10 +257,7 @@ impl Export {
         for value in values {
             match self.fingerprint(&bucket, &key, &value).await {
                 Ok(large) => {
-                    let (stored, about) = (value.value.clone(), value.about.clone());
-                    let plain = described.settings.rule.is_plain();
-                    let expires_at_ms = value.expires_at_ms;
-                    siblings.push((Held { stored, large, expires_at_ms, plain, about }, value));
+                    siblings.push((Held::of(&value, large, described.settings.rule), value))
                 }
                 Err(failure) => self.leave_out(described, &key, &failure),
             }
@@ -289,8 +291,8 @@ impl Export {
             return Ok(None);
         }
         if !self.sink.can_truncate {
-            let mut reader = self.open(bucket, key, value).await?;
-            while self.next(&mut reader).await?.is_some() {}
+            let mut reader = pieces::of_value(&self.client, (bucket.name(), key), value, ..);
+            while reader.next().await.transpose()?.is_some() {}
         }
         let fingerprint = Fingerprint::of_value(bucket, key, value).await;
         fingerprint.map(Some).map_err(|error| self.unreadable(&error))
@@ -303,7 +305,6 @@ impl Export {
         key: &Key,
         siblings: &[(Held, GetValue)],
     ) -> Outcome<Option<(usize, Failure)>> {
-        let bucket = self.client.bucket_named(described.name.clone());
         for (held, _) in siblings {
             let line = line::holds(described, key, held, crdt::shown);
             let line = line.map_err(|cause| {
@@ -313,13 +314,10 @@ impl Export {
         }
         let large = siblings.iter().enumerate().filter(|(_, (held, _))| held.large.is_some());
         for (place, (_, value)) in large {
-            let mut reader = match self.open(&bucket, key, value).await {
-                Ok(reader) => reader,
-                Err(failure) => return Ok(Some((place, failure))),
-            };
+            let mut reader = pieces::of_value(&self.client, (&described.name, key), value, ..);
             // The size of a read depends on how the value is stored, but equal values must give equal files.
             let mut unwritten = Vec::new();
-            while let Some(read) = self.next(&mut reader).await.transpose() {
+            while let Some(read) = reader.next().await {
                 let Ok(bytes) = read else { return Ok(read.err().map(|failure| (place, failure))) };
                 unwritten.extend_from_slice(&bytes);
                 let whole = unwritten.len() - unwritten.len() % line::PIECE_BYTES;
@@ -337,26 +335,6 @@ impl Export {
             self.progress.carry(piece.len());
         }
         Ok(())
-    }
-
-    /// Opens exactly this value, not one that has replaced it.
-    async fn open(
-        &self,
-        bucket: &kvorum_client::Bucket,
-        key: &Key,
-        value: &GetValue,
-    ) -> Outcome<Reader> {
-        let open = bucket.open(key.to_bytes(), value).deadline(self.deadline);
-        let reader = open.send().await.map_err(|error| self.unreadable(&error))?;
-        if reader.value().dot != value.dot {
-            let what = "Cannot read the value: it was replaced during the export.";
-            return Err(Failure::new(ExitCode::Conflict, what));
-        }
-        Ok(reader)
-    }
-
-    async fn next(&self, reader: &mut Reader) -> Outcome<Option<Bytes>> {
-        reader.next().await.map_err(|error| self.unreadable(&error))
     }
 
     fn unreadable(&self, error: &OperationError) -> Failure {

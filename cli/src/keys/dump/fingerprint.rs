@@ -55,7 +55,8 @@ impl Fingerprint {
         Ok(hasher.end())
     }
 
-    fn of_manifest(manifest: &Manifest) -> Option<Fingerprint> {
+    /// `None` if the value was written with other piece or part sizes.
+    pub(crate) fn of_manifest(manifest: &Manifest) -> Option<Fingerprint> {
         let (last, others) = manifest.parts.split_last()?;
         let is_our_cut = (1..=PIECE_BYTES * PART_PIECES).contains(&last.length)
             && others.iter().all(|part| part.length == PIECE_BYTES * PART_PIECES)

@@ -178,6 +178,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
         settings: bucket.settings.clone(),
         read_quorum: read_quorum(&client, &bucket.settings),
         existing: options.existing,
+        compares_times: false,
         bucket_ttl: keys.source.is_table(),
         deadline: deadline(&options.connection),
     };

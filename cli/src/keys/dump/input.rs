@@ -5,9 +5,6 @@
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
-
 /// A stream of bytes.
 pub(crate) type Input = Box<dyn BufRead + Send>;
 
@@ -54,7 +51,7 @@ fn decompressed(input: Input) -> io::Result<Input> {
     Ok(match start[..] {
         [0x1f, 0x8b, ..] => decoded("gzip", flate2::bufread::MultiGzDecoder::new(input)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            decoded("zstd", Zstd { input, frame: None })
+            decoded("zstd", zstd::Decoder::with_buffer(input)?)
         }
         [0xfd, b'7', b'z', b'X', b'Z', 0] => {
             decoded("xz", lzma_rust2::XzReader::new_mem_limit(input, true, XZ_MEMORY_KIB))
@@ -83,60 +80,6 @@ impl<R: Read> Read for Decoded<R> {
             let cause = format!("cannot decode the {format} data, which may be cut off or damaged");
             io::Error::new(error.kind(), format!("{cause}: {error}"))
         })
-    }
-}
-
-/// Reads all frames of a zstd file and verifies their checksums. The crate's own reader does neither.
-struct Zstd {
-    input: Input,
-    frame: Option<FrameDecoder>,
-}
-
-impl Zstd {
-    /// Reads the header of the next frame, or skips a frame that has no content.
-    fn begin_frame(&mut self) -> io::Result<()> {
-        let mut frame = FrameDecoder::new();
-        match frame.init(&mut self.input) {
-            Ok(()) => self.frame = Some(frame),
-            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
-                length,
-                ..
-            })) => {
-                let mut skipped = self.input.by_ref().take(length.into());
-                if io::copy(&mut skipped, &mut io::sink())? < length.into() {
-                    return Err(io::ErrorKind::UnexpectedEof.into());
-                }
-            }
-            Err(error) => return Err(io::Error::other(error)),
-        }
-        Ok(())
-    }
-}
-
-impl Read for Zstd {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let Some(frame) = &mut self.frame else {
-                if self.input.fill_buf()?.is_empty() {
-                    return Ok(0);
-                }
-                self.begin_frame()?;
-                continue;
-            };
-            if frame.can_collect() > 0 {
-                return frame.read(buffer);
-            }
-            if !frame.is_finished() {
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                frame.decode_blocks(&mut self.input, one).map_err(io::Error::other)?;
-                continue;
-            }
-            let stated = frame.get_checksum_from_data();
-            if stated.is_some() && stated != frame.get_calculated_checksum() {
-                return Err(io::Error::other("wrong checksum"));
-            }
-            self.frame = None;
-        }
     }
 }
 

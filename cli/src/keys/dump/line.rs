@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvorum_protocol::limits::{BUCKETS, INLINE_VALUE_BYTES, KEY_BYTES};
 use kvorum_protocol::mergeable::{Joined, Operation, Stamped, State};
-use kvorum_protocol::message::{ArgumentKind, Bucket, BucketSettings};
+use kvorum_protocol::message::{ArgumentKind, Bucket, BucketSettings, GetValue};
 use kvorum_protocol::{About, BucketName, Key, MergeRule, Versioning};
 use kvorum_ring::ClassId;
 use serde::de::{Error, MapAccess, Visitor};
@@ -182,6 +182,12 @@ pub(crate) struct Held {
 }
 
 impl Held {
+    /// A value that was read in its stored form.
+    pub(crate) fn of(value: &GetValue, large: Option<Fingerprint>, rule: MergeRule) -> Held {
+        let (stored, about) = (value.value.clone(), value.about.clone());
+        Held { stored, large, expires_at_ms: value.expires_at_ms, plain: rule.is_plain(), about }
+    }
+
     /// A plain value without metadata.
     pub(crate) fn plain(bytes: impl Into<Bytes>) -> Held {
         Held {

@@ -58,6 +58,8 @@ pub(crate) struct WritePolicy {
     pub(crate) existing: Existing,
     /// Whether values without an expiry get the bucket's default TTL, as in a normal put. If not, they never expire.
     pub(crate) bucket_ttl: bool,
+    /// Whether `replace` also restores the time of a plain value that is otherwise equal.
+    pub(crate) compares_times: bool,
     pub(crate) deadline: Duration,
 }
 

@@ -1,18 +1,49 @@
-//! Streams the bytes of large values from the lines of an import to their uploads.
+//! Streams the bytes of large values out of a cluster, and into uploads.
 //!
-//! A value's last piece is passed on only if the length and hash match those in the value's line, and an upload without all its pieces
-//! fails. A truncated or damaged value therefore never becomes visible.
+//! An import passes on a value's last piece only if the length and hash match those in the value's line, and an upload without all its
+//! pieces fails. A truncated or damaged value therefore never becomes visible.
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::RangeBounds;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use kvorum_client::Client;
+use kvorum_protocol::message::GetValue;
+use kvorum_protocol::{BucketName, Key};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
 
+use crate::connect::explain;
 use crate::keys::dump::fingerprint::{Fingerprint, Hasher};
+use crate::terminal::failure::Outcome;
+
+/// The bytes of a large value. Nothing is read before the first piece is requested.
+pub(crate) type Pieces = BoxStream<'static, Outcome<Bytes>>;
+
+/// Reads a range of exactly this value, not of one that has replaced it.
+pub(crate) fn of_value(
+    client: &Client,
+    (bucket, key): (&BucketName, &Key),
+    value: &GetValue,
+    range: impl RangeBounds<u64>,
+) -> Pieces {
+    let open = client.bucket_named(bucket.clone()).open(key.to_bytes(), value).exact().range(range);
+    let pieces = open.send().map_ok(|reader| {
+        stream::try_unfold(reader, |mut reader| async {
+            Ok(reader.next().await?.map(|piece| (piece, reader)))
+        })
+    });
+    let client = client.clone();
+    pieces
+        .try_flatten_stream()
+        .map(move |piece| piece.map_err(|error| explain::large_read(&error, &client.topology())))
+        .boxed()
+}
 
 /// The capacity of an upload's queue, in pieces.
 const PIECES_WAITING: usize = 4;
@@ -71,9 +102,12 @@ pub(crate) struct Feed {
 impl Feed {
     /// Adds a non-empty value. Its reader must be consumed or dropped before the next value receives data.
     pub(crate) fn open(&mut self, bytes: u64) -> Incoming {
-        let (sender, pieces) = mpsc::channel(PIECES_WAITING);
+        let (sender, mut pieces) = mpsc::channel(PIECES_WAITING);
         self.values.push_back((bytes, sender));
-        Incoming { pieces, piece: Bytes::new(), left: bytes }
+        Incoming::new(
+            bytes,
+            stream::poll_fn(move |context| pieces.poll_recv(context)).map(Ok).boxed(),
+        )
     }
 
     /// Passes on a piece that [`Announced`] has accepted.
@@ -90,10 +124,16 @@ impl Feed {
 
 /// A reader for one value's bytes.
 pub(crate) struct Incoming {
-    pieces: mpsc::Receiver<Bytes>,
+    pieces: Pieces,
     piece: Bytes,
     /// Bytes that have not been read.
     left: u64,
+}
+
+impl Incoming {
+    pub(crate) fn new(bytes: u64, pieces: Pieces) -> Incoming {
+        Incoming { pieces, piece: Bytes::new(), left: bytes }
+    }
 }
 
 impl AsyncRead for Incoming {
@@ -103,7 +143,9 @@ impl AsyncRead for Incoming {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         while self.piece.is_empty() && self.left > 0 {
-            let piece = ready!(self.pieces.poll_recv(context));
+            let piece = ready!(self.pieces.poll_next_unpin(context))
+                .transpose()
+                .map_err(io::Error::other)?;
             self.piece = piece
                 .ok_or_else(|| io::Error::other("the input ends before the value's last piece"))?;
         }

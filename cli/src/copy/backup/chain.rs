@@ -1,0 +1,334 @@
+//! Manifests, and the merged view of a full backup and the incremental ones after it.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use kvorum_protocol::codec::{Reader, Wire};
+use kvorum_protocol::message::{Bucket, KeyVersions};
+use kvorum_protocol::{BucketName, ContentHash, Key, Part};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::copy::backup::repository::Repository;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// The version of the repository's format.
+pub(super) const FORMAT: u64 = 1;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Manifest {
+    pub(super) format: u64,
+    pub(super) number: u64,
+    /// Otherwise it holds the changes since the previous number.
+    pub(super) is_full: bool,
+    pub(super) scope: Scope,
+    pub(super) members: BTreeSet<String>,
+    pub(super) began_ms: u64,
+    pub(super) ended_ms: u64,
+    pub(super) counts: Counts,
+    pub(super) buckets: Vec<SavedBucket>,
+}
+
+/// What all backups of a repository cover.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Scope {
+    pub(super) cluster: String,
+    /// Empty for all.
+    pub(super) buckets: Vec<String>,
+    #[serde(with = "encoded")]
+    pub(super) prefix: Bytes,
+}
+
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Counts {
+    /// The keys that it restores.
+    pub(super) keys: u64,
+    /// The keys whose values it stores itself.
+    pub(super) changed: u64,
+    pub(super) deleted: u64,
+    /// The size of the files that it has added.
+    pub(super) bytes: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct SavedBucket {
+    #[serde(with = "encoded")]
+    pub(super) bucket: Bucket,
+    #[serde(with = "encoded")]
+    pub(super) s3_configuration: Option<Bytes>,
+    /// In key order.
+    pub(super) chunks: Vec<Chunk>,
+    pub(super) parts: Option<File>,
+    /// Keys that could not be read. They have the state of the previous backup.
+    #[serde(with = "encoded")]
+    pub(super) left_out: Vec<Key>,
+}
+
+/// Two files with one entry for each of the same keys. An incremental backup reads only the first.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Chunk {
+    pub(super) keys: File,
+    pub(super) data: File,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct File {
+    pub(super) name: String,
+    /// The hash of its content.
+    pub(super) hash: String,
+}
+
+/// Stores a field in the protocol's encoding, as base64.
+mod encoded {
+    use kvorum_protocol::codec::{Wire, decode, encode};
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use crate::terminal::encoding::{base64, from_base64};
+
+    pub(super) fn serialize<S: Serializer>(value: &impl Wire, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_str(&base64(&encode(value)))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>, T: Wire>(input: D) -> Result<T, D::Error> {
+        let bytes = from_base64(String::deserialize(input)?.as_bytes());
+        decode(bytes.unwrap_or_default().into()).map_err(D::Error::custom)
+    }
+}
+
+pub(super) fn hex(hash: ContentHash) -> String {
+    format!("{:032x}", u128::from_be_bytes(hash.0))
+}
+
+impl Manifest {
+    pub(super) async fn read(repository: &Repository, number: u64) -> Outcome<Manifest> {
+        let file = format!("manifests/{number}");
+        let document: Value =
+            serde_json::from_slice(&repository.read(&file).await?).unwrap_or_default();
+        if document["format"].as_u64() > Some(FORMAT) {
+            return Err(Failure::usage(format!(
+                "backup {number} has a newer format: use the release that created it"
+            )));
+        }
+        let manifest =
+            Manifest::deserialize(document).ok().filter(|it| it.number == number && number > 0);
+        manifest.ok_or_else(|| repository.damaged(&file, "is not the manifest of this backup"))
+    }
+
+    pub(super) fn kind(&self) -> &'static str {
+        if self.is_full { "full" } else { "incremental" }
+    }
+
+    pub(super) fn left_out(&self) -> usize {
+        self.buckets.iter().map(|it| it.left_out.len()).sum()
+    }
+
+    /// The backup as `--json` prints it.
+    pub(super) fn document(&self) -> Value {
+        let Counts { keys, changed, deleted, bytes } = self.counts;
+        json!({
+            "backup": self.number, "kind": self.kind(), "cluster": self.scope.cluster, "began_ms": self.began_ms, "ended_ms": self.ended_ms,
+            "buckets": Vec::from_iter(self.buckets.iter().map(|it| it.bucket.name.as_str())),
+            "keys": keys, "changed": changed, "deleted": deleted, "left_out": self.left_out(), "bytes": bytes,
+        })
+    }
+}
+
+impl File {
+    async fn read(&self, repository: &Repository) -> Outcome<Bytes> {
+        let content = repository.read(&self.name).await?;
+        if hex(ContentHash::of_piece(&content)) != self.hash {
+            return Err(repository.damaged(&self.name, "is not the file that its manifest lists"));
+        }
+        Ok(content)
+    }
+
+    pub(super) async fn entries<T: Wire>(&self, repository: &Repository) -> Outcome<VecDeque<T>> {
+        let content = self.read(repository).await?;
+        let (length, mut reader, mut entries) =
+            (content.len(), Reader::new(content), VecDeque::new());
+        while reader.position() < length {
+            entries.push_back(
+                T::read(&mut reader)
+                    .map_err(|_| repository.damaged(&self.name, "cannot be decoded"))?,
+            );
+        }
+        Ok(entries)
+    }
+}
+
+/// Where the parts of a bucket's large values are stored.
+pub(super) struct Parts {
+    pub(super) bucket: BucketName,
+    /// The number of a backup for each hash.
+    pub(super) stored_by: BTreeMap<[u8; 16], u64>,
+}
+
+impl Parts {
+    pub(super) fn folder(bucket: &BucketName, number: u64) -> String {
+        format!("{number}/parts/{bucket}")
+    }
+
+    pub(super) fn file(&self, hash: ContentHash) -> String {
+        format!(
+            "{}/{}",
+            Parts::folder(&self.bucket, *self.stored_by.get(&hash.0).unwrap_or(&0)),
+            hex(hash)
+        )
+    }
+
+    pub(super) async fn read(&self, repository: &Repository, part: &Part) -> Outcome<Bytes> {
+        let file = self.file(part.hash);
+        Some(repository.read(&file).await?)
+            .filter(|bytes| is_part(bytes, part))
+            .ok_or_else(|| repository.damaged(&file, "holds another part"))
+    }
+}
+
+/// Whether these bytes have the hash that the value's writer computed.
+pub(super) fn is_part(bytes: &[u8], part: &Part) -> bool {
+    let pieces = bytes.chunks(part.coding.piece_bytes.max(1) as usize).map(ContentHash::of_piece);
+    ContentHash::of_part(&Vec::from_iter(pieces)) == part.hash
+}
+
+pub(super) fn parts_of(entry: &KeyVersions) -> impl Iterator<Item = &Part> {
+    entry.versions.iter().flat_map(|it| &it.value.large).flat_map(|it| &it.parts)
+}
+
+/// A backup and those that it builds on.
+pub(super) struct Chain {
+    pub(super) repository: Repository,
+    /// The newest first.
+    pub(super) manifests: Vec<Manifest>,
+}
+
+impl Chain {
+    /// With 0, the empty chain.
+    pub(super) async fn read(repository: &Repository, newest: u64) -> Outcome<Chain> {
+        let mut manifests: Vec<Manifest> = Vec::new();
+        while newest > 0 && !manifests.last().is_some_and(|it| it.is_full) {
+            manifests.push(Manifest::read(repository, newest - manifests.len() as u64).await?);
+        }
+        Ok(Chain { repository: repository.clone(), manifests })
+    }
+
+    fn saved(&self) -> impl Iterator<Item = &SavedBucket> {
+        self.manifests.iter().flat_map(|it| &it.buckets)
+    }
+
+    pub(super) async fn parts(&self, bucket: &BucketName) -> Outcome<Parts> {
+        let mut parts = Parts { bucket: bucket.clone(), stored_by: BTreeMap::new() };
+        for saved in self.saved().filter(|it| it.bucket.name == *bucket) {
+            parts.stored_by.append(&mut saved.read_parts(&self.repository).await?.stored_by);
+        }
+        Ok(parts)
+    }
+
+    /// Returns the files that the chain needs besides its manifests, after checking that they are in this listing.
+    pub(super) async fn check_files(
+        &self,
+        present: &BTreeMap<String, u64>,
+    ) -> Outcome<Vec<String>> {
+        let mut files = Vec::new();
+        for saved in self.saved() {
+            let parts = saved.read_parts(&self.repository).await?;
+            files.extend(parts.stored_by.keys().map(|hash| parts.file(ContentHash(*hash))));
+            files.extend(
+                saved
+                    .chunks
+                    .iter()
+                    .flat_map(|it| [&it.keys, &it.data])
+                    .chain(&saved.parts)
+                    .map(|it| it.name.clone()),
+            );
+        }
+        match files.iter().find(|it| !present.contains_key(*it)) {
+            Some(file) => Err(self.repository.damaged(file, "is missing")),
+            None => Ok(files),
+        }
+    }
+
+    pub(super) fn cursor(&self, bucket: &BucketName, prefix: &Bytes) -> Cursor {
+        let layer =
+            |saved: &SavedBucket| Layer { chunks: saved.chunks.clone().into(), ..Layer::default() };
+        let layers = self.saved().filter(|it| it.bucket.name == *bucket).map(layer).collect();
+        Cursor { repository: self.repository.clone(), prefix: prefix.clone(), layers }
+    }
+}
+
+impl SavedBucket {
+    pub(super) async fn read_parts(&self, repository: &Repository) -> Outcome<Parts> {
+        let stored_by = match &self.parts {
+            Some(file) => file.entries(repository).await?.into_iter().collect(),
+            None => BTreeMap::new(),
+        };
+        Ok(Parts { bucket: self.bucket.name.clone(), stored_by })
+    }
+}
+
+/// One backup's keys of a bucket, with one chunk in memory.
+#[derive(Default)]
+struct Layer {
+    chunks: VecDeque<Chunk>,
+    keys: VecDeque<(Key, u128)>,
+    /// The current chunk's data, until a key's values are needed.
+    unread: Option<File>,
+    data: Option<Reader>,
+}
+
+/// The keys of a prefix as the chain's newest backup restores them, in order.
+pub(super) struct Cursor {
+    repository: Repository,
+    prefix: Bytes,
+    /// The newest first.
+    layers: Vec<Layer>,
+}
+
+impl Cursor {
+    pub(super) async fn peek(&mut self) -> Outcome<Option<Key>> {
+        loop {
+            for layer in &mut self.layers {
+                while layer.keys.is_empty()
+                    && let Some(Chunk { keys, data }) = layer.chunks.pop_front()
+                {
+                    (layer.keys, layer.unread) =
+                        (keys.entries(&self.repository).await?, Some(data));
+                }
+            }
+            // Of equal keys this picks the first, which is the newest.
+            let next =
+                self.layers.iter().filter_map(|it| it.keys.front()).min_by_key(|(key, _)| key);
+            let Some((key, digest)) = next.cloned() else { return Ok(None) };
+            if digest != 0 && key.as_bytes() >= &self.prefix[..] {
+                return Ok(Some(key).filter(|it| it.as_bytes().starts_with(&self.prefix)));
+            }
+            self.take(&key);
+        }
+    }
+
+    /// Takes the next key if it is this one, and returns its digest; otherwise 0.
+    pub(super) fn take(&mut self, key: &Key) -> u128 {
+        let layers = self.layers.iter_mut().rev().filter(|it| it.is_at(key));
+        layers.filter_map(|it| it.keys.pop_front()).fold(0, |_, (_, newer)| newer)
+    }
+
+    /// Like [`Cursor::take`], with the key's values.
+    pub(super) async fn take_entry(&mut self, key: Key) -> Outcome<(u128, KeyVersions)> {
+        let Some(layer) = self.layers.iter_mut().find(|it| it.is_at(&key)) else {
+            return Ok((0, KeyVersions { key, versions: Vec::new() }));
+        };
+        if let Some(file) = layer.unread.take() {
+            layer.data = Some(Reader::new(file.read(&self.repository).await?));
+        }
+        let entry = std::iter::from_fn(|| KeyVersions::read(layer.data.as_mut()?).ok())
+            .find(|it| it.key == key);
+        let entry = entry.ok_or_else(|| self.repository.damaged("a data file", "lacks a key"))?;
+        Ok((self.take(&key), entry))
+    }
+}
+
+impl Layer {
+    fn is_at(&self, key: &Key) -> bool {
+        self.keys.front().is_some_and(|(next, _)| next == key)
+    }
+}

@@ -1,0 +1,111 @@
+//! Copies the settings of buckets, and their configuration in the S3 gateway.
+
+use bytes::Bytes;
+use kvorum_client::Client;
+use kvorum_protocol::message::Bucket;
+use kvorum_protocol::{BucketName, BucketSettings, MergeRule, RequestError, Versioning};
+use kvorum_s3::{STATE_BUCKET, configuration_key};
+
+use crate::connect::explain;
+use crate::keys::transfer::failed;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// Fetches the target's bucket of this name, if it has one. Refuses one with another merge rule.
+pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Bucket>> {
+    let Bucket { name, settings } = wanted;
+    let found = match target.show_bucket(name.clone()).await {
+        Err(error) if error.refusal() == Some(&RequestError::NoSuchBucket) => None,
+        shown => shown
+            .map_err(|error| failed(&format!("use the target's bucket {name}"), &error, target))?
+            .answer
+            .buckets
+            .pop(),
+    };
+    match found {
+        Some(found) if found.settings.rule != settings.rule => Err(Failure::usage(format!(
+            "the target's bucket {name} has the merge rule {}, but these keys need {}",
+            found.settings.rule.name(),
+            settings.rule.name()
+        ))
+        .advise("Delete that bucket, or choose other buckets with --bucket.")),
+        found => Ok(found),
+    }
+}
+
+/// Creates a bucket, and waits until the nodes know it.
+pub(super) async fn create(target: &Client, Bucket { name, settings }: &Bucket) -> Outcome<Bucket> {
+    // Every request would fail with a quorum that a smaller cluster cannot reach.
+    let members = u8::try_from(target.topology().layout.members().len()).unwrap_or(u8::MAX);
+    let [r, w] = [settings.r, settings.w].map(|quorum| quorum.map(|it| it.min(members)));
+    let settings = BucketSettings { r, w, ..settings.clone() };
+    let made = target.create_bucket(name.clone(), settings.clone()).await;
+    let made = made.map_err(|error| failed(&format!("create bucket {name}"), &error, target))?;
+    let settings = made.buckets.first().map_or(settings, |it| it.settings.clone());
+    target.await_bucket(name, Some(&settings)).await;
+    Ok(Bucket { name: name.clone(), settings })
+}
+
+/// Copies the default TTL and the versioning to an existing bucket. It keeps its replication factor and its quorums.
+pub(super) async fn update(
+    target: &Client,
+    found: &mut Bucket,
+    wanted: &BucketSettings,
+) -> Outcome<()> {
+    let mut settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..found.settings.clone() };
+    if wanted.versioning() != Versioning::Off {
+        settings = settings.with_versioning(wanted.versioning());
+    }
+    if settings != found.settings {
+        let set = target.set_bucket(found.name.clone(), settings.clone()).await;
+        set.map_err(|error| failed(&format!("change bucket {}", found.name), &error, target))?;
+        target.await_bucket(&found.name, Some(&settings)).await;
+        found.settings = settings;
+    }
+    Ok(())
+}
+
+fn state_bucket() -> BucketName {
+    STATE_BUCKET.parse().expect("a bucket name")
+}
+
+/// A bucket's lifecycle rules, CORS rules, tags and ACL, if it has any and the client can see the gateway's state.
+pub(super) async fn s3_configuration(
+    client: &Client,
+    Bucket { name, settings }: &Bucket,
+) -> Outcome<Option<Bytes>> {
+    if settings.rule != MergeRule::Consensus || !client.topology().is_consensus(&state_bucket()) {
+        return Ok(None);
+    }
+    let read =
+        client.bucket_named(state_bucket()).get(configuration_key(name, settings)).send().await;
+    let read = read.map_err(|error| {
+        explain::read(
+            &format!("read the S3 configuration of bucket {name}"),
+            &error,
+            &client.topology(),
+        )
+    })?;
+    Ok(read.values.first().map(|it| it.value.clone()))
+}
+
+pub(super) async fn set_s3_configuration(
+    target: &Client,
+    bucket: &Bucket,
+    configuration: Bytes,
+) -> Outcome<()> {
+    let state = Bucket {
+        name: state_bucket(),
+        settings: BucketSettings { rule: MergeRule::Consensus, ..Default::default() },
+    };
+    if find(target, &state).await?.is_none() {
+        create(target, &state).await?;
+    }
+    let put = target
+        .bucket_named(state.name)
+        .put(configuration_key(&bucket.name, &bucket.settings), configuration)
+        .send()
+        .await;
+    put.map(drop).map_err(|error| {
+        failed(&format!("write the S3 configuration of bucket {}", bucket.name), &error, target)
+    })
+}

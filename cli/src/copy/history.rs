@@ -1,0 +1,89 @@
+//! Makes the versions of a key in a bucket with versioning equal to those of the source.
+//!
+//! A version can only be added as the newest. So the oldest wanted versions stay as far as the target has them in order, the rest is
+//! appended, and all other versions are removed. If the target lacks an old version, readers briefly see it as the current one.
+
+use futures_util::TryStreamExt;
+use kvorum_client::{PutError, Source};
+use kvorum_protocol::limits::VERSIONS;
+use kvorum_protocol::message::{KeyVersion, KeyVersions};
+use kvorum_protocol::{Key, RequestError, VersionEdit};
+
+use crate::copy::target::Target;
+use crate::keys::dump::missing::{Done, Existing};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+
+pub(super) async fn write(target: &Target, wanted: &KeyVersions) -> Outcome<Done> {
+    let (key, found) = (&wanted.key, target.range.read_one(&wanted.key).await?.versions);
+    let (mut missing, mut edits) = (&wanted.versions[..], Vec::new());
+    for there in found.iter().rev() {
+        match missing.split_last() {
+            Some((oldest, newer))
+                if target.is_copy(key, oldest, there).await?
+                    && is_intact(target, key, there).await? =>
+            {
+                missing = newer;
+                let tags = oldest.value.about.tags();
+                if tags != there.value.about.tags() {
+                    edits.push((
+                        there.revision(),
+                        VersionEdit::Retag { prefix: String::new(), tags: tags.to_vec() },
+                    ));
+                }
+            }
+            _ => edits.push((there.revision(), VersionEdit::Remove)),
+        }
+    }
+    if missing.is_empty() && edits.is_empty() {
+        return Ok(Done::Unchanged);
+    }
+    if target.policy.existing != Existing::Replace
+        && !edits.is_empty()
+        && !wanted.versions.is_empty()
+    {
+        return Ok(Done::Kept);
+    }
+    // The newest goes last if there is room, so that no older value becomes current meanwhile.
+    let last = edits.pop_if(|_| wanted.versions.len() < VERSIONS);
+    edit(target, key, edits).await?;
+    for KeyVersion { value, is_null, is_marker } in missing.iter().rev() {
+        let source =
+            target.incoming(key, value).map_or_else(|| value.value.clone().into(), Source::stream);
+        let put =
+            target.range.keys().put_from(key.to_bytes(), source).version(*is_null, *is_marker);
+        let put = put.about(value.about.clone()).ttl(Default::default());
+        // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
+        let put = value
+            .expires_at_ms
+            .into_iter()
+            .fold(put, |put, at_ms| put.expires_at_ms(at_ms).retry());
+        put.send().await.map_err(|error| target.failure(key, error))?;
+    }
+    edit(target, key, Vec::from_iter(last)).await?;
+    Ok(Done::Written)
+}
+
+/// A manifest outlives the loss of its fragments, so a restore reads the large versions that it would keep.
+async fn is_intact(target: &Target, key: &Key, version: &KeyVersion) -> Outcome<bool> {
+    if !target.verifies_versions || version.value.large.is_none() {
+        return Ok(true);
+    }
+    match target.pieces(key, &version.value).try_for_each(|_| async { Ok(()) }).await {
+        Err(failure) if failure.code() == ExitCode::Damaged => Ok(false),
+        read => read.map(|()| true),
+    }
+}
+
+async fn edit(target: &Target, key: &Key, edits: Vec<(u64, VersionEdit)>) -> Outcome<()> {
+    for (revision, edit) in edits {
+        let edited = target.range.keys().edit_version(key.to_bytes(), revision, edit, None).await;
+        // A new null version has already replaced the old one.
+        if let Some(error) =
+            edited.err().filter(|it| it.refusal() != Some(&RequestError::NoSuchVersion))
+        {
+            return Err(target.failure(key, PutError::Operation(error)));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,299 @@
+//! `kv mirror`: keeps another cluster equal to this one.
+//!
+//! This module follows the source's buckets, applies the guards, and decides when to stop. Each [`bucket`] is copied by its own task.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use futures_util::future::try_join_all;
+use kvorum_client::{Client, Config};
+use kvorum_protocol::message::Bucket;
+use kvorum_protocol::{BucketName, BucketSettings};
+use serde_json::json;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::connect::{Environment, connect_in, connect_with};
+use crate::copy::buckets;
+use crate::copy::scan::{KeyRange, retry};
+use crate::keys::dump::export;
+use crate::keys::transfer::deadline;
+use crate::terminal::args::ConnectionArguments;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, Step, units};
+use crate::terminal::signals::Signals;
+
+mod bucket;
+mod state;
+mod status;
+
+use bucket::BucketMirror;
+use state::State;
+use status::Status;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kv mirror --to west.toml --to-token-file west.token --state mirror --admin 127.0.0.1:7380
+  kv mirror --to west.toml --to-token-file west.token --state mirror --bucket shop --once
+";
+
+/// Arguments of `kv mirror`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct MirrorArguments {
+    /// The client config file of the target. The connection options name the source
+    #[arg(long, value_name = "FILE")]
+    to: PathBuf,
+    /// A file with the access token for the target [default: token_file in the file of --to]
+    #[arg(long, value_name = "FILE")]
+    to_token_file: Option<PathBuf>,
+    /// A directory in which the mirror remembers both clusters, and which keys are equal
+    #[arg(long, value_name = "DIR")]
+    state: PathBuf,
+    /// Only this bucket; may be given several times
+    #[arg(long = "bucket", short, value_name = "BUCKET")]
+    buckets: Vec<BucketName>,
+    /// Exit once the target has everything that was written before the start
+    #[arg(long)]
+    once: bool,
+    /// Allow a target that has other data, and a scan that deletes most keys of a bucket
+    #[arg(long)]
+    overwrite: bool,
+    /// Serve /metrics at this address, over plain HTTP
+    #[arg(long, value_name = "IP:PORT")]
+    admin: Option<SocketAddr>,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+/// The interval for comparing the buckets and their settings.
+const BUCKETS_EVERY: Duration = Duration::from_secs(2);
+
+/// The interval for showing progress, and for checking whether the mirror may stop.
+const CHECK_EVERY: Duration = Duration::from_millis(200);
+
+pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
+    let patience = deadline(&options.connection);
+    let (source, target) = connect_both(options, output).await?;
+    let (state, status) = (
+        State::open(&options.state, [&source, &target], options.overwrite)?,
+        Arc::new(Status::new(output)),
+    );
+    let admin = match options.admin {
+        Some(address) => Some(status.clone().serve(address).await?),
+        None => None,
+    };
+    let (stop, mut stopped) = mpsc::channel(1);
+    let mirror = Mirror {
+        options,
+        source,
+        target,
+        state,
+        status: status.clone(),
+        stop,
+        tasks: Default::default(),
+    };
+    retry(patience, || mirror.copy_buckets()).await?;
+    let mut signals = Signals::watch()?;
+    let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
+    match output.is_json() {
+        true if options.once => {}
+        true => output.json(&json!({ "source": from, "target": to, "admin": admin }))?,
+        false => output.remark(&format!(
+            "Mirroring cluster {from} to cluster {to} of {}.",
+            options.to.display()
+        )),
+    }
+    let step = Step::measured(output, "Mirroring", 0);
+    let follow = async {
+        tokio::select! {
+            copied = mirror.watch_progress(&step) => return copied,
+            failure = mirror.follow_buckets() => return Err(failure),
+            () = signals.first() => {}
+        }
+        let asked = Instant::now();
+        tokio::select! {
+            drained = mirror.drain(asked) => return drained,
+            () = sleep(patience) => {}
+            () = signals.first() => {}
+        }
+        let behind =
+            status.behind(asked).unwrap_or_else(|| "the buckets could not be compared".into());
+        Err(Failure::new(
+            ExitCode::Unknown,
+            format!("The mirror stopped before the target had every change: {behind}."),
+        )
+        .advise("Start it again before you move applications to the target."))
+    };
+    tokio::select! {
+        ended = follow => ended?,
+        Some(failure) = stopped.recv() => return Err(failure),
+    }
+    step.end(&status.summary());
+    if output.is_json() {
+        output.json(&status.counts())?;
+    }
+    Ok(ExitCode::Success)
+}
+
+async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Client, Client)> {
+    let adjust = |config: Config| config.deadline(deadline(&options.connection));
+    let to = ConnectionArguments {
+        endpoints: Vec::new(),
+        config: Some(options.to.clone()),
+        token_file: options.to_token_file.clone(),
+        ..options.connection
+    };
+    // The environment variables name the source.
+    let connected = connect_in(Environment::default(), &to, output, adjust).await;
+    let (found, target) =
+        connected.map_err(|failure| failure.advise("This concerns the target (--to)."))?;
+    if found.token.is_none() {
+        return Err(Failure::usage("the mirror needs an access token for the target, so that revoking it can stop the mirror at a fail-over")
+            .advise("Create one there with kv auth create mirror --bucket '*:read,write,admin', and give it as --to-token-file."));
+    }
+    Ok((connect_with(&options.connection, output, adjust).await?, target))
+}
+
+/// The task of a bucket, with the settings of source and target that it was started for.
+type Task = ([BucketSettings; 2], JoinSet<()>);
+
+struct Mirror<'a> {
+    options: &'a MirrorArguments,
+    source: Client,
+    target: Client,
+    state: State,
+    status: Arc<Status>,
+    /// Takes a failure that ends the mirror.
+    stop: mpsc::Sender<Failure>,
+    tasks: RefCell<BTreeMap<BucketName, Task>>,
+}
+
+impl Mirror<'_> {
+    /// Ends only with `--once`.
+    async fn watch_progress(&self, step: &Step) -> Outcome<()> {
+        while !(self.options.once && self.status.has_caught_up()) {
+            step.reach_saying(
+                0,
+                format!("{}, lag {}", self.status.summary(), units::duration(self.status.lag())),
+            );
+            if let Some(failure) = self
+                .status
+                .stuck_for(deadline(&self.options.connection))
+                .filter(|_| self.options.once)
+            {
+                return Err(Failure::new(
+                    ExitCode::Unknown,
+                    format!("The copy is incomplete: {failure}"),
+                ));
+            }
+            sleep(CHECK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until the target has every change from before this time.
+    async fn drain(&self, asked: Instant) -> Outcome<()> {
+        retry(Duration::MAX, || self.copy_buckets()).await?;
+        while self.status.behind(asked).is_some() {
+            sleep(CHECK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    async fn follow_buckets(&self) -> Failure {
+        loop {
+            sleep(BUCKETS_EVERY).await;
+            match self.copy_buckets().await {
+                Err(failure) if matches!(failure.code(), ExitCode::Usage | ExitCode::Refused) => {
+                    return failure;
+                }
+                Err(failure) => self.status.note_failure(failure),
+                Ok(()) => {}
+            }
+        }
+    }
+
+    fn range(client: &Client, bucket: &Bucket) -> KeyRange {
+        // A key that fails is queued again, so it needs no retries of its own.
+        KeyRange {
+            client: client.clone(),
+            bucket: bucket.name.clone(),
+            prefix: Default::default(),
+            patience: Duration::ZERO,
+        }
+    }
+
+    /// Creates and changes the target's buckets, and keeps a task running for each. It checks all buckets before it changes any.
+    async fn copy_buckets(&self) -> Outcome<()> {
+        let (began, wanted) =
+            (Instant::now(), export::chosen(&self.source, &self.options.buckets).await?);
+        let found = try_join_all(wanted.iter().map(|it| self.check_bucket(it))).await?;
+        self.state.save_members([&self.source, &self.target])?;
+        for (name, _) in self
+            .tasks
+            .borrow_mut()
+            .extract_if(.., |name, _| wanted.iter().all(|it| it.name != *name))
+        {
+            self.status.remove(&name);
+        }
+        for (source, found) in wanted.iter().zip(found) {
+            let mut target = match found {
+                Some(found) => found,
+                None => buckets::create(&self.target, source).await?,
+            };
+            buckets::update(&self.target, &mut target, &source.settings).await?;
+            if let Some(configuration) = buckets::s3_configuration(&self.source, source).await?
+                && buckets::s3_configuration(&self.target, &target).await?.as_ref()
+                    != Some(&configuration)
+            {
+                buckets::set_s3_configuration(&self.target, &target, configuration).await?;
+            }
+            self.start_bucket(source, target)?;
+        }
+        self.status.note_buckets(began);
+        Ok(())
+    }
+
+    async fn check_bucket(&self, wanted: &Bucket) -> Outcome<Option<Bucket>> {
+        let found = buckets::find(&self.target, wanted).await?;
+        if found.is_some()
+            && !self.options.overwrite
+            && !self.state.knows(&wanted.name)
+            && !Mirror::range(&self.target, wanted).is_empty().await?
+        {
+            let what = format!(
+                "the target's bucket {} has keys, and {} has no record of mirroring to it",
+                wanted.name,
+                self.options.state.display()
+            );
+            return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
+        }
+        Ok(found)
+    }
+
+    fn start_bucket(&self, source: &Bucket, target: Bucket) -> Outcome<()> {
+        let (mut tasks, settings) =
+            (self.tasks.borrow_mut(), [source.settings.clone(), target.settings]);
+        if tasks.get(&source.name).is_none_or(|(running, _)| *running != settings) {
+            let ranges = [&self.source, &self.target].map(|client| Mirror::range(client, source));
+            let bucket = BucketMirror::new(
+                ranges,
+                settings.each_ref(),
+                self.options,
+                self.state.pairs(&source.name)?,
+                self.status.clone(),
+            );
+            let stop = self.stop.clone();
+            let task = async move { drop(stop.send(Arc::new(bucket).run().await).await) };
+            tasks.insert(source.name.clone(), (settings, JoinSet::from_iter([task])));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! The mirror's directory. Losing it costs time, and needs `--overwrite`.
+//!
+//! `members.json` identifies source and target by their nodes. `BUCKET.pairs` lists keys in order, each with a digest of the source and one
+//! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+use kvorum_client::Client;
+use kvorum_protocol::{BucketName, Key};
+
+use crate::copy::members;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{read_state, write_state};
+
+const MEMBERS: &str = "members.json";
+
+pub(super) struct State {
+    directory: PathBuf,
+    _lock: File,
+}
+
+impl State {
+    /// Refuses a directory that belongs to other clusters, or to the opposite direction.
+    pub(super) fn open(directory: &Path, clients: [&Client; 2], overwrite: bool) -> Outcome<State> {
+        let [source, target] = clients.map(members);
+        if !source.is_disjoint(&target) {
+            return Err(Failure::usage("source and target are the same cluster")
+                .advise("--to names the target, and --config or --endpoint the source."));
+        }
+        let unusable = |error| Failure::file("use", directory, &error);
+        let lock =
+            fs::create_dir_all(directory).and_then(|()| File::open(directory)).map_err(unusable)?;
+        lock.try_lock().map_err(|_| {
+            Failure::new(
+                ExitCode::Refused,
+                format!("another mirror is using {}", directory.display()),
+            )
+        })?;
+        let saved = read_state(&directory.join(MEMBERS))?;
+        let [from, to]: [BTreeSet<String>; 2] =
+            saved.as_ref().and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
+        if from.is_disjoint(&source) || to.is_disjoint(&target) {
+            if saved.is_some() && !overwrite {
+                return Err(Failure::new(ExitCode::Refused, format!("{} belongs to a mirror with another source or target", directory.display()))
+                    .advise("Check that source and target are not swapped. For a new mirror, give --state a new directory."));
+            }
+            let files = fs::read_dir(directory).map_err(unusable)?.flatten().map(|it| it.path());
+            files
+                .filter(|it| it.extension().is_some_and(|it| it == "pairs"))
+                .try_for_each(fs::remove_file)
+                .map_err(unusable)?;
+        }
+        Ok(State { directory: directory.into(), _lock: lock })
+    }
+
+    pub(super) fn save_members(&self, clients: [&Client; 2]) -> Outcome<()> {
+        let (path, bytes) = (
+            self.directory.join(MEMBERS),
+            serde_json::to_vec(&clients.map(members)).expect("they are text"),
+        );
+        if read_state(&path)?.as_ref() == Some(&bytes) {
+            Ok(())
+        } else {
+            write_state(&path, &bytes)
+        }
+    }
+
+    fn path(&self, bucket: &BucketName) -> PathBuf {
+        self.directory.join(format!("{bucket}.pairs"))
+    }
+
+    /// Whether this bucket has been mirrored before.
+    pub(super) fn knows(&self, bucket: &BucketName) -> bool {
+        self.path(bucket).exists()
+    }
+
+    /// The file of a bucket's pairs. It is created before the first write to the target.
+    pub(super) fn pairs(&self, bucket: &BucketName) -> Outcome<PathBuf> {
+        if !self.knows(bucket) {
+            write_state(&self.path(bucket), &[])?;
+        }
+        Ok(self.path(bucket))
+    }
+}
+
+/// A key with its digests in source and target.
+pub(super) type Pair = (Key, [u128; 2]);
+
+pub(super) fn write_pair(out: &mut impl Write, (key, digests): &Pair) -> io::Result<()> {
+    out.write_all(&(key.as_bytes().len() as u16).to_be_bytes())?;
+    out.write_all(key.as_bytes())?;
+    out.write_all(digests.map(u128::to_be_bytes).as_flattened())
+}
+
+pub(super) fn read_pair(input: &mut impl Read) -> io::Result<Pair> {
+    let (mut length, mut digests) = ([0; 2], [[0; 16]; 2]);
+    input.read_exact(&mut length)?;
+    let mut key = vec![0; u16::from_be_bytes(length).into()];
+    input.read_exact(&mut key)?;
+    input.read_exact(digests.as_flattened_mut())?;
+    Ok((Key::new(key).map_err(io::Error::other)?, digests.map(u128::from_be_bytes)))
+}

@@ -1,0 +1,229 @@
+//! How far the mirror is: its lag, counts and failures, and the metrics endpoint.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use kvorum_client::changes::Changes;
+use kvorum_protocol::BucketName;
+use serde::Serialize;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use crate::copy::scan::RETRY_PAUSE;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::output::{Output, units};
+
+/// At most one failure is printed in this time.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+
+/// Once the buckets have not been compared for this long, that counts as lag: a new one may be missing.
+const BUCKETS_LATE: Duration = Duration::from_secs(30);
+
+/// The metrics endpoint serves this many connections at once, each for at most this long.
+const SCRAPES: usize = 16;
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Default, Serialize)]
+pub(super) struct Counts {
+    pub(super) written: u64,
+    pub(super) deleted: u64,
+    pub(super) unchanged: u64,
+    pub(super) scans: u64,
+    errors: u64,
+}
+
+pub(super) struct Status {
+    output: Output,
+    inner: Mutex<Inner>,
+}
+
+struct Inner {
+    buckets: BTreeMap<BucketName, Arc<Changes>>,
+    compared_at: Instant,
+    counts: Counts,
+    /// The times of the first and the latest failure since the last success, and that failure.
+    failing: Option<([Instant; 2], Failure)>,
+    warned_at: Option<Instant>,
+}
+
+impl Status {
+    pub(super) fn new(output: Output) -> Status {
+        let inner = Inner {
+            buckets: BTreeMap::new(),
+            compared_at: Instant::now(),
+            counts: Counts::default(),
+            failing: None,
+            warned_at: None,
+        };
+        Status { output, inner: Mutex::new(inner) }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().expect("it is not poisoned")
+    }
+
+    pub(super) fn add(&self, bucket: BucketName, changes: Arc<Changes>) {
+        self.inner().buckets.insert(bucket, changes);
+    }
+
+    pub(super) fn remove(&self, bucket: &BucketName) {
+        self.inner().buckets.remove(bucket);
+        self.output
+            .warn(&format!("the source no longer has bucket {bucket}. The target keeps it."));
+    }
+
+    pub(super) fn note_buckets(&self, compared_at: Instant) {
+        self.inner().compared_at = compared_at;
+    }
+
+    /// Increments a count after a success.
+    pub(super) fn count(&self, which: fn(&mut Counts) -> &mut u64) {
+        let mut inner = self.inner();
+        *which(&mut inner.counts) += 1;
+        inner.failing = None;
+    }
+
+    pub(super) fn note_failure(&self, failure: Failure) {
+        let (mut inner, now) = (self.inner(), Instant::now());
+        inner.counts.errors += 1;
+        if inner.warned_at.is_none_or(|at| now >= at + WARN_EVERY) {
+            inner.warned_at = Some(now);
+            self.output.warn(&format!("{}. Retrying.", failure.message().trim_end_matches('.')));
+        }
+        inner.failing =
+            Some(([inner.failing.as_ref().map_or(now, |([first, _], _)| *first), now], failure));
+    }
+
+    /// The latest failure, if there has been nothing but failures for this long.
+    pub(super) fn stuck_for(&self, time: Duration) -> Option<Failure> {
+        self.inner()
+            .failing
+            .clone()
+            .filter(|([first, latest], _)| *latest >= *first + time)
+            .map(|(_, failure)| failure)
+    }
+
+    pub(super) fn counts(&self) -> Counts {
+        self.inner().counts
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let Counts { written, deleted, unchanged, .. } = self.counts();
+        format!(
+            "{} written, {} deleted, {} unchanged",
+            units::plural(written, "key"),
+            units::count(deleted),
+            units::count(unchanged)
+        )
+    }
+
+    /// An upper bound for the age of the oldest change that the target lacks.
+    pub(super) fn lag(&self) -> Duration {
+        let inner = self.inner();
+        let lags = inner
+            .buckets
+            .values()
+            .map(|it| Duration::from_millis(it.now_ms().saturating_sub(it.queue().complete_ms())));
+        lags.chain(Some(inner.compared_at.elapsed()).filter(|it| *it > BUCKETS_LATE))
+            .max()
+            .unwrap_or(inner.compared_at.elapsed())
+    }
+
+    /// Whether the first scan of each bucket is over, and all its keys are copied.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.inner().buckets.values().all(|it| it.queue().complete_ms() > 0)
+    }
+
+    /// Why the target may lack a change from before this time, if it may.
+    pub(super) fn behind(&self, time: Instant) -> Option<String> {
+        self.inner().buckets.iter().find_map(|(name, changes)| {
+            let (at_ms, queue) = (
+                changes.now_ms().saturating_sub(time.elapsed().as_millis() as u64),
+                changes.queue(),
+            );
+            match queue.unheard(at_ms).count() as u64 {
+                0 if queue.needs_scan() => {
+                    Some(format!("the scan of bucket {name} has not finished"))
+                }
+                0 => (queue.complete_ms() <= at_ms).then(|| {
+                    format!(
+                        "{} of bucket {name} still to copy",
+                        units::plural(queue.len() as u64, "key")
+                    )
+                }),
+                silent => {
+                    Some(format!("{} of the source did not answer", units::plural(silent, "node")))
+                }
+            }
+        })
+    }
+
+    fn metrics(&self) -> String {
+        let Counts { written, deleted, scans, errors, .. } = self.counts();
+        let pending: usize = self.inner().buckets.values().map(|it| it.queue().len()).sum();
+        let metrics = [
+            (
+                "lag_seconds",
+                "The age of the oldest change that the target may lack.",
+                self.lag().as_secs_f64(),
+            ),
+            ("pending_keys", "Keys that wait to be copied.", pending as f64),
+            ("written_total", "Keys written to the target.", written as f64),
+            ("deleted_total", "Keys deleted from the target.", deleted as f64),
+            ("scans_total", "Completed comparisons of a whole bucket.", scans as f64),
+            ("errors_total", "Failures that led to a retry.", errors as f64),
+        ];
+        String::from_iter(metrics.map(|(name, help, value)| {
+            let (kind, name) = (
+                if name.ends_with("_total") { "counter" } else { "gauge" },
+                format!("kvorum_mirror_{name}"),
+            );
+            format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
+        }))
+    }
+
+    /// Serves `/metrics` in the background, and returns the server's URL.
+    pub(super) async fn serve(self: Arc<Self>, address: SocketAddr) -> Outcome<String> {
+        let bound = TcpListener::bind(address).await.and_then(|it| Ok((it.local_addr()?, it)));
+        let (address, listener) = bound
+            .map_err(|error| Failure::usage(format!("cannot listen at {address}: {error}")))?;
+        let service = service_fn(move |request: hyper::Request<_>| {
+            let (code, text) = if request.uri().path() == "/metrics" {
+                (200, self.metrics())
+            } else {
+                (404, "Try /metrics\n".into())
+            };
+            let response = hyper::Response::builder()
+                .status(code)
+                .header("content-type", "text/plain; version=0.0.4")
+                .body(text);
+            std::future::ready(Ok::<_, Infallible>(response.expect("the header is valid")))
+        });
+        tokio::spawn(async move {
+            let mut scrapes = JoinSet::new();
+            loop {
+                let Ok((stream, _)) = listener.accept().await else {
+                    sleep(RETRY_PAUSE).await;
+                    continue;
+                };
+                scrapes.spawn(timeout(
+                    SCRAPE_TIMEOUT,
+                    http1::Builder::new()
+                        .keep_alive(false)
+                        .serve_connection(TokioIo::new(stream), service.clone()),
+                ));
+                if scrapes.len() >= SCRAPES {
+                    scrapes.join_next().await;
+                }
+            }
+        });
+        Ok(format!("http://{address}"))
+    }
+}

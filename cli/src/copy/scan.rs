@@ -1,0 +1,183 @@
+//! Lists the keys of a bucket with their digests, and groups keys into batches.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvorum_client::{Client, OperationError};
+use kvorum_protocol::message::{DigestPage, KeyDigest, KeyState};
+use kvorum_protocol::{BucketName, Key};
+use tokio::task::JoinSet;
+
+use crate::connect::explain;
+use crate::keys::transfer::BYTES_IN_FLIGHT;
+use crate::terminal::encoding::key_text;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+
+pub(super) const BATCH_KEYS: usize = 256;
+
+/// A batch ends at this size, and counts as at least this size, so that eight are in flight.
+const BATCH_BYTES: u64 = BYTES_IN_FLIGHT / 8;
+
+/// The pause before failed work is repeated.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Repeats idempotent work while the cluster is unavailable, so that a brief outage does not end a run of hours.
+pub(super) async fn retry<T, F: Future<Output = Outcome<T>>>(
+    patience: Duration,
+    work: impl Fn() -> F,
+) -> Outcome<T> {
+    let mut failed_at = None;
+    loop {
+        match work().await {
+            Err(failure)
+                if matches!(failure.code(), ExitCode::Unavailable | ExitCode::Unknown)
+                    && failed_at.get_or_insert_with(Instant::now).elapsed() < patience =>
+            {
+                tokio::time::sleep(RETRY_PAUSE).await
+            }
+            result => return result,
+        }
+    }
+}
+
+/// The keys of a bucket that begin with a prefix.
+#[derive(Clone)]
+pub(super) struct KeyRange {
+    pub(super) client: Client,
+    pub(super) bucket: BucketName,
+    pub(super) prefix: Bytes,
+    /// How long to [`retry`].
+    pub(super) patience: Duration,
+}
+
+impl KeyRange {
+    pub(super) fn keys(&self) -> kvorum_client::Bucket {
+        self.client.bucket_named(self.bucket.clone())
+    }
+
+    /// Reads keys completely: siblings, versions and CRDT states, but only the manifests of large values.
+    pub(super) async fn read(&self, keys: &[Key]) -> Vec<Outcome<KeyState>> {
+        let states = self.keys().states(keys, true).await;
+        keys.iter().zip(states).map(|(key, state)| self.explained(key, state)).collect()
+    }
+
+    /// Like [`KeyRange::read`], with retries.
+    pub(super) async fn read_one(&self, key: &Key) -> Outcome<KeyState> {
+        retry(self.patience, || async {
+            self.explained(key, self.keys().state(key.clone(), true).await)
+        })
+        .await
+    }
+
+    fn explained(&self, key: &Key, state: Result<KeyState, OperationError>) -> Outcome<KeyState> {
+        state.map_err(|error| {
+            explain::read(
+                &format!("read {} of bucket {}", key_text(key), self.bucket),
+                &error,
+                &self.client.topology(),
+            )
+        })
+    }
+
+    pub(super) async fn is_empty(&self) -> Outcome<bool> {
+        let mut scan = self.scan();
+        while let Some(key) = scan.peek().await? {
+            // A replica may have missed the key's deletion.
+            if self.read_one(&key).await?.digest != 0 {
+                return Ok(false);
+            }
+            scan.take(&key);
+        }
+        Ok(true)
+    }
+
+    pub(super) fn scan(&self) -> Scan {
+        Scan {
+            range: self.clone(),
+            items: VecDeque::new(),
+            after: None,
+            next: JoinSet::from_iter([self.clone().page(None)]),
+        }
+    }
+
+    async fn page(self, after: Option<Key>) -> Outcome<DigestPage> {
+        retry(self.patience, || async {
+            let page = self.keys().digests(self.prefix.clone(), after.clone()).await;
+            page.map_err(|error| {
+                explain::read(
+                    &format!("list keys of bucket {}", self.bucket),
+                    &error,
+                    &self.client.topology(),
+                )
+            })
+        })
+        .await
+    }
+}
+
+/// A quorum listing in key order, which fetches one page ahead.
+pub(super) struct Scan {
+    range: KeyRange,
+    items: VecDeque<KeyDigest>,
+    /// Where the page in `next` begins.
+    after: Option<Key>,
+    next: JoinSet<Outcome<DigestPage>>,
+}
+
+impl Scan {
+    /// The next key. After an error, another call resumes the listing.
+    pub(super) async fn peek(&mut self) -> Outcome<Option<Key>> {
+        while self.items.is_empty()
+            && let Some(page) = self.next.join_next().await
+        {
+            let page = page.expect("a listing does not panic");
+            if let Ok(page) = &page {
+                self.after = page.next.clone();
+            }
+            if page.is_err() || self.after.is_some() {
+                self.next.spawn(self.range.clone().page(self.after.clone()));
+            }
+            self.items = page?.items.into();
+        }
+        Ok(self.items.front().map(|it| it.key.clone()))
+    }
+
+    /// Takes the next key if it is this one.
+    pub(super) fn take(&mut self, key: &Key) -> Option<KeyDigest> {
+        self.items.front().filter(|it| it.key == *key)?;
+        self.items.pop_front()
+    }
+}
+
+/// The lower of two next keys, for merging two sorted lists.
+pub(super) fn lower(one: Option<Key>, other: Option<Key>) -> Option<Key> {
+    one.into_iter().chain(other).min()
+}
+
+/// Keys that are read or written with one request.
+pub(super) struct Batch<T> {
+    pub(super) items: Vec<T>,
+    bytes: u64,
+}
+
+impl<T> Batch<T> {
+    pub(super) fn new() -> Batch<T> {
+        Batch { items: Vec::new(), bytes: 0 }
+    }
+
+    pub(super) fn push(&mut self, item: T, value_bytes: u64) {
+        self.items.push(item);
+        self.bytes += value_bytes;
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.items.len() < BATCH_KEYS && self.bytes < BATCH_BYTES
+    }
+
+    /// Its share of the bytes in flight.
+    pub(super) fn weight(&self) -> u64 {
+        self.bytes.max(BATCH_BYTES)
+    }
+}

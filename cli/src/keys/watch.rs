@@ -1,0 +1,172 @@
+//! `kv watch`: prints the keys of a prefix, and then each change.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use kvorum_client::watch::{Event, Watch};
+use kvorum_protocol::{BucketName, Key};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep_until};
+
+use crate::connect::{connect, explain};
+use crate::keys::{crdt, get};
+use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET};
+use crate::terminal::encoding::{base64, from_base64, inert, key_json, key_text};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{read_state, write_state};
+use crate::terminal::output::Output;
+use crate::terminal::signals::Signals;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  kv watch cart/                              the keys that begin with cart/, then each change
+  kv watch --bucket shop --json               one JSON document for each event
+  kv watch cart/ --state cart.state --once    only what has changed since the last run
+";
+
+/// Arguments of `kv watch`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct WatchArguments {
+    /// Only keys that begin with this
+    #[arg(default_value = "", hide_default_value = true)]
+    prefix: OsString,
+    /// The bucket
+    #[arg(long, short, default_value = DEFAULT_BUCKET, value_name = "BUCKET")]
+    bucket: BucketName,
+    /// Remember what was printed in this file, and resume from it
+    #[arg(long, value_name = "FILE")]
+    state: Option<PathBuf>,
+    /// Exit once all changes so far are printed
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    connection: ConnectionArguments,
+}
+
+/// The shortest interval for saving the state, and for checking that the cluster answers.
+const SAVE_EVERY: Duration = Duration::from_secs(1);
+
+/// The state file. The prefix and the keys are base64.
+#[derive(Serialize, Deserialize)]
+struct Saved {
+    bucket: String,
+    prefix: String,
+    digests: BTreeMap<String, u128>,
+}
+
+pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
+    let (state, client) = (options.load()?, connect(&options.connection, output).await?);
+    let failed = |error| {
+        explain::read(&format!("watch bucket {}", options.bucket), &error, &client.topology())
+    };
+    let mut watch = client
+        .bucket_named(options.bucket.clone())
+        .resume_watch(options.prefix.as_bytes().to_vec(), state);
+    options.save(&watch)?;
+    let (mut signals, mut due) = (Signals::watch()?, Instant::now() + SAVE_EVERY);
+    let (mut is_saved, mut failing_since) = (true, None::<Instant>);
+    let ended = loop {
+        let next = async {
+            if options.once { watch.catch_up().await } else { watch.next().await.map(Some) }
+        };
+        tokio::select! {
+            biased;
+            () = signals.first() => break Ok(()),
+            () = sleep_until(due) => {}
+            event = next => {
+                let Ok(Some(event)) = event else { break event.map(drop) };
+                // If this fails, the state includes an event that was not printed, and must not be saved.
+                print(&event, client.topology().is_consensus(&options.bucket), output)?;
+                is_saved = false;
+                continue;
+            }
+        }
+        let began = Instant::now();
+        if !std::mem::replace(&mut is_saved, true) {
+            options.save(&watch)?;
+        }
+        // Saving many keys takes at most a tenth of the time.
+        due = began + SAVE_EVERY.max(began.elapsed() * 10);
+        failing_since = match (watch.error(), failing_since) {
+            (Some(error), Some(since))
+                if options.once && since.elapsed() > options.connection.timeout =>
+            {
+                break Err(error);
+            }
+            (Some(error), None) => {
+                output.warn(&format!("{}. Retrying.", failed(error)));
+                Some(began)
+            }
+            (error, since) => error.and(since),
+        };
+    };
+    options.save(&watch)?;
+    ended.map(|()| ExitCode::Success).map_err(failed)
+}
+
+impl WatchArguments {
+    fn load(&self) -> Outcome<BTreeMap<Key, u128>> {
+        let Some(path) = &self.state else { return Ok(BTreeMap::new()) };
+        let Some(bytes) = read_state(path)?.filter(|it| !it.is_empty()) else {
+            return Ok(BTreeMap::new());
+        };
+        let fits = |it: &Saved| {
+            it.bucket == self.bucket.as_str() && it.prefix == base64(self.prefix.as_bytes())
+        };
+        let pair = |(key, digest): (String, u128)| {
+            Some((Key::new(from_base64(key.as_bytes())?).ok()?, digest))
+        };
+        let saved = serde_json::from_slice(&bytes).ok().filter(fits);
+        saved.and_then(|it| it.digests.into_iter().map(pair).collect()).ok_or_else(|| {
+            Failure::usage(format!(
+                "{} is not the state of a watch of this bucket and prefix",
+                path.display()
+            ))
+            .advise("Give --state a new file, to start with all keys.")
+        })
+    }
+
+    fn save(&self, watch: &Watch) -> Outcome<()> {
+        let Some(path) = &self.state else { return Ok(()) };
+        let digests =
+            watch.state().iter().map(|(key, digest)| (base64(key.as_bytes()), *digest)).collect();
+        let saved = Saved {
+            bucket: self.bucket.to_string(),
+            prefix: base64(self.prefix.as_bytes()),
+            digests,
+        };
+        write_state(path, &serde_json::to_vec(&saved).expect("its keys are text"))
+    }
+}
+
+fn print(event: &Event, has_revisions: bool, output: Output) -> Outcome<()> {
+    let merged = event.merged.as_ref().map(crdt::shown).map(Value::Object);
+    if output.is_json() {
+        let mut document = key_json(&event.key);
+        document["deleted"] = event.is_deleted().into();
+        document["values"] = event.values.iter().map(get::value_json).collect();
+        document["merged"] = json!(merged);
+        document["context"] = event.context.to_string().into();
+        document["revision"] =
+            json!(event.values.first().filter(|_| has_revisions).map(|it| it.dot.counter));
+        return output.json(&document);
+    }
+    let (style, key) = (output.style(), key_text(&event.key));
+    let values = Vec::from_iter(
+        event
+            .values
+            .iter()
+            .map(get::preview)
+            .chain(merged.map(|it| inert(&it.to_string()).into_owned())),
+    );
+    output.line(&match event.is_deleted() {
+        true => format!("{}  {key}", style.bad("delete")),
+        false => format!("{}     {key}  {}", style.good("put"), values.join(" | ")),
+    })
+}

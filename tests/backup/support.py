@@ -1,0 +1,179 @@
+"""Shared by the tests of backup, mirror and watch. They run with KV set to the binary and PYTHONPATH=client/s3/tests."""
+
+import contextlib
+import json
+import os
+import random
+import threading
+
+from harness import EVERYTHING, KV, MIB, Site, client, until
+
+import kvorum
+
+SEED = int(os.environ.get("SEED", "1"))
+
+
+class Cluster(Site):
+    def doc(self, *words, **options):
+        return json.loads(self.kv(*words, "--json", **options))
+
+    def connect(self):
+        return self.enter_context(kvorum.connect(*self.ready["endpoints"], deadline=30))
+
+    def export(self, *words):
+        """The lines of an export, without its header."""
+        return self.kv("export", *words).splitlines()[1:]
+
+    def values(self, *words):
+        found = {}
+        for line in map(json.loads, self.export(*words)[:-1]):
+            found.setdefault(line["key"], []).append(line["value"])
+        return found
+
+    def load(self, bucket, keys, value="v"):
+        rows = "".join(f"{key},{value}\n" for key in keys)
+        self.kv("import", "-b", bucket, "--existing", "replace", stdin=f"key,value\n{rows}".encode())
+
+    def as_target(self, name="mirror"):
+        """The options of a mirror to this cluster, with a new token."""
+        (self.dir / f"{name}.token").write_bytes(self.kv("auth", "create", name, "--bucket", EVERYTHING))
+        config = self.dir / f"{name}.toml"
+        config.write_text(f'endpoints = {json.dumps(self.ready["endpoints"])}\ntoken_file = "{name}.token"\n')
+        self.await_token(f"{name}.token")
+        return "--to", config, "--state", f"{name}-state"
+
+    def eventually(self, *words, exits=0):
+        until(lambda: self.run(KV, *words, exits=None).returncode == exits)
+
+    def await_token(self, file, exits=0):
+        for endpoint in self.ready["endpoints"]:
+            self.eventually("bucket", "ls", "--endpoint", endpoint, "--token-file", file, exits=exits)
+
+    def restart(self, name):
+        super().restart(name)
+        self.eventually("status")
+
+    def s3(self):
+        return client(self.gateway()["endpoint"], self.key)
+
+    def aws(self, s3):
+        """The environment for a repository in this S3 store."""
+        return {
+            "AWS_ENDPOINT_URL": s3.meta.endpoint_url,
+            "AWS_ACCESS_KEY_ID": self.key["access_key"],
+            "AWS_SECRET_ACCESS_KEY": self.key["secret_key"],
+        }
+
+
+def fill(site, s3):
+    """Writes every kind of value."""
+    dice = random.Random(SEED)
+    for rule in ["counter", "set", "map", "lossy-lww", "consensus"]:
+        site.kv("bucket", "create", rule, "--rule", rule)
+    for command in [
+        "put twins a --sibling",
+        "put twins b --sibling",
+        "put twins b --sibling",
+        "put brief x --ttl 1h --tag year=2026 --content-type text/plain",
+        "put gone x",
+        "put /wA= x --base64-key",
+        "counter add hits 5 -b counter",
+        "set add tags a b -b set",
+        "map set ada name Ada -b map",
+        "put seen 1 -b lossy-lww",
+        "put name ada -b consensus",
+    ]:
+        site.kv(*command.split())
+    film = dice.randbytes(3 * MIB)
+    site.kv("put", "film", stdin=film)
+    site.kv("put", "same-film", stdin=film)
+
+    s3.create_bucket(Bucket="photos")
+    s3.put_bucket_tagging(Bucket="photos", Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
+    s3.put_object(Bucket="photos", Key="cat", Body=b"before versioning")
+    s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Enabled"})
+    for size in [0, 700_000, 700_000, 2 * MIB]:
+        s3.put_object(Bucket="photos", Key="cat", Body=dice.randbytes(size), Tagging="a=b")
+    upload = {"Bucket": "photos", "Key": "dog"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    parts = [
+        {"PartNumber": n, "ETag": s3.upload_part(**upload, PartNumber=n, Body=dice.randbytes(size))["ETag"]}
+        for n, size in [(1, 5 * MIB), (2, 100)]
+    ]
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    s3.delete_object(Bucket="photos", Key="dog")
+
+
+def change(site, s3):
+    """Changes every kind of value that ``fill`` has written."""
+    for command in [
+        "put twins c --resolve",
+        "put brief x",
+        "delete gone",
+        "put new x",
+        "put film short",
+        "counter add hits 2 -b counter",
+        "set remove tags a -b set",
+        "delete ada -b map",
+        "put seen 2 -b lossy-lww",
+        "put name ada -b consensus",
+    ]:
+        site.kv(*command.split())
+    versions = s3.list_object_versions(Bucket="photos", Prefix="cat")["Versions"]
+    s3.delete_object(Bucket="photos", Key="cat", VersionId=versions[1]["VersionId"])
+    s3.delete_object_tagging(Bucket="photos", Key="cat", VersionId=versions[2]["VersionId"])
+    s3.put_bucket_versioning(Bucket="photos", VersioningConfiguration={"Status": "Suspended"})
+    s3.put_object(Bucket="photos", Key="cat", Body=b"the new null version")
+
+
+def contents(site, s3):
+    """Everything that a copy must preserve."""
+    listed, history = s3.list_object_versions(Bucket="photos"), []
+    for it in listed["Versions"] + listed["DeleteMarkers"]:
+        history.append([it["Key"], it["VersionId"] == "null", it["IsLatest"], it["LastModified"], it.get("ETag")])
+        if "ETag" in it:
+            version = {"Bucket": "photos", "Key": it["Key"], "VersionId": it["VersionId"]}
+            history.append([hash(s3.get_object(**version)["Body"].read()), s3.get_object_tagging(**version)["TagSet"]])
+    lines = [line if len(line) < 500 else hash(line) for line in site.export()]
+    return [
+        *lines,
+        *history,
+        s3.get_bucket_tagging(Bucket="photos")["TagSet"],
+        s3.get_bucket_versioning(Bucket="photos")["Status"],
+    ]
+
+
+class Writers(contextlib.AbstractContextManager):
+    """Puts and deletes keys. Each key has one writer, whose n-th operation writes n, or deletes the key."""
+
+    def __init__(self, site, keys=400, threads=4):
+        self.bucket = site.connect().bucket(text=True)
+        self.sent = {f"k{n}": [None] for n in range(keys)}
+        self.acknowledged = dict.fromkeys(self.sent, 0)
+        self.stop = threading.Event()
+        self.threads = [threading.Thread(target=self.write, args=[list(self.sent)[n::threads]]) for n in range(threads)]
+        for thread in self.threads:
+            thread.start()
+
+    def write(self, keys):
+        dice = random.Random(keys[0])
+        while not self.stop.is_set():
+            key = dice.choice(keys)
+            number = len(self.sent[key])
+            with contextlib.suppress(kvorum.KvorumError):
+                read = self.bucket.get(key, strict=True)
+                self.sent[key].append(None if read.values and dice.random() < 0.3 else str(number))
+                if self.sent[key][number]:
+                    self.bucket.put(key, str(number), context=read.context, strict=True)
+                else:
+                    self.bucket.delete(key, context=read.context, strict=True)
+                self.acknowledged[key] = number
+
+    def advance(self, operations=300):
+        goal = sum(self.acknowledged.values()) + operations
+        until(lambda: sum(self.acknowledged.values()) >= goal)
+
+    def __exit__(self, *_):
+        self.stop.set()
+        for thread in self.threads:
+            thread.join()

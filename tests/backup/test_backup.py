@@ -1,0 +1,200 @@
+"""Backup and restore on real processes. KILLS sets how often each command is killed, and SEED when."""
+
+import os
+import random
+import shutil
+import signal
+import time
+
+from harness import KV, MIB, until
+from support import SEED, Cluster, Writers, change, contents, fill
+
+
+def test_every_kind_of_value_restores_through_our_s3_gateway(cluster):
+    source, target, store = cluster(3), cluster(1), cluster(1)
+    ours, s3 = source.s3(), store.s3()
+    s3.create_bucket(Bucket="acme")
+    for site in source, target:
+        site.environment |= store.aws(s3)
+    fill(source, ours)
+    first = contents(source, ours)
+    assert 11 * MIB < source.doc("backup", "create", "s3://acme/kv")["bytes"] < 12 * MIB, "equal values are stored once"
+    change(source, ours)
+    second = source.doc("backup", "create", "s3://acme/kv")
+    assert (second["kind"], second["deleted"]) == ("incremental", 2)
+
+    target.kv("restore", "s3://acme/kv")
+    assert contents(target, target.s3()) == contents(source, ours)
+    target.kv("restore", "s3://acme/kv", exits=5)
+    for existing in "replace", "keep", "beside":
+        assert target.doc("restore", "s3://acme/kv", "--existing", existing)["written"] == 0
+    target.kv("restore", "s3://acme/kv", "--backup", 1, "--existing", "replace", "--delete")
+    assert contents(target, target.s3()) == first
+
+    assert source.doc("backup", "create", "s3://acme/kv", "--full")["bytes"] < MIB, "parts are reused"
+    assert source.doc("backup", "prune", "s3://acme/kv", "--keep-full", 1)["pruned"] == [1, 2]
+    assert source.doc("backup", "verify", "s3://acme/kv")["intact"] == [3]
+    source.kv("backup", "ls", "s3://acme/kv", exits=5, AWS_SECRET_ACCESS_KEY="wrong")
+
+
+def test_backups_under_load_hold_every_acknowledged_write(cluster):
+    source, allowed = cluster(4), {}
+
+    def back_up(*options):
+        writers.advance()
+        before = dict(writers.acknowledged)
+        number = source.doc("backup", "create", "repo", *options)["backup"]
+        allowed[number] = {key: sent[before[key] :] for key, sent in writers.sent.items()}
+
+    def holds(values, number):
+        return all(set(values.get(key, [None])) & set(states) for key, states in allowed[number].items())
+
+    with Writers(source) as writers:
+        back_up()
+        back_up("--full")
+        os.kill(source.nodes["n2"]["pid"], signal.SIGKILL)
+        back_up()
+        source.restart("n2")
+        source.eventually("cluster", "leave", "n4", "--yes")
+        back_up()
+        source.kv("cluster", "status", "--wait")
+        back_up()
+        assert source.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [2, 3, 4, 5]
+    source.kv("hints", "drain")
+    source.kv("backup", "create", "repo")
+    for number, nodes in {2: 1, 3: 2, 4: 1, 5: 2, 6: 5}.items():
+        with Cluster() as target:
+            target.cluster(nodes).kv("restore", source.dir / "repo", "--backup", number)
+            assert holds(target.values(), number) if number < 6 else target.export() == source.export()
+            assert number > 4 or not holds(target.values(), number + 1), "the check can fail"
+    print(
+        f"5 backups hold what was acknowledged of {sum(writers.acknowledged.values())} operations; the last export is identical"
+    )
+
+
+def test_a_restore_touches_only_its_scope(cluster):
+    site = cluster(1)
+    site.load("default", ["a/1", "a/2", "a/3", "b/1"], "old")
+    site.kv("put", "a/brief", "x", "--ttl", "2s")
+    site.kv("backup", "create", "repo", "--prefix", "a/")
+    site.kv("backup", "create", "repo", exits=2)
+    site.load("default", ["a/1", "a/4"], "new")
+    site.kv("delete", "a/2")
+    until(lambda: "a/brief" not in site.values())
+    old, new = ["old"], ["new"]
+    for options, expected in [
+        ("keep", {"a/1": new, "a/4": new}),
+        ("beside", {"a/1": new + old, "a/4": new}),
+        ("replace --prefix a/1 --delete", {"a/1": old, "a/4": new}),
+        ("replace --delete", {"a/1": old}),
+    ]:
+        site.kv("restore", "repo", "--existing", *options.split())
+        assert site.values() == {"a/2": old, "a/3": old, "b/1": old} | expected
+    site.kv("restore", "repo", "--into", "copy", "--prefix", "a/2")
+    assert site.values("-b", "copy") == {"a/2": old}
+    site.kv("restore", "repo", "--backup", 2, exits=1)
+    site.kv("restore", "repo", "--prefix", "a/none", exits=1)
+
+
+def test_a_repository_refuses_another_cluster_and_a_narrower_token(cluster):
+    site, other = cluster(1), cluster(1)
+    create = ["backup", "create", site.dir / "repo"]
+    site.kv("bucket", "create", "shop")
+    (site.dir / "token").write_bytes(site.kv("auth", "create", "shop", "--bucket", "shop:read"))
+    site.kv(*create)
+    site.kv(*create, "--token-file", "token", exits=5)
+    other.kv(*create, "--full", exits=5)
+    other.kv(*create, "--full", "--no-reuse")
+    other.kv(*create)
+
+
+def test_a_lost_value_keeps_its_previous_state(cluster):
+    site, film = cluster(1), os.urandom(2 * MIB)
+    site.kv("put", "film", stdin=film)
+    site.kv("backup", "create", "repo")
+    site.kv("put", "film", stdin=film[::-1])
+    site.kv("put", "note", "new")
+    for file in site.dir.glob("cluster/n1/log/fragments/*"):
+        file.write_bytes(bytes(file.stat().st_size))
+    assert site.doc("backup", "create", "repo", "--full", exits=7)["left_out"] == 1
+    site.kv("backup", "prune", "repo", "--keep-full", 1)
+    site.kv("restore", "repo", "--existing", "replace")
+    assert site.kv("get", "film") == film
+
+
+def test_damage_is_named_before_anything_is_restored(cluster):
+    site, dice = cluster(1), random.Random(SEED)
+    for name in "one", "two":
+        site.kv("put", name, stdin=dice.randbytes(2 * MIB))
+        site.kv("backup", "create", "repo", "-b", "default")
+    files = {file: file.read_bytes() for file in sorted(site.dir.glob("repo/**/*")) if file.is_file()}
+    assert len(files) == 10
+    for file, intact in files.items():
+        flipped, name = bytearray(intact), str(file.relative_to(site.dir / "repo"))
+        flipped[dice.randrange(len(intact))] ^= dice.randrange(1, 256)
+        swapped = dice.choice([it for it in files.values() if it != intact])
+        # Without the newest manifest, that backup was never completed.
+        for content in [flipped, intact[:-1], swapped] + [None] * (name != "manifests/2"):
+            file.write_bytes(content) if content else file.unlink()
+            assert name in site.run(KV, "restore", "repo", "--into", "copy", exits=7).stderr.decode()
+            assert 2 in site.doc("backup", "verify", "repo", exits=7)["damaged"]
+        file.write_bytes(intact)
+    site.kv("bucket", "show", "copy", exits=1)
+
+    shutil.rmtree(site.dir / "repo/1/parts")
+    site.kv("backup", "create", "repo", "-b", "default", "--full", exits=7)
+    site.kv("backup", "create", "repo", "-b", "default", "--full", "--no-reuse")
+    data = next(site.dir.glob("repo/3/*/data-*"))
+    data.write_bytes(data.read_bytes()[::-1])
+    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=7)
+    data.write_bytes(data.read_bytes()[::-1])
+    (site.dir / "repo/1/notes.txt").write_text("not ours")
+    site.kv("backup", "prune", "repo", "--keep-full", 1)
+    assert site.doc("backup", "verify", "repo")["intact"] == [3]
+    assert [it.name for it in site.dir.glob("repo/[12]/*")] == ["notes.txt"]
+    print(f"each of {len(files)} files flipped, cut, swapped and removed: nothing was restored")
+
+
+def test_killed_and_overlapping_commands_restore_no_wrong_value(cluster):
+    source, target, dice = cluster(1), cluster(1), random.Random(SEED)
+    repo, exports, seconds = source.dir / "repo", {}, {}
+    kills = {"create": 0, "prune": 0, "restore": 0}
+
+    def kill(site, name, *words):
+        process = site.spawn(KV, *words)
+        time.sleep(dice.uniform(0.2, 1) * seconds.get(name, 0.1))
+        process.kill()
+        kills[name] += process.wait() == -signal.SIGKILL
+
+    def finish(site, name, *words):
+        began = time.monotonic()
+        site.kv(*words)
+        seconds[name] = time.monotonic() - began
+
+    def kept():
+        return source.doc("backup", "verify", repo)["intact"]
+
+    source.kv("backup", "create", repo)
+    exports[1] = source.export()
+    while min(kills.values()) < int(os.environ.get("KILLS", "2")):
+        source.load("default", dice.sample(range(2_000), 300), len(exports))
+        source.kv("put", f"film{dice.randrange(2)}", stdin=dice.randbytes(2 * MIB))
+        create = ["backup", "create", repo] + ["--full"] * dice.randrange(2)
+        prune = ["backup", "prune", repo, "--keep-full", 1]
+        kill(source, "create", *create)
+        kept()
+        finish(source, "create", *create)
+        kill(source, "prune", *prune)
+        kept()
+        assert {it.wait() for it in [source.spawn(KV, *words) for words in (create, prune, create)]} <= {0, 3}
+        finish(source, "prune", *prune)
+        exports = dict.fromkeys(kept(), source.export()) | exports
+
+        number, before = dice.choice(kept()), target.export()
+        restore = ["restore", repo, "--backup", number, "--existing", "replace", "--delete"]
+        kill(target, "restore", *restore)
+        assert not set(target.export()[:-1]) - {*before, *exports[number]}
+        finish(target, "restore", *restore)
+        assert target.export() == exports[number]
+    assert not list(repo.glob("[0-9]*/**/*#*"))
+    print(f"kills: {kills}; no wrong value was restored")

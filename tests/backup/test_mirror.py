@@ -1,0 +1,95 @@
+"""The mirror on real processes."""
+
+import contextlib
+import os
+import signal
+
+from harness import KV, metrics, until
+from support import Writers, change, contents, fill
+
+
+def stop(mirror):
+    mirror["process"].terminate()
+    return mirror["process"].wait()
+
+
+def test_every_kind_of_value_is_mirrored(cluster):
+    source, target = cluster(3), cluster(1)
+    to, s3 = target.as_target(), source.s3()
+    for step in fill, change:
+        mirror = source.start("mirror", *to)
+        step(source, s3)
+        assert stop(mirror) == 0
+        assert contents(target, target.s3()) == contents(source, s3)
+    assert source.doc("mirror", *to, "--once")["written"] == 0
+
+    for command in "put new late --sibling", "put extra x", "counter add hits 9 -b counter", "delete brief":
+        target.kv(*command.split())
+    counts = source.doc("mirror", *to, "--once")
+    assert (counts["written"], counts["deleted"]) == (3, 1)
+    assert target.export() == source.export()
+
+
+def test_guards_keep_the_copy(cluster):
+    source, target = cluster(1), cluster(1)
+    to, back = target.as_target(), source.as_target()
+    source.load("default", range(20))
+    expected = source.export()
+    target.kv("mirror", *back, "--once", exits=5)
+    source.kv("mirror", *back, "--once", exits=2)
+    source.kv("mirror", *to, "--once")
+    target.kv("mirror", *back[:3], source.dir / to[3], "--once", exits=5)
+    assert source.export() == expected
+
+    source.kv("bucket", "create", "small")
+    for words in ["put", "only", "x"], ["delete", "only"]:
+        source.kv(*words, "-b", "small")
+        source.kv("mirror", *to, "--once")
+    source.kv("delete", "--prefix", "1", "--yes")
+    assert b"11 of the 20 keys" in source.run(KV, "mirror", *to, exits=5).stderr
+    assert target.export() == expected
+    assert source.doc("mirror", *to, "--once", "--overwrite")["deleted"] == 11
+    for key in source.values():
+        source.kv("delete", key)
+    assert b"9 of the 9 keys" in source.run(KV, "mirror", *to, "--once", exits=5).stderr
+    to[1].write_text(to[1].read_text().splitlines()[0])
+    assert b"needs an access token" in source.run(KV, "mirror", *to, exits=2).stderr
+
+
+def test_fail_over_and_fail_back(cluster):
+    east, west = cluster(3), cluster(3)
+    to = west.as_target()
+    mirror = east.start("mirror", *to, "--admin", "127.0.0.1:0")
+    with Writers(east) as writers:
+        for site in east, west:
+            writers.advance()
+            os.kill(site.nodes["n1"]["pid"], signal.SIGKILL)
+        writers.advance()
+    until(lambda: west.export() == east.export())
+    for site in east, west:
+        site.restart("n1")
+
+    with contextlib.ExitStack() as outage:
+        for node in east.nodes.values():
+            outage.callback(os.kill, node["pid"], signal.SIGCONT)
+            os.kill(node["pid"], signal.SIGSTOP)
+        until(lambda: metrics(mirror["admin"])["kvorum_mirror_lag_seconds"] > 2)
+        west.kv("auth", "revoke", "mirror")
+        west.await_token("mirror.token", exits=5)
+        west.kv("put", "order", "taken in the west")
+    east.eventually("put", "order", "never mirrored")
+    assert mirror["process"].wait(90) == 5
+    assert west.values()["order"] == ["taken in the west"]
+
+    east.kv("backup", "create", "unmirrored")
+    mirror = west.start("mirror", *east.as_target("back"), "--overwrite")
+    with Writers(west) as writers:
+        writers.advance()
+    west.kv("hints", "drain")
+    assert stop(mirror) == 0
+    assert east.export() == west.export()
+
+    mirror = east.start("mirror", *west.as_target("again"), "--overwrite")
+    os.kill(east.nodes["n2"]["pid"], signal.SIGKILL)
+    mirror["process"].send_signal(signal.SIGINT)
+    assert stop(mirror) == 6, "a node that is down may have unreported writes"

@@ -1,0 +1,60 @@
+"""``kv watch`` and the Python client's watch on real processes."""
+
+import json
+import os
+import signal
+
+from harness import KV, until
+from support import Writers
+
+
+def events(text):
+    return [
+        (it["key"], sorted(value["value"] for value in it["values"])) for it in map(json.loads, text.split(b"\n")[:-1])
+    ]
+
+
+def test_a_watch_follows_through_a_crash_and_a_layout_change(cluster):
+    site = cluster(4)
+    with (site.dir / "events").open("w") as out:
+        site.spawn(KV, "watch", "k", "--json", stdout=out)
+    with Writers(site, keys=40) as writers:
+        writers.advance()
+        os.kill(site.nodes["n1"]["pid"], signal.SIGKILL)
+        writers.advance()
+        site.restart("n1")
+        site.eventually("cluster", "leave", "n4", "--yes", "--wait")
+        writers.advance()
+
+    def seen():
+        return events((site.dir / "events").read_bytes())
+
+    until(lambda: {key: values for key, values in dict(seen()).items() if values} == site.values())
+    latest, replaced = {}, set()
+    for key, values in seen():
+        assert not replaced & {(key, value) for value in values}, "it went back"
+        replaced |= {(key, value) for value in latest.get(key, []) if value not in values}
+        latest[key] = values
+    assert replaced
+
+
+def test_a_watch_resumes_and_sees_only_what_its_token_may_read(cluster):
+    site = cluster(1)
+    (site.dir / "token").write_bytes(site.kv("auth", "create", "carts", "--bucket", "default/cart/:read"))
+    watch = ["watch", "--token-file", "token", "--json"]
+    once = [*watch, "cart/", "--once", "--state", "state"]
+    site.load("default", ["cart/1", "cart/2", "cart/3", "user/1"])
+    assert sorted(dict(events(site.kv(*once)))) == ["cart/1", "cart/2", "cart/3"]
+    site.kv("delete", "cart/1")
+    site.kv("put", "cart/2", "milk")
+    assert dict(events(site.kv(*once))) == {"cart/1": [], "cart/2": ["milk"]}
+    assert site.kv(*once) == b""
+    site.kv(*watch, "cart/1", "--state", "state", exits=2)
+    assert site.kv(*watch, "car", exits=5) == b""
+
+    process = site.start(*watch[:3], "cart/2")["process"]
+    site.kv("put", "user/2", "secret")
+    site.kv("put", "cart/2", "eggs")
+    assert events(process.stdout.readline()) == [("cart/2", ["eggs"])]
+    site.kv("auth", "revoke", "carts")
+    assert (process.wait(60), process.stdout.read()) == (5, b"")
