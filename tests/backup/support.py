@@ -40,7 +40,7 @@ class Cluster(Site):
         config = self.dir / f"{name}.toml"
         config.write_text(f'endpoints = {json.dumps(self.ready["endpoints"])}\ntoken_file = "{name}.token"\n')
         self.await_token(f"{name}.token")
-        return "--to", config, "--state", f"{name}-state"
+        return "--to", config, "--state", f"{name}-state", "--timeout", "10s"
 
     def eventually(self, *words, exits=0):
         until(lambda: self.run(KV, *words, exits=None).returncode == exits)

@@ -118,7 +118,8 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             prefix: scope.prefix.clone(),
             patience,
         };
-        saved.push(backup.save(bucket, range, !options.no_reuse).await?);
+        let result = backup.save(bucket, range, !options.no_reuse).await;
+        saved.push(unless_overtaken(&repository, number, result).await?);
     }
     let Backup { counts, progress, worst, .. } = backup;
     let manifest = Manifest {
@@ -196,9 +197,26 @@ async fn previous(repository: &Repository, scope: &Scope, no_reuse: bool) -> Out
         .advise("Use the same cluster and options, or another repository."));
     }
     let newest = numbers.last().copied().unwrap_or(0);
-    let chain = Chain::read(repository, if no_reuse { 0 } else { newest }).await?;
-    chain.check_files(&repository.list("").await?).await?;
-    Ok((newest + 1, chain))
+    let chain = async {
+        let chain = Chain::read(repository, if no_reuse { 0 } else { newest }).await?;
+        chain.check_files(&repository.list("").await?).await.map(|_| chain)
+    };
+    Ok((newest + 1, unless_overtaken(repository, newest + 1, chain.await).await?))
+}
+
+/// Once another run has taken this number, a prune may remove the files that this run reads. That is not damage.
+async fn unless_overtaken<T>(
+    repository: &Repository,
+    number: u64,
+    result: Outcome<T>,
+) -> Outcome<T> {
+    if result.is_err() && Manifest::read(repository, number).await.is_ok() {
+        return Err(Failure::unavailable(format!(
+            "another run has created backup {number} meanwhile"
+        ))
+        .advise("Run this again if you need a newer backup."));
+    }
+    result
 }
 
 /// Refuses another cluster of the same name, and a token that hides buckets. Their backup would become the default for a restore.
@@ -259,12 +277,7 @@ async fn commit(repository: &Repository, manifest: &Manifest) -> Outcome<()> {
     match repository.write(&file, content.clone(), PutMode::Create).await {
         // A retried request finds the file that its first attempt has written.
         Err(_) if repository.read(&file).await == Ok(content) => Ok(()),
-        Err(failure) if failure.code() == ExitCode::Conflict => Err(Failure::unavailable(format!(
-            "another run has created backup {} meanwhile",
-            manifest.number
-        ))
-        .advise("Run this again if you need a newer backup.")),
-        written => written.map(drop),
+        written => unless_overtaken(repository, manifest.number, written.map(drop)).await,
     }
 }
 

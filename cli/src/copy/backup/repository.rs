@@ -149,7 +149,7 @@ impl Repository {
         // The errors of listings have their status only in their text.
         let text = error.to_string();
         let code = match error {
-            Error::AlreadyExists { .. } | Error::Precondition { .. } => ExitCode::Conflict,
+            Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => ExitCode::Refused,
             _ if text.contains("403 Forbidden") || text.contains("401 Unauthorized") => {
                 ExitCode::Refused
             }

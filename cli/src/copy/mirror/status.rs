@@ -41,10 +41,10 @@ pub(super) struct Counts {
 
 pub(super) struct Status {
     output: Output,
-    inner: Mutex<Inner>,
+    progress: Mutex<Progress>,
 }
 
-struct Inner {
+struct Progress {
     buckets: BTreeMap<BucketName, Arc<Changes>>,
     compared_at: Instant,
     counts: Counts,
@@ -55,55 +55,55 @@ struct Inner {
 
 impl Status {
     pub(super) fn new(output: Output) -> Status {
-        let inner = Inner {
+        let progress = Progress {
             buckets: BTreeMap::new(),
             compared_at: Instant::now(),
             counts: Counts::default(),
             failing: None,
             warned_at: None,
         };
-        Status { output, inner: Mutex::new(inner) }
+        Status { output, progress: Mutex::new(progress) }
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("it is not poisoned")
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().expect("it is not poisoned")
     }
 
     pub(super) fn add(&self, bucket: BucketName, changes: Arc<Changes>) {
-        self.inner().buckets.insert(bucket, changes);
+        self.progress().buckets.insert(bucket, changes);
     }
 
     pub(super) fn remove(&self, bucket: &BucketName) {
-        self.inner().buckets.remove(bucket);
+        self.progress().buckets.remove(bucket);
         self.output
             .warn(&format!("the source no longer has bucket {bucket}. The target keeps it."));
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
-        self.inner().compared_at = compared_at;
+        self.progress().compared_at = compared_at;
     }
 
     /// Increments a count after a success.
     pub(super) fn count(&self, which: fn(&mut Counts) -> &mut u64) {
-        let mut inner = self.inner();
-        *which(&mut inner.counts) += 1;
-        inner.failing = None;
+        let mut progress = self.progress();
+        *which(&mut progress.counts) += 1;
+        progress.failing = None;
     }
 
     pub(super) fn note_failure(&self, failure: Failure) {
-        let (mut inner, now) = (self.inner(), Instant::now());
-        inner.counts.errors += 1;
-        if inner.warned_at.is_none_or(|at| now >= at + WARN_EVERY) {
-            inner.warned_at = Some(now);
+        let (mut progress, now) = (self.progress(), Instant::now());
+        progress.counts.errors += 1;
+        if progress.warned_at.is_none_or(|at| now >= at + WARN_EVERY) {
+            progress.warned_at = Some(now);
             self.output.warn(&format!("{}. Retrying.", failure.message().trim_end_matches('.')));
         }
-        inner.failing =
-            Some(([inner.failing.as_ref().map_or(now, |([first, _], _)| *first), now], failure));
+        progress.failing =
+            Some(([progress.failing.as_ref().map_or(now, |([first, _], _)| *first), now], failure));
     }
 
     /// The latest failure, if there has been nothing but failures for this long.
     pub(super) fn stuck_for(&self, time: Duration) -> Option<Failure> {
-        self.inner()
+        self.progress()
             .failing
             .clone()
             .filter(|([first, latest], _)| *latest >= *first + time)
@@ -111,7 +111,7 @@ impl Status {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        self.inner().counts
+        self.progress().counts
     }
 
     pub(super) fn summary(&self) -> String {
@@ -126,24 +126,24 @@ impl Status {
 
     /// An upper bound for the age of the oldest change that the target lacks.
     pub(super) fn lag(&self) -> Duration {
-        let inner = self.inner();
-        let lags = inner
+        let progress = self.progress();
+        let lags = progress
             .buckets
             .values()
             .map(|it| Duration::from_millis(it.now_ms().saturating_sub(it.queue().complete_ms())));
-        lags.chain(Some(inner.compared_at.elapsed()).filter(|it| *it > BUCKETS_LATE))
+        lags.chain(Some(progress.compared_at.elapsed()).filter(|it| *it > BUCKETS_LATE))
             .max()
-            .unwrap_or(inner.compared_at.elapsed())
+            .unwrap_or(progress.compared_at.elapsed())
     }
 
     /// Whether the first scan of each bucket is over, and all its keys are copied.
     pub(super) fn has_caught_up(&self) -> bool {
-        self.inner().buckets.values().all(|it| it.queue().complete_ms() > 0)
+        self.progress().buckets.values().all(|it| it.queue().complete_ms() > 0)
     }
 
     /// Why the target may lack a change from before this time, if it may.
     pub(super) fn behind(&self, time: Instant) -> Option<String> {
-        self.inner().buckets.iter().find_map(|(name, changes)| {
+        self.progress().buckets.iter().find_map(|(name, changes)| {
             let (at_ms, queue) = (
                 changes.now_ms().saturating_sub(time.elapsed().as_millis() as u64),
                 changes.queue(),
@@ -167,7 +167,7 @@ impl Status {
 
     fn metrics(&self) -> String {
         let Counts { written, deleted, scans, errors, .. } = self.counts();
-        let pending: usize = self.inner().buckets.values().map(|it| it.queue().len()).sum();
+        let pending: usize = self.progress().buckets.values().map(|it| it.queue().len()).sum();
         let metrics = [
             (
                 "lag_seconds",
