@@ -11,7 +11,7 @@ use kvorum_protocol::message::{BatchGetState, List, RecentKeys, RecentPage, Stat
 use kvorum_protocol::watch::{ChangeQueue, Delivered};
 use kvorum_protocol::{EncodedSet, Key, OperationId, Request, RequestOptions, Response};
 
-use crate::plan::{Action, Plan, WatcherPlan};
+use crate::plan::{Action, Plan, Rule, WatcherPlan};
 use crate::streams::{Purpose, Stream};
 use crate::violation::Property;
 use crate::world::{Event, World};
@@ -126,10 +126,12 @@ impl Watcher {
     }
 
     /// Notes an owner's record. A value with an expiry may have been read at either side of it.
-    pub(crate) fn expect(&mut self, key: u16, set: Option<&EncodedSet>) {
-        let has_value = |set: &&EncodedSet| match set.agreement() {
-            Some(_) => set.current().is_some(),
-            None => set.values().next().is_some(),
+    pub(crate) fn expect(&mut self, key: u16, rule: Rule, set: Option<&EncodedSet>) {
+        let has_value = |set: &&EncodedSet| match rule {
+            Rule::Consensus => set.current().is_some(),
+            // Only this rule hides a retry's second version once the first has been replaced.
+            Rule::Siblings => set.values().next().is_some(),
+            _ => set.live() > 0,
         };
         let digest = set.filter(has_value).map_or(0, |set| set.live_digest().0);
         let expires = set.is_some_and(|set| set.agreement().is_none() && set.has_expired(u64::MAX));

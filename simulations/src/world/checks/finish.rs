@@ -802,7 +802,9 @@ impl World {
             }
             (StoreEvent::Read { result: Ok(held), .. }, Phase::Looking { found, .. }) => {
                 let digest = held.as_ref().map_or(0, |set| set.live_digest().0);
-                self.watcher.iter_mut().for_each(|it| it.expect(key as u16, held.as_ref()));
+                self.watcher
+                    .iter_mut()
+                    .for_each(|it| it.expect(key as u16, self.plan.rule, held.as_ref()));
                 self.live.extend(held.iter().flat_map(|set| parts_of(set)));
                 found[key][place] = Some(held.as_ref().map(|set| seen(set)).unwrap_or_default());
                 let (_, partition) = self.partition_of(key as u16);
