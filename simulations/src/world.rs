@@ -433,6 +433,8 @@ impl World {
 
     /// Counts consecutive ticks after healing. Background work that waits for ever is a violation.
     fn count_idle_ticks(&mut self, event: &Event) {
+        let has_requests =
+            self.serving > 0 || self.schedule.now_ns() < self.registers.lookup_deadline_ns;
         self.idle_ticks = match event {
             // Tombstone GC rounds tick for ever. The phases that run them have their own time limits.
             Event::Tick { .. } if self.phase.collects_tombstones() => 0,
@@ -441,7 +443,7 @@ impl World {
                 self.idle_ticks
             }
             // A request whose message was lost ticks until its deadline.
-            Event::Tick { .. } if self.healed && self.serving == 0 => self.idle_ticks + 1,
+            Event::Tick { .. } if self.healed && !has_requests => self.idle_ticks + 1,
             other if other.is_background() => self.idle_ticks,
             _ => 0,
         };

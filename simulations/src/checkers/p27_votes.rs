@@ -36,8 +36,8 @@ pub struct Votes {
     states: BTreeMap<(Ballot, u64), State>,
     /// The positions that each node has synced, even if it lost them later.
     synced: BTreeSet<(u16, Position)>,
-    /// Those of them that were unsynced at a crash, and may or may not have reached the disk.
-    interrupted: BTreeSet<(u16, Position)>,
+    /// Those of them that may not be votes.
+    uncertain: BTreeSet<(u16, Position)>,
     /// The positions at which coordinators have applied or recognised a write.
     proposed: BTreeSet<(u16, Position)>,
     /// The newest state that an answer was based on.
@@ -70,13 +70,13 @@ impl Votes {
     /// Records that a node has synced a record.
     pub fn sync(&mut self, node: u16, at: Position) {
         self.synced.insert((node, at));
-        self.interrupted.remove(&(node, at));
+        self.uncertain.remove(&(node, at));
     }
 
-    /// Records that a node crashed while it was syncing a record.
-    pub fn interrupt(&mut self, node: u16, at: Position) {
+    /// Records a position that may not be a vote: its node crashed during the sync, or abstains until it has recovered lost data.
+    pub fn sync_uncertain(&mut self, node: u16, at: Position) {
         if self.synced.insert((node, at)) {
-            self.interrupted.insert((node, at));
+            self.uncertain.insert((node, at));
         }
     }
 
@@ -114,7 +114,7 @@ impl Votes {
         let has_voted = |node, rank: (Ballot, u64), surely: bool| {
             self.synced_from(node, rank)
                 .take_while(|it| it.rank.0 == rank.0)
-                .filter(|it| !(surely && self.interrupted.contains(&(node, *it))))
+                .filter(|it| !(surely && self.uncertain.contains(&(node, *it))))
                 .any(|it| it.promised == rank.0)
         };
         let mut ranks =

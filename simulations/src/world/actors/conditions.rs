@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvorum_node::engine::{Input, Judged};
+use kvorum_node::limits::JUDGE_DEADLINE_MS;
 use kvorum_protocol::message::{
     BeginUpload, EditVersion, FinishUpload, GetDone, GetOutcome, GetVersions, ListDone, PutOutcome,
     Request, RequestError, Response,
@@ -38,6 +39,8 @@ pub(crate) struct Registers {
     pub(crate) known: BTreeMap<WriteId, u64>,
     /// The uploads that were begun, each with its key.
     pub(crate) uploads: BTreeMap<WriteId, (u16, Dot)>,
+    /// The deadline of the latest lookup of an upload.
+    pub(crate) lookup_deadline_ns: u64,
     /// For each operation: when it began, and the oldest epoch that a running node was in.
     pub(crate) began: BTreeMap<WriteId, (i64, u64)>,
     /// For each key, the listings that covered it, and whether they included it.
@@ -144,6 +147,8 @@ impl World {
         let uploads = uploads.filter(|_| self.nodes[usize::from(node)].is_awake()).take(3);
         for (number, upload) in Vec::from_iter(uploads.map(|(id, it)| ((*id).into(), it.1.actor))) {
             let key = self.record_of(self.keys[usize::from(key)].clone());
+            self.registers.lookup_deadline_ns =
+                self.schedule.now_ns() + u64::from(JUDGE_DEADLINE_MS) * 1_000_000;
             self.feed(
                 node,
                 Input::Judge(Judged { number, key, upload, thoroughly: false, work: None }),

@@ -169,7 +169,8 @@ impl World {
                 self.end_rebuild(number);
                 let mut owed = self.losses.remove(&number).unwrap_or_default();
                 owed.retain(|owed| {
-                    let here = self.holders.now(number, owed.key);
+                    let oracle = &self.oracle[usize::from(owed.key)];
+                    let here = oracle.with_reclaimed(self.holders.now(number, owed.key));
                     // A node that has missed a layout change rebuilds again when it learns of it.
                     let epoch = self.epoch_of(number);
                     let serves =

@@ -67,7 +67,14 @@ impl Acceptors {
     }
 
     fn sync(&mut self, node: u16, step: Step) {
-        step.applied.inspect(|at| self.votes.entry(step.key).or_default().sync(node, *at));
+        let Some(at) = step.applied else { return };
+        let abstains = self.has_lost(node, step.key);
+        let votes = self.votes.entry(step.key).or_default();
+        if abstains { votes.sync_uncertain(node, at) } else { votes.sync(node, at) }
+    }
+
+    fn has_lost(&self, node: u16, key: u16) -> bool {
+        [None, Some(key)].iter().any(|it| self.losses.contains(&(node, *it)))
     }
 }
 
@@ -103,7 +110,7 @@ impl World {
     pub(crate) fn interrupt_steps(&mut self, node: u16) {
         for step in self.acceptors.steps.remove(&node).unwrap_or_default() {
             let votes = self.acceptors.votes.entry(step.key).or_default();
-            step.applied.inspect(|at| votes.interrupt(node, *at));
+            step.applied.inspect(|at| votes.sync_uncertain(node, *at));
         }
     }
 
@@ -242,8 +249,7 @@ impl World {
 
     fn keeps_majority(&self, victim: u16, key: u16) -> bool {
         let lacks = |node: &&u16| {
-            let has_lost =
-                [None, Some(key)].iter().any(|it| self.acceptors.losses.contains(&(**node, *it)));
+            let has_lost = self.acceptors.has_lost(**node, key);
             **node == victim || has_lost || self.budget.failed.contains(node)
         };
         let epochs = [&self.view.epoch, self.epochs.highest()];
