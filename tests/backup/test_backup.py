@@ -6,6 +6,7 @@ import shutil
 import signal
 import time
 
+import pytest
 from harness import KV, MIB, until
 from support import SEED, Cluster, Writers, change, contents, fill
 
@@ -198,3 +199,20 @@ def test_killed_and_overlapping_commands_restore_no_wrong_value(cluster):
         assert target.export() == exports[number]
     assert not list(repo.glob("[0-9]*/**/*#*"))
     print(f"kills: {kills}; no wrong value was restored")
+
+
+@pytest.mark.parametrize("existing", ["keep", "replace"])
+@pytest.mark.parametrize("command", ["import", "restore"])
+def test_values_expire_on_their_way_to_the_node(cluster, command, existing):
+    source, target = cluster(1), cluster(1)
+    target.kv("put", "single", "old")
+    source.kv("put", "single", "brief", "--ttl", "30m")
+    for value in "a --ttl 30m", "b", "c --ttl 30m":
+        source.kv("put", "twins", *value.split(), "--sibling")
+    source.kv("backup", "create", "restore")
+    (source.dir / "import").write_bytes(source.kv("export"))
+    target.advance_clock(3_600)
+
+    target.kv(command, source.dir / command, "--existing", existing)
+    is_replaced = (command, existing) == ("restore", "replace")
+    assert target.values() == {"twins": ["b"]} | ({} if is_replaced else {"single": ["old"]})

@@ -191,9 +191,14 @@ impl Target {
         }
         let done = match policy.existing == Existing::Replace || held.is_empty() {
             true => {
-                Replacement { bucket, key, policy, has_written: false }
-                    .make_equal(&held, &mut incoming)
-                    .await
+                let mut replacement = Replacement { bucket, key, policy, has_written: false };
+                match replacement.make_equal(&held, &mut incoming).await {
+                    // The target's older values must not outlive those that replaced them.
+                    Err(PutError::Operation(error)) if has_expired(&error) => {
+                        replacement.make_equal(&[], &mut []).await
+                    }
+                    done => done,
+                }
             }
             false => add_missing(bucket, key, &held, &mut incoming, policy).await.map(Some),
         };
@@ -203,9 +208,7 @@ impl Target {
                 ExitCode::Unknown,
                 format!("cannot write {}: another client is writing the key", key_text(key)),
             )),
-            Err(PutError::Operation(error)) if has_expired(&error) && held.len() == 1 => {
-                Ok(Done::Unchanged)
-            }
+            Err(PutError::Operation(error)) if has_expired(&error) => Ok(Done::Unchanged),
             Err(error) => Err(self.failure(key, error)),
         }
     }

@@ -32,7 +32,7 @@ impl Replacement<'_> {
     /// keep interfering.
     ///
     /// # Errors
-    /// The key cannot be read or written.
+    /// All values [have expired](missing::has_expired), or the key cannot be read or written.
     pub(crate) async fn make_equal(
         &mut self,
         wanted: &[Held],
@@ -42,22 +42,28 @@ impl Replacement<'_> {
         let wanted = merged.as_ref().map_or(wanted, std::slice::from_ref);
         // Streamed pieces cannot be read twice.
         let attempts = if incoming.iter().any(Option::is_some) { 1 } else { ATTEMPTS };
+        let mut expired_ms = 0;
         for attempt in 0..=attempts {
             let found = self.policy.read(self.bucket, self.key).await?;
-            if self.is_equal(&found, wanted).await? {
+            if self.is_equal(&found, wanted, units::now_ms().max(expired_ms)).await? {
                 return Ok(Some(if self.has_written { Done::Written } else { Done::Unchanged }));
             }
             match &merged {
                 _ if attempt == attempts => {}
                 _ if wanted.is_empty() => self.delete(&found).await?,
                 Some(held) => self.restore(&found, held, attempt > 0).await?,
-                None => self.put(&found, wanted, incoming).await?,
+                None => expired_ms = self.put(&found, wanted, incoming).await?,
             }
         }
         Ok(None)
     }
 
-    async fn is_equal(&self, found: &GetDone, wanted: &[Held]) -> Result<bool, OperationError> {
+    async fn is_equal(
+        &self,
+        found: &GetDone,
+        wanted: &[Held],
+        now_ms: u64,
+    ) -> Result<bool, OperationError> {
         let WritePolicy { settings, bucket_ttl, .. } = self.policy;
         // Importing a CSV row restarts the bucket's default TTL, so write it even if the value is unchanged.
         let is_renewed = *bucket_ttl && settings.ttl_ms.is_some_and(|ttl_ms| ttl_ms > 0);
@@ -83,7 +89,6 @@ impl Replacement<'_> {
             there.push(Content { expires_at_ms, ..content });
         }
         let mut wanted: Vec<Content> = wanted.iter().map(Content::of).collect();
-        let now_ms = units::now_ms();
         for values in [&mut there, &mut wanted] {
             values.retain(|value| value.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
             values.sort();
@@ -91,24 +96,29 @@ impl Replacement<'_> {
         Ok(there == wanted || (is_renewed && there.is_empty()))
     }
 
-    /// Puts all values with the context of `found`, so that they replace the stored values and become siblings of each other.
+    /// Puts all values with the context of `found`, so that they replace the stored values and become siblings of each other. Returns
+    /// the latest expiry time that has passed by the nodes' clocks, or 0.
     async fn put(
         &mut self,
         found: &GetDone,
         wanted: &[Held],
         incoming: &mut [Option<Incoming>],
-    ) -> Result<(), PutError> {
+    ) -> Result<u64, PutError> {
+        let (mut expired_ms, mut live) = (0, wanted.len());
         for (held, incoming) in wanted.iter().zip(incoming) {
             let (pieces, context) = (incoming.take(), found.context.as_ref());
             match self.policy.put(self.bucket, self.key, held, pieces, context, None).await {
                 Ok(_) => self.has_written = true,
-                Err(PutError::Operation(error)) if missing::has_expired(&error) => {}
+                Err(PutError::Operation(error)) if missing::has_expired(&error) && live > 1 => {
+                    live -= 1;
+                    expired_ms = expired_ms.max(held.expires_at_ms.unwrap_or(0));
+                }
                 // Another write has intervened, which the next read shows.
                 Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Ok(expired_ms)
     }
 
     async fn delete(&mut self, found: &GetDone) -> Result<(), OperationError> {

@@ -134,7 +134,7 @@ pub(crate) fn has_expired(error: &OperationError) -> bool {
 /// Adds the `wanted` values that a key lacks. `incoming[i]` streams the bytes of `wanted[i]` if that value is large.
 ///
 /// # Errors
-/// After an error, only some of the values may have been written.
+/// All values [have expired](has_expired), or a request failed. Then only some of the values may have been written.
 pub(crate) async fn add_missing(
     bucket: &Bucket,
     key: &Key,
@@ -228,7 +228,7 @@ impl Write<'_> {
         {
             return Ok(Done::Kept);
         }
-        let mut done = Done::Unchanged;
+        let (mut done, mut live) = (Done::Unchanged, wanted.len());
         for place in missing {
             // Dropping the readers of earlier values skips their pieces.
             incoming[..place].fill_with(|| None);
@@ -244,6 +244,10 @@ impl Write<'_> {
             {
                 Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {
                     return Ok(Done::Kept);
+                }
+                Err(PutError::Operation(error)) if has_expired(&error) && live > 1 => {
+                    live -= 1;
+                    continue;
                 }
                 dot => dot?,
             };
