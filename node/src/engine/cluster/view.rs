@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kvorum_protocol::message::{BucketSettings, Features, MergeRule, RequestError};
+use kvorum_protocol::message::{BucketSettings, Features, MergeRule, Request, RequestError};
 use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
 
@@ -225,6 +225,13 @@ impl ClusterView {
     /// The fallbacks of a partition in preference order. Empty if every node is an owner.
     pub(crate) fn fallbacks(&self, class: ClassId, partition: PartitionId) -> Owners {
         self.others(self.epoch.target(), class, partition)
+    }
+
+    /// The fallbacks that may coordinate a request. Those of a new layout must not begin an upload: the whole old preference list could
+    /// still be in the previous epoch, find no record of the upload, and let fragment GC remove its fragments.
+    pub(crate) fn coordinating_fallbacks(&self, place: &Place, request: &Request) -> Owners {
+        let target = self.epoch.target().filter(|_| !matches!(request, Request::BeginUpload(_)));
+        self.others(target, place.key.class, place.key.partition)
     }
 
     /// The non-owners that may hold records of a partition: fallbacks, and nodes that have yet to hand over.

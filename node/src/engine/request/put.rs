@@ -449,7 +449,7 @@ impl Put {
         if let Some(request) = self.request.take_if(|it| may_forward && it.hops <= limits::MAX_HOPS)
         {
             let Write { place, sloppy, .. } = &self.write;
-            let mut fallbacks = turn.view.fallbacks(place.key.class, place.key.partition);
+            let mut fallbacks = turn.view.coordinating_fallbacks(place, &request.request);
             fallbacks.retain(|node| *sloppy && *node != turn.me);
             let nodes = (place.coordinators(), fallbacks);
             let needed = small(self.copies.needed());

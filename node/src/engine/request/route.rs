@@ -176,15 +176,14 @@ impl RequestContext<'_> {
         };
         let owners = place.coordinators();
         let is_owner = owners.contains(&self.me);
+        let fallbacks = || self.view.coordinating_fallbacks(place, &request);
         let is_last_resort = || {
             let speaks = |node: &NodeId| self.peers.is_responsive(*node, self.now.mono_ns);
             let is_alone = hops >= limits::MAX_HOPS || !owners.iter().any(speaks);
-            sloppy
-                && is_alone
-                && self.view.is_fallback(self.me, place.key.class, place.key.partition)
+            sloppy && is_alone && fallbacks().contains(&self.me)
         };
         if !is_owner && !is_last_resort() {
-            let mut fallbacks = if sloppy { self.fallbacks(place) } else { Owners::new() };
+            let mut fallbacks = if sloppy { fallbacks() } else { Owners::new() };
             fallbacks.retain(|node| *node != self.me);
             return self.forward(request, (owners, fallbacks), hops, deadline_ns, needed);
         }
