@@ -619,7 +619,7 @@ impl Reports<'_> {
             // Writes after tombstone GC start a new clock, which covers no earlier event.
             (Some(event), _) if !live => return Reason::Reclaimed { ago_ms: event.ago_ms },
             // Tombstone GC has removed the record, but not synced the removal yet. After a layout change, a handover could be the cause.
-            (None, KeptCopy::Removed { .. }) if self.done.unchanged_ms.is_none() => {
+            (None, KeptCopy::Removed { .. }) if self.unchanged_ms().is_none() => {
                 return Reason::Reclaimed { ago_ms: 0 };
             }
             _ => {}
@@ -649,7 +649,13 @@ impl Reports<'_> {
     /// Whether ownership may have changed in the last `ago_ms`, given that nodes learn of a change at different times.
     fn has_changed_within(self, ago_ms: u64) -> bool {
         let ago_ms = ago_ms + ENDING_MS + u64::from(self.done.took_ms);
-        self.done.unchanged_ms.is_some_and(|unchanged_ms| unchanged_ms <= ago_ms)
+        self.unchanged_ms().is_some_and(|unchanged_ms| unchanged_ms <= ago_ms)
+    }
+
+    /// The time since the last layout change. While the reports name different layouts, the node that collected them may not know it.
+    fn unchanged_ms(self) -> Option<u64> {
+        let is_changing = self.done.testimonies.windows(2).any(|it| it[0].layout != it[1].layout);
+        if is_changing { Some(0) } else { self.done.unchanged_ms }
     }
 
     fn told_by_writer(

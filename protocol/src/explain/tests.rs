@@ -194,6 +194,9 @@ fn a_missing_write_is_in_progress_until_its_deadline_and_then_unexplained() {
         behind(&explanation)[0].lacks[0].reason.clone()
     };
     assert_eq!((reason(10_000), reason(60_000)), (Reason::OwnersChanged, Reason::Unexplained));
+    let mut outdated = done.clone();
+    outdated.testimonies[2].layout.version += 1;
+    assert_eq!(behind(&explain(&outdated))[0].lacks[0].reason, Reason::OwnersChanged);
     done.took_ms = 2_000;
     let reason = Reason::UnderWay { by: node(3), left_ms: 0 };
     let earlier = explain(&done);
