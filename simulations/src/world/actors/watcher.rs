@@ -66,8 +66,8 @@ pub(crate) struct Watcher {
     /// The last turn before the owners agreed.
     stable_turn: Option<u64>,
     random: Stream,
-    /// For each key, the digests that the watcher may have, according to its owners' stores.
-    expected: BTreeMap<u16, [u128; 2]>,
+    /// The owners' records, by key and owner index.
+    records: BTreeMap<u16, BTreeMap<usize, Option<EncodedSet>>>,
 }
 
 impl Watcher {
@@ -93,7 +93,7 @@ impl Watcher {
             turn_ns: (last_us * 1_000 / TURNS).max(SHORTEST_TURN_NS),
             stable_turn: None,
             random: Stream::new(plan.seed, Purpose::Topology, 301),
-            expected: BTreeMap::new(),
+            records: BTreeMap::new(),
         })
     }
 
@@ -125,8 +125,14 @@ impl Watcher {
         }
     }
 
-    /// Notes an owner's record. A value with an expiry may have been read at either side of it.
-    pub(crate) fn expect(&mut self, key: u16, rule: Rule, set: Option<&EncodedSet>) {
+    pub(crate) fn note_record(&mut self, key: u16, owner: usize, set: Option<EncodedSet>) {
+        self.records.entry(key).or_default().insert(owner, set);
+    }
+
+    /// The digests that the watcher may have. A value with an expiry may have been read at either side of it.
+    fn expected(&self, key: u16, rule: Rule) -> [u128; 2] {
+        // In a `consensus` bucket, the last reads may have chosen a state without one of the owners.
+        let set = self.records[&key].values().flatten().max_by_key(|set| set.rank());
         let has_value = |set: &&EncodedSet| match rule {
             Rule::Consensus => set.current().is_some(),
             // Only this rule hides a retry's second version once the first has been replaced.
@@ -135,7 +141,7 @@ impl Watcher {
         };
         let digest = set.filter(has_value).map_or(0, |set| set.live_digest().0);
         let expires = set.is_some_and(|set| set.agreement().is_none() && set.has_expired(u64::MAX));
-        self.expected.insert(key, [digest, if expires { 0 } else { digest }]);
+        [digest, if expires { 0 } else { digest }]
     }
 }
 
@@ -158,7 +164,8 @@ impl World {
     /// P28: the watcher's state equals the cluster's.
     pub(crate) fn check_watcher(&mut self) {
         let Some(watcher) = self.watcher.take() else { return };
-        for (key, expected) in watcher.expected {
+        for key in watcher.records.keys().copied() {
+            let expected = watcher.expected(key, self.plan.rule);
             let digest = *watcher.delivered.digests.get(&self.keys[usize::from(key)]).unwrap_or(&0);
             let what = || {
                 format!("the watcher has digest {digest:x}, but the owners have {:x}", expected[0])

@@ -804,7 +804,7 @@ impl World {
                 let digest = held.as_ref().map_or(0, |set| set.live_digest().0);
                 self.watcher
                     .iter_mut()
-                    .for_each(|it| it.expect(key as u16, self.plan.rule, held.as_ref()));
+                    .for_each(|it| it.note_record(key as u16, place, held.clone()));
                 self.live.extend(held.iter().flat_map(|set| parts_of(set)));
                 found[key][place] = Some(held.as_ref().map(|set| seen(set)).unwrap_or_default());
                 let (_, partition) = self.partition_of(key as u16);
