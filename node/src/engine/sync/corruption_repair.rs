@@ -130,6 +130,15 @@ impl CorruptionRepair {
         self.write(turn)
     }
 
+    /// Whether a handover is running, and the other owners may all lack a write: one has lost data, or they are fewer than before.
+    fn needs_former_owners(&self, turn: &Turn<'_>) -> bool {
+        let RecordKey { class, partition, .. } = self.key;
+        let former = turn.view.epoch.former().and_then(|it| it.preference(class, partition));
+        former.is_some_and(|former| {
+            self.has_second_loss || turn.view.owners(class, partition).len() < former.owners().len()
+        })
+    }
+
     /// Writes the merged record once no reply is pending.
     fn write(&mut self, turn: &mut Turn<'_>) -> Progress {
         let AttemptPhase::Asking { asked, nodes, holdings } = &self.phase else {
@@ -142,9 +151,7 @@ impl CorruptionRepair {
         let has_fallbacks = || !turn.view.fallbacks(self.key.class, self.key.partition).is_empty();
         let next = match asked {
             // A former owner may have the last copy of a write. It answers like a fallback.
-            Asked::Owners if self.has_second_loss && turn.view.epoch.former().is_some() => {
-                Some(Asked::Fallbacks)
-            }
+            Asked::Owners if self.needs_former_owners(turn) => Some(Asked::Fallbacks),
             Asked::Owners if holdings.merged().is_none() && has_fallbacks() => {
                 Some(Asked::Fallbacks)
             }
