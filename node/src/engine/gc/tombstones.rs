@@ -641,6 +641,8 @@ impl GcRound {
                 return Progress::Waiting;
             }
             let Some(key) = self.to_confirm.pop_front() else { break };
+            // The clock may have been set back since the round began.
+            self.agreed_ms = self.agreed_ms.min(turn.now.wall_ms);
             let expired_by_ms = self.agreed_ms.saturating_sub(turn.tombstone_gc.rest_ms());
             let Some(place) = turn.view.place_of(key.clone(), key.key_hash()) else { continue };
             let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
