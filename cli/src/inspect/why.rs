@@ -466,6 +466,7 @@ fn cells(copy: &KeptCopy) -> [String; 4] {
         KeptCopy::Record(record) => {
             let bytes: u64 = record.versions.iter().map(|version| version.bytes).sum();
             let holds = match record.live {
+                0 if record.is_promise() => "only a promise".to_owned(),
                 0 => "a tombstone".to_owned(),
                 live => units::plural(live.into(), "version"),
             };

@@ -36,7 +36,9 @@ impl Reports<'_> {
                 }],
             }
         });
-        let (clock, live) = (Clock::of([(dot.actor, dot.counter)]), newest.versions.clone());
+        let clock =
+            if newest.is_promise() { Clock::EMPTY } else { Clock::of([(dot.actor, dot.counter)]) };
+        let live = newest.versions.clone();
         Some((Merged { clock, live, deletions: Vec::new() }, behind.collect()))
     }
 }

@@ -9,10 +9,10 @@ use super::{
 use crate::message::cluster::{LayoutHash, LayoutLabel};
 use crate::message::error::{OwnerCause, OwnerFailure};
 use crate::message::why::{
-    Happened, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum, PeerSight,
-    Testimony, WhyDone, WriteMode,
+    Happened, KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, KeyEvent, LeafSum,
+    PeerSight, Testimony, WhyDone, WriteMode,
 };
-use crate::version::{Actor, Clock, Dot, OperationId};
+use crate::version::{Actor, Ballot, Clock, Dot, OperationId};
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
@@ -342,4 +342,15 @@ fn an_owner_without_a_record_of_a_tombstone_agrees_on_what_is_live() {
     done.testimonies.remove(0);
     done.silent.push(OwnerFailure { node: node(1), cause: OwnerCause::TimedOut });
     assert_eq!(explain(&done).verdict, Verdict::AgreeAsFarAsKnown, "one may know more");
+}
+
+#[test]
+fn a_promise_without_a_state_is_not_a_delete() {
+    let promised = Ballot { round: 1, actor: 7 };
+    for (accepted, verdict) in [(Ballot::default(), Verdict::Nothing), (promised, Verdict::Agree)] {
+        let ballots = Some(Box::new(KeptBallots { promised, accepted, count: 0 }));
+        let copy = KeptCopy::Record(KeptRecord { ballots, ..record(&[], &[]) });
+        let testimonies = (1..=3).map(|number| report(number, copy.clone())).collect();
+        assert_eq!(explain(&WhyDone { testimonies, ..one_behind() }).verdict, verdict);
+    }
 }

@@ -139,6 +139,13 @@ crate::wire_struct! {
     }
 }
 
+impl KeptRecord {
+    /// Whether its node has promised a ballot, but accepted no state. Such a record is not a delete.
+    pub fn is_promise(&self) -> bool {
+        self.ballots.as_ref().is_some_and(|it| it.accepted == Ballot::default())
+    }
+}
+
 crate::wire_struct! {
     /// The Paxos state of a record.
     #[derive(Copy)]
