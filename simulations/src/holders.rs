@@ -60,6 +60,8 @@ pub struct Holders {
     ever: BTreeMap<(u16, u16), Copies>,
     /// The versions in each node's hint since it last removed that hint, or was wiped.
     undelivered: BTreeMap<(u16, u16), Bits>,
+    /// The versions in the hints that each node has removed after delivery, even if an owner was lost.
+    handed_off: BTreeMap<(u16, u16), Bits>,
     /// The versions in the undelivered hints that wipes have destroyed.
     wiped_hints: BTreeMap<(u16, u16), Bits>,
     /// Copies that were corrupted. They do not count until they are rewritten, whatever their node reports.
@@ -90,6 +92,16 @@ impl Holders {
             self.undelivered.entry((node, key)).or_default().union_with(versions);
         }
         self.note_synced(node, key, versions);
+    }
+
+    /// Records that `node` is removing its hint of `key`, because the remaining owners have stored it.
+    pub(crate) fn hand_off(&mut self, node: u16, key: u16) {
+        let held = self.now_on(node, key, Shelf::Hinted);
+        self.handed_off.entry((node, key)).or_default().union_with(&held);
+    }
+
+    pub(crate) fn handed_off(&self, node: u16, key: u16) -> Bits {
+        self.handed_off.get(&(node, key)).cloned().unwrap_or_default()
     }
 
     /// Records that `node` has delivered its hint of `key` to all its owners, and removed it.

@@ -109,7 +109,7 @@ impl Votes {
     pub fn answer(
         &mut self,
         fits: impl Fn(u64, &State) -> bool,
-        is_quorum: impl Fn(&dyn Fn(u16) -> bool) -> bool,
+        is_quorum: impl Fn((Ballot, u64), &dyn Fn(u16) -> bool) -> bool,
     ) -> Result<(), Violation> {
         let has_voted = |node, rank: (Ballot, u64), surely: bool| {
             self.synced_from(node, rank)
@@ -119,8 +119,8 @@ impl Votes {
         };
         let mut ranks =
             self.states.iter().filter(|(rank, state)| fits(rank.1, state)).map(|it| *it.0);
-        let chosen = ranks.find(|rank| is_quorum(&|node| has_voted(node, *rank, false)));
-        let certain = chosen.filter(|rank| is_quorum(&|node| has_voted(node, *rank, true)));
+        let chosen = ranks.find(|rank| is_quorum(*rank, &|node| has_voted(node, *rank, false)));
+        let certain = chosen.filter(|rank| is_quorum(*rank, &|node| has_voted(node, *rank, true)));
         self.answered = self.answered.max(certain.unwrap_or_default());
         Property::P27
             .check(chosen.is_some(), || "no majority has synced its vote for the answer".to_owned())
@@ -150,7 +150,7 @@ mod tests {
     fn a_state_is_chosen_by_synced_votes_and_must_then_be_continued() {
         let (mut votes, state) = (Votes::default(), State { revision: 5, ..State::default() });
         let answer =
-            |votes: &mut Votes| votes.answer(|_, it| it.revision == 5, |has| has(0) && has(1));
+            |votes: &mut Votes| votes.answer(|_, it| it.revision == 5, |_, has| has(0) && has(1));
         assert_eq!(votes.apply(at(1, 5), state), Ok(()));
         assert!(votes.apply(at(1, 5), State::default()).is_err(), "one position, two states");
         votes.sync(0, at(1, 5));

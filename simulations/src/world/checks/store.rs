@@ -500,10 +500,9 @@ impl World {
             |version| held.iter().any(|later| oracle.versions()[later].past.contains(version));
         // A lost owner's hint is delivered to the remaining owners. A later hint that repeats the version owes them nothing.
         let owners = self.owners_in(&self.view.epoch, key);
-        let is_delivered = |version| {
-            !owners.is_empty() && owners.iter().all(|it| ever[usize::from(*it)].contains(version))
-        };
-        let held = held.iter().filter(|version| !is_delivered(*version));
+        let mut delivered = self.holders.held_by_all(&owners, key);
+        delivered.union_with(&self.holders.handed_off(number, key));
+        let held = held.iter().filter(|version| !delivered.contains(*version));
         let held = held.filter(|version| {
             let write = oracle.versions()[*version].write;
             self.holders.has_counted(number, write) && !is_replaced(*version)

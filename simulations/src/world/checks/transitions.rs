@@ -235,6 +235,9 @@ impl World {
                 })
             }
         };
+        if shelf == Shelf::Hinted {
+            self.holders.hand_off(number, key);
+        }
         self.report(checked, Some(number), Some(key));
     }
 }

@@ -12,7 +12,7 @@ use kvorum_protocol::version::{Ballot, Decision};
 use kvorum_store::{StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::checkers::p26_linearizability::Answer;
-use crate::checkers::p27_votes::{Position, State, Votes};
+use crate::checkers::p27_votes::{self, Position, State, Votes};
 use crate::plan::Rule;
 use crate::world::actors::conditions::answers;
 use crate::world::{Attempt, World};
@@ -42,6 +42,8 @@ pub(crate) struct Acceptors {
     steps: BTreeMap<u16, Vec<Step>>,
     /// By node and key: the last record that was applied, and whether it has a value.
     records: BTreeMap<(u16, u16), (Position, bool)>,
+    /// By key and rank: the earliest epoch in which a store has applied the state. No earlier epoch can have chosen it.
+    first_epochs: BTreeMap<(u16, (p27_votes::Ballot, u64)), u64>,
     /// The nodes that have lost the record of a key, or with `None` all records, and have not recovered.
     losses: BTreeSet<(u16, Option<u16>)>,
 }
@@ -132,6 +134,9 @@ impl World {
                 steps[place].applied = Some(at);
                 self.log(Some(node), Some(key), || format!("holds {at:x?} {state:?}"));
                 self.acceptors.records.insert((node, key), (at, set.live() > 0));
+                let epoch = self.epoch_of(node).number;
+                let first = self.acceptors.first_epochs.entry((key, at.rank)).or_insert(epoch);
+                *first = epoch.min(*first);
                 let checked = self.acceptors.votes.entry(key).or_default().apply(at, state);
                 self.report(checked, Some(node), Some(key));
                 if let StoreEvent::Voted { decision: Some(Decision::Applied(_)), .. } = event {
@@ -221,12 +226,16 @@ impl World {
     /// Checks that a state that `fits` has a majority of each replica set, in the epoch `since` or a later one.
     fn check_state(&mut self, key: u16, since: u64, fits: impl Fn(u64, &State) -> bool) {
         let epochs = self.epochs.chosen.range(since..);
-        let epochs: Vec<_> = epochs.map(|(_, epoch)| self.replica_sets(epoch, key)).collect();
-        let checked = self.acceptors.votes.entry(key).or_default().answer(fits, |has_voted| {
-            let agrees =
-                |set: &Vec<u16>| 2 * set.iter().filter(|it| has_voted(**it)).count() > set.len();
-            epochs.iter().any(|sets| sets.iter().all(agrees))
-        });
+        let epochs: Vec<_> =
+            epochs.map(|(number, epoch)| (*number, self.replica_sets(epoch, key))).collect();
+        let checked =
+            self.acceptors.votes.entry(key).or_default().answer(fits, |rank, has_voted| {
+                let first = self.acceptors.first_epochs[&(key, rank)];
+                let agrees = |set: &Vec<u16>| {
+                    2 * set.iter().filter(|it| has_voted(**it)).count() > set.len()
+                };
+                epochs.iter().any(|(number, sets)| *number >= first && sets.iter().all(agrees))
+            });
         self.report(checked, None, Some(key));
     }
 
