@@ -14,6 +14,7 @@
 pub mod exchange;
 pub mod limits;
 pub mod message;
+pub mod stream;
 pub mod tree;
 pub mod walk;
 

@@ -18,3 +18,6 @@ pub const PAGE_KEYS: usize = 2_048;
 
 /// Maximum keys that an answer names beyond the initiator's list, because names may be kilobytes long. The next page covers the rest.
 pub const EXTRA_KEYS: usize = 512;
+
+/// Partitions that a page of a walk also compares by their fingerprints. Equal replicas then need 2 % of the round trips.
+pub const PARTITIONS_AHEAD: usize = 48;

@@ -7,7 +7,9 @@ use kvorum_protocol::version::Floor;
 use kvorum_protocol::{BucketName, Clock, EncodedSet, Key, RecordKey, wire_enum, wire_newtype};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
+use crate::stream::{LogPosition, LogRange};
 use crate::tree::{LEAVES, Sum};
+use crate::walk::ClassPartition;
 
 wire_enum! {
     /// A request from the initiator about the responder's records.
@@ -78,6 +80,15 @@ wire_enum! {
             held: Bytes,
             /// Sync all applied writes before the page is read. Older releases ignore this field.
             sync_first: bool = false,
+            /// Further partitions, whose fingerprints are requested. Older releases ignore this field.
+            ahead: Vec<ClassPartition> = Vec::new(),
+        },
+        /// Requests records in the order of the responder's log. Sent only to a responder that has answered with fingerprints.
+        6 = Log {
+            /// As in `Range`.
+            scope: u64,
+            /// Which records.
+            range: LogRange,
         },
     }
 }
@@ -131,6 +142,19 @@ wire_enum! {
             rebuild: Option<u64> = None,
             /// Stands for the tombstones of `consensus` buckets that the responder has removed.
             floor: Floor = Floor::default(),
+            /// For the first partitions of `ahead`: a hash of all keys and digests, if the index has them. `None` from older releases.
+            fingerprints: Option<Vec<Option<Sum>>> = None,
+        },
+        /// A page of the responder's log.
+        8 = Log {
+            /// Each was the newest record of its key at some time after the question arrived.
+            records: Vec<(RecordKey, EncodedSet)>,
+            /// Where the next page begins. `None` at the end, or if the responder prefers reads in key order.
+            next: Option<LogPosition>,
+            /// The bytes of the log that this page covers.
+            read_bytes: u64,
+            /// The size of the whole log.
+            log_bytes: u64,
         },
     }
 }

@@ -4,6 +4,8 @@
 //! tombstones, before its "not found" can count towards a quorum again. It therefore pages through all shared partitions in index order.
 //! For each page it sends the digests of its own records and receives all other records.
 //!
+//! A page can also compare the next partitions by *fingerprints*, which are hashes of all their keys and digests. Equal ones are skipped.
+//!
 //! The goal is *containment*: after a page, the initiator has merged everything that the peer held at the time of the request. Later writes
 //! reach both replicas. Equality would never be reached while clients write.
 //!
@@ -16,6 +18,10 @@ use kvorum_protocol::{BucketName, EncodedSet, Key, RecordKey, SetDigest};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
 use crate::message::{Question, pack_keys, unpack_keys};
+use crate::tree::Sum;
+
+/// A partition of a replication class.
+pub type ClassPartition = (ClassId, PartitionId);
 
 /// A bucket name and a key in that bucket.
 pub type Named = (BucketName, Key);
@@ -38,12 +44,18 @@ pub enum WalkStep {
 pub struct Walk {
     scope: u64,
     /// The partitions that both own.
-    places: Arc<[(ClassId, PartitionId)]>,
+    places: Arc<[ClassPartition]>,
     /// How many of them are done.
     done: usize,
     /// Where the current page begins, and where it ends as far as is known.
     after: Option<Named>,
     through: Option<Named>,
+    /// The partitions that the current page compares, with their local fingerprints.
+    ahead: Vec<(ClassPartition, Option<Sum>)>,
+    /// The partitions before this index are not compared by fingerprints again.
+    compared: usize,
+    /// Partitions that need no page.
+    equal: Vec<ClassPartition>,
 }
 
 /// A fingerprint of a record: the first 8 bytes of its digest.
@@ -77,8 +89,9 @@ impl Held {
 
 impl Walk {
     /// A walk over the partitions that both replicas own. `scope` has the same meaning as in an exchange.
-    pub fn new(scope: u64, places: Arc<[(ClassId, PartitionId)]>) -> Walk {
-        Walk { scope, places, done: 0, after: None, through: None }
+    pub fn new(scope: u64, places: Arc<[ClassPartition]>) -> Walk {
+        let (ahead, equal) = (Vec::new(), Vec::new());
+        Walk { scope, places, done: 0, after: None, through: None, ahead, compared: 0, equal }
     }
 
     /// Resumes the walk, skipping the partitions that an earlier walk completed.
@@ -94,6 +107,43 @@ impl Walk {
     /// The total number of partitions.
     pub fn total(&self) -> usize {
         self.places.len()
+    }
+
+    /// The partitions that are done, and the others.
+    pub fn partitions(&self) -> (&[ClassPartition], &[ClassPartition]) {
+        self.places.split_at(self.done.min(self.places.len()))
+    }
+
+    /// The partitions, at most `most`, that the next page should compare by fingerprints.
+    pub fn ahead(&self, most: usize) -> Vec<ClassPartition> {
+        let is_due = self.after.is_none() && self.done + 1 >= self.compared;
+        self.places
+            .iter()
+            .copied()
+            .skip(self.done + 1)
+            .take(if is_due { most } else { 0 })
+            .collect()
+    }
+
+    /// Takes the local fingerprints of the first partitions of [`Walk::ahead`]. Call it before [`Walk::on_own`].
+    pub fn on_own_fingerprints(&mut self, own: Vec<Option<Sum>>) {
+        self.ahead = self.places.iter().copied().skip(self.done + 1).zip(own).collect();
+    }
+
+    /// Takes the peer's fingerprints. Call it before [`Walk::on_records`].
+    pub fn on_fingerprints(&mut self, theirs: &[Option<Sum>]) {
+        if self.ahead.is_empty() {
+            return;
+        }
+        self.compared = self.done + 1 + self.ahead.len().min(theirs.len());
+        let pairs = self.ahead.drain(..).zip(theirs);
+        let equal = pairs.filter(|((_, own), theirs)| own.is_some() && own == *theirs);
+        self.equal = equal.map(|((partition, _), _)| partition).collect();
+    }
+
+    /// Compares the partitions that differed again, because records have arrived in another way.
+    pub fn compare_again(&mut self) {
+        self.compared = 0;
     }
 
     /// Moves the current partition to the end, because something in it cannot be read now.
@@ -129,6 +179,7 @@ impl Walk {
             through,
             held,
             sync_first,
+            ahead: self.ahead.iter().map(|(partition, _)| *partition).collect(),
         })
     }
 
@@ -145,7 +196,10 @@ impl Walk {
     /// Continues once the received records are durable.
     pub fn taken(&mut self) -> WalkStep {
         self.after = self.through.take();
-        self.done += usize::from(self.after.is_none());
+        if self.after.is_none() {
+            let next = self.places.iter().skip(self.done + 1);
+            self.done += 1 + next.take_while(|partition| self.equal.contains(partition)).count();
+        }
         self.go_on()
     }
 }

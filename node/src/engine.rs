@@ -140,7 +140,7 @@ impl Engine {
             scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
             anti_entropy: AntiEntropy::new(options.exchange_every_ms, options.missed_keys_bytes),
             damaged: DamagedRecords::new(options.shrink),
-            rebuild: Rebuild::new(options.shrink),
+            rebuild: Rebuild::new(options.shrink, options.stream_after_records),
             tombstone_gc: TombstoneGc::new(&options),
             undecided: Undecided::default(),
             abandoned: Abandoned::new(options.abandoned_every_ms),
@@ -173,9 +173,17 @@ impl Engine {
             Input::PeerUp { node } => self.on_peer_up(now, node),
             Input::PeerDown { node } => self.on_peer_down(now, node),
             Input::Store(event) => {
-                let early = if cfg!(feature = "planted") { self.edge.early(&event) } else { None };
-                self.handle_store(now, event);
-                early.into_iter().for_each(|event| self.handle_store(now, event));
+                if let Some((token, index)) = event.token().and_then(|it| self.machines.item(it)) {
+                    self.turn(now, token, |machine, turn| machine.on_item(turn, index, event));
+                    if self.machines.has(token) {
+                        return;
+                    }
+                } else {
+                    let early =
+                        if cfg!(feature = "planted") { self.edge.early(&event) } else { None };
+                    self.handle_store(now, event);
+                    early.into_iter().for_each(|event| self.handle_store(now, event));
+                }
             }
             Input::TaskPaused { kind, paused } => self.pause(now, kind, paused),
             Input::TasksFloor { bytes_per_s } => self.scheduler.pace.set_floor(bytes_per_s),
@@ -329,7 +337,7 @@ impl Engine {
     }
 
     fn run(&mut self, now: Now, running: Running) -> Token {
-        let token = self.machines.reserve(running.kind);
+        let token = self.machines.reserve(running.kind, running.machine.items());
         self.machines.put_back(token, running);
         self.turn(now, token, |machine, turn| machine.start(turn));
         token

@@ -259,12 +259,21 @@ pub const PAGE_COST_BYTES: usize = 2 * STEP_BYTES as usize;
 /// The cost of listing one record from the index: its key hash and its digest.
 pub const DIGEST_BYTES: usize = 32;
 
+/// Bytes of a sequential read of the log that cost as much as one byte of a record that is sent.
+pub const SCANNED_PER_BYTE: u64 = 8;
+
+/// Missing records after which a copy switches to log order: a large enough sample to tell a first copy from a repair.
+pub const STREAM_AFTER_RECORDS: usize = 512;
+
+/// The most bytes of log that a source reads for each record that it streams. A read in key order costs the disk a block of this size.
+pub const SCANNED_PER_RECORD: u64 = 4 * 1024;
+
 /// Partitions that a node copies or hands over at a time, so that it does not wait for each round trip and sync. The sources of a copy
 /// share them, but each gets at least one.
 pub const PARTITIONS_AT_ONCE: usize = 16;
 
-/// Records of one page that a rebuild merges concurrently: enough for group commit.
-pub const REFILL_RECORDS: usize = 64;
+/// Records of one page that a rebuild merges as a batch: enough for group commit.
+pub const REFILL_RECORDS: usize = 128;
 
 /// How long a rebuild waits before it retries a write that the store refused, in milliseconds.
 pub const REFILL_PAUSE_MS: u64 = 50;
@@ -439,8 +448,11 @@ pub const GREET_STEWARD_MS: u64 = 1_000;
 /// Milliseconds between checkpoints of copy progress. A crash loses at most this much work.
 pub const BOOKMARK_MS: u64 = 2_000;
 
-/// Records of one page that a node hands over or removes at a time: enough for the disk to sync many at once.
-pub const HANDED_RECORDS: usize = 64;
+/// Batches of one page that a node removes at a time, so that it does not wait for each sync.
+pub const REMOVAL_BATCHES: usize = 4;
+
+/// Records of one page that a node sends at a time, or removes as a batch: enough for the disk to sync many at once.
+pub const HANDED_RECORDS: usize = 128;
 
 /// The size of the records of one page that a node sends to their owners at a time. One record may exceed it.
 pub const HANDED_BYTES: usize = 512 * 1024;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_antientropy::walk::Named;
-use kvorum_antientropy::{Answer, Question};
+use kvorum_antientropy::{Answer, Question, Sum};
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
 use kvorum_protocol::message::request::Request;
 use kvorum_protocol::message::response::Response;
@@ -283,6 +283,8 @@ wire_enum! {
             number: u32,
             /// The indexes of the missing records in the page; `None` if they cannot be determined now.
             places: Option<Vec<u32>>,
+            /// The fingerprints of the first partitions of `ahead`. The records that they cover are durable.
+            fingerprints: Vec<Option<Sum>> = Vec::new(),
         },
         /// CASPaxos: merge this record of a `consensus` bucket, and report the result. A prepare is a record without a state.
         70 = Accept {
@@ -320,6 +322,8 @@ wire_struct! {
         pub through: Option<Named>,
         /// The key hash and digest of each record.
         pub records: Vec<(u128, SetDigest)>,
+        /// Further partitions, whose fingerprints are requested. Older releases ignore this field.
+        pub ahead: Vec<(ClassId, PartitionId)> = Vec::new(),
     }
 }
 
@@ -483,8 +487,12 @@ impl PeerMessage {
     /// Whether the message concerns a whole page of records. Small requests should not queue behind it.
     pub fn is_heavy(&self) -> bool {
         match self {
-            PeerMessage::Ask { question, .. } => matches!(**question, Question::Records { .. }),
-            PeerMessage::Answered { answer, .. } => matches!(**answer, Answer::Records { .. }),
+            PeerMessage::Ask { question, .. } => {
+                matches!(**question, Question::Records { .. } | Question::Log { .. })
+            }
+            PeerMessage::Answered { answer, .. } => {
+                matches!(**answer, Answer::Records { .. } | Answer::Log { .. })
+            }
             PeerMessage::Offer { .. } => true,
             _ => false,
         }

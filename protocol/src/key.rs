@@ -371,6 +371,15 @@ impl Record {
         writer.encoded(self.surplus.encoded());
     }
 
+    /// The space, class and partition of an encoded record, without validating anything else.
+    pub fn peek_partition(bytes: &[u8]) -> Option<(Space, ClassId, PartitionId)> {
+        use rmp::decode::{read_array_len, read_int};
+        let rest = &mut bytes.get(1..)?;
+        read_array_len(rest).and_then(|_| read_array_len(rest)).ok()?;
+        let space = Space::from_tag(read_int(rest).ok()?).ok()?;
+        Some((space, ClassId(read_int(rest).ok()?), PartitionId(read_int(rest).ok()?)))
+    }
+
     /// Decodes only the key at the start of a record, and returns it with the offset at which it ends.
     ///
     /// # Errors

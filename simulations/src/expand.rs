@@ -119,6 +119,7 @@ pub fn expand(seed: u64) -> Plan {
         shrink: shrink(seed),
         watcher: None,
         missed_keys_bytes: Stream::new(seed, Purpose::Topology, 23).pick(&[0, 500, 1 << 20]),
+        stream_after_records: 0,
         read_all_every_ms: Stream::new(seed, Purpose::Topology, 16).pick(&[0, 10, 1_000, 60_000]),
         heal_at_us,
         final_cut,
@@ -137,7 +138,8 @@ pub fn expand(seed: u64) -> Plan {
     };
     set_one_clock_wrong(&mut plan);
     specialise(&mut plan);
-    Plan { watcher: watcher(seed), ..plan }
+    let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
+    Plan { watcher: watcher(seed), stream_after_records, ..plan }
 }
 
 /// One plan in four has a watcher. In the others, its reads repair nothing.

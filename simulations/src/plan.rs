@@ -77,6 +77,9 @@ pub struct Plan {
     /// A node's memory for keys that other owners have missed; 0 disables catch-up.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub missed_keys_bytes: u64,
+    /// The missing records after which a copy is streamed in log order; 0 disables that, and fingerprints.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub stream_after_records: u64,
     /// A client that watches the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watcher: Option<WatcherPlan>,

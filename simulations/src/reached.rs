@@ -181,6 +181,12 @@ rare_states! {
     SessionUnmet: 20,
     /// A store that had lost records was rebuilt.
     Refilled: 40,
+    /// A source read records in log order for a first copy.
+    Streamed: 40,
+    /// A store computed the fingerprint of a partition that has records.
+    Fingerprinted: 64,
+    /// A new owner verified its whole log during a handover.
+    LogVerified: 150,
     /// A tombstone GC round removed a tombstone.
     Reclaimed: 64,
     /// A tombstone GC round removed a tombstone during faults.

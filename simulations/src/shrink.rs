@@ -131,6 +131,7 @@ impl Search<'_> {
             |plan| plan.shrink = 0,
             |plan| plan.read_all_every_ms = 0,
             |plan| plan.missed_keys_bytes = 0,
+            |plan| plan.stream_after_records = 0,
             |plan| plan.watcher = None,
             |plan| plan.gossip = None,
             |plan| plan.explain_at_us.clear(),

@@ -655,6 +655,7 @@ impl World {
             StoreEvent::Hints { token, .. } => (17, token.0),
             StoreEvent::AllHints { token, .. } => (37, token.0),
             StoreEvent::Recent { token, .. } => (40, token.0),
+            StoreEvent::Log { token, .. } => (41, token.0),
             StoreEvent::HintDropped { .. } => (18, 0),
             StoreEvent::HintReadable { .. } => (19, 0),
         };

@@ -10,7 +10,7 @@ use kvorum_ring::{ClassId, NodeId, PartitionId};
 use crate::files::FileError;
 use crate::index::IndexError;
 use crate::log::SegmentId;
-use crate::request::{ContentsPage, RecordsPage, ScanPage, Token, TombstonePage};
+use crate::request::{ContentsPage, LogPage, RecordsPage, ScanPage, Token, TombstonePage};
 use crate::shard::{Inspection, ScrubProgress};
 
 /// An answer or a notice. The events of one token come in the order `Applied`, `Durable`.
@@ -129,6 +129,13 @@ pub enum StoreEvent {
         /// The page.
         result: Result<RecordsPage, ReadError>,
     },
+    /// The answer to [`crate::StoreRequest::Log`].
+    Log {
+        /// The request's token.
+        token: Token,
+        /// The page.
+        page: LogPage,
+    },
     /// The answer to [`crate::StoreRequest::EndRefilling`].
     Refilled {
         /// The request's token.
@@ -228,6 +235,7 @@ impl StoreEvent {
             | StoreEvent::Leaves { token, .. }
             | StoreEvent::Contents { token, .. }
             | StoreEvent::Records { token, .. }
+            | StoreEvent::Log { token, .. }
             | StoreEvent::Refilled { token, .. }
             | StoreEvent::Scrubbing { token, .. }
             | StoreEvent::Tombstones { token, .. }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kvorum_antientropy::stream::{LogPosition, PartitionSet};
 use kvorum_antientropy::{LeafKey, Tree};
 use kvorum_protocol::{Record, RecordKey, SetDigest, Upload};
 
@@ -87,6 +88,11 @@ pub(crate) enum Reading {
         /// Records up to this sequence are read even if only their digests are wanted.
         verify_through: u64,
         overlay: Vec<ContentsOverlay>,
+        ahead: Vec<Fingerprinting>,
+    },
+    Log {
+        read: LogRead,
+        partitions: PartitionSet,
     },
     /// Values that expired by `expired_by_ms` count as tombstones.
     Tombstones {
@@ -99,6 +105,25 @@ pub(crate) enum Reading {
         records: Vec<Undigested>,
     },
     Scrub(Scrubbing),
+}
+
+/// A partition whose fingerprint is wanted. The fields are those of [`Reading::Records`].
+#[derive(Clone, Debug)]
+pub(crate) struct Fingerprinting {
+    pub(crate) range: RecordsRange,
+    pub(crate) verify_through: u64,
+    pub(crate) overlay: Vec<ContentsOverlay>,
+}
+
+/// A part of a segment to read for [`crate::StoreRequest::Log`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogRead {
+    pub(crate) token: Token,
+    pub(crate) from: LogPosition,
+    pub(crate) kind: SegmentKind,
+    /// The end of the segment.
+    pub(crate) end: u32,
+    pub(crate) budget: usize,
 }
 
 /// What a load must fetch.
@@ -390,6 +415,10 @@ pub(crate) enum Finished {
     Records {
         token: Token,
         result: Result<RecordsPage, ReadError>,
+    },
+    Log {
+        read: LogRead,
+        result: Result<CompactionStep, StepError>,
     },
     /// The result includes the earliest expiry among the values that are not listed.
     Tombstones {

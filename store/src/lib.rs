@@ -66,9 +66,9 @@ pub use options::{OptionsError, ShardOptions};
 pub use planted::Planted;
 pub use recovery::{IndexFate, IndexFault, OpenError, Opened, RecoveryReport, give_up_spare, open};
 pub use request::{
-    ContentsKey, ContentsPage, ContentsRange, Fetch, Hint, Named, Obsolete, Proposal, RecordDigest,
-    RecordsPage, RecordsRange, ScanPage, ScanRange, ScannedKey, StoreRequest, StoreWrite, Token,
-    TombstonePage, TombstoneRange, Wanted,
+    ContentsKey, ContentsPage, ContentsRange, Fetch, Hint, LogPage, Named, Obsolete, Proposal,
+    RecordDigest, RecordsPage, RecordsRange, ScanPage, ScanRange, ScannedKey, StoreRequest,
+    StoreWrite, Token, TombstonePage, TombstoneRange, Wanted,
 };
 pub use shard::{
     CompactionProgress, HintStats, Inspected, Inspection, RebuildProgress, ScrubPhase,

@@ -235,6 +235,9 @@ pub const RECORDS_KEYS: usize = 1_024;
 /// The byte limit of a page of records. The page's last record may exceed it.
 pub const RECORDS_BYTES: usize = 512 * 1024;
 
+/// Maximum records that are listed for the fingerprints of one page: a few milliseconds on a reader thread.
+pub const FINGERPRINTED_KEYS: usize = 32 * 1024;
+
 /// The retry delay suggested for a refused request, in milliseconds: about the time in which a full queue drains.
 pub const RETRY_AFTER_MS: u32 = 20;
 

@@ -405,7 +405,11 @@ pub(crate) fn parse_frame<'a>(bytes: &'a [u8], key: &SegmentKey, offset: u32) ->
 }
 
 /// Like [`parse_frame`], but ignores the checksum.
-fn parse_unverified<'a>(bytes: &'a [u8], key: &SegmentKey, offset: u32) -> Option<Frame<'a>> {
+pub(crate) fn parse_unverified<'a>(
+    bytes: &'a [u8],
+    key: &SegmentKey,
+    offset: u32,
+) -> Option<Frame<'a>> {
     let covered = bytes.get(MAGIC_OFFSET..)?;
     let header = covered.first_chunk::<{ FRAME_HEADER_BYTES - MAGIC_OFFSET }>()?;
     if header[..4] != key.magic || le_u32(&header[4..8]) != offset || header[13..16] != [0; 3] {

@@ -56,11 +56,15 @@ pub enum Planted {
     EmptyIndexTrusted,
     /// Bug 163: a replica overwrites its record unread, although the coordinator has superseded a different one.
     OverwritesAnyRecord,
+    /// Bug 212: a read in log order returns records that an unindexed write or removal has superseded.
+    StreamsSuperseded,
+    /// Bug 213: a partition's fingerprint ignores the records that are not indexed yet.
+    FingerprintOfIndex,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 26] = [
+    pub const ALL: [Planted; 28] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -87,6 +91,8 @@ impl Planted {
         Planted::DigestStale,
         Planted::EmptyIndexTrusted,
         Planted::OverwritesAnyRecord,
+        Planted::StreamsSuperseded,
+        Planted::FingerprintOfIndex,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -118,6 +124,8 @@ impl Planted {
             Planted::DigestStale => "115-digest-stale",
             Planted::EmptyIndexTrusted => "116-empty-index-trusted",
             Planted::OverwritesAnyRecord => "163-overwrites-any-record",
+            Planted::StreamsSuperseded => "212-streams-superseded",
+            Planted::FingerprintOfIndex => "213-fingerprint-of-index",
         }
     }
 

@@ -1,8 +1,9 @@
 //! The requests that the engine sends to a shard.
 
 use bytes::Bytes;
-use kvorum_antientropy::Leaves;
-use kvorum_antientropy::walk::Held;
+use kvorum_antientropy::stream::{LogPosition, LogRange};
+use kvorum_antientropy::walk::{ClassPartition, Held};
+use kvorum_antientropy::{Leaves, Sum};
 use kvorum_protocol::message::RecentKeys;
 use kvorum_protocol::version::{Ballot, ConditionalWrite, Floor};
 use kvorum_protocol::{
@@ -112,6 +113,16 @@ pub enum StoreRequest {
         range: RecordsRange,
         /// Which of them are returned whole.
         fetch: Fetch,
+        /// Further partitions, of which only fingerprints are returned.
+        ahead: Vec<ClassPartition>,
+    },
+    /// Read owned records in log order: answered by `Log`, or by `Refused`. Bulk segments are skipped, and so are records that are
+    /// unreadable or that compaction moves meanwhile. A range without partitions only verifies checksums, but of all segments.
+    Log {
+        /// Echoed in the event.
+        token: Token,
+        /// Which records.
+        range: LogRange,
     },
     /// End a rebuild: all records of the other replicas were merged since this run began. Absent keys count towards quorums again, unless
     /// more records were lost meanwhile. Answered by `Refilled`.
@@ -217,6 +228,7 @@ impl StoreRequest {
             | StoreRequest::Leaves { token, .. }
             | StoreRequest::Contents { token, .. }
             | StoreRequest::Records { token, .. }
+            | StoreRequest::Log { token, .. }
             | StoreRequest::EndRefilling { token, .. }
             | StoreRequest::Scrub { token }
             | StoreRequest::Remove { token, .. }
@@ -520,6 +532,27 @@ pub struct RecordsPage {
     pub through: Option<Named>,
     /// Keys of the page whose records were found damaged on disk. They are in neither list.
     pub damaged: Vec<RecordKey>,
+    /// For the first partitions of the request's `ahead`: a hash of all keys and digests. `None` if a record would have to be read.
+    pub fingerprints: Vec<Option<Sum>>,
+    /// The records that were listed for the fingerprints.
+    pub fingerprinted: usize,
+}
+
+/// A page of records in log order, within the same limits as a [`RecordsPage`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LogPage {
+    /// Each was the newest record of its key at some time after the request.
+    pub records: Vec<(RecordKey, EncodedSet)>,
+    /// Where the next page begins, unless the range has ended.
+    pub next: Option<LogPosition>,
+    /// The bytes of the log that the page covers.
+    pub read_bytes: u64,
+    /// Some of them are corrupt, or could not be read.
+    pub is_damaged: bool,
+    /// The size of all main segments.
+    pub log_bytes: u64,
+    /// The keys of the whole store.
+    pub keys: u64,
 }
 
 /// A hash range of a partition's owned tombstones.

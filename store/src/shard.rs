@@ -4,7 +4,7 @@
 //! [`Shard::poll_event`] and [`Shard::poll_job`].
 //!
 //! - `write.rs`: the write path, from admission control to group commit.
-//! - `table.rs`: the in-memory table. `loads.rs`: cache misses. `lists.rs`: scheduling of reads and scans.
+//! - `table.rs`: the in-memory table. `loads.rs`: cache misses. `lists.rs`: scheduling of reads and scans. `stream.rs`: reads in log order.
 //! - `backlog.rs`: keys that are not indexed yet. `feed.rs`: index updates and checkpoints.
 //! - `space.rs`: segments, spare files and compaction. `purge.rs`: full compaction that frees index memory.
 //! - `hints.rs`, `trees.rs`, `tombstones.rs`, `recent.rs`: derived state for hinted handoff, anti-entropy, tombstone GC and watches.
@@ -21,6 +21,7 @@ mod purge;
 mod recent;
 mod scrub;
 pub(crate) mod space;
+mod stream;
 pub(crate) mod table;
 mod tombstones;
 pub(crate) mod trees;
@@ -230,11 +231,8 @@ impl Shard {
             return;
         }
         // A record that a read has just loaded must not count as pinned by compaction.
-        if self.table.is_overfull()
-            && self.unindexed.is_empty()
-            && let Some(pinned_from) = self.compaction.pinned_from
-        {
-            self.table.shrink(pinned_from);
+        if self.table.is_overfull() && self.unindexed.is_empty() && self.is_pinned() {
+            self.table.shrink(self.pinned_from());
         }
         if let Err(reason) = self.admit(&request) {
             return self.refuse(request.token(), reason);
@@ -301,8 +299,9 @@ impl Shard {
             StoreRequest::Contents { token, range } => {
                 self.scans.push_back((token, Listing::Contents(range)));
             }
-            StoreRequest::Records { token, range, fetch } => {
-                self.scans.push_back((token, Listing::Records(range, fetch)));
+            StoreRequest::Log { token, range } => self.read_log(token, range),
+            StoreRequest::Records { token, range, fetch, ahead } => {
+                self.scans.push_back((token, Listing::Records(range, fetch, ahead)));
             }
             StoreRequest::EndRefilling { token, run } => self.end_replica_rebuild(token, run),
             StoreRequest::Roots { token, class, partitions } => {
@@ -358,6 +357,7 @@ impl Shard {
             Finished::Tombstones { token, range, result } => {
                 self.tombstones_listed(token, &range, result);
             }
+            Finished::Log { read, result } => self.log_was_read(read, result),
             Finished::Digested(digests) => self.digested(digests),
             Finished::Scrubbed(result) => self.scrubbed(result),
             Finished::Verified(result) => self.verified(result),
@@ -466,9 +466,24 @@ impl Shard {
         }
     }
 
-    /// Entries indexed by this job or a later one stay pinned in the table for compaction.
+    /// Entries indexed by this job or a later one stay pinned in the table, for compaction and for reads in log order.
     fn pinned_from(&self) -> u64 {
-        self.compaction.pinned_from.unwrap_or(u64::MAX)
+        self.feed
+            .log_reads
+            .values()
+            .copied()
+            .chain(self.compaction.pinned_from)
+            .min()
+            .unwrap_or(u64::MAX)
+    }
+
+    fn is_pinned(&self) -> bool {
+        self.pinned_from() < u64::MAX
+    }
+
+    /// The number of keys, removal markers included.
+    fn keys(&self) -> u64 {
+        self.sum.entries + self.unindexed.unknown() as u64
     }
 
     /// Whether no request waits for a disk.
@@ -621,7 +636,7 @@ impl Shard {
     pub fn stats(&self) -> ShardStats {
         let backlog = self.unindexed.len();
         ShardStats {
-            keys: self.sum.entries + self.unindexed.unknown() as u64,
+            keys: self.keys(),
             segments: self.segments.len(),
             spares: self.space.spares.len(),
             log_bytes: self.segments.iter().map(|segment| u64::from(segment.extent.end)).sum(),

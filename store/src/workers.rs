@@ -8,6 +8,7 @@ mod contents;
 pub(crate) mod indexer;
 mod reader;
 mod scrubber;
+mod stream;
 
 pub use compactor::Compactor;
 pub use indexer::Indexer;

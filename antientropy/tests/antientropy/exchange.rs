@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_antientropy::exchange::{Held, answer_contents, answer_leaves, answer_range};
 use kvorum_antientropy::message::{pack_keys, pack_leaves, unpack_keys, unpack_leaves};
+use kvorum_antientropy::stream::{LogPosition, LogRange, PartitionSet};
 use kvorum_antientropy::{
     Answer, Digest, End, Exchange, KeyRepair, LeafKey, Leaves, Listed, Question, Refusal, Step,
     Sum, Transfer, Tree, limits,
@@ -121,7 +122,9 @@ impl Owner {
                 let set = held.filter(|_| gives).map(EncodedSet::new);
                 Answer::Offered { set, wants }
             }
-            Question::Records { .. } => panic!("only a walk asks for whole records"),
+            Question::Records { .. } | Question::Log { .. } => {
+                panic!("only a walk asks for whole records")
+            }
         }
     }
 
@@ -483,6 +486,15 @@ fn fuzz_questions_of_exchanges() {
         through: None,
         held,
         sync_first: true,
+        ahead: vec![(class, partition)],
+    });
+    let (partitions, from) = (
+        PartitionSet::new(&[(class, partition)]),
+        Some(LogPosition { segment: 1, offset: 2, end_segment: 3 }),
+    );
+    samples.push(Question::Log {
+        scope: SCOPE,
+        range: LogRange { partitions, share: 0, shares: 1, from },
     });
     Target::new(samples.iter().map(encode)).run(|input| {
         let question = reads_back(input)?;
@@ -512,7 +524,14 @@ fn fuzz_answers_of_exchanges() {
     let key = owner.key(0);
     let records = vec![(key.clone(), EncodedSet::new(owner.held(&key).unwrap()))];
     samples.extend([
-        Answer::Records { records, through: None, rebuild: Some(1), floor: Default::default() },
+        Answer::Log { records: records.clone(), next: None, read_bytes: 1, log_bytes: 2 },
+        Answer::Records {
+            records,
+            through: None,
+            rebuild: Some(1),
+            floor: Default::default(),
+            fingerprints: Some(vec![None, Some(Sum(1))]),
+        },
         Answer::Refused { reason: Refusal::Busy },
     ]);
     // One exchange that waits for each kind of answer.

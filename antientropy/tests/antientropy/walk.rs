@@ -143,7 +143,8 @@ fn questions_and_answers_of_a_release_without_rebuild_reports_are_read() {
             records: Vec::new(),
             through: None,
             rebuild: None,
-            floor: Default::default()
+            floor: Default::default(),
+            fingerprints: None
         })
     );
 }

@@ -33,6 +33,9 @@ pub struct EngineOptions {
     /// The interval between the gets that ask all owners, for read repair. The others ask R owners first (`request/get.rs`). With the
     /// default, 0, every get asks all owners, and a strict one sends its result to all. A node uses [`limits::READ_ALL_EVERY_MS`].
     pub read_all_every_ms: u64,
+    /// How many missing records a rebuild or a layout change fetches in key order before it streams the rest (`sync/rebuild/stream.rs`).
+    /// With the default, 0, it neither streams nor compares fingerprints, like older releases. A node uses [`limits::STREAM_AFTER_RECORDS`].
+    pub stream_after_records: usize,
     /// The capacity of the event log for `kv key why`; [`limits::EVENTS`] by default.
     pub events: usize,
     /// The rate limit for background work.
@@ -57,6 +60,7 @@ impl Default for EngineOptions {
             ask_clock_every_ms: 0,
             abandoned_every_ms: 0,
             read_all_every_ms: 0,
+            stream_after_records: 0,
             events: limits::EVENTS,
             pace: PaceOptions::default(),
             shrink: Shrink::default(),

@@ -280,6 +280,8 @@ planted_bugs! {
     WatchKeepsMembers = "210-watch-keeps-members",
     /// Bug 211: a resumed watch does not scan.
     WatchTrustsState = "211-watch-trusts-state",
+    /// Bug 214: a former owner removes a partition whose fingerprint only one owner has confirmed.
+    OneFingerprintSuffices = "214-one-fingerprint-suffices",
 }
 
 impl Planted {

@@ -280,7 +280,7 @@ pub(crate) fn wrong_place(
 }
 
 /// Like [`wrong_place`], but reuses the key's hash if it is known.
-fn misplaced(
+pub(crate) fn misplaced(
     me: NodeId,
     view: &ClusterView,
     (key, hash): (&RecordKey, Option<KeyHash>),

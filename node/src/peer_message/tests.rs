@@ -146,7 +146,14 @@ fn changing() -> Vec<PeerFrame> {
     let duty = Box::new(Duty { partitions: 4, records: 7, fragments, ..Duty::default() });
     let RecordKey { class, partition, bucket, key, .. } = record_key();
     let (after, records) = (Some((bucket, key)), vec![(1 << 100, set().digest())]);
-    let page = Box::new(OfferedPage { class, partition, after, through: None, records });
+    let page = Box::new(OfferedPage {
+        class,
+        partition,
+        after,
+        through: None,
+        records,
+        ahead: vec![(class, partition)],
+    });
     let messages = [
         PeerMessage::Hello,
         PeerMessage::Epoch { epoch: epoch() },
@@ -155,7 +162,11 @@ fn changing() -> Vec<PeerFrame> {
         PeerMessage::AskDuty,
         PeerMessage::Duty { store: 5, duty },
         PeerMessage::Offer { number: 1, page },
-        PeerMessage::Lacking { number: 1, places: Some(vec![0]) },
+        PeerMessage::Lacking {
+            number: 1,
+            places: Some(vec![0]),
+            fingerprints: vec![None, Some(Default::default())],
+        },
     ];
     let mut frames = Vec::from(messages.map(|message| frame(13, message)));
     frames.push(PeerFrame { epoch: 2, ..replicated(13, ReplicateOutcome::Durable, 0) });

@@ -28,7 +28,7 @@ use crate::config::{Config, StoreConfig};
 use crate::engine::{ClusterView, Engine, EngineOptions, PaceOptions};
 use crate::limits::{
     ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, MISSED_KEYS_BYTES,
-    READ_ALL_EVERY_MS, RECLAIM_EVERY_MS, STEP_BYTES,
+    READ_ALL_EVERY_MS, RECLAIM_EVERY_MS, STEP_BYTES, STREAM_AFTER_RECORDS,
 };
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
 use crate::runtime::clock::Clock;
@@ -216,6 +216,7 @@ fn engine(config: &Config, cluster: &Cluster) -> Engine {
         ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
         missed_keys_bytes: MISSED_KEYS_BYTES,
         read_all_every_ms: READ_ALL_EVERY_MS,
+        stream_after_records: STREAM_AFTER_RECORDS,
         planted: handicap::planted(),
         ..EngineOptions::default()
     };

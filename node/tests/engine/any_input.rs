@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_antientropy::stream::{LogPosition, LogRange, PartitionSet};
 use kvorum_antientropy::{Answer, LEAVES, Question, Refusal, Sum};
 use kvorum_node::engine::{ClientId, Effect, Engine, EngineOptions, Input, Now};
 use kvorum_node::peer_message::{
@@ -104,6 +105,7 @@ impl World {
             reclaim_every_ms: 1_000,
             reclaim_rest_ms: 500,
             missed_keys_bytes: 1_000,
+            stream_after_records: 1,
             read_all_every_ms: seed % 2 * 60_000,
             ..EngineOptions::default()
         };
@@ -572,7 +574,24 @@ impl World {
                 let (after, through) = (None, Some((key.bucket, key.key)));
                 let held = Bytes::from(vec![0; self.dice.pick(&[0, 24, 23])]);
                 let sync_first = self.dice.pick(&[false, true]);
-                Question::Records { class, partition, scope, after, through, held, sync_first }
+                let ahead = vec![(class, self.record().partition)];
+                let (partitions, shares) = (PartitionSet::new(&ahead), self.dice.below(3) as u32);
+                self.dice.pick(&[
+                    Question::Log {
+                        scope,
+                        range: LogRange { partitions, share: 0, shares, from: None },
+                    },
+                    Question::Records {
+                        class,
+                        partition,
+                        scope,
+                        after,
+                        through,
+                        held,
+                        sync_first,
+                        ahead,
+                    },
+                ])
             }
             0 => {
                 let (first, count) = (self.dice.below(9) as u32, self.dice.below(9) as u32);
@@ -593,7 +612,19 @@ impl World {
     }
 
     fn answer(&mut self) -> Answer {
-        match self.dice.below(8) {
+        match self.dice.below(9) {
+            8 => {
+                let next = self
+                    .dice
+                    .pick(&[None, Some(LogPosition { segment: 0, offset: 0, end_segment: 1 })]);
+                let [read_bytes, log_bytes] = [(); 2].map(|()| self.dice.pick(&[0, 1, u64::MAX]));
+                Answer::Log {
+                    records: vec![(self.record(), self.set())],
+                    next,
+                    read_bytes,
+                    log_bytes,
+                }
+            }
             7 => {
                 let key = self.record();
                 let through = self.dice.pick(&[None, Some((key.bucket.clone(), key.key.clone()))]);
@@ -603,6 +634,7 @@ impl World {
                     through,
                     rebuild,
                     floor: Default::default(),
+                    fingerprints: Some(vec![Some(self.sum())]),
                 }
             }
             0 => Answer::Equal,
@@ -720,6 +752,7 @@ impl World {
             StoreRequest::EndHint { .. } => return self.unsynced.push_back(token),
             StoreRequest::Hints { .. } => self.hints(token),
             StoreRequest::Records { .. } => StoreEvent::Records { token, result: self.records() },
+            StoreRequest::Log { .. } => StoreEvent::Log { token, page: Default::default() },
             StoreRequest::EndRefilling { .. } => {
                 StoreEvent::Refilled { token, is_over: self.dice.one_in(2) }
             }

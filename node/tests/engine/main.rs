@@ -39,6 +39,7 @@ mod retry_rule;
 mod sessions;
 mod sloppy_quorum;
 mod stored;
+mod streams;
 mod tombstone_rule;
 mod tombstones;
 mod upkeep;

@@ -107,6 +107,7 @@ pub(super) fn calm(plan: &mut Plan) {
         shrink: 0,
         read_all_every_ms: 0,
         missed_keys_bytes: 0,
+        stream_after_records: 0,
         index_loss: false,
         exchange_every_ms: 0,
         ask_clock_every_ms: 0,

@@ -87,6 +87,7 @@ impl Plan {
             shrink: 0,
             read_all_every_ms: 0,
             missed_keys_bytes: 0,
+            stream_after_records: 0,
             watcher: None,
             heal_at_us: timing.begins_at_us,
             final_cut: None,

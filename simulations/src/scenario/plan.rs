@@ -2,7 +2,7 @@
 
 use kvorum_node::limits::{
     ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, HOLDER_AWAY_MS, MISSED_KEYS_BYTES, READ_ALL_EVERY_MS,
-    ROUND_MS,
+    ROUND_MS, STREAM_AFTER_RECORDS,
 };
 use kvorum_node::runtime::limits::IDLE_TIMEOUT;
 use kvorum_protocol::limits::{PART_BYTES, PIECE_BYTES};
@@ -90,6 +90,7 @@ impl Scenario {
             ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
             read_all_every_ms: READ_ALL_EVERY_MS,
             missed_keys_bytes: MISSED_KEYS_BYTES as u64,
+            stream_after_records: STREAM_AFTER_RECORDS as u64,
             // Interrupted uploads are aborted at the end, and holders learn of that only after tombstone GC.
             reclaim: large.map(|_| ReclaimPlan::of_production()),
             over_budget: true,

@@ -24,11 +24,11 @@ const SEEDS: &[(&str, u64)] = &[
     ("21-unreadable-given-up", 108),
     ("44-turn-lost", 71),
     ("46-actor-continued", 17),
-    ("47-bearing-dropped", 76),
+    ("47-bearing-dropped", 164),
     ("49-checkpoint-forgets-one", 163),
     ("49-compaction-trusts-index", 317),
     ("52-old-stamps-taken", 91),
-    ("59-spent-mark-kept", 81),
+    ("59-spent-mark-kept", 26),
     ("61-counts-twice", 24),
     ("63-session-forgets-early", 1356),
     ("70-left-behind-untold", 136),
@@ -37,7 +37,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("82-owners-first", 34),
     ("83-restarts-ignored", 301),
     ("84-memory-counts", 342),
-    ("85-mended-unasked", 95),
+    ("85-mended-unasked", 94),
     ("86-second-dot", 386),
     ("87-abort-covers-finish", 128),
     ("88-finish-blind", 195),
@@ -80,7 +80,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("145-session-ignores-disagreement", 32),
     ("146-delivery-removes-hint", 334),
     ("147-failed-repair-keeps-claim", 32),
-    ("149-refill-skips-refused", 75),
+    ("149-refill-skips-refused", 26),
     ("151-failed-handover-forgotten", 170),
     ("152-unreachable-knows-nothing", 14),
     ("153-restart-unnoticed", 466),
@@ -91,7 +91,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("172-fragments-ignore-machines", 120),
     ("180-put-unprepared", 1055),
     ("181-vote-before-sync", 1011),
-    ("182-copy-is-vote", 1031),
+    ("182-copy-is-vote", 408),
     ("183-fallback-votes", 1067),
     ("184-fails-unconfirmed", 1011),
     ("185-alike-is-chosen", 1027),
@@ -118,6 +118,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("208-watch-ignores-overflow", 57),
     ("210-watch-keeps-members", 343),
     ("211-watch-trusts-state", 82),
+    ("212-streams-superseded", 26),
+    ("213-fingerprint-of-index", 408),
+    ("214-one-fingerprint-suffices", 408),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -178,7 +181,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 145, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 148, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -36,6 +36,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         read_all_every_ms: 0,
         watcher: None,
         missed_keys_bytes: 0,
+        stream_after_records: 0,
         heal_at_us: 0,
         final_cut: None,
         index_loss: false,

@@ -130,7 +130,11 @@ pub(crate) fn read_bytes<F: Files>(
     }
 }
 
-fn read_once<F: Files>(handle: &Handle<F>, start: u32, end: u32) -> Result<Bytes, FileError> {
+pub(crate) fn read_once<F: Files>(
+    handle: &Handle<F>,
+    start: u32,
+    end: u32,
+) -> Result<Bytes, FileError> {
     let mut bytes = vec![0; end.saturating_sub(start) as usize];
     let read = handle.file.read_at(u64::from(start), &mut bytes)?;
     bytes.truncate(read);

@@ -4,10 +4,10 @@
 //! does the sorting.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use kvorum_protocol::{RecordKey, Space};
 use kvorum_ring::{ClassId, PartitionId};
+use smallvec::SmallVec;
 
 use super::table::{Slot, Table};
 use crate::limits;
@@ -31,11 +31,37 @@ impl Region {
     }
 }
 
+/// Adjacent regions that share an entry of [`Regions`].
+const GROUPED: u64 = 32;
+
+/// The keys of each region. Regions gain their first key and lose their last all the time, which neither allocates nor changes the map.
+#[derive(Clone, Debug, Default)]
+struct Regions(BTreeMap<u64, Box<[Keys; GROUPED as usize]>>);
+
+type Keys = SmallVec<[Slot; 4]>;
+
+impl Regions {
+    fn get(&self, Region(number): Region) -> &[Slot] {
+        self.0.get(&(number / GROUPED)).map_or(&[], |group| &group[(number % GROUPED) as usize])
+    }
+
+    fn get_mut(&mut self, Region(number): Region) -> &mut Keys {
+        &mut self.0.entry(number / GROUPED).or_default()[(number % GROUPED) as usize]
+    }
+
+    /// The regions that have keys, in order, after the given one.
+    fn after(&self, region: Option<Region>) -> impl Iterator<Item = (Region, &Keys)> {
+        let groups = self.0.range(region.map_or(0, |it| it.0 / GROUPED)..);
+        let all = groups.flat_map(|(index, group)| (index * GROUPED..).map(Region).zip(&**group));
+        all.filter(move |(other, keys)| Some(*other) > region && !keys.is_empty())
+    }
+}
+
 /// Keys whose newest version is not indexed, and the position of the sweep over them. An entry knows its position in its region, so it can
 /// be removed at once.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog {
-    regions: BTreeMap<Region, Vec<Slot>>,
+    regions: Regions,
     len: usize,
     /// A copy of each entry's `unindexed_place`, by slot. Visiting the entries instead would cost a checkpoint a cache miss for each key.
     places: Vec<Option<Location>>,
@@ -90,7 +116,7 @@ impl Backlog {
         if entry.noted.is_some() {
             return;
         }
-        let region = self.regions.entry(Region::of(&entry.key)).or_default();
+        let region = self.regions.get_mut(Region::of(&entry.key));
         entry.noted = Some(region.len() as u32);
         region.push(slot);
         self.len += 1;
@@ -106,16 +132,15 @@ impl Backlog {
         if self.cursor == Some(region) {
             self.rest.retain(|other| *other != slot);
         }
-        if let Some(slots) = self.regions.get_mut(&region) {
-            slots.swap_remove(place as usize);
-            if let Some(moved) = slots.get(place as usize) {
-                table.entry_mut(*moved).noted = Some(place);
-            }
-            if slots.is_empty() {
-                self.regions.remove(&region);
-            }
-            self.len -= 1;
+        let slots = self.regions.get_mut(region);
+        slots.swap_remove(place as usize);
+        if let Some(moved) = slots.get(place as usize) {
+            table.entry_mut(*moved).noted = Some(place);
         }
+        if slots.is_empty() {
+            slots.shrink_to_fit();
+        }
+        self.len -= 1;
     }
 
     /// Updates `unknown` when a key gains or loses its index entry. It can lose the entry even though it was rewritten meanwhile.
@@ -144,29 +169,29 @@ impl Backlog {
             if let Some(slot) = self.rest.pop() {
                 return Some(slot);
             }
-            let from = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
-            let Some((region, slots)) = self.regions.range((from, Bound::Unbounded)).next() else {
+
+            let Some((region, slots)) = self.regions.after(self.cursor).next() else {
                 self.restart();
                 return None;
             };
             self.rest.extend_from_slice(slots);
-            self.cursor = Some(*region);
+            self.cursor = Some(region);
         }
     }
 
     /// All keys, region by region.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.regions.values().flatten().copied()
+        self.regions.after(None).flat_map(|(_, slots)| slots).copied()
     }
 
     /// One key of each region.
     pub(crate) fn region_heads(&self) -> impl Iterator<Item = Slot> + '_ {
-        self.regions.values().filter_map(|slots| slots.first().copied())
+        self.regions.after(None).map(|(_, slots)| slots[0])
     }
 
     /// The keys of a region, in no order.
     pub(crate) fn region(&self, region: Region) -> &[Slot] {
-        self.regions.get(&region).map_or(&[], Vec::as_slice)
+        self.regions.get(region)
     }
 
     /// Removes all keys: the index references everything.

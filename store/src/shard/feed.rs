@@ -14,7 +14,7 @@
 //! into them for keys that were overwritten, which is safe because lookups check the backlog first. But a removal marker that covers only
 //! records in such a segment is dropped with the segment. The marker must be indexed first, or the key's old entry would reappear.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::backlog::Region;
 use super::damage::Rebuilding;
@@ -29,6 +29,7 @@ use crate::limits;
 use crate::log::{Location, SegmentId};
 use crate::manifest::{Manifest, StoreId};
 use crate::options::ShardOptions;
+use crate::request::Token;
 
 /// A pass over the backlog.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +76,8 @@ pub(crate) struct Feed {
     pub(super) busy: bool,
     /// Completed index updates.
     jobs: u64,
+    /// The running reads in log order. Each pins the entries that this job or a later one indexes.
+    pub(super) log_reads: BTreeMap<Token, u64>,
     /// Changes applied to the index.
     pub(super) fed: u64,
     /// When to retry after the index ran out of disk space.

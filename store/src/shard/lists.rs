@@ -1,9 +1,12 @@
 //! Schedules the readers' jobs, and queues the scans that wait for a reader.
 
+use kvorum_antientropy::stream::PartitionSet;
+use kvorum_antientropy::walk::ClassPartition;
+
 use super::Shard;
 use super::backlog::Region;
 use crate::index::summary_at;
-use crate::job::{Overlay, ReadJob, Reading};
+use crate::job::{Fingerprinting, LogRead, Overlay, ReadJob, Reading};
 use crate::limits;
 use crate::request::{ContentsRange, Fetch, RecordsRange, ScanRange, TombstoneRange};
 
@@ -12,7 +15,8 @@ use crate::request::{ContentsRange, Fetch, RecordsRange, ScanRange, TombstoneRan
 pub(super) enum Listing {
     Scan(ScanRange),
     Contents(ContentsRange),
-    Records(RecordsRange, Fetch),
+    Records(RecordsRange, Fetch, Vec<ClassPartition>),
+    Log(LogRead, PartitionSet),
     Tombstones(TombstoneRange),
 }
 
@@ -51,6 +55,34 @@ impl Shard {
         }
     }
 
+    /// The first of these partitions, until their unindexed keys fill a page.
+    fn fingerprinting(
+        &self,
+        partitions: Vec<ClassPartition>,
+        fetch: &Fetch,
+    ) -> Vec<Fingerprinting> {
+        let (mut ahead, mut unindexed) = (Vec::new(), 0);
+        for (class, partition) in partitions {
+            if unindexed > limits::RECORDS_KEYS {
+                break;
+            }
+            let range = RecordsRange { class, partition, after: None, through: None };
+            let overlay = self.contents_overlays(class, partition);
+            unindexed += overlay.len();
+            #[cfg(feature = "planted")]
+            let overlay = match self.options.planted {
+                Some(crate::Planted::FingerprintOfIndex) => Vec::new(),
+                _ => overlay,
+            };
+            ahead.push(Fingerprinting {
+                verify_through: self.verify_through(&range, fetch),
+                range,
+                overlay,
+            });
+        }
+        ahead
+    }
+
     pub(super) fn readers_are_busy(&self) -> bool {
         self.loads.jobs.len() + self.scans_out >= limits::READ_JOBS
     }
@@ -79,10 +111,15 @@ impl Shard {
                 let overlay = self.contents_overlays(range.class, range.partition);
                 Reading::Contents { token, range, by: self.options.leaf_key, overlay }
             }
-            Listing::Records(range, fetch) => {
+            Listing::Log(read, partitions) => {
+                self.feed.log_reads.insert(token, self.feed.next_back());
+                Reading::Log { read, partitions }
+            }
+            Listing::Records(range, fetch, ahead) => {
                 let overlay = self.contents_overlays(range.class, range.partition);
                 let verify_through = self.verify_through(&range, &fetch);
-                Reading::Records { token, range, fetch, verify_through, overlay }
+                let ahead = self.fingerprinting(ahead, &fetch);
+                Reading::Records { token, range, fetch, verify_through, overlay, ahead }
             }
             Listing::Tombstones(range) => {
                 let overlay = self.tombstone_overlays(&range);

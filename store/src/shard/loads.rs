@@ -241,7 +241,10 @@ impl Shard {
             && (digest == *expected || set.is_some() && self.overwrites_any_record())
         {
             // Like a damaged record, it is known only by its index entry, and is replaced at once.
-            let slot = self.table.insert(damaged(&key.detached(), &entry));
+            // A removal is not cached, so its key may share the memory of its page.
+            let detached = set.map(|_| key.detached());
+            let slot = self.table.insert(damaged(detached.as_ref().unwrap_or(key), &entry));
+            self.table.entry_mut(slot).is_transient = set.is_none();
             match set {
                 Some(set) => self.overwrite(request.token(), slot, set),
                 None => self.remove(Some(request.token()), Some(slot), key),

@@ -486,7 +486,7 @@ pub(crate) struct Compaction {
 }
 
 /// Compaction's decision about one entry.
-enum Verdict {
+pub(super) enum Verdict {
     /// A newer version exists, or another copy is the referenced one.
     Dead,
     /// Live, and in this slot of the table.
@@ -686,7 +686,7 @@ impl Shard {
         false
     }
 
-    fn judge(&self, key: &RecordKey, candidate: &Candidate) -> Verdict {
+    pub(super) fn judge(&self, key: &RecordKey, candidate: &Candidate) -> Verdict {
         let here = Placed { sequence: candidate.sequence, location: candidate.placed };
         let (sequence, placed, slot) = match self.table.find(key) {
             Some(slot) => {

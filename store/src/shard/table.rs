@@ -81,6 +81,8 @@ pub(crate) struct Entry {
     pub(crate) tree_digest: u128,
     /// The dirty flag: the Merkle tree has an older digest.
     pub(crate) has_changed: bool,
+    /// Only a copy or a handover has used it, so it is not cached once it is indexed.
+    pub(crate) is_transient: bool,
     /// The key's hash, set on insertion.
     hash: u64,
     bytes: usize,
@@ -125,6 +127,7 @@ impl Entry {
             fed_by: 0,
             tree_digest: 0,
             has_changed: false,
+            is_transient: false,
             hash: 0,
             bytes,
             used: true,
@@ -316,7 +319,8 @@ impl Table {
 
     /// Marks an entry as used, for eviction.
     pub(crate) fn touch(&mut self, slot: Slot) {
-        self.entry_mut(slot).used = true;
+        let entry = self.entry_mut(slot);
+        (entry.used, entry.is_transient) = (true, false);
     }
 
     /// Adds the entry of a key that is not in the table.
@@ -398,7 +402,8 @@ impl Table {
 
     /// Evicts a one-off key right after it was indexed, while that is cheap, unless it is pinned or admitted.
     pub(crate) fn evict_one_off_key(&mut self, slot: Slot, pinned_from: u64) {
-        if self.entry(slot).is_evictable(pinned_from) && !self.admits_one_off_key() {
+        let entry = self.entry(slot);
+        if entry.is_evictable(pinned_from) && (entry.is_transient || !self.admits_one_off_key()) {
             self.remove(slot);
         }
     }

@@ -64,7 +64,7 @@ impl Shard {
             StoreRequest::Roots { partitions, .. } => {
                 partitions.len() > limits::SCAN_PARTITIONS || !self.takes_questions()
             }
-            StoreRequest::Records { .. } => is_full,
+            StoreRequest::Records { .. } | StoreRequest::Log { .. } => is_full,
             StoreRequest::Contents { range: ContentsRange { limit, .. }, .. }
             | StoreRequest::Tombstones { range: TombstoneRange { limit, .. }, .. } => {
                 *limit > limits::CONTENTS_KEYS || is_full
@@ -119,7 +119,7 @@ impl Shard {
     fn lacks_credit(&self, bytes: usize) -> bool {
         let waiting = self.commits.pending_bytes + self.loads.queued_bytes;
         let bytes_full = waiting > 0 && waiting + bytes > self.options.pending_bytes;
-        let pinned = !self.unindexed.is_empty() || self.compaction.pinned_from.is_some();
+        let pinned = !self.unindexed.is_empty() || self.is_pinned();
         bytes_full
             || (pinned && self.table.is_overfull())
             || self.unindexed.len() + self.loads.queued >= self.options.unindexed_records
@@ -219,7 +219,9 @@ impl Shard {
                 in_doubt,
                 surplus: current.map_or(Surplus::NONE, |record| record.surplus.clone()),
             };
-            slot = Some(self.append(slot, EntryBody::Record(record.into())));
+            let appended = self.append(slot, EntryBody::Record(record.into()));
+            self.table.entry_mut(appended).is_transient = is_copy && slot.is_none();
+            slot = Some(appended);
         }
         self.events.push_back(StoreEvent::Applied { token, set, minted, changed });
         self.await_sync(token, slot);

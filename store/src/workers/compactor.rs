@@ -52,24 +52,10 @@ impl<F: Files, I: Index> Compactor<F, I> {
         let Window { found, damaged, next } = window;
         let mut step = CompactionStep { candidates: Vec::new(), next, damaged };
         for entry in found {
-            self.consider(entry, &mut step).map_err(StepError::Index)?;
+            let live = candidate(&*self.index, entry).map_err(StepError::Index)?;
+            step.candidates.extend(live.map(|it| Candidate { logged: it.logged.detached(), ..it }));
         }
         Ok(step)
-    }
-
-    /// Skips an entry if the index has a higher sequence for its key. The shard decides about the rest.
-    fn consider(&self, found: Found, step: &mut CompactionStep) -> Result<(), IndexError> {
-        let index = self.index.get(&found.logged.key().to_index_bytes())?;
-        if index.is_none_or(|entry| entry.sequence <= found.sequence) {
-            let Found { location, sequence, logged } = found;
-            step.candidates.push(Candidate {
-                placed: location,
-                sequence,
-                logged: logged.detached(),
-                index,
-            });
-        }
-        Ok(())
     }
 
     fn prepare(&self, spare: u32, bytes: u32) -> Result<(), FileError> {
@@ -105,4 +91,15 @@ impl<F: Files, I: Index> Compactor<F, I> {
         files.sync_dir()?;
         Ok(keep_as.is_some() && whole)
     }
+}
+
+/// Skips an entry if the index has a higher sequence for its key. The shard decides about the rest.
+pub(super) fn candidate<I: Index>(
+    index: &I,
+    found: Found,
+) -> Result<Option<Candidate>, IndexError> {
+    let Found { location: placed, sequence, logged } = found;
+    let index = index.get(&logged.key().to_index_bytes())?;
+    let may_be_live = index.is_none_or(|entry| entry.sequence <= sequence);
+    Ok(may_be_live.then_some(Candidate { placed, sequence, logged, index }))
 }

@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
-use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_antientropy::{Digest, LeafKey};
+use kvorum_antientropy::{Digest, LeafKey, Sum};
 use kvorum_protocol::{BucketName, EncodedSet, Key, Record, RecordKey, Space};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
@@ -15,7 +14,7 @@ use super::Reader;
 use crate::event::ReadError;
 use crate::files::{File, Files};
 use crate::index::{Index, IndexEntry, IndexError};
-use crate::job::{ContentsOverlay, Loaded, Need, TombstoneOverlay};
+use crate::job::{ContentsOverlay, Fingerprinting, Loaded, Need, TombstoneOverlay};
 use crate::limits;
 use crate::log::{Location, Logged, parse_frame};
 use crate::request::{
@@ -156,12 +155,12 @@ pub(crate) fn tombstones<I: Index>(
 }
 
 /// Where the newest version of a record is.
-enum Stored {
-    Overlay(Arc<Record>),
+enum Stored<'a> {
+    Overlay(&'a Record),
     Log(IndexEntry),
 }
 
-impl Stored {
+impl Stored<'_> {
     fn entry(&self) -> Option<&IndexEntry> {
         match self {
             Stored::Overlay(_) => None,
@@ -171,11 +170,11 @@ impl Stored {
 }
 
 /// The lowest keys of a range.
-struct Listing {
+struct Listing<'a> {
     /// All index keys in one allocation.
     names: Bytes,
     /// Ascending, each with the position of its key in `names`.
-    records: Vec<(Range<usize>, Stored)>,
+    records: Vec<(Range<usize>, Stored<'a>)>,
     more: bool,
 }
 
@@ -195,7 +194,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         range: &RecordsRange,
         fetch: &Fetch,
         verify_through: u64,
-        overlay: Vec<ContentsOverlay>,
+        overlay: &[ContentsOverlay],
     ) -> Result<RecordsPage, ReadError> {
         let is_fetched = |key: &RecordKey, digest| match fetch {
             Fetch::Digests | Fetch::Verified => false,
@@ -253,6 +252,37 @@ impl<F: Files, I: Index> Reader<F, I> {
         Ok(page)
     }
 
+    /// Adds the fingerprints of as many partitions as [`limits::FINGERPRINTED_KEYS`] allows.
+    pub(super) fn add_fingerprints(
+        &self,
+        mut page: RecordsPage,
+        ahead: Vec<Fingerprinting>,
+    ) -> Result<RecordsPage, ReadError> {
+        let mut hashed = Vec::new();
+        for Fingerprinting { range, verify_through, overlay } in ahead {
+            let most = limits::FINGERPRINTED_KEYS - page.fingerprinted;
+            hashed.clear();
+            let mut is_known = true;
+            let more = self.visit_range(&range, &overlay, most, |key, stored| {
+                let digest = match stored {
+                    Stored::Overlay(it) => Some(it.set.digest()),
+                    Stored::Log(it) => it.set_digest.filter(|_| it.sequence > verify_through),
+                };
+                page.fingerprinted += 1;
+                is_known &= digest.is_some();
+                hashed.extend_from_slice(&(key.len() as u32).to_be_bytes());
+                hashed.extend_from_slice(key);
+                hashed.extend_from_slice(&digest.map_or([0; 16], |it| it.0));
+            })?;
+            if more {
+                break;
+            }
+            let hash = blake3::hash(&hashed).as_bytes().first_chunk().copied().filter(|_| is_known);
+            page.fingerprints.push(hash.map(|hash| Sum(u128::from_be_bytes(hash))));
+        }
+        Ok(page)
+    }
+
     /// The payloads of the entries' frames, as far as they are intact and in the page cache. The disk starts to read the others in
     /// parallel. Frames are read in log order, and adjacent ones at once.
     fn cached_payloads(&self, entries: &[Option<&IndexEntry>]) -> Vec<Option<Bytes>> {
@@ -285,7 +315,11 @@ impl<F: Files, I: Index> Reader<F, I> {
     }
 
     /// The contents of a listed record; `None` if it was removed since.
-    fn set_of(&self, key: &RecordKey, stored: &Stored) -> Result<Option<EncodedSet>, ReadError> {
+    fn set_of(
+        &self,
+        key: &RecordKey,
+        stored: &Stored<'_>,
+    ) -> Result<Option<EncodedSet>, ReadError> {
         let entry = match stored {
             Stored::Overlay(record) => return Ok(Some(record.set.clone())),
             Stored::Log(entry) => entry,
@@ -307,43 +341,59 @@ impl<F: Files, I: Index> Reader<F, I> {
         }
     }
 
-    fn list(
+    fn list<'a>(
         &self,
         range: &RecordsRange,
-        overlay: Vec<ContentsOverlay>,
-    ) -> Result<Listing, ReadError> {
+        overlay: &'a [ContentsOverlay],
+    ) -> Result<Listing<'a>, ReadError> {
+        let (mut names, mut records) = (Vec::new(), Vec::with_capacity(limits::RECORDS_KEYS / 2));
+        let more = self.visit_range(range, overlay, limits::RECORDS_KEYS, |key, stored| {
+            records.push((names.len()..names.len() + key.len(), stored));
+            names.extend_from_slice(key);
+        })?;
+        Ok(Listing { names: names.into(), records, more })
+    }
+
+    /// Visits the first `most` records of a range by ascending index key. Returns whether there are more.
+    fn visit_range<'a>(
+        &self,
+        range: &RecordsRange,
+        overlay: &'a [ContentsOverlay],
+        most: usize,
+        mut each: impl FnMut(&[u8], Stored<'a>),
+    ) -> Result<bool, ReadError> {
         let (after, through) = bounds(range);
         let prefix = prefix(range.class, range.partition);
-        let is_within = |key: &[u8]| {
-            after.as_deref().is_none_or(|after| key > after)
-                && through.as_deref().is_none_or(|through| key <= through)
-        };
-        let is_known = |key: &[u8]| overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        let (mut names, mut records) = (Vec::new(), Vec::with_capacity(limits::RECORDS_KEYS / 2));
-        let mut add_name = |key: &[u8]| {
-            names.extend_from_slice(key);
-            names.len() - key.len()..names.len()
-        };
-        let start = after.as_deref().unwrap_or(&prefix);
-        let scanned = self.index.scan(start, &mut |key, entry| {
-            let is_past = through.as_deref().is_some_and(|through| key > through);
-            if !key.starts_with(&prefix) || is_past || records.len() > limits::RECORDS_KEYS {
-                return ControlFlow::Break(());
-            }
-            if is_within(key) && !entry.is_removed() && !is_known(key) {
-                records.push((add_name(key), Stored::Log(*entry)));
+        let is_past = |key: &[u8]| through.as_deref().is_some_and(|through| key > through);
+        let mut count = 0;
+        let mut add = |key: &[u8], stored: Option<Stored<'a>>| {
+            if let Some(stored) = stored
+                && after.as_deref().is_none_or(|after| key > after)
+                && !is_past(key)
+            {
+                count += 1;
+                if count > most {
+                    return ControlFlow::Break(());
+                }
+                each(key, stored);
             }
             ControlFlow::Continue(())
+        };
+        let mut overlay = overlay.iter().map(|it| (&*it.key, it.record.as_deref())).peekable();
+        let scanned = self.index.scan(after.as_deref().unwrap_or(&prefix), &mut |key, entry| {
+            if !key.starts_with(&prefix) || is_past(key) {
+                return ControlFlow::Break(());
+            }
+            while let Some((newer, record)) = overlay.next_if(|(newer, _)| *newer <= key) {
+                add(newer, record.map(Stored::Overlay))?;
+                if newer == key {
+                    return ControlFlow::Continue(());
+                }
+            }
+            add(key, (!entry.is_removed()).then_some(Stored::Log(*entry)))
         });
         scanned.map_err(|_| ReadError::IndexDamaged)?;
-        for ContentsOverlay { key, record, .. } in overlay {
-            if let Some(record) = record.filter(|_| is_within(&key)) {
-                records.push((add_name(&key), Stored::Overlay(record)));
-            }
-        }
-        let more = records.len() > limits::RECORDS_KEYS;
-        records.sort_by_key(|(name, _)| &names[name.clone()]);
-        records.truncate(limits::RECORDS_KEYS);
-        Ok(Listing { names: names.into(), records, more })
+        let _ = overlay.try_for_each(|(key, record)| add(key, record.map(Stored::Overlay)));
+        Ok(count > most)
     }
 }

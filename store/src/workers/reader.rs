@@ -57,9 +57,13 @@ impl<F: Files, I: Index> Reader<F, I> {
                 let result = result.map_err(|_| ReadError::IndexDamaged);
                 Finished::Contents { token, result }
             }
-            Reading::Records { token, range, fetch, verify_through, overlay } => {
-                let result = self.records(&range, &fetch, verify_through, overlay);
+            Reading::Records { token, range, fetch, verify_through, overlay, ahead } => {
+                let result = self.records(&range, &fetch, verify_through, &overlay);
+                let result = result.and_then(|page| self.add_fingerprints(page, ahead));
                 Finished::Records { token, result }
+            }
+            Reading::Log { read, partitions } => {
+                Finished::Log { read, result: self.read_log(read, &partitions) }
             }
             Reading::Tombstones { token, range, overlay, expired_by_ms } => {
                 let result = contents::tombstones(&*self.index, &range, &overlay, expired_by_ms);

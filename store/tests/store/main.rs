@@ -19,6 +19,7 @@ mod scrub;
 mod shard;
 mod sim_files;
 mod space;
+mod stream;
 mod support;
 mod tombstones;
 mod trees;

@@ -20,7 +20,8 @@ fn page(store: &mut Store, partition: u32, after: Option<Named>) -> RecordsPage 
 }
 
 fn list(store: &mut Store, range: RecordsRange, fetch: Fetch) -> RecordsPage {
-    let token = store.submit(|token| StoreRequest::Records { token, range, fetch });
+    let ahead = vec![(range.class, range.partition)];
+    let token = store.submit(|token| StoreRequest::Records { token, range, fetch, ahead });
     store.settle();
     store.outcome(token).records.expect("a page").expect("it can be read")
 }
@@ -109,6 +110,27 @@ fn only_records_that_a_peer_lacks_are_read() {
 }
 
 #[test]
+fn a_fingerprint_follows_every_change_and_does_not_depend_on_indexing() {
+    let (files, disk, mut store) = reopened(40);
+    let changes: [fn(&mut Store) -> _; 3] = [
+        |store| store.put("k0", "new"),
+        |store| store.apply("k0", update(Replaces::Latest, Change::Delete, 1 << 100)),
+        |store| store.remove("k0"),
+    ];
+    let mut earlier = only_page(&mut store, Fetch::Digests).fingerprints;
+    for (change, seed) in changes.into_iter().zip(3..) {
+        change(&mut store);
+        store.settle();
+        let unindexed = only_page(&mut store, Fetch::Digests).fingerprints;
+        assert!(unindexed[0].is_some() && !earlier.contains(&unindexed[0]));
+        store.close();
+        store = Store::open(&files, &disk, ShardOptions::small(), seed).unwrap();
+        assert_eq!(only_page(&mut store, Fetch::Digests).fingerprints, unindexed);
+        earlier.extend(unindexed);
+    }
+}
+
+#[test]
 fn a_corrupt_record_is_found_among_adjacent_ones_that_are_read_at_once() {
     let names = (0..).map(|number| format!("k{number}"));
     let names: Vec<_> =
@@ -150,6 +172,7 @@ fn the_index_is_not_trusted_during_a_rebuild_or_after_damage_was_found() {
         store.settle();
         let page = only_page(&mut store, Fetch::Digests);
         assert_eq!((page.digests, page.damaged), (vec![], vec![key("k0")]));
+        assert_eq!(page.fingerprints, [None]);
     }
 }
 

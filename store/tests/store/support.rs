@@ -43,6 +43,7 @@ pub(crate) struct Outcome {
     pub(crate) leaves: Option<Option<Box<[Sum; LEAVES]>>>,
     pub(crate) held: Option<Result<kvorum_store::ContentsPage, ReadError>>,
     pub(crate) records: Option<Result<RecordsPage, ReadError>>,
+    pub(crate) log: Option<kvorum_store::LogPage>,
     /// Whether the rebuild has ended.
     pub(crate) refilled: Option<bool>,
     pub(crate) all_hints: Option<AllHints>,
@@ -202,6 +203,7 @@ impl Store {
                 }
                 StoreEvent::Contents { token, result } => self.of(token).held = Some(result),
                 StoreEvent::Records { token, result } => self.of(token).records = Some(result),
+                StoreEvent::Log { token, page } => self.of(token).log = Some(page),
                 StoreEvent::Refilled { token, is_over } => {
                     self.of(token).refilled = Some(is_over);
                 }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub(crate) use kvorum_antientropy::walk::ClassPartition;
 use kvorum_protocol::message::{BucketSettings, Features, MergeRule, Request, RequestError};
 use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
@@ -50,9 +51,6 @@ pub struct ClusterView {
     /// The keys that seal and open clients' contexts.
     pub context_keys: ContextKeys,
 }
-
-/// A partition within one replication class.
-pub(crate) type ClassPartition = (ClassId, PartitionId);
 
 /// The partition and owners of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]

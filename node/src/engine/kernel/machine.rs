@@ -76,6 +76,17 @@ pub(crate) trait Machine: Fork + Send {
         Progress::Waiting
     }
 
+    /// How many items the machine has. Each has its own token for store requests (`registry.rs`).
+    fn items(&self) -> usize {
+        0
+    }
+
+    /// The store answered for an item. Until the machine ends, the engine starts no other work after this call.
+    fn on_item(&mut self, turn: &mut Turn<'_>, index: usize, event: StoreEvent) -> Progress {
+        let _ = (turn, index, event);
+        Progress::Waiting
+    }
+
     /// A peer answered.
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         let _ = (turn, from, message);

@@ -3,6 +3,8 @@
 //! A token identifies a machine in requests to the store and to peers, and in their replies. Its low bits are a slot index. Its high bits
 //! are a sequence number that starts at a random value in each process. So a reply to an ended machine, or to an earlier process, matches
 //! nothing. This is needed for safety: an acknowledgement of an old write must never count for a new one.
+//!
+//! A machine with many store requests in flight also gets a token for each of its *items*. They have the following sequence numbers.
 
 use std::collections::BTreeSet;
 
@@ -45,6 +47,7 @@ pub(crate) enum Kind {
 #[derive(Clone)]
 struct Slot {
     token: Token,
+    items: usize,
     running: Option<Running>,
 }
 
@@ -90,17 +93,25 @@ impl Machines {
     }
 
     /// Allocates a token for a new machine. The machine must be [put back](Machines::put_back) before the next call.
-    pub(crate) fn reserve(&mut self, kind: Kind) -> Token {
+    pub(crate) fn reserve(&mut self, kind: Kind, items: usize) -> Token {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot { token: Token(0), running: None });
+            self.slots.push(Slot { token: Token(0), items: 0, running: None });
             u32::try_from(self.slots.len() - 1).expect("machines are bounded far below 2^20")
         });
         assert!(slot >> SLOT_BITS == 0, "machines are bounded far below 2^20");
         self.sequence = self.sequence.wrapping_add(1);
         let token = Token(self.sequence << SLOT_BITS | u64::from(slot));
-        self.slots[slot as usize].token = token;
+        self.slots[slot as usize] = Slot { token, items, running: None };
+        self.sequence = self.sequence.wrapping_add(items as u64);
         self.live[kind as usize] += 1;
         token
+    }
+
+    /// The machine and the index of the item with this token, if it is an item's.
+    pub(crate) fn item(&self, token: Token) -> Option<(Token, usize)> {
+        let slot = self.slots.get(slot_of(token))?;
+        let index = since(number_of(slot.token), number_of(token)).checked_sub(1)?;
+        (index < slot.items as u64).then_some((slot.token, index as usize))
     }
 
     /// Takes a machine out of its slot in order to call it. `None` if it has ended or is already taken out.
@@ -120,7 +131,7 @@ impl Machines {
     pub(crate) fn release(&mut self, token: Token, kind: Kind) {
         let slot = &mut self.slots[slot_of(token)];
         assert!(slot.token == token && slot.running.is_none(), "only a machine taken out can end");
-        slot.token = Token(0);
+        (slot.token, slot.items) = (Token(0), 0);
         self.live[kind as usize] -= 1;
         self.free.push(u32::try_from(slot_of(token)).expect("machines are bounded far below 2^20"));
     }
@@ -156,6 +167,11 @@ impl Machines {
     pub(crate) fn tokens(&self) -> Vec<Token> {
         self.slots.iter().filter(|slot| slot.running.is_some()).map(|slot| slot.token).collect()
     }
+}
+
+/// The token of an item of the machine with this token.
+pub(crate) fn item_token(machine: Token, index: usize) -> Token {
+    Token(machine.0.wrapping_add((index as u64 + 1) << SLOT_BITS))
 }
 
 fn carries(slot: &Slot) -> bool {

@@ -11,7 +11,8 @@
 //!   HandoverPass            hands over the misplaced hints, and then starts several scans
 //!     └─ PartitionScan        lists the digests of partitions that this node does not own, a page at a time
 //!         ├─ OfferAnswer        on each owner: reports which records of the page it lacks
-//!         └─ RecordHandover     sends one record to those owners, and removes it here if it has not changed
+//!         ├─ RemovalBatch       removes the records that no owner lacks, if they have not changed
+//!         └─ RecordHandover     sends one record to the owners that lack it, and removes it here if it has not changed
 //! ```
 //!
 //! A pass starts once no machine of an earlier epoch can still write. Passes repeat until one leaves nothing behind, which completes this
@@ -20,13 +21,16 @@
 mod offer;
 mod pass;
 mod record;
+mod removal;
 mod scan;
+mod verify;
 
 use kvorum_store::Now;
 
 use crate::engine::Engine;
 use crate::engine::kernel::registry::Kind;
 use crate::engine::sync::rebalance::pass::HandoverPass;
+use crate::engine::sync::rebalance::verify::Verification;
 use crate::limits;
 
 /// Schedules the handover passes.
@@ -37,6 +41,8 @@ pub(crate) struct Rebalancing {
     is_running: bool,
     /// How many formerly owned partitions the pass has finished, and their total number.
     progress: (u64, u64),
+    /// The last verification of the log, with the number of its epoch.
+    verification: Option<(u64, Verification)>,
 }
 
 impl Rebalancing {

@@ -7,13 +7,15 @@
 //! ```text
 //!   RebuildWalk     scans some partitions of one source (rebuild/sources.rs), driven by kvorum_antientropy::Walk
 //!     ├─ RebuildPage     on the source: compares a page by the digests in its index, and reads the records that the requester lacks
-//!     └─ RebuildRecord   merges one of them here
+//!     └─ MergeBatch      merges some of them here
 //!   RebuildEnd      after the last walk: syncs, and tells the store that "no record" counts again
 //! ```
 //!
+//! The walks of a first copy begin by reading their sources in log order (`rebuild/stream.rs`).
+//!
 //! *Every* source is read, tombstones included, each at its own speed. If a source goes down, its walks later resume where they were.
 //! Each data loss starts a new run of the store and restarts all walks; the end of an earlier run is ignored. A process restart also
-//! restarts a rebuild, but only missing records are transferred. Streaming resumes from a checkpoint that is a few seconds old.
+//! restarts the walks of a rebuild. Those of a layout change resume from a checkpoint that is a few seconds old.
 //!
 //! During a rebuild, anti-entropy with a source waits until its walks have ended, because it would transfer the same records.
 //!
@@ -29,13 +31,16 @@
 //!
 //! No node waits for another's rebuild, so two owners can rebuild from each other. A repeated walk transfers only missing records.
 
+mod merge;
 pub(crate) mod page;
 mod sources;
+mod stream;
 mod walk;
 
 use std::collections::BTreeMap;
 
 use kvorum_antientropy::Walk;
+use kvorum_antientropy::limits::PARTITIONS_AHEAD;
 use kvorum_protocol::Run;
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
@@ -48,6 +53,7 @@ use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::scope;
 use crate::engine::sync::rebuild::sources::{Reason, sources};
+use crate::engine::sync::rebuild::stream::{Advance, Streams};
 use crate::engine::sync::rebuild::walk::{Checkpoint, RebuildEnd, RebuildWalk};
 use crate::epoch::Walked;
 use crate::limits;
@@ -102,6 +108,7 @@ impl Engine {
             || Planted::CountsIncompleteSource.is_armed(self.options.planted);
         let walked = if is_same_copy && has_sources { &kept.walked[..] } else { &[] };
         self.rebuild.answers.clear();
+        self.rebuild.streams.reset();
         self.rebuild.begin(now, reason, (sources, walked), &self.peers.all_up());
     }
 
@@ -207,6 +214,10 @@ impl SourceProgress {
         self.walks.iter().all(|it| it.state == WalkState::Done)
     }
 
+    fn is_away(&self) -> bool {
+        self.walks.iter().any(|it| it.state == WalkState::Away)
+    }
+
     /// Completed and total partitions.
     fn progress(&self) -> (usize, usize) {
         self.walks
@@ -241,6 +252,9 @@ pub(crate) struct Rebuild {
     purpose: Option<Purpose>,
     reason: Option<Reason>,
     others: BTreeMap<NodeId, SourceProgress>,
+    streams: Streams,
+    /// Records have arrived in log order since the process started, so those of a partition are not adjacent here.
+    has_streamed: bool,
     /// The sources that have answered, each with the last rebuild that it has reported.
     answers: BTreeMap<NodeId, Option<u64>>,
     /// A source may have lost records. The walks start over at the end of the engine's turn.
@@ -254,8 +268,8 @@ pub(crate) struct Rebuild {
 }
 
 impl Rebuild {
-    pub(crate) fn new(shrink: Shrink) -> Rebuild {
-        Rebuild { shrink, ..Rebuild::default() }
+    pub(crate) fn new(shrink: Shrink, stream_after_records: usize) -> Rebuild {
+        Rebuild { shrink, streams: Streams::new(stream_after_records), ..Rebuild::default() }
     }
 
     fn begin(
@@ -308,6 +322,30 @@ impl Rebuild {
         }
     }
 
+    /// Counts the held and missing records of a page in key order, and starts the streams if they are due.
+    fn note_page(&mut self, source: NodeId, can_stream: bool, records: (usize, usize)) {
+        self.streams.note_page(source, can_stream, records);
+        self.streams.plan(&self.others);
+    }
+
+    fn is_streaming(&self, source: NodeId) -> bool {
+        self.others.get(&source).is_some_and(|it| self.streams.is_running(source, it.walks.len()))
+    }
+
+    fn advance_stream(&mut self, id: WalkId, page: Advance) {
+        self.has_streamed |= page.next.is_some();
+        self.streams.advance(id, page);
+    }
+
+    /// How many further partitions a page compares by fingerprints.
+    pub(crate) fn partitions_ahead(&self) -> usize {
+        if self.streams.is_enabled() { self.shrink.size(PARTITIONS_AHEAD) } else { 0 }
+    }
+
+    pub(crate) fn has_streamed(&self) -> bool {
+        self.has_streamed
+    }
+
     /// False if the walks have restarted since `attempt`, so that its walks must stop.
     fn is_current(&self, attempt: u64) -> bool {
         self.attempt == attempt
@@ -348,6 +386,7 @@ impl Rebuild {
     }
 
     pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
+        self.streams.exclude_copied(&self.others);
         for walk in self.walks_of(node).filter(|it| it.state == WalkState::Away) {
             walk.state = WalkState::Due(now.mono_ns);
         }
@@ -388,7 +427,11 @@ impl Rebuild {
         if let Some(saved) = self.walk(id) {
             saved.walk = walk.clone();
         }
-        self.others.get(&id.0).map_or((0, 0), SourceProgress::progress)
+        self.progress_with(id.0)
+    }
+
+    fn progress_with(&self, source: NodeId) -> (usize, usize) {
+        self.others.get(&source).map_or((0, 0), |it| self.streams.progress(source, it.progress()))
     }
 
     /// Records that a walk has postponed a partition.
@@ -416,6 +459,7 @@ impl Rebuild {
         if let Some(walk) = self.walk(id) {
             walk.state = WalkState::Done;
         }
+        self.streams.exclude_copied(&self.others);
     }
 
     /// Schedules an interrupted walk to resume after a pause, or when its source is up again.
@@ -445,18 +489,14 @@ impl Rebuild {
     /// The unfinished sources that are down, each with its completed and total partitions.
     pub(crate) fn away(&self) -> impl Iterator<Item = (NodeId, usize, usize)> {
         self.others.iter().filter_map(|(node, source)| {
-            let (done, total) = source.progress();
-            source
-                .walks
-                .iter()
-                .any(|it| it.state == WalkState::Away)
-                .then_some((*node, done, total))
+            let (done, total) = self.progress_with(*node);
+            source.is_away().then_some((*node, done, total))
         })
     }
 
     /// Completed and total partitions, counted once per source.
     pub(crate) fn progress(&self) -> (u64, u64) {
-        let each = self.others.values().map(SourceProgress::progress);
+        let each = self.others.keys().map(|node| self.progress_with(*node));
         each.fold((0, 0), |sum, (done, total)| (sum.0 + done as u64, sum.1 + total as u64))
     }
 

@@ -179,6 +179,7 @@ mod tests {
             after: None,
             through: None,
             records: Vec::new(),
+            ahead: Vec::new(),
         });
         PeerFrame { token: 1, epoch: 1, message: PeerMessage::Offer { number: 0, page } }
     }

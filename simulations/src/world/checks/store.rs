@@ -47,6 +47,9 @@ impl World {
             | StoreRequest::Reclaim { token, key, .. }
             | StoreRequest::Release { token, key, .. }
             | StoreRequest::Remove { token, key } => (token, key, None),
+            StoreRequest::Log { range, .. } if range.partitions.is_empty() => {
+                return self.reached.mark(Rare::LogVerified);
+            }
             _ => return,
         };
         if key.key.as_bytes() == CHURNED {
@@ -173,6 +176,10 @@ impl World {
                 self.hold_uploads(number, &uploads);
                 self.log(Some(number), Some(key), || "its change is durable".to_owned());
             }
+            StoreEvent::Log { page, .. } => self.check_streamed(number, &page.records),
+            StoreEvent::Records { result: Ok(page), .. } if page.fingerprinted > 0 => {
+                self.reached.mark(Rare::Fingerprinted)
+            }
             StoreEvent::HintDropped { key } => self.check_drop(number, key),
             StoreEvent::HintReadable { .. } => self.reached.mark(Rare::HintReadable),
             StoreEvent::Refused { token, reason } => {
@@ -192,6 +199,23 @@ impl World {
                 self.log(Some(number), None, || format!("its store is poisoned: {reason}"));
             }
             _ => self.check_rebuild(number, event),
+        }
+    }
+
+    /// Checks that a read in log order has returned no superseded record.
+    fn check_streamed(&mut self, number: u16, records: &[(RecordKey, EncodedSet)]) {
+        for (record, set) in records {
+            self.reached.mark(Rare::Streamed);
+            if let Ok(key) = Self::number_of_key(&record.key)
+                && self.plan.rule != Rule::Consensus
+            {
+                self.note_lapses(key);
+                self.report(
+                    self.check_kept((number, key, Shelf::Owned), &seen(set)),
+                    Some(number),
+                    Some(key),
+                );
+            }
         }
     }
 

@@ -908,6 +908,7 @@ fn engine_options(plan: &Plan) -> EngineOptions {
     options.ask_clock_every_ms = plan.ask_clock_every_ms;
     options.missed_keys_bytes = plan.missed_keys_bytes as usize;
     options.read_all_every_ms = plan.read_all_every_ms;
+    options.stream_after_records = plan.stream_after_records as usize;
     if plan.buggify > 0 {
         options.pace = PaceOptions::small();
     }

@@ -6,8 +6,7 @@ use kvorum_antientropy::{Answer, Leaves, Question, Refusal, Sum, Transfer};
 use kvorum_protocol::{Clock, EncodedSet, Space};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 use kvorum_store::{
-    ContentsKey, ContentsRange, Now, ReadError, RecordsRange, StoreEvent, StoreRefusal,
-    StoreRequest, limits,
+    ContentsKey, ContentsRange, Now, ReadError, StoreEvent, StoreRefusal, StoreRequest, limits,
 };
 
 use crate::engine::Engine;
@@ -38,9 +37,8 @@ impl Engine {
         let credit = self.credit(now, matches!(question, Question::Offer { .. }));
         let asker = Asker { node: from, token, number, credit };
         let machine: Box<dyn Machine> = match question {
-            Question::Records { class, partition, scope, after, through, held, sync_first } => {
-                let range = RecordsRange { class, partition, after, through };
-                Box::new(RebuildPage::new(asker, range, scope, held, sync_first))
+            Question::Records { .. } | Question::Log { .. } => {
+                Box::new(RebuildPage::new(asker, question))
             }
             question => Box::new(AntiEntropyAnswer { asker, question }),
         };
@@ -123,7 +121,7 @@ impl AntiEntropyAnswer {
                 }
             }
             // `RebuildPage` answers it.
-            Question::Records { .. } => Err(Refusal::Busy),
+            Question::Records { .. } | Question::Log { .. } => Err(Refusal::Busy),
         }
     }
 

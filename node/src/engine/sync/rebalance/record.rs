@@ -13,12 +13,15 @@ use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
+use crate::engine::sync::rebalance::removal::RemovalBatch;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReplicateOutcome};
 
 /// The handovers of one page, which run as children of the machine that listed it.
 #[derive(Clone, Default)]
 pub(super) struct Handovers {
+    /// Records that are removed without being read.
+    pub(super) held_by_all: VecDeque<RecordDigest>,
     pub(super) waiting: VecDeque<RecordHandover>,
     in_flight: usize,
     /// The size of the records that are being sent.
@@ -33,25 +36,35 @@ impl Handovers {
     /// Starts as many handovers as the limits allow. Returns whether all have ended.
     pub(super) fn run(&mut self, turn: &mut Turn<'_>) -> bool {
         let most = turn.shrink.size(limits::HANDED_RECORDS);
-        while self.in_flight < most
+        while self.in_flight < limits::REMOVAL_BATCHES
+            && let count @ 1.. = most.min(self.held_by_all.len())
+            && self.admit(turn, count * limits::LOOKUP_BYTES)
+        {
+            let batch = RemovalBatch::new(self.held_by_all.drain(..count).collect());
+            turn.start(0, Kind::Background, Box::new(batch));
+        }
+        while self.held_by_all.is_empty()
+            && self.in_flight < most
             && self.sent_bytes < limits::HANDED_BYTES
+            && !self.waiting.is_empty()
+            && self.admit(turn, limits::STEP_BYTES as usize)
             && let Some(next) = self.waiting.pop_front()
         {
-            let (cost, sent) = match next.is_held_by_all() {
-                true => (limits::LOOKUP_BYTES, 0),
-                false => (limits::STEP_BYTES as usize, next.bytes),
-            };
-            let mut owed = self.owed + cost;
-            if let Err(at_ns) = turn.pay((TaskKind::Moves, None), &mut owed) {
-                self.waiting.push_front(next);
-                turn.wake_at(at_ns);
-                break;
-            }
-            (self.owed, self.in_flight, self.sent_bytes) =
-                (owed, self.in_flight + 1, self.sent_bytes + sent);
-            turn.start(sent, Kind::Background, Box::new(next));
+            self.sent_bytes += next.bytes;
+            turn.start(next.bytes, Kind::Background, Box::new(next));
         }
-        self.in_flight == 0 && self.waiting.is_empty()
+        self.in_flight == 0 && self.waiting.is_empty() && self.held_by_all.is_empty()
+    }
+
+    /// Pays for another child and counts it, or else sets the timer. Returns whether the child may start.
+    fn admit(&mut self, turn: &mut Turn<'_>, cost: usize) -> bool {
+        let mut owed = self.owed + cost;
+        let paid = turn.pay((TaskKind::Moves, None), &mut owed);
+        match paid {
+            Ok(()) => (self.owed, self.in_flight) = (owed, self.in_flight + 1),
+            Err(at_ns) => turn.wake_at(at_ns),
+        }
+        paid.is_ok()
     }
 
     /// Records the end of a handover. Its child index is its share of `sent_bytes`.
@@ -89,14 +102,10 @@ impl RecordHandover {
         }
     }
 
-    /// For an offered record that these owners lack. If none does, it is removed without being read.
+    /// For an offered record that these owners lack.
     pub(super) fn offered(record: RecordDigest, to: Owners) -> RecordHandover {
         let RecordDigest { key, digest, bytes } = record;
         RecordHandover { digest: Some(digest), bytes, ..RecordHandover::new(key, to) }
-    }
-
-    fn is_held_by_all(&self) -> bool {
-        self.digest.is_some() && self.awaited.is_empty()
     }
 
     /// Sends the record to the reachable owners, even if others are down.
@@ -162,9 +171,6 @@ impl Writes<Epochs> for RecordHandover {}
 
 impl Machine for RecordHandover {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if self.is_held_by_all() {
-            return self.advance(turn);
-        }
         turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
         Progress::Waiting
     }

@@ -1,7 +1,11 @@
 //! Scans partitions that this node does not own: offers each page of digests to the owners, and then hands its records over.
+//!
+//! The offer of a partition that fits in one page also asks for the fingerprints of other partitions with the same owners. A partition
+//! needs no offer if all owners had the fingerprint that it has here.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use kvorum_antientropy::Sum;
 use kvorum_antientropy::walk::Named;
 use kvorum_protocol::message::TaskKind;
 use kvorum_ring::NodeId;
@@ -24,6 +28,9 @@ struct Offer {
     records: Vec<(RecordDigest, Owners)>,
     through: Option<Named>,
     awaited: Owners,
+    /// The partitions whose fingerprints were requested, and the owners' answers.
+    ahead: Vec<ClassPartition>,
+    fingerprints: Vec<Vec<Option<Sum>>>,
 }
 
 /// Ends with `Failed` if it leaves a record behind.
@@ -37,6 +44,8 @@ pub(super) struct PartitionScan {
     /// The number of offers so far, which also identifies the latest one.
     offers: u32,
     offer: Option<Offer>,
+    /// The next partitions that were compared, each with its fingerprint if all owners had the same.
+    agreed: BTreeMap<ClassPartition, Option<Sum>>,
     handovers: Handovers,
 }
 
@@ -61,7 +70,10 @@ impl PartitionScan {
             return turn.finish(if has_failed { ChildOutcome::Failed } else { ChildOutcome::Done });
         };
         let range = RecordsRange { class, partition, after: self.after.clone(), through: None };
-        turn.store(StoreRequest::Records { token: turn.token, range, fetch: Fetch::Digests });
+        // The store computes this fingerprint after the page. If a record changes in between, its removal is refused.
+        let agreed = self.agreed.get(&(class, partition)).copied().flatten();
+        let (token, ahead) = (turn.token, agreed.map(|_| (class, partition)).into_iter().collect());
+        turn.store(StoreRequest::Records { token, range, fetch: Fetch::Digests, ahead });
         Progress::Waiting
     }
 
@@ -81,27 +93,80 @@ impl PartitionScan {
         if !awaited.iter().all(|node| turn.reaches(*node)) {
             return self.leave_partition(turn);
         }
+        self.handovers.owed += cost;
+        let agreed = self.agreed.remove(&(class, partition)).flatten();
+        if agreed.is_some() && page.fingerprints == [agreed] {
+            self.handovers.held_by_all.extend(page.digests);
+            return self.turn_page(turn, page.through);
+        }
+        let is_whole = self.after.is_none() && page.through.is_none();
+        let ahead = if is_whole && self.agreed.is_empty() {
+            self.gather(turn, &awaited)
+        } else {
+            Vec::new()
+        };
         awaited.retain(|_| !turn.has_planted(Planted::RemovesUnasked));
         self.offers += 1;
-        self.handovers.owed += cost;
         let records = page.digests.iter().map(|it| (it.key.key_hash().0, it.digest)).collect();
         let (after, through) = (self.after.clone(), page.through.clone());
-        let offered = Box::new(OfferedPage { class, partition, after, through, records });
+        let offered = Box::new(OfferedPage {
+            class,
+            partition,
+            after,
+            through,
+            records,
+            ahead: ahead.clone(),
+        });
         for node in &awaited {
             turn.send(*node, PeerMessage::Offer { number: self.offers, page: offered.clone() });
         }
         turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
         let records = page.digests.into_iter().map(|record| (record, Owners::new())).collect();
-        self.offer = Some(Offer { records, through: page.through, awaited });
+        self.offer = Some(Offer {
+            records,
+            through: page.through,
+            awaited,
+            ahead,
+            fingerprints: Vec::new(),
+        });
         self.check_offer(turn)
+    }
+
+    /// Moves some partitions with these owners right behind the current one, and returns them.
+    fn gather(&mut self, turn: &Turn<'_>, owners: &Owners) -> Vec<ClassPartition> {
+        let (most, mut ahead) = (turn.rebuild.partitions_ahead(), Vec::new());
+        for index in 1..self.partitions.len().min(1 + 4 * most) {
+            let (class, partition) = self.partitions[index];
+            let theirs = turn.view.owners(class, partition);
+            if ahead.len() < most
+                && turn.view.has_owned(turn.me, class, partition)
+                && theirs.len() == owners.len()
+                && theirs.iter().all(|node| owners.contains(node))
+            {
+                ahead.push((class, partition));
+                self.partitions.swap(ahead.len(), index);
+            }
+        }
+        ahead
     }
 
     fn check_offer(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Some(offer) = self.offer.take_if(|offer| offer.awaited.is_empty()) else {
             return Progress::Waiting;
         };
-        let records = offer.records.into_iter();
-        self.handovers.waiting.extend(records.map(|(it, to)| RecordHandover::offered(it, to)));
+        let answered = offer.fingerprints.iter().map(Vec::len).min().unwrap_or(0);
+        for (index, partition) in offer.ahead.into_iter().enumerate().take(answered) {
+            let first = offer.fingerprints[0][index];
+            let is_agreed = offer.fingerprints.iter().all(|it| it[index] == first)
+                || turn.has_planted(Planted::OneFingerprintSuffices);
+            self.agreed.insert(partition, first.filter(|_| is_agreed));
+        }
+        for (record, to) in offer.records {
+            match to.is_empty() {
+                true => self.handovers.held_by_all.push_back(record),
+                false => self.handovers.waiting.push_back(RecordHandover::offered(record, to)),
+            }
+        }
         self.turn_page(turn, offer.through)
     }
 
@@ -110,6 +175,7 @@ impl PartitionScan {
         if through.is_none()
             && let Some((class, partition)) = self.partitions.pop_front()
         {
+            self.agreed.remove(&(class, partition));
             self.listed += u64::from(turn.view.has_owned(turn.me, class, partition));
         }
         self.after = through;
@@ -148,7 +214,9 @@ impl Machine for PartitionScan {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        let PeerMessage::Lacking { number, places } = message else { return Progress::Waiting };
+        let PeerMessage::Lacking { number, places, fingerprints } = message else {
+            return Progress::Waiting;
+        };
         if number != self.offers || !self.awaits(from) {
             return Progress::Waiting;
         }
@@ -156,6 +224,7 @@ impl Machine for PartitionScan {
             return self.leave_partition(turn);
         };
         offer.awaited.retain(|node| *node != from);
+        offer.fingerprints.push(fingerprints);
         for place in places {
             if let Some((_, to)) = offer.records.get_mut(place as usize)
                 && !to.contains(&from)
@@ -172,6 +241,9 @@ impl Machine for PartitionScan {
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        // The node may come back with an empty disk.
+        self.agreed.clear();
+        self.offer.iter_mut().for_each(|offer| offer.ahead.clear());
         if self.awaits(node) { self.leave_partition(turn) } else { Progress::Waiting }
     }
 

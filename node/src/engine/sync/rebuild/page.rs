@@ -1,16 +1,19 @@
 //! The source's side of a rebuild or streaming: returns a page of the records that the requester lacks.
 
-use bytes::Bytes;
-use kvorum_antientropy::walk::Held;
-use kvorum_antientropy::{Answer, Refusal};
+use kvorum_antientropy::stream::{LogRange, PartitionSet};
+use kvorum_antientropy::walk::{ClassPartition, Held};
+use kvorum_antientropy::{Answer, Question, Refusal};
 use kvorum_protocol::Run;
 use kvorum_protocol::message::TaskKind;
-use kvorum_store::{Fetch, RecordsPage, RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
+use kvorum_ring::NodeId;
+use kvorum_store::{
+    Fetch, LogPage, RecordsPage, RecordsRange, StoreEvent, StoreRefusal, StoreRequest,
+};
 
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::answer::Asker;
-use crate::engine::sync::anti_entropy::check_shared;
+use crate::engine::sync::anti_entropy::scope;
 use crate::limits;
 
 /// Serves one page.
@@ -20,13 +23,8 @@ use crate::limits;
 #[derive(Clone)]
 pub(crate) struct RebuildPage {
     asker: Asker,
-    range: RecordsRange,
-    /// The requester's anti-entropy scope, which must equal this node's.
-    scope: u64,
-    /// The encoded list of the records that the requester already has.
-    held: Bytes,
-    /// Whether the store syncs before it reads the page.
-    sync_first: bool,
+    /// A `Records` or `Log` question.
+    question: Question,
     /// This node's own rebuild, if one was running when the request arrived. It may end before the page is sent.
     rebuild: Option<Run>,
     /// The page, and the cost of reading it in bytes.
@@ -38,7 +36,15 @@ pub(crate) fn effort(page: &RecordsPage) -> usize {
     limits::PAGE_COST_BYTES
         + page.read_bytes
         + page.records.len() * limits::LOOKUP_BYTES
-        + page.digests.len() * limits::DIGEST_BYTES
+        + (page.digests.len() + page.fingerprinted) * limits::DIGEST_BYTES
+}
+
+/// Like [`effort`], for a page in log order.
+pub(crate) fn log_effort(page: &LogPage) -> usize {
+    let records = page.records.iter().map(|(_, set)| set.encoded().len() + limits::LOOKUP_BYTES);
+    limits::PAGE_COST_BYTES
+        + (page.read_bytes / limits::SCANNED_PER_BYTE) as usize
+        + records.sum::<usize>()
 }
 
 /// The task kind under which pages are scheduled.
@@ -46,23 +52,90 @@ fn kind(turn: &Turn<'_>) -> TaskKind {
     if turn.view.epoch.target().is_some() { TaskKind::Moves } else { TaskKind::Refills }
 }
 
+/// Whether the requester may read a partition here. A former owner still stores the records that it has not handed over.
+fn is_shared(turn: &Turn<'_>, asker: NodeId, (class, partition): ClassPartition) -> bool {
+    turn.view.owns(asker, class, partition) && is_stored(turn, (class, partition))
+}
+
+fn is_stored(turn: &Turn<'_>, (class, partition): ClassPartition) -> bool {
+    turn.view.owns(turn.me, class, partition) || turn.view.has_owned(turn.me, class, partition)
+}
+
+/// Whether reading the whole log costs the disk less than reading each record of these partitions.
+fn is_worth_streaming(turn: &Turn<'_>, partitions: &PartitionSet, page: &LogPage) -> bool {
+    let stored = || turn.view.partitions().filter(|it| is_stored(turn, *it));
+    let wanted = stored().filter(|it| partitions.contains(*it)).count() as u64;
+    let records = page.keys.saturating_mul(wanted).div_ceil(stored().count().max(1) as u64);
+    page.log_bytes / limits::SCANNED_PER_RECORD <= records
+}
+
 impl RebuildPage {
-    pub(crate) fn new(
-        asker: Asker,
-        range: RecordsRange,
-        scope: u64,
-        held: Bytes,
-        sync_first: bool,
-    ) -> RebuildPage {
-        RebuildPage { asker, range, scope, held, sync_first, rebuild: None, page: None }
+    pub(crate) fn new(asker: Asker, question: Question) -> RebuildPage {
+        RebuildPage { asker, question, rebuild: None, page: None }
+    }
+
+    fn check(&self, turn: &Turn<'_>) -> Result<(), Refusal> {
+        match self.question {
+            Question::Records { scope: theirs, .. } | Question::Log { scope: theirs, .. }
+                if theirs != scope(turn.view) =>
+            {
+                Err(Refusal::OtherScope)
+            }
+            Question::Records { class, partition, .. }
+                if !is_shared(turn, self.asker.node, (class, partition)) =>
+            {
+                Err(Refusal::NotShared)
+            }
+            _ if turn.scheduler.is_paused(kind(turn)) => Err(Refusal::Busy),
+            _ => Ok(()),
+        }
     }
 
     fn read(&self, turn: &mut Turn<'_>) -> Progress {
-        let Some(fetch) = Held::decode(&self.held).map(Fetch::Lacking) else {
-            return self.asker.refuse(turn, Refusal::Damaged);
+        let token = turn.token;
+        let request = match self.question.clone() {
+            Question::Records { class, partition, after, through, held, ahead, .. } => {
+                let range = RecordsRange { class, partition, after, through };
+                let shared =
+                    ahead.into_iter().take_while(|it| is_shared(turn, self.asker.node, *it));
+                let ahead = shared.take(turn.rebuild.partitions_ahead()).collect();
+                let fetch = Held::decode(&held).map(Fetch::Lacking);
+                fetch.map(|fetch| StoreRequest::Records { token, range, fetch, ahead })
+            }
+            Question::Log { range, .. } => Some(StoreRequest::Log { token, range }),
+            _ => None,
         };
-        turn.store(StoreRequest::Records { token: turn.token, range: self.range.clone(), fetch });
+        let Some(request) = request else { return self.asker.refuse(turn, Refusal::Damaged) };
+        turn.store(request);
         Progress::Waiting
+    }
+
+    fn records_answer(&self, turn: &Turn<'_>, page: RecordsPage) -> (Answer, usize) {
+        let (owed, records) = (effort(&page), page.records);
+        let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
+        let through = match &self.question {
+            Question::Records { through, .. }
+                if turn.has_planted(Planted::SkipsBehindShortPage) =>
+            {
+                through.clone()
+            }
+            _ => page.through,
+        };
+        let floor = turn.epochs.kept().floor;
+        let fingerprints = turn.rebuild.streams.is_enabled().then_some(page.fingerprints);
+        (Answer::Records { records, through, rebuild, floor, fingerprints }, owed)
+    }
+
+    fn log_answer(&self, turn: &Turn<'_>, mut page: LogPage) -> (Answer, usize) {
+        if let Question::Log { range: LogRange { from: None, partitions, .. }, .. } = &self.question
+            && !is_worth_streaming(turn, partitions, &page)
+        {
+            page.next = None;
+        }
+        let owed = log_effort(&page);
+        let LogPage { mut records, next, read_bytes, log_bytes, .. } = page;
+        records.retain(|(key, _)| is_stored(turn, (key.class, key.partition)));
+        (Answer::Log { records, next, read_bytes, log_bytes }, owed)
     }
 
     /// Sends the page. A large page first waits for the background scheduler.
@@ -79,19 +152,11 @@ impl RebuildPage {
 
 impl Machine for RebuildPage {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let partition = (self.range.class, self.range.partition);
-        let asker = self.asker.node;
-        // A former owner still stores the records that it has not handed over.
-        let has_owned = turn.view.has_owned(turn.me, partition.0, partition.1);
-        let both = (if has_owned { asker } else { turn.me }, asker);
-        if let Err(reason) = check_shared(turn.view, both, partition, self.scope) {
+        if let Err(reason) = self.check(turn) {
             return self.asker.refuse(turn, reason);
         }
-        if turn.scheduler.is_paused(kind(turn)) {
-            return self.asker.refuse(turn, Refusal::Busy);
-        }
         self.rebuild = turn.rebuild.run;
-        if !self.sync_first {
+        if !matches!(self.question, Question::Records { sync_first: true, .. }) {
             return self.read(turn);
         }
         turn.store(StoreRequest::Sync { token: turn.token });
@@ -102,14 +167,11 @@ impl Machine for RebuildPage {
         let reason = match event {
             StoreEvent::Durable { .. } => return self.read(turn),
             StoreEvent::Records { result: Ok(page), .. } => {
-                let (owed, records) = (effort(&page), page.records);
-                let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
-                let through = match turn.has_planted(Planted::SkipsBehindShortPage) {
-                    true => self.range.through.clone(),
-                    false => page.through,
-                };
-                let floor = turn.epochs.kept().floor;
-                self.page = Some((Answer::Records { records, through, rebuild, floor }, owed));
+                self.page = Some(self.records_answer(turn, page));
+                return self.send_page(turn);
+            }
+            StoreEvent::Log { page, .. } => {
+                self.page = Some(self.log_answer(turn, page));
                 return self.send_page(turn);
             }
             StoreEvent::Records { result: Err(_), .. } => Refusal::Damaged,

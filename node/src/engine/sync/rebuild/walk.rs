@@ -1,18 +1,20 @@
 //! The requester's side of a rebuild or streaming: scans a source, merges its records, saves checkpoints, and syncs at the end.
 
 use kvorum_antientropy::walk::Held;
-use kvorum_antientropy::{Answer, Refusal, Walk, WalkStep};
-use kvorum_protocol::message::{Happened, TaskKind, Way};
-use kvorum_protocol::{EncodedSet, RecordKey, Run, Space};
+use kvorum_antientropy::{Answer, Question, Refusal, Walk, WalkStep};
+use kvorum_protocol::message::TaskKind;
+use kvorum_protocol::{EncodedSet, RecordKey, Run};
 use kvorum_ring::NodeId;
-use kvorum_store::{Fetch, RecordsRange, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
+use kvorum_store::{Fetch, RecordsRange, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
-use crate::engine::replica::wrong_place;
+use crate::engine::sync::anti_entropy::scope;
+use crate::engine::sync::rebuild::merge::MergeBatch;
 use crate::engine::sync::rebuild::page::effort;
+use crate::engine::sync::rebuild::stream::Advance;
 use crate::engine::sync::rebuild::{DueWalk, Rebuild, WalkId};
 use crate::epoch::Walked;
 use crate::limits;
@@ -24,8 +26,8 @@ enum WalkPhase {
     Reading,
     /// Waiting for the timer, after which the page is read again.
     Pausing,
-    /// Merging the records that the source sent.
-    Merging { records: Vec<(RecordKey, EncodedSet)>, in_flight: usize },
+    /// Merging the records that the source sent. `streamed` is set for a page in log order.
+    Merging { records: Vec<(RecordKey, EncodedSet)>, streamed: Option<Advance> },
 }
 
 /// Reads a share of the required partitions from one source, a page at a time.
@@ -40,6 +42,8 @@ pub(super) struct RebuildWalk {
     phase: WalkPhase,
     /// The number of the last question. Answers to earlier ones are ignored.
     question: u32,
+    /// The local records in the range of the current page.
+    held: usize,
     /// Bytes of work that have not been paid to the scheduler yet.
     owed: usize,
 }
@@ -55,6 +59,7 @@ impl RebuildWalk {
             walk,
             phase: WalkPhase::Reading,
             question: 0,
+            held: 0,
             owed: 0,
         }
     }
@@ -66,24 +71,23 @@ impl RebuildWalk {
         self.phase = WalkPhase::Reading;
         let token = turn.token;
         match step {
+            WalkStep::Own(..) | WalkStep::End if turn.rebuild.is_streaming(self.peer) => {
+                self.stream(turn)
+            }
             WalkStep::Own(class, partition, after) => {
                 self.report_progress(turn);
                 if let Err(at_ns) = turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
                     return self.pause_until(turn, at_ns);
                 }
                 let range = RecordsRange { class, partition, after, through: None };
-                turn.store(StoreRequest::Records { token, range, fetch: Fetch::Digests });
+
+                let ahead = self.walk.ahead(turn.rebuild.partitions_ahead());
+                turn.store(StoreRequest::Records { token, range, fetch: Fetch::Digests, ahead });
                 Progress::Waiting
             }
-            WalkStep::Ask(question) => {
-                self.question += 1;
-                let (number, question) = (self.question, Box::new(question));
-                turn.send(self.peer, PeerMessage::Ask { number, question });
-                turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
-                Progress::Waiting
-            }
+            WalkStep::Ask(question) => self.ask(turn, question),
             WalkStep::Take(records) => {
-                self.phase = WalkPhase::Merging { records, in_flight: 0 };
+                self.phase = WalkPhase::Merging { records, streamed: None };
                 self.merge_more(turn)
             }
             WalkStep::End => {
@@ -103,28 +107,51 @@ impl RebuildWalk {
         (self.peer, self.index)
     }
 
-    /// Starts merges up to the concurrency limit. After the last one, continues the walk.
+    fn ask(&mut self, turn: &mut Turn<'_>, question: Question) -> Progress {
+        self.question += 1;
+        let (number, question) = (self.question, Box::new(question));
+        turn.send(self.peer, PeerMessage::Ask { number, question });
+        turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
+        Progress::Waiting
+    }
+
+    /// Asks for the next page of the source's log, or waits for the walks that read the rest of it.
+    fn stream(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.walk.compare_again();
+        self.report_progress(turn);
+        let Some(range) = turn.rebuild.streams.range(self.id()).cloned() else {
+            return self.pause_until(turn, turn.now.after_ms(limits::REFILL_PAUSE_MS));
+        };
+        match turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
+            Ok(()) => self.ask(turn, Question::Log { scope: scope(turn.view), range }),
+            Err(at_ns) => self.pause_until(turn, at_ns),
+        }
+    }
+
+    /// Starts the next batch of a page. After the last one, continues the walk.
     fn merge_more(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let WalkPhase::Merging { records, in_flight } = &mut self.phase else {
+        let WalkPhase::Merging { records, streamed } = &mut self.phase else {
             return Progress::Waiting;
         };
-        while *in_flight < turn.shrink.size(limits::REFILL_RECORDS) && !records.is_empty() {
-            if let Err(at_ns) = turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
-                turn.wake_at(at_ns);
-                return Progress::Waiting;
-            }
-            let Some((key, set)) = records.pop() else { break };
-            self.owed += set.encoded().len() + limits::LOOKUP_BYTES;
-            *in_flight += 1;
-            let record = RebuildRecord { from: self.peer, key, set };
-            turn.start(0, Kind::Background, Box::new(record));
+        if records.is_empty() {
+            let step = match *streamed {
+                None => self.walk.taken(),
+                Some(_) if !turn.rebuild.is_current(self.attempt) => return Progress::Done,
+                Some(page) => {
+                    turn.rebuild.write(self).advance_stream(self.id(), page);
+                    self.walk.go_on()
+                }
+            };
+            return self.follow(turn, step);
         }
-        if *in_flight > 0 {
-            turn.wake_at(turn.now.after_ms(limits::EXCHANGE_PATIENCE_MS));
-            return Progress::Waiting;
+        turn.alarm_ns = turn.pay((self.kind, Some(self.peer)), &mut self.owed).err();
+        if turn.alarm_ns.is_none() {
+            let left = records.len().saturating_sub(turn.shrink.size(limits::REFILL_RECORDS));
+            let batch = MergeBatch::new(turn, self.peer, records.drain(left..).rev());
+            self.owed += batch.effort();
+            turn.start(0, Kind::Background, Box::new(batch));
         }
-        let step = self.walk.taken();
-        self.follow(turn, step)
+        Progress::Waiting
     }
 
     fn pause_until(&mut self, turn: &mut Turn<'_>, at_ns: u64) -> Progress {
@@ -173,6 +200,8 @@ impl Machine for RebuildWalk {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.owed += effort(&page);
                 let held = Held::new(page.digests.iter().map(|it| (it.key.key_hash(), it.digest)));
+                self.held = page.digests.len();
+                self.walk.on_own_fingerprints(page.fingerprints);
                 let sync_first = !turn.rebuild.has_answered(self.peer);
                 let step = self.walk.on_own(held, page.through, sync_first);
                 self.follow(turn, step)
@@ -194,7 +223,15 @@ impl Machine for RebuildWalk {
         // The same answer may arrive twice.
         self.question += 1;
         match *answer {
-            Answer::Records { records, through, rebuild, floor } => {
+            Answer::Records { records, through, rebuild, floor, fingerprints } => {
+                if turn.rebuild.is_current(self.attempt) {
+                    let can_stream = fingerprints.is_some() && rebuild.is_none();
+                    turn.rebuild.write(self).note_page(
+                        self.peer,
+                        can_stream,
+                        (self.held, records.len()),
+                    );
+                }
                 if !turn.has_planted(Planted::FloorNotCopied) {
                     turn.epochs.write(self).raise_floor(floor);
                 }
@@ -203,19 +240,23 @@ impl Machine for RebuildWalk {
                 {
                     turn.rebuild.write(self).note_answer(self.peer, rebuild);
                 }
+                self.walk.on_fingerprints(&fingerprints.unwrap_or_default());
                 let step = self.walk.on_records(records, through);
                 self.follow(turn, step)
+            }
+            Answer::Log { records, next, read_bytes, log_bytes } => {
+                let streamed = Some(Advance { next, read_bytes, log_bytes });
+                self.phase = WalkPhase::Merging { records, streamed };
+                self.owed += limits::PAGE_COST_BYTES;
+                self.merge_more(turn)
             }
             Answer::Refused { reason: Refusal::Damaged } => self.postpone(turn),
             _ => self.pause(turn),
         }
     }
 
-    /// A record has been merged.
+    /// A batch has been merged.
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, _outcome: ChildOutcome) -> Progress {
-        if let WalkPhase::Merging { in_flight, .. } = &mut self.phase {
-            *in_flight -= 1;
-        }
         self.merge_more(turn)
     }
 
@@ -230,78 +271,19 @@ impl Machine for RebuildWalk {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.phase {
-            WalkPhase::Reading => self.break_off(turn),
+            WalkPhase::Reading => {
+                // The source may have been downgraded to a release that ignores the question.
+                if turn.rebuild.is_current(self.attempt) {
+                    turn.rebuild.write(self).streams.cancel(self.peer);
+                }
+                self.break_off(turn)
+            }
             WalkPhase::Merging { .. } => self.merge_more(turn),
             WalkPhase::Pausing => {
                 let step = self.walk.go_on();
                 self.follow(turn, step)
             }
         }
-    }
-}
-
-/// Merges one record from a source into the local store.
-#[derive(Clone)]
-struct RebuildRecord {
-    from: NodeId,
-    key: RecordKey,
-    set: EncodedSet,
-}
-
-impl RebuildRecord {
-    fn merge(&self, turn: &mut Turn<'_>) -> Progress {
-        let (key, write) = (self.key.clone(), StoreWrite::Copy { set: self.set.clone() });
-        turn.store(StoreRequest::Write { token: turn.token, key, hint: None, write });
-        Progress::Waiting
-    }
-
-    fn end(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.finish(ChildOutcome::Done)
-    }
-}
-
-impl Writes<Epochs> for RebuildRecord {}
-
-impl Machine for RebuildRecord {
-    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // The source may have listed a key under a partition that it does not belong to.
-        match wrong_place(turn.me, turn.view, &self.key, &[Space::Owned]) {
-            Some(_) => self.end(turn),
-            None => self.merge(turn),
-        }
-    }
-
-    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
-        match event {
-            StoreEvent::Applied { set, changed: true, .. } => {
-                match turn.rebuild.is_rebuilding() {
-                    true => turn.stats.refilled += 1,
-                    false => turn.stats.copied += 1,
-                }
-                turn.epochs.write(self).count(set.encoded().len());
-                let live = set.live();
-                let way = if turn.rebuild.is_rebuilding() { Way::Rebuild } else { Way::Streaming };
-                let from = self.from;
-                turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
-                Progress::Waiting
-            }
-            StoreEvent::Durable { .. } => self.end(turn),
-            // The merge would be too large. There is a record here, so the key does not count as absent.
-            StoreEvent::Refused { reason: StoreRefusal::Oversized, .. } => self.end(turn),
-            StoreEvent::Refused { .. } if turn.has_planted(Planted::RefillSkipsRefused) => {
-                self.end(turn)
-            }
-            StoreEvent::Refused { .. } => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
-                Progress::Waiting
-            }
-            StoreEvent::Poisoned { .. } => self.end(turn),
-            _ => Progress::Waiting,
-        }
-    }
-
-    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if turn.is_behind() { self.end(turn) } else { self.merge(turn) }
     }
 }
 
