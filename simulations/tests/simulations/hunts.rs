@@ -91,7 +91,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("172-fragments-ignore-machines", 120),
     ("180-put-unprepared", 1055),
     ("181-vote-before-sync", 1011),
-    ("182-copy-is-vote", 408),
+    ("182-copy-is-vote", 1127),
     ("183-fallback-votes", 1067),
     ("184-fails-unconfirmed", 1011),
     ("185-alike-is-chosen", 1027),
@@ -119,8 +119,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("210-watch-keeps-members", 343),
     ("211-watch-trusts-state", 82),
     ("212-streams-superseded", 26),
-    ("213-fingerprint-of-index", 408),
-    ("214-one-fingerprint-suffices", 408),
+    ("213-fingerprint-of-index", 837),
+    ("214-one-fingerprint-suffices", 879),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely

@@ -167,6 +167,8 @@ enum WalkState {
     /// The walk starts or resumes at this time, in monotonic nanoseconds.
     Due(u64),
     Running,
+    /// Other walks are still streaming the source's log.
+    Waiting,
     /// All of the source's records have been merged here.
     Done,
 }
@@ -335,6 +337,28 @@ impl Rebuild {
     fn advance_stream(&mut self, id: WalkId, page: Advance) {
         self.has_streamed |= page.next.is_some();
         self.streams.advance(id, page);
+        self.resume_waiting();
+    }
+
+    fn cancel_stream(&mut self, source: NodeId) {
+        self.streams.cancel(source);
+        self.resume_waiting();
+    }
+
+    fn await_stream(&mut self, id: WalkId) {
+        if let Some(walk) = self.walk(id) {
+            walk.state = WalkState::Waiting;
+        }
+    }
+
+    /// Schedules the waiting walks of each source whose stream has ended.
+    fn resume_waiting(&mut self) {
+        for (node, SourceProgress { walks, .. }) in &mut self.others {
+            if !self.streams.is_running(*node, walks.len()) {
+                let waiting = walks.iter_mut().filter(|it| it.state == WalkState::Waiting);
+                waiting.for_each(|it| it.state = WalkState::Due(0));
+            }
+        }
     }
 
     /// How many further partitions a page compares by fingerprints.
@@ -387,6 +411,7 @@ impl Rebuild {
 
     pub(crate) fn on_peer_up(&mut self, now: Now, node: NodeId) {
         self.streams.exclude_copied(&self.others);
+        self.resume_waiting();
         for walk in self.walks_of(node).filter(|it| it.state == WalkState::Away) {
             walk.state = WalkState::Due(now.mono_ns);
         }
@@ -394,7 +419,10 @@ impl Rebuild {
 
     /// Suspends the scheduled walks of a source that is down. Running walks end by themselves.
     pub(crate) fn on_peer_down(&mut self, node: NodeId) {
-        for walk in self.walks_of(node).filter(|it| matches!(it.state, WalkState::Due(_))) {
+        for walk in self
+            .walks_of(node)
+            .filter(|it| matches!(it.state, WalkState::Due(_) | WalkState::Waiting))
+        {
             walk.state = WalkState::Away;
         }
     }
@@ -460,6 +488,7 @@ impl Rebuild {
             walk.state = WalkState::Done;
         }
         self.streams.exclude_copied(&self.others);
+        self.resume_waiting();
     }
 
     /// Schedules an interrupted walk to resume after a pause, or when its source is up again.

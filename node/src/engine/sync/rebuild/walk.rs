@@ -120,7 +120,8 @@ impl RebuildWalk {
         self.walk.compare_again();
         self.report_progress(turn);
         let Some(range) = turn.rebuild.streams.range(self.id()).cloned() else {
-            return self.pause_until(turn, turn.now.after_ms(limits::REFILL_PAUSE_MS));
+            turn.rebuild.write(self).await_stream(self.id());
+            return Progress::Done;
         };
         match turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
             Ok(()) => self.ask(turn, Question::Log { scope: scope(turn.view), range }),
@@ -274,7 +275,7 @@ impl Machine for RebuildWalk {
             WalkPhase::Reading => {
                 // The source may have been downgraded to a release that ignores the question.
                 if turn.rebuild.is_current(self.attempt) {
-                    turn.rebuild.write(self).streams.cancel(self.peer);
+                    turn.rebuild.write(self).cancel_stream(self.peer);
                 }
                 self.break_off(turn)
             }
