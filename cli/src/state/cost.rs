@@ -17,8 +17,11 @@ use crate::state::survey::{Load, Survey};
 /// Records per second that a node receives or hands over: the rate of small records at the default floor.
 pub(crate) const RECORDS_PER_S: u64 = 12_000;
 
-/// Partitions per second that a node compares with three others at that floor, however few records they have.
+/// Partitions per second that a node compares with three others at that floor, if their fingerprints differ.
 const PARTITIONS_PER_S: u64 = 170;
+
+/// At most one partition is assumed to differ for this many records that move. It fits `kv bench move join` under load.
+const RECORDS_PER_DIFFERENCE: u64 = 20;
 
 /// Bytes per second of large records and fragments that a node receives or hands over: the rate of fragment reconstruction.
 pub(crate) const BYTES_PER_S: u64 = 40 << 20;
@@ -242,7 +245,8 @@ impl Cost {
         };
         let last = seconds(&fragments, |flow| flow.gained.max(flow.dropped), rates.bytes_per_s);
         let partitions = nodes.iter().map(|it| it.partitions.before.abs_diff(it.partitions.after));
-        let partitions = partitions.max().unwrap_or(0);
+        let moved = records.values().map(|flow| flow.gained.max(flow.dropped)).max().unwrap_or(0);
+        let partitions = partitions.max().unwrap_or(0).min(moved / RECORDS_PER_DIFFERENCE);
         let moving = step(|flow| flow.gained) + step(|flow| flow.dropped) + last;
         let time = Duration::from_secs(moving + 2 * partitions / rates.partitions_per_s);
         Cost {
