@@ -152,7 +152,7 @@ fn changing() -> Vec<PeerFrame> {
         after,
         through: None,
         records,
-        ahead: vec![(class, partition)],
+        ahead: Vec::new(),
     });
     let messages = [
         PeerMessage::Hello,
@@ -162,11 +162,7 @@ fn changing() -> Vec<PeerFrame> {
         PeerMessage::AskDuty,
         PeerMessage::Duty { store: 5, duty },
         PeerMessage::Offer { number: 1, page },
-        PeerMessage::Lacking {
-            number: 1,
-            places: Some(vec![0]),
-            fingerprints: vec![None, Some(Default::default())],
-        },
+        PeerMessage::Lacking { number: 1, places: Some(vec![0]), fingerprints: Vec::new() },
     ];
     let mut frames = Vec::from(messages.map(|message| frame(13, message)));
     frames.push(PeerFrame { epoch: 2, ..replicated(13, ReplicateOutcome::Durable, 0) });
@@ -328,6 +324,15 @@ fn messages_have_the_bytes_of_the_first_release() {
         } else if let PeerMessage::Replicate { .. } = frame.message {
             // Likewise `base`, as a nil.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc0]].concat());
+        } else if let PeerMessage::Lacking { .. } = frame.message {
+            // Likewise `fingerprints`, as an empty array.
+            assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0x90]].concat());
+        } else if let PeerMessage::Offer { .. } = frame.message {
+            // Likewise `ahead`, within the page.
+            assert_eq!(
+                encode(&frame)[..],
+                [&bytes[..4], &[bytes[4] + 1], &bytes[5..], &[0x90]].concat()
+            );
         } else if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");
         }
