@@ -275,6 +275,9 @@ pub const PARTITIONS_AT_ONCE: usize = 16;
 /// Records of one page that a rebuild merges as a batch: enough for group commit.
 pub const REFILL_RECORDS: usize = 128;
 
+/// The same on a node without client requests, which a long batch cannot delay.
+pub const IDLE_REFILL_RECORDS: usize = 512;
+
 /// How long a rebuild waits before it retries a write that the store refused, in milliseconds.
 pub const REFILL_PAUSE_MS: u64 = 50;
 

@@ -176,6 +176,14 @@ pub trait Index: Send + Sync + 'static {
     /// The index's error.
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
 
+    /// The entries of many keys, in their order.
+    ///
+    /// # Errors
+    /// The index's error.
+    fn get_all(&self, keys: &[Vec<u8>]) -> Result<Vec<Option<IndexEntry>>, IndexError> {
+        keys.iter().map(|key| self.get(key)).collect()
+    }
+
     /// A non-blocking [`Index::get`]. Returns `None` if it would block or fail.
     fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>>;
 

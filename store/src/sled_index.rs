@@ -30,6 +30,9 @@ use pages::{Bound, Pages};
 
 use crate::index::{Index, IndexBatch, IndexEntry, IndexError, IndexOpener, Sentinel};
 
+/// Keys that are looked up together: few enough for their pages to fit in the CPU's first-level cache.
+const LOOKUPS_AT_ONCE: usize = 32;
+
 /// sled's key of the sentinel: after all others.
 const SENTINEL_KEY: &[u8] = &[0xff];
 
@@ -156,13 +159,23 @@ impl Index for SledIndex {
         entry_in(&*self.pages()?, key)
     }
 
+    fn get_all(&self, keys: &[Vec<u8>]) -> Result<Vec<Option<IndexEntry>>, IndexError> {
+        let mut entries = Vec::with_capacity(keys.len());
+        for keys in keys.chunks(LOOKUPS_AT_ONCE) {
+            for value in self.pages()?.get_all(keys) {
+                entries.push(value.map(decode_entry).transpose()?);
+            }
+        }
+        Ok(entries)
+    }
+
     fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>> {
         let pages = self.unless_behind(self.pages.try_read().ok()?).ok()?;
         entry_in(&pages, key).ok()
     }
 
     fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError> {
-        let changes = Page::of(batch.changes.iter().map(|(key, entry)| {
+        let changes = Page::several(batch.changes.iter().map(|(key, entry)| {
             let mut value = Vec::with_capacity(64);
             entry.inspect(|entry| encode_entry(entry, &mut value));
             (key, value)
@@ -174,7 +187,8 @@ impl Index for SledIndex {
             };
             writes.push((SENTINEL_KEY.to_vec(), Some(encode_sentinel(&batch.sentinel))));
             disk.database()?.write(writes)?;
-            journal::play(&changes, &mut self.pages_mut());
+            let mut pages = self.pages_mut();
+            changes.iter().for_each(|it| journal::play(it, &mut pages));
             Ok(())
         })
     }

@@ -1,8 +1,9 @@
 //! Persists the index pages with a journal and a fuzzy checkpoint (Gray and Reuter 1993, chapter 11).
 //!
-//! Writes hit random pages, so saving each changed page would amplify them a hundredfold. Instead, each batch becomes one journal *entry*.
+//! Writes hit random pages, so saving each changed page would amplify them a hundredfold. Instead, each batch becomes journal *entries*.
 //! A cursor cycles through the pages in *rounds* and saves the dirty ones, advancing by a fixed multiple of each entry's size. One full
-//! round later, every saved page includes the batch, and the entry is deleted.
+//! round later, every saved page includes the batch, and its entries are deleted. An entry is about as large as a page, because sled would
+//! store larger ones in files of their own, each of which costs two syncs.
 //!
 //! **Invariant.** Truncating each saved page at the next page's bound, then replaying the journal in order, yields the pages in memory.
 //!
@@ -117,9 +118,9 @@ impl Journal {
     }
 
     /// The writes to apply atomically before these changes are [applied](play) to the pages.
-    pub(super) fn record(&mut self, pages: &mut Pages, changes: &Page) -> Vec<Write> {
+    pub(super) fn record(&mut self, pages: &mut Pages, changes: &[Page]) -> Vec<Write> {
         let mut writes = Vec::new();
-        let bytes = changes.len().max(JOURNAL_ENTRY_BYTES_LEAST);
+        let bytes = changes.iter().map(|it| it.len().max(JOURNAL_ENTRY_BYTES_LEAST)).sum::<usize>();
         self.owed += (bytes * SAVED_FOR_A_BYTE) as isize;
         while self.owed > 0 {
             let (bound, length, unsaved) = pages.save_below(self.position.bound());
@@ -137,11 +138,13 @@ impl Journal {
             writes.push((key_of(ENTRY, &self.first.to_be_bytes()), None));
             self.first += 1;
         }
-        let mut value = Vec::new();
-        self.position.write(&mut value);
-        changes.write(&mut value);
-        let number = self.note_entry().expect("no index has so many batches");
-        writes.push((key_of(ENTRY, &number.to_be_bytes()), Some(value)));
+        for changes in changes {
+            let mut value = Vec::new();
+            self.position.write(&mut value);
+            changes.write(&mut value);
+            let number = self.note_entry().expect("no index has so many batches");
+            writes.push((key_of(ENTRY, &number.to_be_bytes()), Some(value)));
+        }
         writes
     }
 }

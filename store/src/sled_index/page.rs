@@ -9,10 +9,13 @@
 //! alone, and never reconstructs a key.
 
 use std::cmp::Ordering;
+use std::hint::black_box;
 use std::ops::{ControlFlow, Range};
 
-use crate::limits::PAGE_GROWTH_BYTES;
+use crate::limits::{PAGE_BYTES, PAGE_GROWTH_BYTES};
 use crate::log::{put_varint, take_varint};
+
+const CACHE_LINE_BYTES: usize = 64;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Page {
@@ -93,6 +96,27 @@ impl Page {
             last = Some(key);
         }
         page
+    }
+
+    /// Like [`Page::of`], but begins another page after [`PAGE_BYTES`].
+    pub(super) fn several<K: AsRef<[u8]>, V: AsRef<[u8]>>(
+        pairs: impl IntoIterator<Item = (K, V)>,
+    ) -> Vec<Page> {
+        let (mut pairs, mut pages) = (pairs.into_iter().peekable(), Vec::new());
+        while pairs.peek().is_some() {
+            let mut bytes = 0;
+            pages.push(Page::of(std::iter::from_fn(|| {
+                let (key, value) = pairs.next_if(|_| bytes < PAGE_BYTES)?;
+                bytes += key.as_ref().len() + value.as_ref().len();
+                Some((key, value))
+            })));
+        }
+        pages
+    }
+
+    /// Loads the keys into the CPU cache.
+    pub(super) fn prefetch(&self) {
+        black_box(self.items.iter().step_by(CACHE_LINE_BYTES).fold(0, |all, byte| all ^ byte));
     }
 
     /// Decodes a page; `None` if the bytes are invalid.

@@ -5,6 +5,8 @@
 //! Cache misses dominate lookups. So pages are grouped by the first eight bytes of their bounds, which identify the partition. The top
 //! level is then an array of integers that stays short for any number of keys.
 
+use std::hint::black_box;
+
 use smallvec::SmallVec;
 
 use super::page::Page;
@@ -48,12 +50,16 @@ impl Pages {
         Pages { numbers, groups, bytes: PAGE_OVERHEAD_BYTES, room: Vec::new() }
     }
 
+    fn group_of(&self, key: &[u8]) -> usize {
+        let number = number_of(key);
+        self.numbers.partition_point(|other| *other <= number) - 1
+    }
+
     /// The group and position of the last page whose bound is below `key`, or equal to it if `or_at` is set.
     fn last_below(&self, key: &[u8], or_at: bool) -> (usize, usize) {
-        let number = number_of(key);
         let is_below =
             |kept: &Kept| if or_at { kept.bound[..] <= *key } else { kept.bound[..] < *key };
-        let group = self.numbers.partition_point(|other| *other <= number) - 1;
+        let group = self.group_of(key);
         match self.groups[group].partition_point(is_below) {
             0 => (group - 1, self.groups[group - 1].len() - 1),
             below => (group, below - 1),
@@ -106,6 +112,24 @@ impl Pages {
     pub(super) fn page_of(&self, key: &[u8]) -> &Page {
         let (group, at) = self.last_below(key, true);
         &self.groups[group][at].page
+    }
+
+    /// The values of a few keys. Each step is done for all of them before the next, so that their cache misses overlap.
+    pub(super) fn get_all(&self, keys: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
+        let groups: Vec<_> = keys.iter().map(|key| &self.groups[self.group_of(key)]).collect();
+        for group in groups {
+            // About the bounds that a binary search compares first.
+            for kept in group.iter().step_by(group.len().div_ceil(8)) {
+                black_box(kept.bound.len() + kept.page.len());
+            }
+        }
+        let pages: Vec<_> = keys.iter().map(|key| self.page_of(key)).collect();
+        pages.iter().for_each(|page| page.prefetch());
+        let values: Vec<_> = pages.iter().zip(keys).map(|(page, key)| page.get(key)).collect();
+        for value in values.iter().flatten() {
+            black_box((value.first().copied(), value.last().copied()));
+        }
+        values
     }
 
     /// The bound of the page after the one that covers `key`.

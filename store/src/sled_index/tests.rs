@@ -295,12 +295,12 @@ impl Life {
     }
 
     fn apply(&mut self, changes: &Map) {
-        let page = Page::of(changes);
-        for (key, value) in self.journal.record(&mut self.pages, &page) {
+        let entries = Page::several(changes);
+        for (key, value) in self.journal.record(&mut self.pages, &entries) {
             self.disk.remove(&key);
             self.disk.extend(value.map(|value| (key, value)));
         }
-        play(&page, &mut self.pages);
+        entries.iter().for_each(|it| play(it, &mut self.pages));
         self.model.extend(changes.clone());
         changes.iter().filter(|(_, value)| value.is_empty()).for_each(|(key, _)| {
             self.model.remove(key);
@@ -322,6 +322,10 @@ fn after_every_batch_memory_and_a_start_from_the_disk_hold_what_a_sorted_map_doe
             let all: Vec<_> = life.model.clone().into_iter().collect();
             assert!(contents(&started, &[]) == all, "seed {seed}, batch {batch}");
             let key = any_key(&mut stream);
+            let keys: Vec<_> = life.model.keys().step_by(50).chain([&key]).cloned().collect();
+            let values: Vec<_> =
+                keys.iter().map(|key| life.model.get(key).map(Vec::as_slice)).collect();
+            assert_eq!(life.pages.get_all(&keys), values);
             let from = all.partition_point(|(other, _)| *other < key);
             assert!(contents(&life.pages, &key) == all[from..], "seed {seed}, batch {batch}");
             let found = life.pages.page_of(&key).get(&key);

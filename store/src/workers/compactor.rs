@@ -50,12 +50,9 @@ impl<F: Files, I: Index> Compactor<F, I> {
         let window =
             read_window(&handle, segment, (offset, end), budget).map_err(StepError::File)?;
         let Window { found, damaged, next } = window;
-        let mut step = CompactionStep { candidates: Vec::new(), next, damaged };
-        for entry in found {
-            let live = candidate(&*self.index, entry).map_err(StepError::Index)?;
-            step.candidates.extend(live.map(|it| Candidate { logged: it.logged.detached(), ..it }));
-        }
-        Ok(step)
+        let live = candidates(&*self.index, found).map_err(StepError::Index)?;
+        let candidates = live.map(|it| Candidate { logged: it.logged.detached(), ..it }).collect();
+        Ok(CompactionStep { candidates, next, damaged })
     }
 
     fn prepare(&self, spare: u32, bytes: u32) -> Result<(), FileError> {
@@ -94,12 +91,14 @@ impl<F: Files, I: Index> Compactor<F, I> {
 }
 
 /// Skips an entry if the index has a higher sequence for its key. The shard decides about the rest.
-pub(super) fn candidate<I: Index>(
+pub(super) fn candidates<I: Index>(
     index: &I,
-    found: Found,
-) -> Result<Option<Candidate>, IndexError> {
-    let Found { location: placed, sequence, logged } = found;
-    let index = index.get(&logged.key().to_index_bytes())?;
-    let may_be_live = index.is_none_or(|entry| entry.sequence <= sequence);
-    Ok(may_be_live.then_some(Candidate { placed, sequence, logged, index }))
+    found: Vec<Found>,
+) -> Result<impl Iterator<Item = Candidate>, IndexError> {
+    let keys: Vec<_> = found.iter().map(|it| it.logged.key().to_index_bytes()).collect();
+    Ok(found.into_iter().zip(index.get_all(&keys)?).filter_map(|(found, index)| {
+        let Found { location: placed, sequence, logged } = found;
+        let may_be_live = index.is_none_or(|entry| entry.sequence <= sequence);
+        may_be_live.then_some(Candidate { placed, sequence, logged, index })
+    }))
 }

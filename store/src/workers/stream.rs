@@ -4,7 +4,7 @@ use kvorum_antientropy::stream::PartitionSet;
 use kvorum_protocol::{Record, RecordKey, Space};
 
 use super::Reader;
-use super::compactor::candidate;
+use super::compactor::candidates;
 use crate::files::{FileError, Files};
 use crate::index::Index;
 use crate::job::{CompactionStep, LogRead, StepError};
@@ -29,11 +29,9 @@ impl<F: Files, I: Index> Reader<F, I> {
         }
         // Both nodes' lookups then pass through their indexes once.
         found.sort_by_cached_key(|it| it.logged.key().partition);
-        let mut candidates = Vec::with_capacity(found.len());
-        for entry in found {
-            candidates.extend(candidate(&*self.index, entry).map_err(StepError::Index)?);
-        }
-        Ok(CompactionStep { candidates, next, damaged })
+        let mut live = Vec::with_capacity(found.len());
+        live.extend(candidates(&*self.index, found).map_err(StepError::Index)?);
+        Ok(CompactionStep { candidates: live, next, damaged })
     }
 
     /// Like [`read_window`], but skips the frames of other partitions by their headers. Without partitions it verifies every frame.

@@ -447,6 +447,10 @@ impl Pace {
         self.options.least_per_s = floor;
     }
 
+    pub(crate) fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
     pub(crate) fn check_idle(&mut self, now: Now) {
         let quiet_ms = now.mono_ns.saturating_sub(self.served_ns) / NS_PER_MS;
         self.is_idle = self.options.idle_ms > 0 && quiet_ms >= self.options.idle_ms;
@@ -581,11 +585,14 @@ pub struct TaskFigures {
 }
 
 impl Reading {
-    /// The estimated time until it is done, in milliseconds.
+    /// The estimated time until it is done, in milliseconds. A task starts slowly, so there is none before 5 % of it or ten seconds.
     pub fn left_ms(&self) -> Option<u64> {
         let left = self.total.checked_sub(self.done).filter(|_| self.total > 0)?;
         let left_ms = u128::from(self.running_ms) * u128::from(left);
         let done = self.done.saturating_sub(self.before);
+        if done < left / 19 && self.running_ms < 10_000 {
+            return None;
+        }
         left_ms.checked_div(done.into()).and_then(|left_ms| u64::try_from(left_ms).ok())
     }
 }
@@ -701,6 +708,8 @@ mod tests {
         assert!((1_900..=2_100).contains(&reading.per_s), "{reading:?}");
         assert_eq!(reading.left_ms(), Some(25_000));
         assert_eq!(Reading::default().left_ms(), None);
+        let early = |running_ms| Reading { done: 1, total: 101, running_ms, ..Reading::default() };
+        assert_eq!([early(900).left_ms(), early(10_000).left_ms()], [None, Some(1_000_000)]);
     }
 
     #[test]

@@ -147,7 +147,11 @@ impl RebuildWalk {
         }
         turn.alarm_ns = turn.pay((self.kind, Some(self.peer)), &mut self.owed).err();
         if turn.alarm_ns.is_none() {
-            let left = records.len().saturating_sub(turn.shrink.size(limits::REFILL_RECORDS));
+            let most = match turn.scheduler.pace.is_idle() {
+                true => limits::IDLE_REFILL_RECORDS,
+                false => limits::REFILL_RECORDS,
+            };
+            let left = records.len().saturating_sub(turn.shrink.size(most));
             let batch = MergeBatch::new(turn, self.peer, records.drain(left..).rev());
             self.owed += batch.effort();
             turn.start(0, Kind::Background, Box::new(batch));
