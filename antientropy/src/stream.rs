@@ -9,7 +9,7 @@ use crate::walk::ClassPartition;
 wire_struct! {
     /// The remainder of one of several concurrent reads of a log.
     pub struct LogRange {
-        /// The partitions whose records are returned.
+        /// The partitions whose records are returned. With none, the read verifies the checksums of all records instead.
         pub partitions: PartitionSet,
         /// This read takes the segments whose id modulo `shares` equals it.
         pub share: u32,

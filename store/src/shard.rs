@@ -232,7 +232,7 @@ impl Shard {
         }
         // A record that a read has just loaded must not count as pinned by compaction.
         if self.table.is_overfull() && self.unindexed.is_empty() && self.is_pinned() {
-            self.table.shrink(self.pinned_from());
+            self.table.shrink(self.feed.pinned_from());
         }
         if let Err(reason) = self.admit(&request) {
             return self.refuse(request.token(), reason);
@@ -459,26 +459,15 @@ impl Shard {
         self.advance_checkpoint();
         self.advance_questions();
         self.advance_scrub();
-        self.table.shrink(self.pinned_from());
+        self.table.shrink(self.feed.pinned_from());
         if self.life == Life::Closing && self.is_quiet() && self.checkpoint.clean {
             self.life = Life::Closed;
             self.events.push_back(StoreEvent::Closed);
         }
     }
 
-    /// Entries indexed by this job or a later one stay pinned in the table, for compaction and for reads in log order.
-    fn pinned_from(&self) -> u64 {
-        self.feed
-            .log_reads
-            .values()
-            .copied()
-            .chain(self.compaction.pinned_from)
-            .min()
-            .unwrap_or(u64::MAX)
-    }
-
     fn is_pinned(&self) -> bool {
-        self.pinned_from() < u64::MAX
+        self.feed.pinned_from() < u64::MAX
     }
 
     /// The number of keys, removal markers included.
@@ -553,6 +542,8 @@ impl Shard {
 pub struct ShardStats {
     /// Keys, removal markers included.
     pub keys: u64,
+    /// An estimate of the removal markers among them.
+    pub markers: u64,
     /// Segments, active ones included.
     pub segments: usize,
     /// Preallocated files in stock.
@@ -637,6 +628,7 @@ impl Shard {
         let backlog = self.unindexed.len();
         ShardStats {
             keys: self.keys(),
+            markers: self.purge.markers().min(self.keys()),
             segments: self.segments.len(),
             spares: self.space.spares.len(),
             log_bytes: self.segments.iter().map(|segment| u64::from(segment.extent.end)).sum(),

@@ -196,9 +196,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
             Some("kv versions ls KEY lists the versions.")
         }
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
-        RequestError::Uncovered { .. } => {
-            Some("kv status shows which nodes are up. kv ls --partial lists the reachable keys.")
-        }
+        RequestError::Uncovered { .. } => Some(
+            "kv status shows which nodes are down or being rebuilt. kv ls --partial lists the reachable keys.",
+        ),
         RequestError::Unavailable { .. } => Some("kv status shows which nodes are up."),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(

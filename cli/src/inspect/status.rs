@@ -64,6 +64,12 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
     }
+    if let count @ 1.. = health.partitions.without_read_quorum {
+        output.line(&format!(
+            "no read quorum for {} until the rebuild ends: strict gets, gets of missing keys and quorum listings can fail",
+            units::plural(count.into(), "partition")
+        ))?;
+    }
     output.line(&summary(&health, style))?;
     if output.is_verbose() && health.partitions.below_quorum > 0 {
         let named: Vec<String> =
@@ -260,7 +266,9 @@ fn task_remark(task: &TaskStatus) -> String {
     let phrase = task.name.replace("exchange of partitions ", "anti-entropy ");
     let phrase = phrase.replace("refill from ", "rebuild from ");
     let name = TaskKind::named(&task.name).map(tasks::label).unwrap_or(&phrase);
-    let (done, total) = (units::count(task.done), units::count(task.total));
+    let is_in_bytes = TaskKind::named(&task.name).is_some_and(TaskKind::is_upkeep);
+    let [done, total] =
+        [task.done, task.total].map(if is_in_bytes { units::bytes } else { units::count });
     match &task.waits_for {
         _ if task.paused => format!("{name} paused"),
         Some(node) if task.name == TaskKind::Collections.name() => {

@@ -240,15 +240,23 @@ fn table(told: &[NodeReply<TasksDone>], style: Style) -> Table {
     table
 }
 
+fn counts_partitions(kind: TaskKind) -> bool {
+    matches!(kind, TaskKind::Exchanges | TaskKind::Refills | TaskKind::Moves)
+}
+
 /// The cells of a task's row after the node's name.
 fn cells(task: &Task) -> [String; 6] {
     let none = || "-".to_owned();
     let with = if task.peer_name.is_empty() { none() } else { task.peer_name.clone() };
     let is_at_work = matches!(task.state, TaskState::Running | TaskState::Yielding);
+    // A node lists a task for a few seconds after its last step.
+    let is_done =
+        is_at_work && counts_partitions(task.kind) && (1..=task.done).contains(&task.total);
+    let is_at_work = is_at_work && !is_done;
     let done = match (task.total, task.kind) {
         (0, _) if task.steps == 0 => none(),
         (0, _) => units::plural(task.steps, "step"),
-        (total, TaskKind::Exchanges | TaskKind::Refills | TaskKind::Moves) => {
+        (total, kind) if counts_partitions(kind) => {
             format!("{} of {} partitions", units::count(task.done), units::count(total))
         }
         (total, kind) if kind.is_upkeep() => {
@@ -256,12 +264,19 @@ fn cells(task: &Task) -> [String; 6] {
         }
         (total, _) => format!("{} of {}", units::count(task.done), units::count(total)),
     };
-    let per_s =
-        if task.kind.is_upkeep() { units::bytes(task.per_s) } else { units::count(task.per_s) };
+    let per_s = match task.kind {
+        kind if kind.is_upkeep() => units::bytes(task.per_s),
+        kind if counts_partitions(kind) => units::plural(task.per_s, "step"),
+        _ => units::count(task.per_s),
+    };
     let rate = if is_at_work { format!("{per_s}/s") } else { none() };
     let left = task.left_ms.filter(|_| is_at_work).map(Duration::from_millis);
     let left = left.map_or_else(none, units::duration);
-    let state = if task.state == TaskState::Yielding { "throttled" } else { state(task.state) };
+    let state = match task.state {
+        _ if is_done => "done",
+        TaskState::Yielding => "throttled",
+        other => state(other),
+    };
     [label(task.kind).to_owned(), with, state.to_owned(), done, rate, left]
 }
 
@@ -342,8 +357,10 @@ mod tests {
             let words: Vec<&str> = lines[line].split_whitespace().collect();
             assert!(words.join(" ").contains(text), "{text}: {lines:?}");
         };
+        let finished = Task { done: 8, ..task(TaskKind::Moves, TaskState::Running, 8, "n3") };
+        assert_eq!(super::cells(&finished)[2..], ["done", "8 of 8 partitions", "-", "-"]);
         says(1, "n1 hints n3 running 1,000 of 4,000 1,500/s 90.0 s");
-        says(2, "n1 anti-entropy n2 throttled 100 of 400 partitions 1,500/s");
+        says(2, "n1 anti-entropy n2 throttled 100 of 400 partitions 1,500 steps/s");
         says(3, "n1 repairs - paused - - -");
         says(4, "n1 node-rebuilds n3 waiting 1,024 of 4,096 partitions - -");
         says(5, "n1 scrubs - running 1.0 MiB of 4.0 MiB 1.5 KiB/s");

@@ -68,6 +68,8 @@ pub(crate) struct Partitions {
     pub(crate) below_quorum: u32,
     /// The first partitions below quorum, by number.
     pub(crate) first_below_quorum: Vec<u32>,
+    /// Those of the healthy and degraded partitions whose majority needs an owner that is being rebuilt.
+    pub(crate) without_read_quorum: u32,
 }
 
 type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
@@ -201,15 +203,19 @@ impl Health {
         answers.extend(lost.iter().map(|node| (*node, Err(unasked.clone()))));
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
-        let mut reachability = Reachability::of(&answers);
-        // A node does not vote in `consensus` buckets until it is rebuilt.
-        let needs_votes = topology.buckets.keys().any(|bucket| topology.is_consensus(bucket));
-        let abstains = |node: &NodeId| {
-            needs_votes && matches!(answers.get(node), Some(Ok(status)) if status.node.refilling)
+        let is_rebuilding =
+            |node: &NodeId| matches!(answers.get(node), Some(Ok(it)) if it.node.refilling);
+        let judge = |counts_rebuilding: bool| {
+            let mut reachability = Reachability::of(&answers);
+            reachability
+                .taking
+                .retain(|node| !is_gone(node) && (counts_rebuilding || !is_rebuilding(node)));
+            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &reachability)
         };
-        reachability.taking.retain(|node| !is_gone(node) && !abstains(node));
-        let partitions =
-            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &reachability);
+        // A node does not vote in `consensus` buckets until it is rebuilt.
+        let mut partitions =
+            judge(!topology.buckets.keys().any(|bucket| topology.is_consensus(bucket)));
+        partitions.without_read_quorum = judge(false).below_quorum - partitions.below_quorum;
         let names = |nodes: Vec<NodeId>| {
             let mut names: Vec<String> = nodes.iter().map(|node| topology.name_of(*node)).collect();
             names.sort();
@@ -799,6 +805,20 @@ pub(crate) mod tests {
         assert_eq!(judged(answers.clone()).0, ExitCode::Success);
         peer(&mut answers, 3, 1).may_lack = true;
         assert_eq!(judged(answers).1, [vec!["catching_up"], vec![], vec![]]);
+    }
+
+    #[test]
+    fn a_node_that_is_being_rebuilt_completes_no_read_quorum() {
+        let mut answers = whole();
+        status(&mut answers, 2).node.refilling = true;
+        let counts = |answers: &Answers| {
+            let partitions = Health::judge(&topology(), None, &[], answers.clone()).partitions;
+            (partitions.below_quorum, partitions.without_read_quorum)
+        };
+        assert_eq!(counts(&answers), (0, 0));
+        cut(&mut answers, 1, 3);
+        cut(&mut answers, 2, 3);
+        assert_eq!(counts(&answers), (0, 16));
     }
 
     #[test]

@@ -60,7 +60,10 @@ impl Load {
         let idle = Some(figure("kvorum_background_pace")).filter(|it| *it >= STEPS_MOST_PER_S);
         Load {
             steps_per_s: (floor > 0).then_some(idle.unwrap_or(floor)),
-            records: status.keys.max(status.index_backlog),
+            records: status
+                .keys
+                .max(status.index_backlog)
+                .saturating_sub(figure("kvorum_store_removed_keys")),
             record_bytes: status.live_bytes,
             fragments: figure("kvorum_fragments"),
             fragment_bytes: figure("kvorum_fragment_bytes"),

@@ -59,6 +59,14 @@ impl Sweep {
     }
 }
 
+/// Checks a log entry against the index first and the table later. Without a pin it would miss a key that was indexed and evicted in
+/// between.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum LogReader {
+    Compaction,
+    Stream(Token),
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Feed {
     sweep: Option<Sweep>,
@@ -76,8 +84,8 @@ pub(crate) struct Feed {
     pub(super) busy: bool,
     /// Completed index updates.
     jobs: u64,
-    /// The running reads in log order. Each pins the entries that this job or a later one indexes.
-    pub(super) log_reads: BTreeMap<Token, u64>,
+    /// Each reader pins the entries that this job or a later one indexes.
+    pins: BTreeMap<LogReader, u64>,
     /// Changes applied to the index.
     pub(super) fed: u64,
     /// When to retry after the index ran out of disk space.
@@ -104,9 +112,18 @@ impl Feed {
         self.full_until.is_some_and(|until| until > now.mono_ns)
     }
 
-    /// The number of the first job that has not returned.
-    pub(super) fn next_back(&self) -> u64 {
-        self.jobs + 1
+    /// Keeps the entries that are indexed from now on in the table.
+    pub(super) fn pin(&mut self, reader: LogReader) {
+        self.pins.insert(reader, self.jobs + 1);
+    }
+
+    pub(super) fn unpin(&mut self, reader: LogReader) {
+        self.pins.remove(&reader);
+    }
+
+    /// The first job whose entries are pinned.
+    pub(super) fn pinned_from(&self) -> u64 {
+        self.pins.values().copied().min().unwrap_or(u64::MAX)
     }
 }
 
@@ -302,7 +319,7 @@ impl Shard {
             if is_forgotten {
                 self.table.remove(slot);
             } else if is_one_off {
-                self.table.evict_one_off_key(slot, self.pinned_from());
+                self.table.evict_one_off_key(slot, self.feed.pinned_from());
             }
         }
         self.feed.in_flight = fed;

@@ -5,6 +5,7 @@ use kvorum_antientropy::walk::ClassPartition;
 
 use super::Shard;
 use super::backlog::Region;
+use super::feed::LogReader;
 use crate::index::summary_at;
 use crate::job::{Fingerprinting, LogRead, Overlay, ReadJob, Reading};
 use crate::limits;
@@ -112,7 +113,7 @@ impl Shard {
                 Reading::Contents { token, range, by: self.options.leaf_key, overlay }
             }
             Listing::Log(read, partitions) => {
-                self.feed.log_reads.insert(token, self.feed.next_back());
+                self.feed.pin(LogReader::Stream(token));
                 Reading::Log { read, partitions }
             }
             Listing::Records(range, fetch, ahead) => {

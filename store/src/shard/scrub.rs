@@ -24,7 +24,6 @@ use std::collections::VecDeque;
 use kvorum_protocol::RecordKey;
 
 use super::loads::Operation;
-use super::space::State;
 use super::table::{Body, Slot};
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};
@@ -61,7 +60,7 @@ pub struct ScrubProgress {
     pub phase: ScrubPhase,
     /// Bytes read by the current pass, or else by the last one.
     pub done_bytes: u64,
-    /// Approximate bytes to read in the pass. Live frames count twice, dead ones once.
+    /// Approximate bytes to read in the pass. It reads the log, and then each live frame, which takes at least a disk block.
     pub total_bytes: u64,
     /// Time since this pass began, in milliseconds.
     pub took_ms: u64,
@@ -218,7 +217,7 @@ impl Shard {
         self.scrub.place = Place::Sums { begun: false };
         self.scrub.began_ns = self.now.mono_ns;
         self.scrub.progress.done_bytes = 0;
-        self.scrub.progress.total_bytes = log + live;
+        self.scrub.progress.total_bytes = log + live.max(self.keys() * limits::SCRUB_BLOCK_BYTES);
     }
 
     fn scrub_step_bytes(&self) -> usize {
@@ -364,7 +363,7 @@ impl Shard {
                 let Some(segment) = left.front().map(|(segment, ..)| *segment) else {
                     return false;
                 };
-                let is_there = self.exists(segment);
+                let is_there = self.segments.is_readable(segment);
                 if !is_there {
                     self.skip_segment();
                 } else if scrubbed.damaged > 0 {
@@ -395,12 +394,6 @@ impl Shard {
         }
     }
 
-    /// Whether a segment exists and its file will stay.
-    fn exists(&self, id: SegmentId) -> bool {
-        let found = self.segments.iter().find(|segment| segment.extent.id == id);
-        found.is_some_and(|segment| !matches!(segment.state, State::Retiring { .. }))
-    }
-
     /// Rechecks, after a fresh lookup, a log entry that a scrub found missing from the index.
     pub(in crate::shard) fn confirm(&mut self, slot: Option<Slot>, missing: &Missing) {
         let Missing { sequence, segment, covers_through, .. } = missing;
@@ -408,7 +401,7 @@ impl Shard {
         // A marker that no longer covers any segment was dropped from the index on purpose.
         let is_spent =
             covers_through.is_some_and(|through| !self.segments.any_through(through, *segment));
-        if !is_known && !is_spent && self.exists(*segment) {
+        if !is_known && !is_spent && self.segments.is_readable(*segment) {
             self.scrub.progress.found += 1;
             self.index_is_damaged();
         }

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvorum_protocol::{Change, RecordKey, VersionEdit};
 
+use super::feed::LogReader;
 use super::loads::Operation;
 use super::table::{Body, Entry, Placed, Slot};
 use super::write::Move;
@@ -196,11 +197,19 @@ impl Segments {
         self.segments.range(..=covers_through).any(|(id, _)| *id != but)
     }
 
-    /// All segments with their end offsets, main segments first. Omits retiring ones, whose files may be freed at any moment.
+    /// All segments but the retiring ones, whose files may be freed at any moment.
+    pub(crate) fn readable(&self) -> impl Iterator<Item = SegmentExtent> {
+        self.iter().filter(|it| !matches!(it.state, State::Retiring { .. })).map(|it| it.extent)
+    }
+
+    pub(crate) fn is_readable(&self, id: SegmentId) -> bool {
+        self.readable().any(|it| it.id == id)
+    }
+
+    /// The readable segments with their end offsets, main segments first.
     pub(crate) fn main_first(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
-        let stays = |segment: &&Segment| !matches!(segment.state, State::Retiring { .. });
-        let all = self.segments.values().filter(stays).map(|segment| segment.extent);
-        let mut all: Vec<_> = all.map(|extent| (extent.id, extent.kind, extent.end)).collect();
+        let mut all: Vec<_> =
+            self.readable().map(|extent| (extent.id, extent.kind, extent.end)).collect();
         all.sort_by_key(|(id, kind, _)| (*kind, *id));
         all
     }
@@ -478,9 +487,6 @@ pub(crate) struct Compaction {
     pub(super) victim: Option<Victim>,
     /// Whether the compactor has a job of any kind.
     pub(super) busy: bool,
-    /// Pins the entries indexed by this job or a later one. Compaction checks the index first and the table later, so it would miss an
-    /// entry that was indexed and evicted in between.
-    pub(super) pinned_from: Option<u64>,
     /// Entries moved since the shard was opened.
     pub(super) moved: u64,
 }
@@ -559,7 +565,7 @@ impl Shard {
             });
         }
         let Victim { segment, kind, offset, end, .. } = self.compaction.victim?;
-        self.compaction.pinned_from = Some(self.feed.next_back());
+        self.feed.pin(LogReader::Compaction);
         let budget = self.options.compact_step_bytes;
         Some(CompactJob(Compacting::Step { segment, kind, offset, end, budget }))
     }
@@ -600,7 +606,7 @@ impl Shard {
         result: Result<CompactionStep, StepError>,
     ) {
         self.compaction.busy = false;
-        self.compaction.pinned_from = None;
+        self.feed.unpin(LogReader::Compaction);
         let Some(victim) = self.compaction.victim else { return };
         if self.life != Life::Open {
             // Nothing may be written after a clean manifest, and the closing shard may be saving one.

@@ -6,19 +6,16 @@
 use kvorum_antientropy::stream::{LogPosition, LogRange};
 
 use super::Shard;
+use super::feed::LogReader;
 use super::lists::Listing;
-use super::space::{Segment, State, Verdict};
+use super::space::Verdict;
 use crate::event::StoreEvent;
 use crate::job::{Candidate, CompactionStep, LogRead, StepError};
 use crate::limits;
-use crate::log::{Logged, SEGMENT_HEADER_BYTES, SegmentKind};
+use crate::log::{Logged, SEGMENT_HEADER_BYTES, SegmentId, SegmentKind};
 use crate::request::{LogPage, Token};
 
 impl Shard {
-    fn readable_segments(&self) -> impl Iterator<Item = &Segment> {
-        self.segments.iter().filter(|it| !matches!(it.state, State::Retiring { .. }))
-    }
-
     /// Queues the next part of the range for a reader, or answers that the range has ended.
     pub(super) fn read_log(&mut self, token: Token, range: LogRange) {
         let LogRange { partitions, share, shares, from } = range;
@@ -28,7 +25,7 @@ impl Shard {
             end_segment: self.segments.next().0,
         });
         let budget = self.options.compact_step_bytes.min(limits::RECORDS_BYTES);
-        let read = self.readable_segments().find_map(|Segment { extent, .. }| {
+        let read = self.segments.readable().find_map(|extent| {
             let (segment, kind, end) = (extent.id.0, extent.kind, extent.end);
             let offset =
                 SEGMENT_HEADER_BYTES.max(if segment == from.segment { from.offset } else { 0 });
@@ -53,9 +50,9 @@ impl Shard {
     ) {
         let LogRead { token, from, end, .. } = read;
         self.scans_out -= 1;
-        self.feed.log_reads.remove(&token);
+        self.feed.unpin(LogReader::Stream(token));
         // The markers that cover a freed segment's records may be gone from the table, although it was pinned.
-        let is_freed = !self.readable_segments().any(|it| it.extent.id.0 == from.segment);
+        let is_freed = !self.segments.is_readable(SegmentId(from.segment));
         let step = match result {
             _ if is_freed => CompactionStep { next: end, ..CompactionStep::default() },
             Ok(step) => step,
@@ -94,8 +91,8 @@ impl Shard {
     }
 
     fn answer_log(&mut self, token: Token, page: LogPage) {
-        let main = self.readable_segments().filter(|it| it.extent.kind == SegmentKind::Main);
-        let log_bytes = main.map(|it| u64::from(it.extent.end)).sum();
+        let main = self.segments.readable().filter(|it| it.kind == SegmentKind::Main);
+        let log_bytes = main.map(|it| u64::from(it.end)).sum();
         let page = LogPage { log_bytes, keys: self.keys(), ..page };
         self.events.push_back(StoreEvent::Log { token, page });
     }

@@ -165,6 +165,8 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     let mut gauge = |name, help, value| out.single(name, Gauge, help, value);
     let help = "Keys in the index, including tombstones.";
     gauge("kvorum_store_keys", help, number(store.keys));
+    let help = "An estimate of the keys in the index whose records were removed.";
+    gauge("kvorum_store_removed_keys", help, number(store.markers));
     gauge("kvorum_store_segments", "Segments of the log.", number(store.segments));
     let help = "Preallocated segments that are not in use yet.";
     gauge("kvorum_store_spare_segments", help, number(store.spares));

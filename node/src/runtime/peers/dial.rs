@@ -177,6 +177,7 @@ impl Dialler {
         };
         let connecting = match dialled {
             Ok(connecting) => connecting,
+            Err(quinn::ConnectError::EndpointStopping) => return None,
             Err(error) => {
                 tracing::warn!(%peer, %address, %error, "cannot dial");
                 return None;

@@ -99,8 +99,9 @@ impl Streams {
             let walks = sources[node].walks.iter().enumerate();
             let walks = walks.filter(|(_, it)| it.state != WalkState::Done);
             let shares = walks.clone().count() as u32;
+            let partitions = PartitionSet::new(&stream.partitions);
             let range =
-                |share| LogRange { partitions: PartitionSet::default(), share, shares, from: None };
+                |share| LogRange { partitions: partitions.clone(), share, shares, from: None };
             stream.ranges = walks.map(|(index, _)| index).zip((0..).map(range)).collect();
         }
         self.exclude_copied(sources);
