@@ -292,7 +292,10 @@ fn a_delete_that_cannot_ask_enough_owners_does_not_say_that_there_is_nothing() {
     cluster.kill(owners[2]);
     let delete = cluster.delete_request(&key, Replaces::Latest);
     let answer = error(cluster.call(owners[0], Request::Delete(delete.clone())));
-    assert!(matches!(answer, RequestError::Unavailable { needed: 3, got: 2, .. }), "{answer:?}");
+    assert!(
+        matches!(answer, RequestError::Unavailable { needed: 3, got: 2, ref causes } if causes.len() == 1),
+        "{answer:?}"
+    );
     cluster.restart(owners[2]);
     cluster.cuts.push((owners[0], owners[2]));
     let request = cluster.ask(owners[0], Request::Delete(delete));
@@ -330,5 +333,40 @@ fn a_delete_whose_owner_cannot_be_given_what_the_others_hold_does_not_say_that_t
         delete.options.retry = true;
         let deleted = put_done(cluster.call(owners[2], Request::Delete(delete)));
         assert_eq!(deleted.replaced, [put.dot], "{refusal:?}");
+    }
+}
+
+#[test]
+fn a_strict_delete_at_a_stale_owner_deletes_the_last_strict_put_or_fails() {
+    for refusal in [None, Some(StoreRefusal::Overloaded { retry_after_ms: 9 })] {
+        let mut cluster = Cluster::new(3);
+        let key = key("k");
+        let owners = cluster.owners(&key);
+        cluster.put(owners[0], &key, "old", Replaces::Latest);
+        cluster.cuts.push((owners[0], owners[2]));
+        let mut put = cluster.put_request(&key, "new", Replaces::Latest);
+        put.options.strict = true;
+        let put = put_done(cluster.call(owners[0], Request::Put(put)));
+        cluster.pass_ms(20_000);
+        cluster.cuts.clear();
+        cluster.kill(owners[0]);
+        assert_ne!(cluster.holdings(&key)[1], cluster.holdings(&key)[2]);
+
+        let mut delete = cluster.delete_request(&key, Replaces::Latest);
+        delete.options.strict = true;
+        if refusal.is_some() {
+            cluster.restart(owners[0]);
+            cluster.nodes[owners[2]].disk.refuses_merges = refusal;
+            let answer = error(cluster.call(owners[2], Request::Delete(delete.clone())));
+            assert!(answer.is_not_applied(), "{answer:?}");
+            (cluster.nodes[owners[2]].disk.refuses_merges, delete.options.retry) = (None, true);
+        }
+        let deleted = put_done(cluster.call(owners[2], Request::Delete(delete.clone())));
+        assert_eq!(deleted.replaced, [put.dot]);
+        assert!(cluster.get(owners[1], &key).values.is_empty());
+
+        delete.options.operation = cluster.new_operation();
+        let nothing = RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete };
+        assert_eq!(error(cluster.call(owners[2], Request::Delete(delete))), nothing);
     }
 }

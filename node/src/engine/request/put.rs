@@ -27,6 +27,9 @@
 //!
 //! An epoch change restarts a write that has not been answered. It restarts as a retry if it has already reached the store.
 //!
+//! A delete without a context covers the versions in the local store. A strict one must cover every earlier strict write, so it first runs
+//! a strict get, and checks that read repair has brought the result here.
+//!
 //! # Sloppy quorum
 //! A fallback's copy costs a later handoff, so fallbacks are used as late as possible:
 //!
@@ -85,6 +88,8 @@ pub(crate) struct Write {
     pub(crate) w: usize,
     /// The bucket's default W.
     pub(crate) bucket_w: usize,
+    /// For a strict delete without a context: the quorum of its reads, if that overlaps with W.
+    pub(crate) strict_r: Option<usize>,
     /// An earlier attempt may have been applied.
     pub(crate) retry: bool,
     /// Copies on fallbacks count towards W.
@@ -102,6 +107,8 @@ enum Phase {
     CheckingClock(ClockCheck),
     /// Owners and fallbacks are asked for an earlier attempt.
     LookingUp(RetryLookup),
+    /// A strict delete reads the key, and then checks that the local record covers what it `found`.
+    Reading { found: Clock },
     /// The local store mints a dot, or merges the record of an earlier attempt.
     Applying { earlier: Option<Found> },
     /// The local store lacks the value to delete or the upload to end, and is catching up from other nodes.
@@ -189,7 +196,15 @@ impl Put {
             return Progress::Waiting;
         }
         turn.wake_at(self.patience_ns(turn));
-        self.mint(turn)
+        self.read_or_mint(turn)
+    }
+
+    fn read_or_mint(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if self.write.strict_r.is_none() {
+            return self.mint(turn);
+        }
+        self.phase = Phase::Reading { found: Clock::EMPTY };
+        self.read(turn)
     }
 
     /// Acts on the result of the lookup for an earlier attempt or an upload.
@@ -219,7 +234,7 @@ impl Put {
             }
             LookupResult::NotFound { certain } => {
                 self.retry_checked = certain;
-                self.mint(turn)
+                self.read_or_mint(turn)
             }
         }
     }
@@ -276,17 +291,15 @@ impl Put {
             return self.fail(turn, RequestError::OutcomeUnknown { operation });
         }
         if finds_nothing && self.write.replaces == Replaces::Latest {
-            // Another owner has a value that has not arrived here yet. A retry may find it.
-            let owners = small(self.copies.owners().missing().len());
-            let (got, causes) = (owners.saturating_sub(1), Vec::new());
-            return self.fail(turn, RequestError::Unavailable { needed: owners, got, causes });
+            // Another owner has a value that has not arrived here yet.
+            return self.fail_incomplete(turn, None);
         }
         self.fail(turn, refusal_of(reason))
     }
 
     /// Fetches a record that is missing locally, because this owner may have been down or lost it.
     ///
-    /// A delete without a context runs an ordinary get, whose read repair updates this node. The get may use half of the remaining time.
+    /// A delete without a context runs a get, whose read repair updates this node.
     /// Ending an unknown upload also reads the fallbacks, and a coordinating fallback stores the result as a hint.
     ///
     /// Other writes need no search: a put that finds nothing creates a sibling, and loses no data.
@@ -299,9 +312,23 @@ impl Put {
             return Progress::Waiting;
         }
         self.phase = Phase::Searching;
+        self.read(turn)
+    }
+
+    /// Fails a delete that has not seen every owner's record. A retry may succeed.
+    fn fail_incomplete(&mut self, turn: &mut Turn<'_>, heard: Option<u8>) -> Progress {
+        let needed = small(self.copies.owners().all().len());
+        let got = heard.unwrap_or(needed).min(needed.saturating_sub(1));
+        self.fail(turn, RequestError::Unavailable { needed, got, causes: self.copies.failures() })
+    }
+
+    /// Starts a get of the key, which may use half of the remaining time.
+    fn read(&self, turn: &mut Turn<'_>) -> Progress {
         let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
         let key = &self.write.place.key;
-        let options = RequestOptions::new(self.write.operation);
+        let r = self.write.strict_r.map(small);
+        let options =
+            RequestOptions { r, strict: r.is_some(), ..RequestOptions::new(self.write.operation) };
         let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
         let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
         turn.begin(SubRequest { index: 0, request, deadline_ns });
@@ -717,11 +744,20 @@ impl Machine for Put {
                 self.finish(turn)
             }
             (_, StoreEvent::Poisoned { .. }) => self.fail(turn, RequestError::Stopping),
+            (Phase::Reading { found }, StoreEvent::Read { result, .. }) => {
+                let covers = |set: EncodedSet| {
+                    found.iter().all(|(actor, last)| set.clock().get(actor) >= last)
+                };
+                match result.ok().flatten().is_some_and(covers) {
+                    true => self.mint(turn),
+                    false => self.fail_incomplete(turn, None),
+                }
+            }
             (Phase::Searching, StoreEvent::Durable { .. }) => {
                 self.hand_off(turn);
                 self.mint(turn)
             }
-            (Phase::Searching, StoreEvent::Refused { reason, .. }) => {
+            (Phase::Reading { .. } | Phase::Searching, StoreEvent::Refused { reason, .. }) => {
                 self.fail(turn, refusal_of(reason))
             }
             (Phase::LookingUp(lookup), event) => {
@@ -797,32 +833,41 @@ impl Machine for Put {
             // Wait for the store: the result may be a hint that needs handoff.
             Phase::Applying { .. } => Progress::Waiting,
             Phase::Replicating(_) => self.finish(turn),
-            Phase::CheckingClock(_) | Phase::LookingUp(_) | Phase::Searching => {
+            Phase::CheckingClock(_)
+            | Phase::LookingUp(_)
+            | Phase::Reading { .. }
+            | Phase::Searching => {
                 self.hand_off(turn);
                 Progress::Done
             }
         }
     }
 
-    /// Handles the result of the search for a value to delete. "Nothing to delete" needs a complete read.
+    /// Handles the result of a delete's get. "Nothing to delete" needs a complete read.
     fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
-        let (is_found, is_complete, got) = match response {
-            Response::Get(done) => (done.is_found(), done.complete, done.owners),
-            Response::Merged(done) => (done.value.is_some(), done.complete, done.owners),
+        let (is_found, is_complete, got, context) = match response {
+            Response::Get(done) => (done.is_found(), done.complete, done.owners, done.context),
+            Response::Merged(done) => {
+                (done.value.is_some(), done.complete, done.owners, done.context)
+            }
             other => return self.fail(turn, error_of(other)),
         };
-        if is_found {
-            return self.mint(turn);
+        if let Phase::Reading { found } = &mut self.phase {
+            let Place { key, hash, .. } = &self.write.place;
+            let Some(context) = context.filter(|_| is_found) else { return self.mint(turn) };
+            let Ok(clock) = turn.view.context_keys.open(*hash, &context) else {
+                return self.fail_incomplete(turn, None);
+            };
+            *found = clock;
+            turn.store(StoreRequest::Read { token: turn.token, key: key.clone() });
+            return Progress::Waiting;
         }
-        let needed = small(self.copies.owners().missing().len());
         let argument = ArgumentKind::NothingToDelete;
-        self.fail(
-            turn,
-            match is_complete {
-                true => RequestError::InvalidArgument { argument },
-                false => RequestError::Unavailable { needed, got, causes: Vec::new() },
-            },
-        )
+        match (is_found, is_complete) {
+            (true, _) => self.mint(turn),
+            (false, true) => self.fail(turn, RequestError::InvalidArgument { argument }),
+            (false, false) => self.fail_incomplete(turn, Some(got)),
+        }
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -837,7 +882,7 @@ impl Machine for Put {
                 self.follow(turn, result)
             }
             _ if !is_over => self.handle_timeout(turn),
-            Phase::LookingUp(_) | Phase::Searching => {
+            Phase::LookingUp(_) | Phase::Reading { .. } | Phase::Searching => {
                 self.hand_off(turn);
                 self.fail(turn, RequestError::DeadlineExceeded)
             }

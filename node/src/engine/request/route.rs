@@ -418,7 +418,9 @@ impl RequestContext<'_> {
         };
         let (operation, retry, rule) = (options.operation, options.retry, settings.rule);
         let (sloppy, session) = (is_sloppy(options), None);
-        let Quorums { w, bucket_w, .. } = quorums;
+        let Quorums { r, w, bucket_w } = quorums;
+        let deletes_latest = matches!((&change, &replaces), (Change::Delete, Replaces::Latest));
+        let strict_r = (deletes_latest && options.strict && r + w > place.n()).then_some(r);
         Ok(Write {
             place,
             rule,
@@ -428,6 +430,7 @@ impl RequestContext<'_> {
             about: About::default(),
             w,
             bucket_w,
+            strict_r,
             retry,
             sloppy,
             session,
