@@ -90,6 +90,8 @@ pub(crate) struct NodeCost {
     /// The bytes of records and fragments that it receives.
     pub(crate) incoming_bytes: u64,
     pub(crate) free_bytes: Option<u64>,
+    /// Whether the keys that it receives take its index to the memory limit.
+    pub(crate) fills_index: bool,
 }
 
 /// The replica counts of one replication class.
@@ -210,6 +212,7 @@ impl Cost {
         let shares = Shares::of_records(layout, target);
         let records = shares.flows(survey, |load| load.records);
         let bytes = shares.flows(survey, |load| load.record_bytes);
+        let index = shares.flows(survey, |load| load.index_bytes);
         let fragments =
             Shares::of_fragments(layout, target).flows(survey, |load| load.fragment_bytes);
         let mut ids: Vec<NodeId> =
@@ -227,6 +230,10 @@ impl Cost {
                 fragment_bytes: of(&fragments).both(),
                 incoming_bytes: of(&bytes).gained + of(&fragments).gained,
                 free_bytes: survey.loads.get(&id).and_then(|load| load.free_bytes),
+                fills_index: survey.loads.get(&id).is_some_and(|load| {
+                    let gained = of(&index).gained;
+                    gained > 0 && (1..=load.index_bytes + gained).contains(&load.index_limit_bytes)
+                }),
             }
         };
         let mut nodes: Vec<NodeCost> = ids.into_iter().map(node).collect();

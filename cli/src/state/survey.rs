@@ -38,6 +38,9 @@ pub(crate) struct Survey {
 pub(crate) struct Load {
     pub(crate) records: u64,
     pub(crate) record_bytes: u64,
+    /// The memory of its index, and the limit, which is 0 if there is none.
+    pub(crate) index_bytes: u64,
+    pub(crate) index_limit_bytes: u64,
     /// The number of erasure-coded fragments.
     pub(crate) fragments: u64,
     pub(crate) fragment_bytes: u64,
@@ -65,6 +68,8 @@ impl Load {
                 .max(status.index_backlog)
                 .saturating_sub(figure("kvorum_store_removed_keys")),
             record_bytes: status.live_bytes,
+            index_bytes: status.index_bytes,
+            index_limit_bytes: status.index_limit_bytes,
             fragments: figure("kvorum_fragments"),
             fragment_bytes: figure("kvorum_fragment_bytes"),
             free_bytes: match status.disk {

@@ -361,6 +361,12 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
         warnings.extend(machine_warnings(survey, target, cost));
     }
     for node in &cost.nodes {
+        if node.fills_index {
+            warnings.push(format!(
+                "{} will reach its index limit and refuse new keys. Raise its index_mib first",
+                node.name
+            ));
+        }
         if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
             warnings.push(format!("{} will fill more than half of its free disk space", node.name));
         }
@@ -570,6 +576,18 @@ mod tests {
         assert_eq!(free(40 * GIB).expect("room").expect("a change").warnings.len(), 1);
         member(&mut survey, 3).can_change = false;
         assert_eq!(refused(&survey, &join(&["n4"])), Refusal::OldRelease { names: names(&["n3"]) });
+    }
+
+    #[test]
+    fn a_node_whose_index_will_be_full_is_named() {
+        let mut survey = survey(3, 1);
+        for (limit, warnings) in [(0, 0), (2 * GIB, 1), (4 * GIB, 0)] {
+            for (node, load) in &mut survey.loads {
+                (load.index_bytes, load.index_limit_bytes) =
+                    (if node.0 < 4 { 4 * GIB } else { 0 }, limit);
+            }
+            assert_eq!(planned(&survey, &join(&["n4"])).warnings.len(), warnings, "{limit}");
+        }
     }
 
     #[test]
