@@ -365,7 +365,7 @@ fn a_strict_delete_at_a_stale_owner_deletes_the_last_strict_put_or_fails() {
         assert_eq!(deleted.replaced, [put.dot]);
         assert!(cluster.get(owners[1], &key).values.is_empty());
 
-        delete.options.operation = cluster.new_operation();
+        (delete.options.operation, delete.options.retry) = (cluster.new_operation(), false);
         let nothing = RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete };
         assert_eq!(error(cluster.call(owners[2], Request::Delete(delete))), nothing);
     }
