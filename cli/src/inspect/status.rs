@@ -5,14 +5,15 @@ use std::time::Duration;
 use clap::Args;
 use kvorum_client::{ConnectError, ErrorKind, OperationError, Topology};
 use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
+use kvorum_ring::{Layout, NodeId};
 use serde_json::{Value, json};
 
 use crate::connect::connect;
 use crate::inspect::tasks;
 use crate::state::health::{Health, NodeHealth, Trouble};
-use crate::state::large_values::{Survival, Totals};
+use crate::state::large_values::{Survival, Totals, unreadable_partitions};
 use crate::state::machines::MachineTolerance;
-use crate::state::progress::{Progress, Role};
+use crate::state::progress::{NodeProgress, Progress, Role};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -60,6 +61,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
             |node: &NodeHealth| node.status.as_ref().is_ok_and(|it| it.large.is_some());
         output.line(&large.line(health.expected().all(is_counted)))?;
         Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
+        if let Some(warning) = unreadable_values(&topology.layout, &health) {
+            output.line(&style.warn(&warning))?;
+        }
     }
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
@@ -92,7 +96,7 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
     })
 }
 
-fn is_lost(health: &Health, node: kvorum_ring::NodeId) -> bool {
+fn is_lost(health: &Health, node: NodeId) -> bool {
     health.nodes.iter().any(|it| it.id == node && it.troubles.contains(&Trouble::Lost))
 }
 
@@ -112,6 +116,21 @@ fn survival(topology: &Topology, health: &Health) -> Vec<Survival> {
         true => Survival::of(&topology.layout, |node| is_lost(health, node)),
         false => Vec::new(),
     }
+}
+
+/// A warning if more nodes are down than large values tolerate. The nodes report those values only as below full redundancy.
+fn unreadable_values(layout: &Layout, health: &Health) -> Option<String> {
+    let is_down =
+        |node: &&NodeHealth| node.troubles.iter().any(|it| matches!(it, Trouble::Down { .. }));
+    let (ids, names): (Vec<NodeId>, Vec<&str>) =
+        health.nodes.iter().filter(is_down).map(|node| (node.id, node.name.as_str())).unzip();
+    (unreadable_partitions(layout, |node| is_lost(health, node), |node| ids.contains(&node)) > 0)
+        .then(|| {
+            format!(
+                "large values may be unreadable, because too many nodes are down: start {}",
+                names.join(", ")
+            )
+        })
 }
 
 fn role(health: &Health, node: &NodeHealth) -> Option<Role> {
@@ -194,9 +213,10 @@ fn table(health: &Health, style: Style, now_ms: u64) -> Table {
         }
         let role = role(health, node)
             .filter(|role| matches!(role, Role::Joining | Role::Leaving | Role::Gateway));
-        let mut remarks = remarks(node, now_ms);
+        let progress = health.progress.as_ref().and_then(|it| it.node(node.id));
+        let mut remarks = remarks(node, progress, now_ms);
         remarks.extend(role.map(|role| role.label().to_owned()));
-        row.push(remarks.join(", "));
+        row.push(remarks.join("; "));
         table.row(row);
     }
     table
@@ -236,23 +256,23 @@ fn certificate_remark(expires_at_ms: u64, now_ms: u64) -> Option<String> {
 }
 
 /// The remarks in a node's row: its problems, then its hints, tasks and certificate warnings.
-fn remarks(node: &NodeHealth, now_ms: u64) -> Vec<String> {
+fn remarks(node: &NodeHealth, progress: Option<&NodeProgress>, now_ms: u64) -> Vec<String> {
     let mut remarks: Vec<String> = node.troubles.iter().map(Trouble::remark).collect();
     if let Ok(status) = &node.status {
         if status.node.hinted_keys > 0 {
             let keys = units::plural(status.node.hinted_keys, "key");
             remarks.push(format!("holds hints for {keys}"));
         }
-        // A node has one rebalancing task per source node. Show their sum.
-        let is_move = |task: &&TaskStatus| task.name == TaskKind::Moves.name();
-        let moves = status.tasks.iter().filter(is_move).cloned().reduce(|all, one| TaskStatus {
-            done: all.done + one.done,
-            total: all.total + one.total,
-            ..all
-        });
-        remarks.extend(
-            status.tasks.iter().filter(|task| !is_move(task)).chain(&moves).map(task_remark),
-        );
+        // A node has one rebalancing task per source node. Show the node's progress once, as `kv cluster status` does.
+        let (moves, others): (Vec<_>, Vec<_>) =
+            status.tasks.iter().partition(|task| task.name == TaskKind::Moves.name());
+        remarks.extend(others.into_iter().map(task_remark));
+        let work = progress.map(NodeProgress::work).filter(|work| !work.is_empty());
+        remarks.extend(moves.first().map(|task| match work {
+            Some(work) if !task.paused => format!("rebalancing: {work}"),
+            _ if task.paused => task_remark(task),
+            _ => "rebalancing".to_owned(),
+        }));
         remarks.extend(certificate_remark(status.node.certificate_expires_at_ms, now_ms));
     }
     if let Err(OperationError { kind: ErrorKind::NoNode(causes), .. }) = &node.status {
@@ -344,13 +364,15 @@ fn disk_name(room: DiskRoom) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use kvorum_client::{ConnectError, Endpoint, ErrorKind, OperationError};
-    use kvorum_protocol::message::{DiskRoom, NodeStatus, StatusDone};
+    use kvorum_protocol::message::{DiskRoom, NodeStatus, StatusDone, TaskKind, TaskStatus};
     use kvorum_protocol::{CertificateFault, OperationId};
     use kvorum_ring::NodeId;
 
-    use super::{summary, table};
+    use super::{remarks, summary, table, unreadable_values};
     use crate::state::health::tests::node_status;
     use crate::state::health::{Health, NodeHealth, Partitions, Trouble};
+    use crate::state::progress::Progress;
+    use crate::state::sample::{member, survey};
     use crate::terminal::output::Style;
 
     fn up(name: &str, id: u128) -> NodeHealth {
@@ -413,8 +435,40 @@ mod tests {
         let kind = ErrorKind::NoNode(vec![(Endpoint::loopback(1), cause)]);
         node.status = node.status.map_err(|error| OperationError { kind, ..error });
         node.troubles = Trouble::of(&node.status, (&[], &[]), (&[], 0));
-        let remarks = crate::inspect::status::remarks(&node, 0).join(", ");
+        let remarks = remarks(&node, None, 0).join(", ");
         assert!(remarks.contains("its certificate has expired: kv cert renew"), "{remarks}");
+    }
+
+    #[test]
+    fn an_outage_beyond_the_tolerance_of_large_values_is_reported() {
+        let layout = survey(3, 0).cluster.layout;
+        let warning = |n3| {
+            let nodes = vec![up("n1", 1), down("n2", 2), n3];
+            unreadable_values(
+                &layout,
+                &Health { nodes, partitions: Partitions::default(), progress: None },
+            )
+        };
+        assert_eq!(warning(up("n3", 3)), None);
+        assert!(warning(down("n3", 3)).is_some_and(|text| text.ends_with("start n2, n3")));
+    }
+
+    #[test]
+    fn rebalancing_shows_the_same_progress_as_cluster_status() {
+        let mut survey = survey(3, 0);
+        let duty = member(&mut survey, 1).duty.as_mut().expect("a duty");
+        (duty.done, duty.partitions_done, duty.partitions) = (false, 16, 64);
+        let progress = Progress::of(survey.cluster, &[].into());
+        for (paused, progress, remark) in [
+            (false, progress.node(NodeId(1)), "rebalancing: 25 % of its partitions"),
+            (true, progress.node(NodeId(1)), "rebalancing paused"),
+            (false, None, "rebalancing"),
+        ] {
+            let (mut node, name) = (up("n1", 1), TaskKind::Moves.name().to_owned());
+            node.status.as_mut().expect("a status").tasks =
+                vec![TaskStatus { name, done: 1, total: 64, paused, waits_for: None }; 2];
+            assert_eq!(remarks(&node, progress, 0), ["rebuilding", remark]);
+        }
     }
 
     #[test]

@@ -39,6 +39,11 @@ pub(crate) struct Rates {
 }
 
 impl Rates {
+    /// Whether these are the rates of the floor, which the nodes exceed while their clients' latency allows it.
+    pub(crate) fn is_floor(self) -> bool {
+        self != IDLE_RATES
+    }
+
     /// Scales the rates at the default floor to the lowest limit of any node.
     fn of(survey: &Survey) -> Rates {
         let limits = survey.loads.values().map(|it| it.steps_per_s.unwrap_or(STEPS_LEAST_PER_S));

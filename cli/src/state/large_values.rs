@@ -3,6 +3,7 @@
 use kvorum_node::bulk::{Policy, Tolerance};
 use kvorum_protocol::limits::{LARGE_VALUE_COPIES, PIECE_BYTES};
 use kvorum_protocol::message::{LargeValueStatus, ValueCount};
+use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, Layout, NodeId};
 use serde::Serialize;
 
@@ -56,6 +57,18 @@ impl Totals {
         let size = if self.bytes > 0 { format!("{bytes} in ") } else { String::new() };
         format!("large values: {size}{fragments}{part}; {risk}, {lost} lost{advice}")
     }
+}
+
+/// The number of partitions whose large values may be unreadable without the `missing` nodes. Nodes that are `gone` hold no fragments.
+pub(crate) fn unreadable_partitions(
+    layout: &Layout,
+    is_gone: impl Fn(NodeId) -> bool,
+    is_missing: impl Fn(NodeId) -> bool,
+) -> usize {
+    let policy = Policy::new(layout, is_gone, DEFAULT_REPLICAS);
+    let rows = layout.partitions().partitions().filter_map(|it| layout.preference(ClassId(0), it));
+    rows.filter(|row| !policy.tolerates(&Vec::from_iter(row.nodes().filter(|it| is_missing(*it)))))
+        .count()
 }
 
 /// The fault tolerance and storage overhead of large values at full redundancy, in buckets with replication factor `n`.

@@ -169,13 +169,21 @@ impl Progress {
         }
     }
 
+    /// Explains a fragment backlog during an outage. It includes every part with a holder that is down, even if nothing has to move.
+    fn outage(&self) -> Option<String> {
+        let down = self.nodes.iter().filter(|node| node.role == Role::Owner && !node.member.up);
+        let names: Vec<&str> = down.map(|node| node.member.name.as_str()).collect();
+        (self.phase() == "moving_fragments" && !names.is_empty())
+            .then(|| format!("large values are waiting for {}", names.join(", ")))
+    }
+
     /// The layout versions and the phase, as in `layout 3 -> 4: copying`.
     pub(crate) fn headline(&self) -> String {
         let (before, after) = self.cluster.course();
         let (before, after) = (before.name().version, after.name().version);
         let phase = self.phase().replace("at_rest", "stable").replace('_', " ");
         match self.cluster.phase {
-            ChangePhase::Resting => format!("layout {after}: {phase}"),
+            ChangePhase::Resting => format!("layout {after}: {}", self.outage().unwrap_or(phase)),
             _ if after < before => format!("back to layout {after}: {phase}"),
             _ => format!("layout {before} -> {after}: {phase}"),
         }
@@ -185,16 +193,20 @@ impl Progress {
     pub(crate) fn notice(&self) -> Option<String> {
         let what = match self.cluster.phase {
             _ if self.phase() == "at_rest" => return None,
-            ChangePhase::Resting => {
+            ChangePhase::Resting => self.outage().unwrap_or_else(|| {
                 "fragments of large values are being checked, moved or reconstructed".to_owned()
-            }
+            }),
             _ => format!("a change is under way, {}", self.headline()),
         };
         Some(format!("{what}; kv cluster status shows the progress"))
     }
 
+    pub(crate) fn node(&self, node: NodeId) -> Option<&NodeProgress> {
+        self.nodes.iter().find(|known| known.member.id == node)
+    }
+
     pub(crate) fn role(&self, node: NodeId) -> Option<Role> {
-        self.nodes.iter().find(|known| known.member.id == node).map(|known| known.role)
+        self.node(node).map(|known| known.role)
     }
 
     /// The names of the nodes in a role.
@@ -296,7 +308,8 @@ impl NodeProgress {
             _ => left.to_move,
         });
         said.extend(
-            (to_move > 0).then(|| format!("{} to move", units::plural(to_move, "fragment"))),
+            (to_move > 0)
+                .then(|| format!("{} to check or move", units::plural(to_move, "fragment"))),
         );
         match self.wait {
             Some(Wait::Paused) => said.push("paused".to_owned()),
@@ -384,6 +397,15 @@ mod tests {
         member(&mut survey, 2).state = MemberState::Gone;
         assert!(progress(&survey).is_settled());
         assert!(progress(&survey).advice()[0].contains("kv cluster replace n2 NEW"));
+    }
+
+    #[test]
+    fn an_outage_is_not_described_as_moving_fragments() {
+        let mut survey = survey(3, 0);
+        hold(&mut survey, 1, Some((2, 1)));
+        assert_eq!(progress(&survey).headline(), "layout 1: moving fragments");
+        member(&mut survey, 2).up = false;
+        assert_eq!(progress(&survey).headline(), "layout 1: large values are waiting for n2");
     }
 
     #[test]

@@ -147,9 +147,10 @@ fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
             units::plural(cost.moved_records, "record"),
             units::rough_duration(cost.time),
         ) + &style.dim(&format!(
-            ", at {} records or {} per second per node",
+            ", at {} records or {} per second per node{}",
             units::count(cost.rates.records_per_s),
             units::bytes(cost.rates.bytes_per_s),
+            if cost.rates.is_floor() { "; faster if the load allows" } else { "" },
         )),
     );
     lines.extend(cost.copies.iter().map(|copies| redundancy(copies, cost.copies.len() > 1)));

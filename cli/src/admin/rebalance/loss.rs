@@ -5,12 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use kvorum_node::bulk::Policy;
 use kvorum_protocol::BucketName;
 use kvorum_protocol::message::BucketSettings;
-use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, Layout, NodeId, Preference};
 
+use crate::state::large_values::unreadable_partitions;
 use crate::state::refusal::Refusal;
 use crate::state::survey::Survey;
 
@@ -71,11 +70,11 @@ impl Loss {
         let is_starting =
             |node| survey.loads.get(&node).and_then(|it| it.large).is_some_and(|it| it.is_starting);
         let is_empty = |node| is_lost(node) || is_starting(node) && !nodes.is_empty();
-        let policy = Policy::new(layout, |_| false, DEFAULT_REPLICAS);
-        let unreadable = rows(layout, ClassId(0)).filter(|row| {
-            !policy.tolerates(&Vec::from_iter(row.nodes().filter(|it| is_empty(*it))))
-        });
-        let large_value_partitions = if survey.has_large_values() { unreadable.count() } else { 0 };
+        let large_value_partitions = if survey.has_large_values() {
+            unreadable_partitions(layout, |_| false, is_empty)
+        } else {
+            0
+        };
         Ok(Loss { nodes, buckets, large_value_partitions })
     }
 }
