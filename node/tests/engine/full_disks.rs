@@ -47,6 +47,34 @@ fn any_node_accepts_writes_while_one_owner_is_full_and_that_owner_catches_up_lat
 }
 
 #[test]
+fn a_delete_at_a_full_owner_covers_the_put_that_it_has_missed() {
+    for refusal in [Some(StoreRefusal::DiskFull), None] {
+        let mut cluster = Cluster::new(3);
+        let key = key("k");
+        cluster.put(0, &key, "old", Replaces::Latest);
+        cluster.nodes[0].disk.refuses_merges = Some(StoreRefusal::DiskFull);
+        let put = cluster.put(1, &key, "new", Replaces::Latest);
+        assert!(cluster.holdings(&key).windows(2).any(|pair| pair[0] != pair[1]));
+        cluster.nodes[0].disk.refuses_merges = refusal;
+        assert_eq!(cluster.delete(0, &key, Replaces::Latest).replaced, [put.dot], "{refusal:?}");
+        assert!(cluster.get(1, &key).values.is_empty());
+    }
+}
+
+#[test]
+fn a_full_owner_deletes_without_a_read_quorum() {
+    let mut cluster = Cluster::new(3);
+    let put = cluster.put(0, &key("k"), "v", Replaces::Latest);
+    cluster.nodes[0].disk.refuses_merges = Some(StoreRefusal::DiskFull);
+    cluster.put(1, &key("missed"), "v", Replaces::Latest);
+    cluster.kill(1);
+    cluster.kill(2);
+    let mut delete = cluster.delete_request(&key("k"), Replaces::Latest);
+    delete.options.w = Some(1);
+    assert_eq!(put_done(cluster.call(0, Request::Delete(delete))).replaced, [put.dot]);
+}
+
+#[test]
 fn a_batch_and_an_operation_are_taken_by_other_owners_too() {
     let mut cluster = Cluster::new(3);
     fill(&mut cluster, 0);

@@ -28,7 +28,8 @@
 //! An epoch change restarts a write that has not been answered. It restarts as a retry if it has already reached the store.
 //!
 //! A delete without a context covers the versions in the local store. A strict one must cover every earlier strict write, so it first runs
-//! a strict get, and checks that read repair has brought the result here.
+//! a strict get, and checks that read repair has brought the result here. A node whose disk has been full reads first for every such delete,
+//! and forwards it if the result cannot be stored.
 //!
 //! # Sloppy quorum
 //! A fallback's copy costs a later handoff, so fallbacks are used as late as possible:
@@ -88,13 +89,20 @@ pub(crate) struct Write {
     pub(crate) w: usize,
     /// The bucket's default W.
     pub(crate) bucket_w: usize,
-    /// For a strict delete without a context: the quorum of its reads, if that overlaps with W.
-    pub(crate) strict_r: Option<usize>,
+    pub(crate) first_read: Option<FirstRead>,
     /// An earlier attempt may have been applied.
     pub(crate) retry: bool,
     /// Copies on fallbacks count towards W.
     pub(crate) sloppy: bool,
     pub(crate) session: Option<KeySession>,
+}
+
+/// The get that precedes a delete without a context, if the delete is strict or the coordinator's disk has been full.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FirstRead {
+    /// A quorum that overlaps with W.
+    pub(crate) r: usize,
+    pub(crate) strict: bool,
 }
 
 #[derive(Clone)]
@@ -107,7 +115,7 @@ enum Phase {
     CheckingClock(ClockCheck),
     /// Owners and fallbacks are asked for an earlier attempt.
     LookingUp(RetryLookup),
-    /// A strict delete reads the key, and then checks that the local record covers what it `found`.
+    /// A delete reads the key, and then checks that the local record covers what it `found`.
     Reading { found: Clock },
     /// The local store mints a dot, or merges the record of an earlier attempt.
     Applying { earlier: Option<Found> },
@@ -200,7 +208,7 @@ impl Put {
     }
 
     fn read_or_mint(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if self.write.strict_r.is_none() {
+        if self.write.first_read.is_none() {
             return self.mint(turn);
         }
         self.phase = Phase::Reading { found: Clock::EMPTY };
@@ -322,13 +330,20 @@ impl Put {
         self.fail(turn, RequestError::Unavailable { needed, got, causes: self.copies.failures() })
     }
 
+    fn reads_strictly(&self) -> bool {
+        self.write.first_read.is_some_and(|it| it.strict)
+    }
+
     /// Starts a get of the key, which may use half of the remaining time.
     fn read(&self, turn: &mut Turn<'_>) -> Progress {
         let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
         let key = &self.write.place.key;
-        let r = self.write.strict_r.map(small);
-        let options =
-            RequestOptions { r, strict: r.is_some(), ..RequestOptions::new(self.write.operation) };
+        let r = self.write.first_read.map(|it| small(it.r));
+        let options = RequestOptions {
+            r,
+            strict: self.reads_strictly(),
+            ..RequestOptions::new(self.write.operation)
+        };
         let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
         let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
         turn.begin(SubRequest { index: 0, request, deadline_ns });
@@ -750,7 +765,8 @@ impl Machine for Put {
                 };
                 match result.ok().flatten().is_some_and(covers) {
                     true => self.mint(turn),
-                    false => self.fail_incomplete(turn, None),
+                    false if self.reads_strictly() => self.fail_incomplete(turn, None),
+                    false => self.fail(turn, RequestError::DiskFull),
                 }
             }
             (Phase::Searching, StoreEvent::Durable { .. }) => {
@@ -849,6 +865,10 @@ impl Machine for Put {
             Response::Get(done) => (done.is_found(), done.complete, done.owners, done.context),
             Response::Merged(done) => {
                 (done.value.is_some(), done.complete, done.owners, done.context)
+            }
+            // A plain delete needs no read quorum.
+            _ if matches!(self.phase, Phase::Reading { .. }) && !self.reads_strictly() => {
+                return self.mint(turn);
             }
             other => return self.fail(turn, error_of(other)),
         };

@@ -32,7 +32,7 @@ use crate::engine::request::consensus::Consensus;
 use crate::engine::request::forward::{Forward, Relay};
 use crate::engine::request::get::{Get, Read, ReadMode};
 use crate::engine::request::list::{Detail, List, Listing};
-use crate::engine::request::put::{Put, Write};
+use crate::engine::request::put::{FirstRead, Put, Write};
 use crate::engine::request::recent::Recent;
 use crate::engine::request::session::KeySession;
 use crate::engine::request::why::Why;
@@ -58,6 +58,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) clocks: &'a Clocks,
     /// This node has lost its disk, and no peer has confirmed its epoch since.
     pub(crate) may_be_outdated: bool,
+    /// This node has recently missed a write, because its disk was full.
+    pub(crate) was_full: bool,
     pub(crate) planted: Option<Planted>,
 }
 
@@ -420,7 +422,15 @@ impl RequestContext<'_> {
         let (sloppy, session) = (is_sloppy(options), None);
         let Quorums { r, w, bucket_w } = quorums;
         let deletes_latest = matches!((&change, &replaces), (Change::Delete, Replaces::Latest));
-        let strict_r = (deletes_latest && options.strict && r + w > place.n()).then_some(r);
+        let first_read = if !deletes_latest {
+            None
+        } else if options.strict && r + w > place.n() {
+            Some(FirstRead { r, strict: true })
+        } else {
+            let r = place.n().saturating_sub(bucket_w) + 1;
+            (self.was_full && place.owners.contains(&self.me))
+                .then_some(FirstRead { r, strict: false })
+        };
         Ok(Write {
             place,
             rule,
@@ -430,7 +440,7 @@ impl RequestContext<'_> {
             about: About::default(),
             w,
             bucket_w,
-            strict_r,
+            first_read,
             retry,
             sloppy,
             session,
