@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::admin::rebalance::plan::Changes;
 use crate::connect::{connect, explain};
-use crate::state::refusal::Refusal;
+use crate::state::refusal::{FORCED_RECOVERY, Refusal};
 use crate::state::survey::Survey;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
@@ -337,17 +337,22 @@ pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
     commit::run(&Operator::new(consent, output).await?, &changes, &lost, plan.as_deref()).await
 }
 
+fn refusal_of(error: &OperationError) -> Option<&ChangeRefusal> {
+    match &error.kind {
+        ErrorKind::Answered { error: RequestError::ChangeRefused { reason }, .. } => Some(reason),
+        _ => None,
+    }
+}
+
 /// Whether a refusal may only mean that the node has not yet learned of a join or a failure that the survey showed.
 fn lags(error: &OperationError) -> bool {
-    let ErrorKind::Answered { error: RequestError::ChangeRefused { reason }, .. } = &error.kind
-    else {
-        return false;
-    };
     matches!(
-        reason,
-        ChangeRefusal::NoMember { .. }
-            | ChangeRefusal::Running { .. }
-            | ChangeRefusal::NoMajority { .. }
+        refusal_of(error),
+        Some(
+            ChangeRefusal::NoMember { .. }
+                | ChangeRefusal::Running { .. }
+                | ChangeRefusal::NoMajority { .. }
+        )
     )
 }
 
@@ -440,6 +445,13 @@ impl Operator {
             }
         };
         let failure = explain::operation(doing, &error, &self.client.topology());
+        let lacks_votes = matches!(refusal_of(&error), Some(ChangeRefusal::NoMajority { .. }));
+        if lacks_votes && matches!(step, ChangeStep::Lose { anew: false, .. }) {
+            return Err(failure
+                .advise("A node that was rebuilt from an empty disk may not be able to vote yet.")
+                .advise("If all remaining nodes are up: kv cluster lost NODE --force-recovery")
+                .advise(format!("With --force-recovery {FORCED_RECOVERY}")));
+        }
         let look = "kv cluster status shows the members and any change in progress.";
         Err(match failure.code() {
             // Another operator changed the cluster first. Use the same exit code as when the survey detects that.

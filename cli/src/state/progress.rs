@@ -106,6 +106,8 @@ pub(crate) struct Progress {
     pub(crate) cluster: Cluster,
     /// Sorted by node name.
     pub(crate) nodes: Vec<NodeProgress>,
+    /// The nodes whose disks are known to refuse records or fragments.
+    pub(crate) unwritable: BTreeSet<NodeId>,
 }
 
 fn fragments(member: &ClusterMember) -> Option<FragmentsLeft> {
@@ -145,7 +147,7 @@ impl Progress {
         };
         let mut nodes: Vec<NodeProgress> = cluster.members.iter().map(node).collect();
         nodes.sort_by(|one, other| one.member.name.cmp(&other.member.name));
-        Progress { cluster, nodes }
+        Progress { cluster, nodes, unwritable: BTreeSet::new() }
     }
 
     /// Whether all data has moved and all leaving nodes have left.
@@ -255,6 +257,9 @@ impl Progress {
                         "waiting for {name}, where rebalancing is paused: kv tasks resume --node {name}"
                     )
                 }
+                _ if self.unwritable.contains(&node.member.id) => format!(
+                    "{name} cannot receive data, because its disk is full or failing: see kv status"
+                ),
                 (_, Role::Lost) if self.cluster.is_stuck => return None,
                 (_, Role::Lost) if copying && node.partitions.after > 0 => format!(
                     "{name} is lost, but is in the new layout: kv cluster cancel, or replace it afterwards"
@@ -406,6 +411,12 @@ mod tests {
         assert_eq!(progress(&survey).headline(), "layout 1: moving fragments");
         member(&mut survey, 2).up = false;
         assert_eq!(progress(&survey).headline(), "layout 1: large values are waiting for n2");
+    }
+
+    #[test]
+    fn a_node_that_cannot_write_is_named() {
+        let progress = Progress { unwritable: [NodeId(2)].into(), ..progress(&survey(3, 0)) };
+        assert!(progress.advice()[0].starts_with("n2 cannot receive data"));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{BucketName, RequestError};
 use kvorum_ring::{NodeId, Zone};
+use kvorum_store::FragmentOptions;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::{explain, together};
@@ -46,6 +47,8 @@ pub(crate) struct Load {
     pub(crate) fragment_bytes: u64,
     /// `None` if unknown; 0 if the node refuses writes.
     pub(crate) free_bytes: Option<u64>,
+    /// The free space that fragments may not use; 0 if unknown.
+    pub(crate) log_reserve_bytes: u64,
     /// Whether the node is being rebuilt after losing records.
     pub(crate) is_refilling: bool,
     /// The status of its large values; `None` if its release does not report it.
@@ -61,6 +64,7 @@ impl Load {
             |name| metrics.and_then(|metrics| metrics.sum(name, &[])).unwrap_or(0.0) as u64;
         let floor = figure("kvorum_background_floor_bytes_per_second") / STEP_BYTES;
         let idle = Some(figure("kvorum_background_pace")).filter(|it| *it >= STEPS_MOST_PER_S);
+        let disk_bytes = metrics.and_then(|it| it.sum("kvorum_disk_size_bytes", &[("of", "log")]));
         Load {
             steps_per_s: (floor > 0).then_some(idle.unwrap_or(floor)),
             records: status
@@ -77,6 +81,11 @@ impl Load {
                 DiskRoom::Full => Some(0),
                 DiskRoom::Unknown(_) => None,
             },
+            log_reserve_bytes: disk_bytes.map_or(0, |bytes| {
+                let mut options = FragmentOptions::default();
+                options.fit_to_disk(bytes as u64);
+                options.kept_free_bytes
+            }),
             is_refilling: status.refilling,
             large: done.large,
         }

@@ -367,7 +367,13 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
                 node.name
             ));
         }
-        if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
+        let reserve = survey.loads.get(&node.id).map_or(0, |load| load.log_reserve_bytes);
+        let gains_fragments = node.fragment_bytes.after > node.fragment_bytes.before;
+        if gains_fragments
+            && node.free_bytes.is_some_and(|free| free < node.incoming_bytes + reserve)
+        {
+            warnings.push(format!("{} lacks space for its fragments, because {} is reserved for its log. Enlarge its disk first", node.name, units::bytes(reserve)));
+        } else if node.free_bytes.is_some_and(|free| free < 2 * node.incoming_bytes) {
             warnings.push(format!("{} will fill more than half of its free disk space", node.name));
         }
     }
@@ -576,6 +582,19 @@ mod tests {
         assert_eq!(free(40 * GIB).expect("room").expect("a change").warnings.len(), 1);
         member(&mut survey, 3).can_change = false;
         assert_eq!(refused(&survey, &join(&["n4"])), Refusal::OldRelease { names: names(&["n3"]) });
+    }
+
+    #[test]
+    fn fragments_must_fit_beside_the_reserve_of_the_log() {
+        for (fragment_bytes, free_gib, warnings) in [(0, 8, 0), (GIB, 8, 1), (GIB, 12, 0)] {
+            let mut survey = survey(3, 1);
+            for (node, load) in &mut survey.loads {
+                load.fragment_bytes = if node.0 < 4 { fragment_bytes } else { 0 };
+                (load.record_bytes, load.log_reserve_bytes) = (0, 10 * GIB);
+                load.free_bytes = Some(free_gib * GIB);
+            }
+            assert_eq!(planned(&survey, &join(&["n4"])).warnings.len(), warnings, "{free_gib}");
+        }
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! `kv cluster status [--wait]`: shows the members, the progress of rebalancing, the nodes it waits for, and the client endpoints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
 use kvorum_client::admin::Cluster;
-use kvorum_protocol::message::{ChangePhase, TaskKind, TaskState, TasksAsk};
+use kvorum_protocol::message::{ChangePhase, DiskRoom, TaskKind, TaskState, TasksAsk};
 use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -21,7 +21,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
 
-/// The timeout for a node's estimate of its remaining time, which is optional.
+/// The timeout for a node's remaining time and disk state, which are optional.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often progress is printed where there is no terminal.
@@ -50,7 +50,24 @@ pub(super) async fn run(
 async fn look(client: &Client) -> Outcome<Progress> {
     let cluster = members(client).await?;
     let moves = moves(client, &cluster).await;
-    Ok(Progress::of(cluster, &moves))
+    let mut progress = Progress::of(cluster, &moves);
+    if !progress.is_settled() {
+        progress.unwritable = unwritable(client, &progress).await;
+    }
+    Ok(progress)
+}
+
+/// The future owners whose disks refuse records or fragments.
+async fn unwritable(client: &Client, progress: &Progress) -> BTreeSet<NodeId> {
+    let owners = progress.nodes.iter().filter(|node| node.member.up && node.partitions.after > 0);
+    let asking = owners.map(|node| {
+        let (client, node) = (client.clone(), node.member.id);
+        async move {
+            let status = timeout(TIMEOUT, client.status_of(node)).await.ok()?.ok()?.node;
+            (status.disk == DiskRoom::Full || status.disk_fault.is_some()).then_some(node)
+        }
+    });
+    together(asking).await.into_iter().flatten().collect()
 }
 
 /// The state of the rebalancing tasks on the nodes that still have data to move.
