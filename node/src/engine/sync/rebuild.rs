@@ -127,10 +127,14 @@ impl Engine {
             self.repeat_walks(now, reason);
         }
         let is_early = Planted::RefilledByOne.is_armed(self.options.planted);
-        if self.rebuild.reason == Some(Reason::LostFromFormer) && self.rebuild.take_end(is_early) {
-            self.begin_walks(now, Some(Reason::Lost));
-        }
-        while let Some(due) = self.rebuild.take_due(now) {
+        loop {
+            // A walk can end as soon as it starts. The last one from a former owner must not end the whole rebuild.
+            if self.rebuild.reason == Some(Reason::LostFromFormer)
+                && self.rebuild.take_end(is_early)
+            {
+                self.begin_walks(now, Some(Reason::Lost));
+            }
+            let Some(due) = self.rebuild.take_due(now) else { break };
             self.start(
                 now,
                 Box::new(RebuildWalk::new(due, self.rebuild.kind())),
