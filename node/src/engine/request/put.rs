@@ -116,7 +116,8 @@ enum Phase {
     /// Owners and fallbacks are asked for an earlier attempt.
     LookingUp(RetryLookup),
     /// A delete reads the key, and then checks that the local record covers what it `found`.
-    Reading { found: Clock },
+    /// Until the get has answered, a local read is a late result of the lookup.
+    Reading { found: Option<Clock> },
     /// The local store mints a dot, or merges the record of an earlier attempt.
     Applying { earlier: Option<Found> },
     /// The local store lacks the value to delete or the upload to end, and is catching up from other nodes.
@@ -211,7 +212,7 @@ impl Put {
         if self.write.first_read.is_none() {
             return self.mint(turn);
         }
-        self.phase = Phase::Reading { found: Clock::EMPTY };
+        self.phase = Phase::Reading { found: None };
         self.read(turn)
     }
 
@@ -759,7 +760,7 @@ impl Machine for Put {
                 self.finish(turn)
             }
             (_, StoreEvent::Poisoned { .. }) => self.fail(turn, RequestError::Stopping),
-            (Phase::Reading { found }, StoreEvent::Read { result, .. }) => {
+            (Phase::Reading { found: Some(found) }, StoreEvent::Read { result, .. }) => {
                 let covers = |set: EncodedSet| {
                     found.iter().all(|(actor, last)| set.clock().get(actor) >= last)
                 };
@@ -878,7 +879,7 @@ impl Machine for Put {
             let Ok(clock) = turn.view.context_keys.open(*hash, &context) else {
                 return self.fail_incomplete(turn, None);
             };
-            *found = clock;
+            *found = Some(clock);
             turn.store(StoreRequest::Read { token: turn.token, key: key.clone() });
             return Progress::Waiting;
         }
