@@ -130,7 +130,8 @@ impl Paxos {
     pub(super) fn start(&mut self, turn: &mut Turn<'_>, proposes: bool) -> Option<Ended> {
         (self.phase, self.proposes) = (Phase::Reading, proposes);
         self.votes = Quorum::new(0, &self.place.owners, |node| turn.reaches(node));
-        if !turn.may_vote() {
+        // The store also abstains during a rebuild. But it may apply a step only afterwards, with the floor from before the rebuild.
+        if !turn.may_vote() || proposes && turn.rebuild.is_rebuilding() {
             return self.abstain(turn);
         }
         if !self.is_possible(turn) && !turn.has_planted(Planted::FallbackVotes) {
