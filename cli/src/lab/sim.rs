@@ -338,11 +338,12 @@ fn print_swarm(
         None => output.line(&format!("{}: no property was violated", style.good("ok"))),
         Some(first) => {
             let seeds: Vec<String> =
-                report.violations.iter().take(10).map(|(seed, _)| seed.to_string()).collect();
+                report.violations.iter().take(100).map(|(seed, _)| seed.to_string()).collect();
             output.line(&format!(
-                "{} by seed {}; the first:",
+                "{} by seed {} ({} in all); the first:",
                 style.bad("violated"),
-                seeds.join(", ")
+                seeds.join(", "),
+                report.violations.len()
             ))?;
             print_run(first, output)
         }
