@@ -190,8 +190,11 @@ impl World {
                         .or_default()
                         .acknowledge(|count, it| count == revision && remembers(it))
                         .is_ok();
+                    // A state with a full list forgets an old operation at once, but the value's actor still identifies it.
+                    let has_value =
+                        |it: &State| it.actors.iter().any(|actor| actor >> 32 == u64::from(id));
                     self.check_state(*key, epoch, |count, it| {
-                        remembers(it) || !is_known && count == revision
+                        remembers(it) || count == revision && (!is_known || has_value(it))
                     });
                     self.report(self.acceptors.votes[key].acknowledge(fits), None, Some(*key));
                 }
