@@ -11,7 +11,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{Key, Replaces};
 use kvorum_store::ShardOptions;
 
-use crate::cluster::{Cluster, Settings, bucket, error, key, node_id};
+use crate::cluster::{Cluster, Settings, bucket, error, key, node_id, put_done};
 
 fn why(cluster: &mut Cluster, asked: usize, key: &Key) -> WhyDone {
     let options = RequestOptions::new(cluster.new_operation());
@@ -157,6 +157,18 @@ fn a_write_on_its_way_is_no_difference_to_worry_about() {
         ),
         "{behind:?}"
     );
+}
+
+#[test]
+fn a_retry_does_not_log_that_an_owner_missed_a_write_that_it_acknowledged() {
+    let (mut cluster, key) = (Cluster::new(3), key("k"));
+    let mut put = cluster.put_request(&key, "v", Replaces::Latest);
+    let first = put_done(cluster.call(0, Request::Put(put.clone())));
+    cluster.kill(2);
+    put.options.retry = true;
+    assert_eq!(put_done(cluster.call(0, Request::Put(put))).dot, first.dot);
+    let logged = events(&why(&mut cluster, 0, &key), 0);
+    assert!(matches!(logged[..], [Happened::Minted { .. }]), "{logged:?}");
 }
 
 #[test]

@@ -134,6 +134,8 @@ struct Applied {
     /// When it was sent, in monotonic nanoseconds.
     sent_ns: u64,
     dot: Dot,
+    /// Whether this attempt minted the dot.
+    has_minted: bool,
     replaced: Vec<Dot>,
     /// A clock that covers exactly the write and what it replaced, if there is one.
     context: Option<Clock>,
@@ -362,6 +364,7 @@ impl Put {
         let Phase::Applying { earlier } = self.phase else { return Progress::Waiting };
         self.note_applied(turn, &set, minted.as_ref(), changed);
         let base = minted.as_ref().and_then(|minted| minted.base);
+        let has_minted = minted.is_some();
         let (dot, replaced, context) = match minted {
             Some(MintedDot { dot, replaced, .. }) => {
                 self.forget_replaced(&set);
@@ -396,7 +399,8 @@ impl Put {
         }
         turn.peers.write(self).earn_stand_in();
         let sent_ns = turn.now.mono_ns;
-        self.phase = Phase::Replicating(Applied { set, sent_ns, dot, replaced, context, value });
+        self.phase =
+            Phase::Replicating(Applied { set, sent_ns, dot, has_minted, replaced, context, value });
         self.advance(turn)
     }
 
@@ -701,24 +705,18 @@ impl Put {
         }
     }
 
+    /// Logs the owners that did not acknowledge the write. A retry logs none: they may have acknowledged the attempt that minted the dot.
     fn note_left_behind(&self, turn: &mut Turn<'_>) {
         let (hash, operation) = (self.write.place.hash, self.write.operation);
-        let failures = self.copies.owners().failures();
-        let (dot, found) = match &self.phase {
-            Phase::Replicating(_) if failures.is_empty() => return,
-            Phase::Replicating(Applied { dot, set, .. }) => {
-                (*dot, resolve::find_operation(set, self.write.rule, operation))
+        match self.phase {
+            Phase::Replicating(Applied { dot, has_minted: true, .. }) => {
+                for failure in self.copies.owners().failures() {
+                    let (node, cause) = (failure.node, failure.cause);
+                    turn.note(hash, Happened::LeftBehind { node, cause, dot });
+                }
             }
-            Phase::Applying { earlier: Some(found) } => (dot_of(*found), Some(*found)),
-            _ => return turn.note(hash, Happened::Unanswered { operation }),
-        };
-        if found == Some(Found::Superseded { by: dot }) {
-            // The dot belongs to a later write, which logs its own events.
-            return;
-        }
-        for failure in failures {
-            let (node, cause) = (failure.node, failure.cause);
-            turn.note(hash, Happened::LeftBehind { node, cause, dot });
+            Phase::Replicating(_) | Phase::Applying { earlier: Some(_) } => {}
+            _ => turn.note(hash, Happened::Unanswered { operation }),
         }
     }
 
