@@ -59,7 +59,7 @@ impl Rates {
 }
 
 /// The duration of a change without data, which is the time to agree on three epochs.
-const CONSENSUS_TIME: Duration = Duration::from_secs(2);
+const CONSENSUS_TIME: Duration = Duration::from_secs(1);
 
 /// The cost of a change.
 #[derive(Debug, Clone, PartialEq)]
@@ -319,7 +319,7 @@ mod tests {
         assert_eq!((new.record_bytes, new.fragment_bytes), (gib(0, 30), gib(0, 6)));
         assert_eq!((cost.moved_bytes, cost.moved_records), (36 * GIB, 750_000));
         assert_eq!(cost.copies, [Copies { n: 3, lowest: 3, after: 3 }]);
-        assert_eq!(cost.time.as_secs(), 2 + 768 + 256 + 153);
+        assert_eq!(cost.time.as_secs(), 1 + 768 + 256 + 153);
     }
 
     #[test]
