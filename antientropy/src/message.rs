@@ -82,6 +82,8 @@ wire_enum! {
             sync_first: bool = false,
             /// Further partitions, whose fingerprints are requested. Older releases ignore this field.
             ahead: Vec<ClassPartition> = Vec::new(),
+            /// The initiator has lost records, so the page restores redundancy even during a layout change. Older releases ignore this field.
+            is_rebuild: bool = false,
         },
         /// Requests records in the order of the responder's log. Sent only to a responder that has answered with fingerprints.
         6 = Log {
@@ -89,6 +91,8 @@ wire_enum! {
             scope: u64,
             /// Which records.
             range: LogRange,
+            /// As in `Records`.
+            is_rebuild: bool = false,
         },
     }
 }

@@ -164,8 +164,14 @@ impl Walk {
         }
     }
 
-    /// Handles a page of local records, which ends at `through` or at the partition's end. `sync_first` is passed on in the question.
-    pub fn on_own(&mut self, held: Held, through: Option<Named>, sync_first: bool) -> WalkStep {
+    /// Handles a page of local records, which ends at `through` or at the partition's end. The flags are passed on in the question.
+    pub fn on_own(
+        &mut self,
+        held: Held,
+        through: Option<Named>,
+        sync_first: bool,
+        is_rebuild: bool,
+    ) -> WalkStep {
         let Some((class, partition)) = self.places.get(self.done).copied() else {
             return WalkStep::End;
         };
@@ -180,6 +186,7 @@ impl Walk {
             held,
             sync_first,
             ahead: self.ahead.iter().map(|(partition, _)| *partition).collect(),
+            is_rebuild,
         })
     }
 

@@ -487,6 +487,7 @@ fn fuzz_questions_of_exchanges() {
         held,
         sync_first: true,
         ahead: vec![(class, partition)],
+        is_rebuild: true,
     });
     let (partitions, from) = (
         PartitionSet::new(&[(class, partition)]),
@@ -495,6 +496,7 @@ fn fuzz_questions_of_exchanges() {
     samples.push(Question::Log {
         scope: SCOPE,
         range: LogRange { partitions, share: 0, shares: 1, from },
+        is_rebuild: true,
     });
     Target::new(samples.iter().map(encode)).run(|input| {
         let question = reads_back(input)?;

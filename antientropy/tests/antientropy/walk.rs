@@ -70,7 +70,7 @@ fn walk(here: &mut Owner, there: &Owner, mut unreadable: usize) -> usize {
             WalkStep::Own(_, partition, after) => {
                 let (records, through) = page(here, partition, after, None);
                 let held = records.iter().map(|(key, set)| (key.key_hash(), set.digest()));
-                walk.on_own(Held::new(held), through, false)
+                walk.on_own(Held::new(held), through, false, true)
             }
             WalkStep::Ask(_) if unreadable > 0 => {
                 unreadable -= 1;

@@ -580,6 +580,7 @@ impl World {
                     Question::Log {
                         scope,
                         range: LogRange { partitions, share: 0, shares, from: None },
+                        is_rebuild: sync_first,
                     },
                     Question::Records {
                         class,
@@ -590,6 +591,7 @@ impl World {
                         held,
                         sync_first,
                         ahead,
+                        is_rebuild: sync_first,
                     },
                 ])
             }

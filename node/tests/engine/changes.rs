@@ -290,6 +290,20 @@ fn bug_45_a_new_owner_that_is_wiped_when_it_has_copied_says_nothing_until_it_is_
 }
 
 #[test]
+fn a_rebuild_finishes_while_copying_is_paused() {
+    let (mut cluster, keys) = filled(3, 1);
+    (0..4).for_each(|node| pause_moves(&mut cluster, node, true));
+    cluster.move_to(0, &[0, 1, 2, 3]);
+    cluster.wipe(1);
+    cluster.settle();
+    cluster.pass_until(|cluster| !cluster.nodes[1].disk.stats().refilling);
+    pause_moves(&mut cluster, 3, false);
+    cluster.pass_ms(10_000);
+    assert!(keys.iter().all(|key| cluster.holders(key).contains(&1)));
+    assert!(cluster.epoch(0).target().is_some(), "paused sources still hold up the change");
+}
+
+#[test]
 fn bug_58_hints_for_a_former_owner_go_to_the_owners_of_today() {
     let (mut cluster, keys) = filled(5, 0);
     cluster.kill(4);

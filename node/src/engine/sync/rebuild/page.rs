@@ -47,11 +47,6 @@ pub(crate) fn log_effort(page: &LogPage) -> usize {
         + records.sum::<usize>()
 }
 
-/// The task kind under which pages are scheduled.
-fn kind(turn: &Turn<'_>) -> TaskKind {
-    if turn.view.epoch.target().is_some() { TaskKind::Moves } else { TaskKind::Refills }
-}
-
 /// Whether the requester may read a partition here. A former owner still stores the records that it has not handed over.
 fn is_shared(turn: &Turn<'_>, asker: NodeId, (class, partition): ClassPartition) -> bool {
     turn.view.owns(asker, class, partition) && is_stored(turn, (class, partition))
@@ -74,6 +69,19 @@ impl RebuildPage {
         RebuildPage { asker, question, rebuild: None, page: None }
     }
 
+    /// The task kind under which the page is scheduled. Older releases do not say whether they are being rebuilt.
+    fn kind(&self, turn: &Turn<'_>) -> TaskKind {
+        match self.question {
+            Question::Records { is_rebuild: false, .. }
+            | Question::Log { is_rebuild: false, .. }
+                if turn.view.epoch.target().is_some() =>
+            {
+                TaskKind::Moves
+            }
+            _ => TaskKind::Refills,
+        }
+    }
+
     fn check(&self, turn: &Turn<'_>) -> Result<(), Refusal> {
         match self.question {
             Question::Records { scope: theirs, .. } | Question::Log { scope: theirs, .. }
@@ -86,7 +94,7 @@ impl RebuildPage {
             {
                 Err(Refusal::NotShared)
             }
-            _ if turn.scheduler.is_paused(kind(turn)) => Err(Refusal::Busy),
+            _ if turn.scheduler.is_paused(self.kind(turn)) => Err(Refusal::Busy),
             _ => Ok(()),
         }
     }
@@ -141,7 +149,7 @@ impl RebuildPage {
     /// Sends the page. A large page first waits for the background scheduler.
     fn send_page(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Some((answer, mut owed)) = self.page.take() else { return Progress::Waiting };
-        if let Err(at_ns) = turn.pay((kind(turn), Some(self.asker.node)), &mut owed) {
+        if let Err(at_ns) = turn.pay((self.kind(turn), Some(self.asker.node)), &mut owed) {
             self.page = Some((answer, owed));
             turn.wake_at(at_ns);
             return Progress::Waiting;

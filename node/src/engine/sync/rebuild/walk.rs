@@ -123,8 +123,9 @@ impl RebuildWalk {
             turn.rebuild.write(self).await_stream(self.id());
             return Progress::Done;
         };
+        let is_rebuild = turn.rebuild.is_rebuilding();
         match turn.pay((self.kind, Some(self.peer)), &mut self.owed) {
-            Ok(()) => self.ask(turn, Question::Log { scope: scope(turn.view), range }),
+            Ok(()) => self.ask(turn, Question::Log { scope: scope(turn.view), range, is_rebuild }),
             Err(at_ns) => self.pause_until(turn, at_ns),
         }
     }
@@ -208,7 +209,8 @@ impl Machine for RebuildWalk {
                 self.held = page.digests.len();
                 self.walk.on_own_fingerprints(page.fingerprints);
                 let sync_first = !turn.rebuild.has_answered(self.peer);
-                let step = self.walk.on_own(held, page.through, sync_first);
+                let is_rebuild = turn.rebuild.is_rebuilding();
+                let step = self.walk.on_own(held, page.through, sync_first, is_rebuild);
                 self.follow(turn, step)
             }
             StoreEvent::Records { result: Err(_), .. } => self.postpone(turn),
