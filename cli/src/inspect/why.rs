@@ -294,7 +294,7 @@ fn reason(report: &KeyReport<'_>, lack: &Lack, name: &str) -> String {
                 report.done.unchanged_ms.map(|_| "a former owner may have written it".to_owned());
             let suspects = suspects.iter().map(|one| suspect(report, *one));
             let suspects: Vec<String> = suspects.chain(former).collect();
-            format!("no node that answered has this write in its history; {}", suspects.join("; "))
+            format!("no node that answered remembers coordinating it; {}", suspects.join("; "))
         }
         Reason::OwnersChanged => "the layout has changed since it was written".to_owned(),
         Reason::NotVoted => {
@@ -518,7 +518,11 @@ pub(super) fn way(way: Way) -> &'static str {
 }
 
 fn happened(report: &KeyReport<'_>, what: &Happened) -> String {
-    let way = |on| if on == Way::Exchange { "anti-entropy" } else { way(on) };
+    let way = |on| match on {
+        Way::Exchange => "anti-entropy",
+        Way::Hold => "sloppy quorum",
+        _ => way(on),
+    };
     let siblings = |live: u32| match live {
         0 => ", no live value".to_owned(),
         1 => String::new(),
