@@ -77,7 +77,7 @@ struct KindArguments {
 }
 
 /// The name of a kind in text output and help. JSON and metrics use [`TaskKind::name`].
-pub(super) fn label(kind: TaskKind) -> &'static str {
+pub(crate) fn label(kind: TaskKind) -> &'static str {
     match kind {
         TaskKind::Exchanges => "anti-entropy",
         TaskKind::Reclaims => "tombstone-gc",

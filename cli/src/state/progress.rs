@@ -62,7 +62,8 @@ impl Role {
 /// The state of a node's rebalancing task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Moves {
-    pub(crate) is_paused: bool,
+    /// The name of a paused task that moves data.
+    pub(crate) paused: Option<&'static str>,
     pub(crate) left: Option<Duration>,
 }
 
@@ -97,6 +98,7 @@ pub(crate) struct NodeProgress {
     /// The number of partitions that it owns before and after the change; equal if no change is in progress.
     pub(crate) partitions: Both,
     pub(crate) wait: Option<Wait>,
+    paused: Option<&'static str>,
     pub(crate) left: Option<Duration>,
 }
 
@@ -139,11 +141,13 @@ impl Progress {
                 (ChangePhase::Resting, _) => wait_for_fragments(member),
                 _ => wait_for_records(member),
             };
-            let is_held = |wait| moves.is_paused && matches!(wait, Wait::Records | Wait::Fragments);
+            let is_held =
+                |wait| moves.paused.is_some() && matches!(wait, Wait::Records | Wait::Fragments);
             let wait = wait.map(|wait| if is_held(wait) { Wait::Paused } else { wait });
             let partitions =
                 Both { before: owned(before, member.id), after: owned(after, member.id) };
-            NodeProgress { member: member.clone(), role, partitions, wait, left: moves.left }
+            let Moves { paused, left } = moves;
+            NodeProgress { member: member.clone(), role, partitions, wait, paused, left }
         };
         let mut nodes: Vec<NodeProgress> = cluster.members.iter().map(node).collect();
         nodes.sort_by(|one, other| one.member.name.cmp(&other.member.name));
@@ -242,7 +246,7 @@ impl Progress {
     pub(crate) fn advice(&self) -> Vec<String> {
         let copying = self.cluster.phase == ChangePhase::Copying;
         let of_node = |node: &NodeProgress| {
-            let name = &node.member.name;
+            let (name, task) = (&node.member.name, node.paused.unwrap_or_default());
             Some(match (node.wait, node.role) {
                 (Some(Wait::Down), Role::Joining) => format!(
                     "waiting for {name}, which is down: start it, or kv cluster cancel and kv cluster lost {name}"
@@ -254,11 +258,14 @@ impl Progress {
                 }
                 (Some(Wait::Paused), _) => {
                     format!(
-                        "waiting for {name}, where rebalancing is paused: kv tasks resume --node {name}"
+                        "waiting for {name}, where {task} is paused: kv tasks resume --node {name}"
                     )
                 }
                 _ if self.unwritable.contains(&node.member.id) => format!(
                     "{name} cannot receive data, because its disk is full or failing: see kv status"
+                ),
+                _ if node.paused.is_some() => format!(
+                    "{task} is paused on {name}, which can hold up the others: kv tasks resume --node {name}"
                 ),
                 (_, Role::Lost) if self.cluster.is_stuck => return None,
                 (_, Role::Lost) if copying && node.partitions.after > 0 => format!(
@@ -359,7 +366,7 @@ mod tests {
         for node in [2, 5] {
             member(&mut survey, node).up = false;
         }
-        let moves = Moves { is_paused: false, left: Some(Duration::from_secs(200)) };
+        let moves = Moves { paused: None, left: Some(Duration::from_secs(200)) };
         let found = Progress::of(survey.cluster.clone(), &[(NodeId(4), moves)].into());
         let roles: Vec<&str> = found.nodes.iter().map(|node| node.role.name()).collect();
         assert_eq!(roles, ["leaving", "owner", "owner", "joining", "door"]);
@@ -369,9 +376,10 @@ mod tests {
             found.advice(),
             ["waiting for n2, which is down: start it, or kv cluster lost n2"]
         );
-        let paused =
-            Progress::of(survey.cluster, &[(NodeId(4), Moves { is_paused: true, ..moves })].into());
-        assert!(paused.advice()[1].ends_with("kv tasks resume --node n4"));
+        let paused = [3, 4].map(|it| (NodeId(it), Moves { paused: Some("rebalancing"), ..moves }));
+        let advice = Progress::of(survey.cluster, &paused.into()).advice();
+        assert!(advice[1].starts_with("rebalancing is paused on n3"), "a source");
+        assert!(advice[2].starts_with("waiting for n4, where rebalancing is paused"));
     }
 
     #[test]

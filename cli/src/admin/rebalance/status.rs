@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::POLL_INTERVAL;
 use super::commit::arrow;
 use crate::connect::{Environment, Origin, connect, find, together};
+use crate::inspect::tasks::label;
 use crate::state::machines;
 use crate::state::progress::{Moves, NodeProgress, Progress, Role, Wait};
 use crate::state::survey::{is_gone, members};
@@ -70,16 +71,15 @@ async fn unwritable(client: &Client, progress: &Progress) -> BTreeSet<NodeId> {
     together(asking).await.into_iter().flatten().collect()
 }
 
-/// The state of the rebalancing tasks on the nodes that still have data to move.
+/// The state of the rebalancing tasks on the nodes that still have data to move, or that take part in a layout change.
 async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
+    let is_resting = cluster.phase == ChangePhase::Resting;
     let working = cluster.members.iter().filter(|member| {
         let has_fragments = |left: kvorum_protocol::message::FragmentsLeft| left.to_move > 0;
-        member
-            .duty
-            .as_ref()
-            .is_some_and(|duty| !duty.done || duty.fragments.is_some_and(has_fragments))
+        let takes_part = !is_resting && member.up && cluster.places(member.id);
+        let duty = member.duty.as_ref();
+        takes_part || duty.is_some_and(|it| !it.done || it.fragments.is_some_and(has_fragments))
     });
-    let is_resting = cluster.phase == ChangePhase::Resting;
     let asking = working.map(|member| {
         let (client, node) = (client.clone(), member.id);
         async move {
@@ -89,10 +89,8 @@ async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
                 |kind| kind == TaskKind::Moves || (is_resting && kind == TaskKind::Mendings);
             let tasks = || tasks.iter().filter(|task| counts(task.kind));
             let left = tasks().filter_map(|task| task.left_ms).max().map(Duration::from_millis);
-            Some((
-                node,
-                Moves { is_paused: tasks().any(|task| task.state == TaskState::Paused), left },
-            ))
+            let paused = tasks().find(|task| task.state == TaskState::Paused);
+            Some((node, Moves { paused: paused.map(|task| label(task.kind)), left }))
         }
     });
     together(asking).await.into_iter().flatten().collect()
