@@ -2,7 +2,8 @@
 //!
 //! A round does no reconstruction itself. It defers that work by [`Margin`], and the work runs between rounds, smallest margin first. The
 //! most endangered parts therefore come first, and rounds keep freeing space and finding more urgent work during a long repair. Requested
-//! visits precede both. So do unchecked uploads, because status and readiness wait for them.
+//! visits precede both. So do unchecked uploads, because status and readiness wait for them. A requested visit that has to defer a
+//! migration lets other work go next, because the holders that wait for the migration keep repeating their requests.
 //!
 //! For each margin only the first and last upload are stored, and all uploads between them are visited again. That takes constant memory,
 //! and a visit is cheap compared with a reconstruction. Failed work waits until a round defers it again.
@@ -63,6 +64,10 @@ pub(crate) struct Round {
     last: Option<UploadName>,
     /// A visit is running.
     is_busy: bool,
+    /// The running or last visit was requested.
+    is_requested: bool,
+    /// Other work precedes the next requested visit.
+    yields: bool,
     began_ns: u64,
     next_ns: u64,
     /// A peer has come up or gone down since the last round began.
@@ -95,9 +100,11 @@ impl Round {
             return None;
         }
         let reconstructs = Some(Margin::Fragments(usize::MAX));
-        let ordered =
-            self.ordered.pop_front().map(|upload| Visit { upload, reconstructs, retries: true });
+        let yields = std::mem::take(&mut self.yields) && !self.deferred.is_empty();
+        let ordered = if yields { None } else { self.ordered.pop_front() };
+        self.is_requested = ordered.is_some();
         let visit = ordered
+            .map(|upload| Visit { upload, reconstructs, retries: true })
             .or_else(|| self.next_unchecked(now, holder))
             .or_else(|| self.next_of_round(now, every_ms, holder))
             .or_else(|| self.next_deferred(holder))
@@ -190,6 +197,7 @@ impl Round {
     pub(crate) fn defer(&mut self, upload: UploadName, margin: Margin) {
         let (_, last) = self.deferred.entry(margin).or_insert((upload, upload));
         *last = upload.max(*last);
+        self.yields |= self.is_requested && margin == Margin::Whole;
     }
 
     pub(crate) fn finish_visit(&mut self) {
@@ -217,7 +225,7 @@ mod tests {
     use kvorum_store::clock::NS_PER_MS;
     use kvorum_store::{FragmentName, Now};
 
-    use super::{Holder, Margin, Round};
+    use super::{Holder, Margin, Round, UploadName};
     use crate::limits::{HURRY_MS, ROUND_MS};
 
     /// Makes up to `most` due visits to uploads with these margins. Returns the uploads selected for reconstruction.
@@ -244,6 +252,22 @@ mod tests {
         let mut round = Round::default();
         assert_eq!(visit(&mut round, 0, &[1, 1, 1, 1], 6), [0, 1]);
         assert_eq!(visit(&mut round, ROUND_MS, &[1, 1, 1, 1, 0], 99), [4, 2, 3]);
+    }
+
+    #[test]
+    fn repeated_requests_do_not_starve_migration() {
+        let (key, upload) = (KeyHash(0), Actor(0));
+        let name = FragmentName { key, upload, part: PartId(0), index: 0 };
+        let holder = Holder::new([name].into_iter().collect(), key, None);
+        let (mut round, upload) = (Round::default(), UploadName { key, upload });
+        let migrates = (0..4).any(|_| {
+            round.order(upload);
+            let visit = round.next(Now::default(), ROUND_MS, &holder).unwrap();
+            round.defer(upload, Margin::Whole);
+            round.finish_visit();
+            visit.reconstructs == Some(Margin::Whole)
+        });
+        assert!(migrates);
     }
 
     #[test]
