@@ -33,6 +33,8 @@ pub(crate) struct FaultBudget {
     wiped: Option<(u16, u64)>,
     /// Nodes that have reported a finished copy, with the epoch. Their disk may not show that yet, or may have been wiped since.
     reported_done: BTreeSet<(u16, u64)>,
+    /// Those of them that were wiped afterwards.
+    wiped_when_done: BTreeSet<(u16, u64)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,6 +59,7 @@ impl World {
         self.budget.wiped = Some((number, epoch.number));
         if self.has_copied(number, epoch) {
             self.budget.reported_done.insert((number, epoch.number));
+            self.budget.wiped_when_done.insert((number, epoch.number));
         }
         match (epoch.target(), epoch.former()) {
             (Some(_), _) => self.reached.mark(Rare::WipedWhileCopying),
@@ -177,8 +180,10 @@ impl World {
             .count();
         let has_dead = now.iter().any(|it| self.epochs.off.contains(it));
         // The switch records the store ids that the nodes last reported. A later wipe invalidates such an id.
-        let is_whole =
-            |number: &&u16| self.budget.wiped.is_none_or(|it| it != (**number, epoch.number));
+        let is_whole = |number: &&u16| {
+            let wipe = (**number, epoch.number);
+            self.budget.wiped != Some(wipe) && !self.budget.wiped_when_done.contains(&wipe)
+        };
         let next =
             epoch.target().filter(|_| self.has_copied(victim, epoch)).map(|target| voters(target));
         let others =
