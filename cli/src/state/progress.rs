@@ -380,6 +380,7 @@ mod tests {
         let advice = Progress::of(survey.cluster, &paused.into()).advice();
         assert!(advice[1].starts_with("rebalancing is paused on n3"), "a source");
         assert!(advice[2].starts_with("waiting for n4, where rebalancing is paused"));
+        assert!(advice[2].ends_with("kv tasks resume --node n4"));
     }
 
     #[test]
