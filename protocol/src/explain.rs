@@ -679,16 +679,21 @@ impl Reports<'_> {
         }
         let Happened::Minted { within_ms, .. } = minted else { return Reason::Unexplained };
         let within_ms = u64::from(*within_ms) + ENDING_MS;
-        // The owner's report may be up to `took_ms` older than the writer's.
-        if ago_ms <= within_ms + u64::from(self.done.took_ms) {
-            return Reason::UnderWay { by: writer.node, left_ms: within_ms.saturating_sub(ago_ms) };
+        if ago_ms <= within_ms {
+            return Reason::UnderWay { by: writer.node, left_ms: within_ms - ago_ms };
         }
         // The owner had acknowledged the write and lost it with a damaged record.
         let is_it = |event: &KeyEvent| {
             event.what == Happened::FoundDamaged && event.ago_ms <= ago_ms + ENDING_MS
         };
-        match owner.events.iter().any(is_it) {
-            true => Reason::Damaged,
+        if owner.events.iter().any(is_it) {
+            return Reason::Damaged;
+        }
+        // The write has ended, but another node's report may be up to `took_ms` older than the writer's. That is only a possibility, so
+        // it comes after the causes that a report states.
+        let may_be_older = owner.node != writer.node;
+        match may_be_older && ago_ms <= within_ms + u64::from(self.done.took_ms) {
+            true => Reason::UnderWay { by: writer.node, left_ms: 0 },
             false => Reason::Unexplained,
         }
     }

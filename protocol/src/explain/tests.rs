@@ -203,6 +203,12 @@ fn a_missing_write_is_in_progress_until_its_deadline_and_then_unexplained() {
     assert_eq!(behind(&earlier)[0].lacks[0].reason, reason, "the owner testified earlier");
     let changed = explain(&WhyDone { unchanged_ms: Some(10_000), ..done.clone() });
     assert_eq!(behind(&changed)[0].lacks[0].reason, Reason::OwnersChanged, "or is a new one");
+    let mut damaged = done.clone();
+    damaged.testimonies[1].events = vec![KeyEvent { ago_ms: 200, what: Happened::FoundDamaged }];
+    assert_eq!(behind(&explain(&damaged))[0].lacks[0].reason, Reason::Damaged, "a known cause");
+    let mut own = done.clone();
+    own.testimonies[1].events = std::mem::take(&mut own.testimonies[2].events);
+    assert_eq!(behind(&explain(&own))[0].lacks[0].reason, Reason::Unexplained, "one report");
 
     done.testimonies[2].events = vec![minted(dot(10, 2), 30_000, WriteMode::Latest)];
     assert_eq!(behind(&explain(&done))[0].lacks[0].reason, Reason::Unexplained);

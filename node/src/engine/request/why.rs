@@ -32,6 +32,8 @@ pub(crate) struct Why {
     fallbacks: Owners,
     deadline_ns: u64,
     asked_ns: u64,
+    /// When the latest report arrived. The wait for silent nodes after that does not make the reports differ in age.
+    reported_ns: u64,
     own: LocalReport,
     /// Nodes that have not answered.
     awaited: Owners,
@@ -49,6 +51,7 @@ impl Why {
             fallbacks,
             deadline_ns,
             asked_ns: 0,
+            reported_ns: 0,
             awaited: Owners::new(),
             testimonies: Vec::new(),
             silent: Vec::new(),
@@ -70,7 +73,7 @@ impl Why {
         if !self.awaited.is_empty() {
             return Progress::Waiting;
         }
-        let took_ns = turn.now.mono_ns.saturating_sub(self.asked_ns);
+        let took_ns = self.reported_ns.saturating_sub(self.asked_ns);
         let order = self.all();
         let place = |node: NodeId| order.iter().position(|other| *other == node);
         self.testimonies.sort_by_key(|testimony| place(testimony.node));
@@ -116,6 +119,7 @@ impl Machine for Why {
         if self.own.receive(event) {
             let testimony = self.own.testimony(turn, &self.all());
             self.testimonies.push(testimony);
+            self.reported_ns = turn.now.mono_ns;
             self.awaited.retain(|node| *node != turn.me);
         }
         self.advance(turn)
@@ -127,6 +131,7 @@ impl Machine for Why {
                 self.awaited.retain(|node| *node != from);
                 // A node may report only on itself.
                 self.testimonies.push(Testimony { node: from, ..*testimony });
+                self.reported_ns = turn.now.mono_ns;
             }
             PeerMessage::NotExplained { reason, .. } => self.fail(from, cause_of(reason)),
             _ => {}
