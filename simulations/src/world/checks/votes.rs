@@ -13,9 +13,13 @@ use kvorum_store::{StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::checkers::p26_linearizability::Answer;
 use crate::checkers::p27_votes::{self, Position, State, Votes};
+use crate::oracle::WriteId;
 use crate::plan::Rule;
 use crate::world::actors::conditions::answers;
 use crate::world::{Attempt, World};
+
+/// The accepted ballot and the count of a state.
+type Rank = (p27_votes::Ballot, u64);
 
 /// A change that a store has not synced yet.
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +27,8 @@ struct Step {
     token: Token,
     key: u16,
     kind: Kind,
+    /// The write that a coordinator proposes with it.
+    write: Option<WriteId>,
     /// The resulting record, once the store has applied a write.
     applied: Option<Position>,
 }
@@ -43,7 +49,9 @@ pub(crate) struct Acceptors {
     /// By node and key: the last record that was applied, and whether it has a value.
     records: BTreeMap<(u16, u16), (Position, bool)>,
     /// By key and rank: the earliest epoch in which a store has applied the state. No earlier epoch can have chosen it.
-    first_epochs: BTreeMap<(u16, (p27_votes::Ballot, u64)), u64>,
+    first_epochs: BTreeMap<(u16, Rank), u64>,
+    /// By write and revision: the ranks of the states with which a store has applied the write, or has recognised its retry.
+    applications: BTreeMap<(WriteId, u64), BTreeSet<Rank>>,
     /// The nodes that have lost the record of a key, or with `None` all records, and have not recovered.
     losses: BTreeSet<(u16, Option<u16>)>,
 }
@@ -104,7 +112,13 @@ impl World {
             StoreRequest::Release { .. } => Kind::HandOver,
             _ => Kind::Collect,
         };
-        let step = Step { token: request.token(), key, kind, applied: None };
+        let write = match request {
+            StoreRequest::Write { write: StoreWrite::Vote { proposal: Some(it), .. }, .. } => {
+                it.write.as_ref().map(|write| (write.operation.0 >> 96) as WriteId)
+            }
+            _ => None,
+        };
+        let step = Step { token: request.token(), key, kind, write, applied: None };
         self.acceptors.steps.entry(node).or_default().push(step);
     }
 
@@ -127,7 +141,7 @@ impl World {
         let is_next =
             |it: &Step| Some(it.token) == event.token() && (is_durable || it.applied.is_none());
         let Some(place) = steps.iter().position(is_next) else { return };
-        let key = steps[place].key;
+        let Step { key, write, .. } = steps[place];
         match event {
             StoreEvent::Applied { set, .. } | StoreEvent::Voted { set, .. } => {
                 let (at, state) = describe(set);
@@ -139,7 +153,11 @@ impl World {
                 *first = epoch.min(*first);
                 let checked = self.acceptors.votes.entry(key).or_default().apply(at, state);
                 self.report(checked, Some(node), Some(key));
-                if let StoreEvent::Voted { decision: Some(Decision::Applied(_)), .. } = event {
+                if let StoreEvent::Voted { decision: Some(Decision::Applied(revision)), .. } = event
+                    && let Some(write) = write
+                {
+                    let ranks = self.acceptors.applications.entry((write, *revision)).or_default();
+                    ranks.insert(at.rank);
                     self.acceptors.votes.entry(key).or_default().propose(node, at);
                     self.count_mint(node);
                 }
@@ -178,24 +196,15 @@ impl World {
         for ((answer, key), id) in
             answers(response).into_iter().zip(operation.keys()).zip(operation.id..)
         {
+            self.log(None, Some(*key), || format!("operation {id} is answered: {answer:?}"));
             let remembers = |state: &State| state.operations.contains(&id);
             match answer {
                 Ok(Answer::Applied(revision)) => {
                     let fits = |count, it: &State| count == revision || remembers(it);
-                    // Another write may have proposed the same count under a lower ballot.
-                    let is_known = self
-                        .acceptors
-                        .votes
-                        .entry(*key)
-                        .or_default()
-                        .acknowledge(|count, it| count == revision && remembers(it))
-                        .is_ok();
-                    // A state with a full list forgets an old operation at once, but the value's actor still identifies it.
-                    let has_value =
-                        |it: &State| it.actors.iter().any(|actor| actor >> 32 == u64::from(id));
-                    self.check_state(*key, epoch, |count, it| {
-                        remembers(it) || count == revision && (!is_known || has_value(it))
-                    });
+                    // The state itself need not name the write: one with a full list forgets an old operation at once.
+                    let ranks = self.acceptors.applications.get(&(id, revision));
+                    let ranks = ranks.cloned().unwrap_or_default();
+                    self.check_ranks(*key, epoch, |_, _| true, |rank| ranks.contains(&rank));
                     self.report(self.acceptors.votes[key].acknowledge(fits), None, Some(*key));
                 }
                 Ok(Answer::Saw(0)) if !operation.is_write() => {
@@ -228,6 +237,17 @@ impl World {
 
     /// Checks that a state that `fits` has a majority of each replica set, in the epoch `since` or a later one.
     fn check_state(&mut self, key: u16, since: u64, fits: impl Fn(u64, &State) -> bool) {
+        self.check_ranks(key, since, fits, |_| true);
+    }
+
+    /// Like [`Self::check_state`], for the states whose rank `counts`.
+    fn check_ranks(
+        &mut self,
+        key: u16,
+        since: u64,
+        fits: impl Fn(u64, &State) -> bool,
+        counts: impl Fn(Rank) -> bool,
+    ) {
         let epochs = self.epochs.chosen.range(since..);
         let epochs: Vec<_> =
             epochs.map(|(number, epoch)| (*number, self.replica_sets(epoch, key))).collect();
@@ -237,7 +257,10 @@ impl World {
                 let agrees = |set: &Vec<u16>| {
                     2 * set.iter().filter(|it| has_voted(**it)).count() > set.len()
                 };
-                epochs.iter().any(|(number, sets)| *number >= first && sets.iter().all(agrees))
+                counts(rank)
+                    && epochs
+                        .iter()
+                        .any(|(number, sets)| *number >= first && sets.iter().all(agrees))
             });
         self.report(checked, None, Some(key));
     }
