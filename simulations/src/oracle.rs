@@ -90,6 +90,8 @@ pub struct KeyOracle {
     expiries: BTreeMap<usize, u64>,
     /// Versions that have expired by the clocks of all owners. They may count as deleted.
     lapsed: Vec<usize>,
+    /// The timestamps of the values in a `lossy-lww` bucket, in milliseconds of the wall clocks.
+    stamps: BTreeMap<usize, u64>,
 }
 
 impl KeyOracle {
@@ -287,6 +289,16 @@ impl KeyOracle {
     /// When a version expires, if it does.
     pub fn expires_at_ms(&self, version: usize) -> Option<u64> {
         self.expiries.get(&version).copied()
+    }
+
+    /// Records the timestamp of a value in a `lossy-lww` bucket.
+    pub fn stamp(&mut self, version: usize, at_ms: u64) {
+        self.stamps.insert(version, at_ms);
+    }
+
+    /// The timestamp of a version, if it is a value in a `lossy-lww` bucket.
+    pub fn stamp_ms(&self, version: usize) -> Option<u64> {
+        self.stamps.get(&version).copied()
     }
 
     /// Whether any version expires.

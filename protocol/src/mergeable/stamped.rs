@@ -55,17 +55,21 @@ impl Stamped {
     }
 }
 
-/// The winning live version with its dot; `None` if no live version is a stamped value.
+/// The winning live version with its dot; `None` if no visible version is a stamped value.
+///
+/// A retry can give a write a second version. That version is hidden once the write has been replaced or deleted, as in
+/// [`VersionSet::values`]. Until then the write competes with its later stamp, because the retry may have replaced other writes.
 pub fn winner(set: &VersionSet) -> Option<(Dot, Stamped, &Version)> {
-    let stamped = |(dot, version): &(Dot, Version)| {
-        Some((*dot, Stamped::decode(version.value.clone()).ok()?))
-    };
-    let (dot, stamped) = set
-        .versions()
-        .iter()
-        .filter_map(stamped)
-        .max_by_key(|(dot, stamped)| (stamped.at_ms, *dot))?;
+    let visible = set.versions().iter().filter(|(_, version)| !set.is_replaced(version));
+    let (dot, stamped) = latest(visible)?;
     Some((dot, stamped, set.version(dot)?))
+}
+
+/// The stamped value with the highest stamp, and of equal stamps the highest dot.
+fn latest<'a>(versions: impl Iterator<Item = &'a (Dot, Version)>) -> Option<(Dot, Stamped)> {
+    versions
+        .filter_map(|(dot, version)| Some((*dot, Stamped::decode(version.value.clone()).ok()?)))
+        .max_by_key(|(dot, stamped)| (stamped.at_ms, *dot))
 }
 
 /// The stored form and expiry of `stamped` or the set's winner, whichever is later. The set's winner wins a tie.
@@ -86,6 +90,6 @@ pub(crate) fn later_than<'a>(set: &'a VersionSet, stamped: &Bytes) -> Option<&'a
 /// The stamp of a write at `wall_ms`: later than any stamp in the set, so that a write wins against those that its coordinator has
 /// seen, whatever the clocks say.
 pub fn stamp(set: &VersionSet, wall_ms: u64) -> u64 {
-    let newest = winner(set).map_or(0, |(_, stamped, _)| stamped.at_ms.saturating_add(1));
-    wall_ms.max(newest)
+    let newest = latest(set.versions().iter());
+    wall_ms.max(newest.map_or(0, |(_, stamped)| stamped.at_ms.saturating_add(1)))
 }

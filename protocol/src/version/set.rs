@@ -195,7 +195,7 @@ impl VersionSet {
     }
 
     /// Whether a write or delete in this set has superseded the version's operation, without being superseded itself.
-    fn is_replaced(&self, version: &Version) -> bool {
+    pub(crate) fn is_replaced(&self, version: &Version) -> bool {
         if self.versions.len() + self.deletions.len() < 2 || self.agreement.is_some() {
             return false;
         }

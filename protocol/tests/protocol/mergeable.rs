@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvorum_protocol::mergeable::{
-    FieldChange, Joined, JoinedField, Operation, OperationRefusal, State, remembering,
+    FieldChange, Joined, JoinedField, Operation, OperationRefusal, State, remembering, stamped,
 };
-use kvorum_protocol::{Actor, Change, MintRefusal, OperationId, Replaces, VersionSet, limits};
+use kvorum_protocol::{
+    Actor, Change, MintRefusal, OperationId, Replaces, Stamping, VersionSet, limits,
+};
 use proptest::collection::vec;
 use proptest::prelude::{Strategy, any, prop_assert, prop_assert_eq, proptest};
 
@@ -651,4 +653,26 @@ fn after_a_delete_an_actor_starts_empty_and_resurrects_nothing() {
     assert_eq!(a.number(), 1);
     a.merge(&b);
     assert_eq!(a.number(), 1, "what the delete saw stays deleted");
+}
+
+#[test]
+fn the_second_version_of_a_retried_last_write_does_not_outlive_the_first() {
+    let write = |set: &VersionSet, actor, id, change| {
+        let minted = set.mint(Actor(actor), Replaces::Latest, change, OperationId(id));
+        minted.expect("a small change").set
+    };
+    let put = |value, wall_ms| {
+        Change::Stamped(Box::new(Stamping { bytes: bytes(value), wall_ms, expires_at_ms: None }))
+    };
+    let shown = |set: &VersionSet| stamped::winner(set).map(|(_, stamped, _)| stamped.value[0]);
+    for (first, second) in [(1, 2), (2, 1)] {
+        let attempt = write(&VersionSet::empty(), first, 7, put(b'a', 100));
+        let retry = write(&VersionSet::empty(), second, 7, put(b'a', 300));
+        let deleted = write(&attempt, first, 8, Change::Delete);
+        assert_eq!(shown(&deleted.merge(&retry)), None);
+        let replaced = write(&attempt, first, 8, put(b'b', 200));
+        assert_eq!(shown(&replaced.merge(&retry)), Some(b'b'));
+        let concurrent = write(&VersionSet::empty(), 3, 9, put(b'c', 200));
+        assert_eq!(shown(&attempt.merge(&retry).merge(&concurrent)), Some(b'a'));
+    }
 }

@@ -8,6 +8,7 @@ pub(super) mod explanations;
 pub(super) mod finish;
 pub(super) mod fragment_upkeep;
 pub(super) mod fragments;
+pub(super) mod last_write;
 pub(super) mod machine_loss;
 pub(super) mod rebuilds;
 pub(super) mod redundancy;

@@ -135,9 +135,9 @@ impl Watcher {
         let set = self.records[&key].values().flatten().max_by_key(|set| set.rank());
         let has_value = |set: &&EncodedSet| match rule {
             Rule::Consensus => set.current().is_some(),
-            // Only this rule hides a retry's second version once the first has been replaced.
-            Rule::Siblings => set.values().next().is_some(),
-            _ => set.live() > 0,
+            Rule::Siblings | Rule::LossyLww => set.values().next().is_some(),
+            // A CRDT is the join of all live states, since each may contain operations that no other has.
+            Rule::Counter | Rule::Set => set.live() > 0,
         };
         let digest = set.filter(has_value).map_or(0, |set| set.live_digest().0);
         let expires = set.is_some_and(|set| set.agreement().is_none() && set.has_expired(u64::MAX));

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use kvorum_protocol::message::GetDone;
 use kvorum_protocol::{VersionSet, limits};
 
+use super::last_write::with_losers;
 use super::store::shadow;
 use crate::checkers::p25_expiry;
 use crate::oracle::{Seen, ShadowDot, WriteId};
@@ -121,8 +122,8 @@ impl World {
         Ok(())
     }
 
-    /// Extends a read's result by the versions that it may have hidden as expired. They count as deleted, so a write with the read's
-    /// context replaces them too.
+    /// Extends a read's result by the versions that it may have hidden, because they have expired or lost to a later timestamp. They count
+    /// as deleted, so a write with the read's context replaces them too.
     pub(crate) fn with_expired(
         &mut self,
         read: WriteId,
@@ -131,6 +132,9 @@ impl World {
     ) -> Result<Seen, Violation> {
         let latest_ms = self.latest_time_ms() + self.clock_slack_ms();
         let oracle = &self.oracle[usize::from(key)];
+        if self.plan.rule == Rule::LossyLww {
+            seen = with_losers(oracle, seen, latest_ms);
+        }
         let known = oracle.known(&seen);
         let covered = oracle.covered(&seen.clock);
         let hidden = covered.iter().filter(|version| !known.contains(*version));

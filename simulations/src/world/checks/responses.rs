@@ -373,10 +373,7 @@ impl World {
         self.check_expiry(read, done)?;
         self.check_strict_read(read, clock.as_deref().unwrap_or_default())?;
         if self.plan.rule == Rule::LossyLww {
-            // The context covers versions that lost and are not returned, so P6 does not apply.
             p3_siblings::check_winner(&seen)?;
-            p14_honest_results::check_seen(&self.oracle[usize::from(key)], &seen)?;
-            return Ok(None);
         }
         let seen = self.with_expired(read, key, seen)?;
         let oracle = &self.oracle[usize::from(key)];
@@ -403,7 +400,8 @@ impl World {
             _ => {}
         }
         let shown = self.oracle[usize::from(key)].known(&seen);
-        let context = done.context.clone();
+        // Writes to a `lossy-lww` bucket take no context.
+        let context = done.context.clone().filter(|_| self.plan.rule != Rule::LossyLww);
         Ok(context.zip(clock).map(|(context, clock)| Held { context, shown, clock }))
     }
 

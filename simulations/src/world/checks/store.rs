@@ -283,6 +283,7 @@ impl World {
         if let (Some(minted), Some(write)) = (minted, write) {
             self.check_mint(number, key, write, minted, &seen)?;
             self.check_minted_expiry(key, write, shadow(minted.dot), set)?;
+            self.note_stamp(key, shadow(minted.dot), set);
         } else if minted.is_some() {
             return Err(Violation::new(Property::P5, "a merge minted a dot".to_owned()));
         }
