@@ -218,6 +218,8 @@ pub(crate) struct TombstoneOverlay {
     /// It is a tombstone, or its values expired long enough ago.
     pub(crate) is_spent: bool,
     pub(crate) expires_at_ms: Option<u64>,
+    /// The digest of the record, if its values expire.
+    pub(crate) digest: Option<SetDigest>,
 }
 
 /// Like [`ContentsOverlay`], for a scan.

@@ -1,5 +1,7 @@
 //! The requests that the engine sends to a shard.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use kvorum_antientropy::stream::{LogPosition, LogRange};
 use kvorum_antientropy::walk::{ClassPartition, Held};
@@ -577,4 +579,6 @@ pub struct TombstonePage {
     pub keys: Vec<RecordKey>,
     /// Where the next page begins, if there may be more.
     pub next: Option<KeyHash>,
+    /// The keys that are listed because their values have expired, each with the digest of its record.
+    pub expired: BTreeMap<RecordKey, SetDigest>,
 }

@@ -821,7 +821,7 @@ impl World {
     }
 
     fn tombstones(&mut self, token: Token) -> StoreEvent {
-        let page = TombstonePage { keys: vec![self.record()], next: None };
+        let page = TombstonePage { keys: vec![self.record()], ..TombstonePage::default() };
         let result = self.dice.pick(&[Ok(page.clone()), Ok(page), Err(ReadError::IndexDamaged)]);
         StoreEvent::Tombstones { token, result }
     }

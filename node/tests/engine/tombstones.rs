@@ -323,3 +323,27 @@ fn what_has_expired_leaves_no_trace_once_all_clocks_agree() {
     pass(&mut cluster, 60_000 + 2 * ROUND_MS);
     assert_eq!(cluster.holdings(&key), [const { None::<VersionSet> }; 3]);
 }
+
+#[test]
+fn a_value_written_after_its_coordinators_clock_was_read_and_set_back_is_not_destroyed() {
+    for writer in 0..3 {
+        let mut cluster = cluster(3);
+        let (key, owners) = deleted(&mut cluster);
+        let is_reading = |flight: &Flight| matches!(flight.message, PeerMessage::Reclaimed { .. });
+        // Run until the other owners have read their clocks, and hold their answers back.
+        while cluster.in_flight.iter().filter(|flight| is_reading(flight)).count() < 2 {
+            match cluster.in_flight.iter().position(|flight| !is_reading(flight)) {
+                Some(index) => cluster.deliver(index),
+                None => cluster.wait_ms(100),
+            }
+        }
+        let readings = std::mem::take(&mut cluster.in_flight);
+        cluster.nodes[owners[writer]].ahead_ms = -3_600_000;
+        let mut put = cluster.put_request(&key, "new", Replaces::Latest);
+        put.ttl_ms = Some(600_000);
+        put_done(cluster.call(owners[writer], Request::Put(put)));
+        cluster.in_flight = readings;
+        pass(&mut cluster, 2 * ROUND_MS);
+        assert_eq!(values(&cluster.get(owners[writer], &key)), ["new"], "owner {writer}");
+    }
+}

@@ -50,7 +50,7 @@ impl Shard {
         let expired_by_ms = self.now.wall_ms.saturating_sub(range.expired_ms);
         let until_ms = self.tombstones.none.get(&place(&range));
         if until_ms.is_some_and(|until_ms| *until_ms > expired_by_ms) {
-            let result = Ok(TombstonePage { keys: self.overgrown(&range), next: None });
+            let result = Ok(TombstonePage { keys: self.overgrown(&range), ..Default::default() });
             return self.events.push_back(StoreEvent::Tombstones { token, result });
         }
         self.scans.push_back((token, Listing::Tombstones(range)));
@@ -68,10 +68,15 @@ impl Shard {
         };
         let region = Region::new(Space::Owned, range.class, range.partition);
         let entries = self.unindexed.region(region).iter().map(|slot| self.table.entry(*slot));
-        let known = entries.map(|entry| TombstoneOverlay {
-            key: entry.key.to_index_bytes().into(),
-            is_spent: entry.body.record().is_some_and(|record| is_spent(record)),
-            expires_at_ms: entry.body.record().and_then(|record| expiry(&record.set)),
+        let known = entries.map(|entry| {
+            let record = entry.body.record();
+            let expires_at_ms = record.and_then(|record| expiry(&record.set));
+            TombstoneOverlay {
+                key: entry.key.to_index_bytes().into(),
+                is_spent: record.is_some_and(|record| is_spent(record)),
+                expires_at_ms,
+                digest: expires_at_ms.and(record).map(|record| record.set.digest()),
+            }
         });
         let mut overlay: Vec<TombstoneOverlay> = known.collect();
         overlay.sort_unstable_by(|left, right| left.key.cmp(&right.key));

@@ -7,7 +7,7 @@ use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 use kvorum_antientropy::{Digest, LeafKey, Sum};
-use kvorum_protocol::{BucketName, EncodedSet, Key, Record, RecordKey, Space};
+use kvorum_protocol::{BucketName, EncodedSet, Key, Record, RecordKey, SetDigest, Space};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
 
 use super::Reader;
@@ -121,17 +121,17 @@ pub(crate) fn tombstones<I: Index>(
     let TombstoneRange { class, partition, from, limit, .. } = *range;
     let mut next_expiry_ms = u64::MAX;
     // One extra key shows whether there is another page.
-    let mut lowest: BTreeMap<KeyHash, Box<[u8]>> = BTreeMap::new();
-    let mut add = |key: &[u8]| {
+    let mut lowest = BTreeMap::new();
+    let mut add = |key: &[u8], expired: Option<SetDigest>| {
         let Some(hash) = hash_of(key).filter(|hash| *hash >= from) else { return };
-        lowest.insert(hash, key.into());
+        lowest.insert(hash, (Box::<[u8]>::from(key), expired));
         if lowest.len() > limit as usize + 1 {
             lowest.pop_last();
         }
     };
     for known in overlay {
         match known.expires_at_ms {
-            _ if known.is_spent => add(&known.key),
+            _ if known.is_spent => add(&known.key, known.digest),
             Some(at_ms) => next_expiry_ms = next_expiry_ms.min(at_ms),
             None => {}
         }
@@ -142,16 +142,19 @@ pub(crate) fn tombstones<I: Index>(
             return;
         }
         if entry.holds_nothing() || entry.has_expired(expired_by_ms) {
-            add(key);
+            add(key, entry.expires_at_ms.and(entry.set_digest));
         } else if let Some(at_ms) = entry.expires_at_ms {
             next_expiry_ms = next_expiry_ms.min(at_ms);
         }
     })?;
     let next = lowest.keys().nth(limit as usize).copied();
-    let keys = lowest.into_values().take(limit as usize);
-    let keys = keys.map(|key| RecordKey::from_index_bytes(&Bytes::from(key)));
-    let keys = keys.collect::<Result<Vec<_>, _>>().map_err(|_| IndexError::Damaged)?;
-    Ok((TombstonePage { keys, next }, next_expiry_ms))
+    let mut page = TombstonePage { next, ..TombstonePage::default() };
+    for (key, expired) in lowest.into_values().take(limit as usize) {
+        let key = RecordKey::from_index_bytes(&key.into()).map_err(|_| IndexError::Damaged)?;
+        page.expired.extend(expired.map(|digest| (key.clone(), digest)));
+        page.keys.push(key);
+    }
+    Ok((page, next_expiry_ms))
 }
 
 /// Where the newest version of a record is.

@@ -17,7 +17,7 @@
 //!
 //! **Expired values** are removed by the same rounds. Each node reports its wall clock in step 1. A value that has expired by all of these
 //! clocks is confirmed as a tombstone with the same vector clock, which wins over the value in a merge. So one wrong clock cannot destroy a
-//! value.
+//! value. Only the record that the leader listed before step 1 can expire, because a clock may be set back after it was read.
 //!
 //! **Vector clocks** of live records are pruned by the same rounds. An entry is *spent* if its actor ended with a coordinator's restart and
 //! has no version left. A coordinator that could continue such an actor forgets it together with the entry. A record is pruned once it has
@@ -56,6 +56,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::options::EngineOptions;
 use crate::engine::options::Shrink;
 use crate::engine::planted::Planted;
+use crate::engine::sync::read_repair::Expiry;
 use crate::engine::sync::repair::RepairKey;
 use crate::limits;
 use crate::peer_message::{PeerMessage, ReclaimAnswer, ReclaimStep, Settled, Tombstone};
@@ -447,6 +448,8 @@ struct GcRound {
     confirmed: Vec<Tombstone>,
     /// The earliest wall clock of all participants, in milliseconds since 1970.
     agreed_ms: u64,
+    /// The digests of the records that were listed as expired, before the clocks were read.
+    expired: BTreeMap<RecordKey, SetDigest>,
     settled: Vec<Settled>,
     /// The floor that covers the confirmed records.
     floor: Floor,
@@ -469,6 +472,7 @@ impl GcRound {
             without: None,
             confirmed: Vec::new(),
             agreed_ms: u64::MAX,
+            expired: BTreeMap::new(),
             settled: Vec::new(),
             floor: Floor::default(),
         }
@@ -510,7 +514,7 @@ impl GcRound {
             self.participants.retain(reaches);
             self.owners.retain(reaches);
         }
-        self.to_confirm = page.keys.into();
+        (self.to_confirm, self.expired) = (page.keys.into(), page.expired);
         turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Confirming, 0);
         let others = turn.tombstone_gc.rounds_of(self.partition);
         self.ask(turn, RoundPhase::Watching, |_| {
@@ -641,12 +645,11 @@ impl GcRound {
                 return Progress::Waiting;
             }
             let Some(key) = self.to_confirm.pop_front() else { break };
-            // The clock may have been set back since the round began.
-            self.agreed_ms = self.agreed_ms.min(turn.now.wall_ms);
-            let expired_by_ms = self.agreed_ms.saturating_sub(turn.tombstone_gc.rest_ms());
+            let by_ms = self.agreed_ms.saturating_sub(turn.tombstone_gc.rest_ms());
+            let expiry = self.expired.remove(&key).map(|digest| Expiry { digest, by_ms });
             let Some(place) = turn.view.place_of(key.clone(), key.key_hash()) else { continue };
             let deadline_ns = turn.now.after_ms(limits::REPAIR_DEADLINE_MS.into());
-            let confirm = RepairKey::confirming(place, deadline_ns, expired_by_ms);
+            let confirm = RepairKey::confirming(place, deadline_ns, expiry);
             turn.start(self.started, Kind::Background, Box::new(confirm));
             self.in_flight.push((self.started, key));
             self.started += 1;

@@ -3,7 +3,7 @@
 //! A get feeds each reply into [`Holdings`] and calls [`Holdings::repair`]. Manual repair and corruption repair use the same merge.
 
 use kvorum_protocol::message::{OwnerCause, Way};
-use kvorum_protocol::{EncodedSet, RecordKey, VersionSet};
+use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, VersionSet};
 use kvorum_ring::NodeId;
 
 use crate::engine::kernel::machine::{Turn, remaining_ms};
@@ -31,6 +31,17 @@ impl Holding {
             Holding::Set(set) => set != merged,
         }
     }
+}
+
+/// A reading of the clocks, and the record to which it applies.
+///
+/// The reading says nothing about a later write: its coordinator's clock may have been set back in between.
+#[derive(Clone, Copy)]
+pub(crate) struct Expiry {
+    /// The digest of a record that existed before the clocks were read.
+    pub(crate) digest: SetDigest,
+    /// Its values count as deleted if they had expired by this time, in milliseconds since 1970.
+    pub(crate) by_ms: u64,
 }
 
 /// The records that the owners of a key have returned, and their merge.
@@ -124,9 +135,10 @@ impl Holdings {
         self.answers.iter().map(|(node, holding)| (*node, holding))
     }
 
-    /// Replaces the merge by a tombstone if all its values had expired by this time, in milliseconds since 1970.
-    pub(crate) fn expire(&mut self, by_ms: u64) {
-        if let Some(tombstone) = self.merged().and_then(|merged| merged.set().expired(by_ms)) {
+    /// Replaces the merge by a tombstone if it is the expected record, and all its values have expired.
+    pub(crate) fn expire(&mut self, Expiry { digest, by_ms }: Expiry) {
+        let expected = self.merged().filter(|merged| merged.digest() == digest);
+        if let Some(tombstone) = expected.and_then(|merged| merged.set().expired(by_ms)) {
             self.merged = Some(EncodedSet::new(&tombstone));
         }
     }

@@ -33,7 +33,7 @@ use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, remaining_ms, small};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
-use crate::engine::sync::read_repair::{Holding, Holdings, give};
+use crate::engine::sync::read_repair::{Expiry, Holding, Holdings, give};
 use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
 
 #[derive(Clone)]
@@ -54,9 +54,10 @@ pub(crate) struct RepairKey {
     owners: Quorum,
     fallbacks: Quorum,
     holdings: Holdings,
-    /// Set if the machine is a child of a tombstone GC round. Then even owners without a record get the tombstone, and values that expired
-    /// by this time count as deleted.
-    confirms: Option<u64>,
+    /// Whether the machine is a child of a tombstone GC round. Then even owners without a record get the tombstone.
+    confirms: bool,
+    /// Set if that round has found the key's values expired.
+    expiry: Option<Expiry>,
 }
 
 impl RepairKey {
@@ -68,17 +69,18 @@ impl RepairKey {
             deadline_ns,
             phase: KeyPhase::Asking,
             holdings: Holdings::default(),
-            confirms: None,
+            confirms: false,
+            expiry: None,
         }
     }
 
     /// A child machine that confirms a tombstone for a GC round.
-    pub(crate) fn confirming(place: Place, deadline_ns: u64, expired_by_ms: u64) -> RepairKey {
-        RepairKey { confirms: Some(expired_by_ms), ..RepairKey::new(place, &[], deadline_ns) }
+    pub(crate) fn confirming(place: Place, deadline_ns: u64, expiry: Option<Expiry>) -> RepairKey {
+        RepairKey { confirms: true, expiry, ..RepairKey::new(place, &[], deadline_ns) }
     }
 
     fn way(&self) -> Way {
-        if self.confirms.is_some() { Way::TombstoneGc } else { Way::Repair }
+        if self.confirms { Way::TombstoneGc } else { Way::Repair }
     }
 
     /// The node that `kv key why` reports as the source of the local merge: another owner that was up to date, or else any other owner with
@@ -162,18 +164,18 @@ impl RepairKey {
         for failure in self.owners.failures() {
             copies.fail(failure.node, failure.cause);
         }
-        if let Some(by_ms) = self.confirms {
-            self.holdings.expire(by_ms);
+        if let Some(expiry) = self.expiry {
+            self.holdings.expire(expiry);
         }
         let merged = self.holdings.merged();
-        let gives_nothing = self.confirms.is_some() && turn.has_planted(Planted::Unconfirmed);
+        let gives_nothing = self.confirms && turn.has_planted(Planted::Unconfirmed);
         for (node, holding) in self.holdings.owners() {
             // An equal record is written as well, because it may not be durable.
             let needs = |merged| matches!(holding, Holding::Set(_)) || holding.is_behind(merged);
             match merged {
                 Some(_) if gives_nothing => copies.count(node),
                 Some(_) if !turn.reaches(node) => copies.fail(node, OwnerCause::Unreachable),
-                Some(merged) if self.confirms.is_some() || needs(merged) => {
+                Some(merged) if self.confirms || needs(merged) => {
                     give(turn, node, &self.place.key, merged, (self.way(), self.deadline_ns));
                 }
                 None if matches!(holding, Holding::Damaged) => {
@@ -189,7 +191,7 @@ impl RepairKey {
     /// Reports what each owner held, and which has the merge now. `failures` are the owners that are not known to have it.
     fn end(&self, turn: &mut Turn<'_>, failures: &[OwnerFailure]) -> Progress {
         if self.holdings.owners().next().is_none() {
-            if self.confirms.is_some() {
+            if self.confirms {
                 return turn.finish(ChildOutcome::Failed);
             }
             let (needed, causes) = (small(self.place.owners.len()), self.owners.failures());
@@ -218,7 +220,7 @@ impl RepairKey {
         };
         let owners: Vec<RepairedOwner> = self.place.owners.iter().map(owner).collect();
         let after = merged.map_or(RepairHolding::Nothing, summarise_set);
-        if self.confirms.is_some() {
+        if self.confirms {
             let lacking = owners.iter().find(|owner| owner.cause.is_some()).map(|owner| owner.node);
             let floor = merged.map(|merged| merged.floor()).unwrap_or_default();
             return turn.finish(ChildOutcome::Repaired { merged: after, lacking, floor });
