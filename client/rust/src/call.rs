@@ -162,7 +162,7 @@ impl Shared {
     ) -> Result<Reply<T>, OperationError> {
         let begun = Instant::now();
         let nodes = self.nodes(call.purpose);
-        let _in_progress = self.grouping.begin(&call.request);
+        let _in_progress = self.grouping.as_ref().map(|it| it.begin(&call.request));
         let mut state = CallState::new(call, begun, self.attempts);
         let mut in_flight = InFlight::default();
         // When the next attempt begins, if there is to be one.
@@ -243,8 +243,9 @@ impl Shared {
         state.is_bucket_known = is_known(&state.call.request, &topology);
         state.can_be_hedged = can_be_hedged(&state.call.request, &topology);
         state.unreachable.clear();
-        let grouped =
-            self.preferred.or_else(|| self.grouping.owner(&topology, &state.call.request));
+        let grouped = self
+            .preferred
+            .or_else(|| self.grouping.as_ref()?.owner(&topology, &state.call.request));
         for node in state.order(&topology, grouped, self.next_spread()) {
             let Some(node) = topology.node(node) else { continue };
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);

@@ -55,6 +55,7 @@ pub struct Config {
     pub(crate) topology_age: Duration,
     spare_pieces: usize,
     preferred: Option<NodeId>,
+    groups_gets: bool,
 }
 
 impl Config {
@@ -72,6 +73,7 @@ impl Config {
             cut: Cut::default(),
             is_direct: true,
             preferred: None,
+            groups_gets: false,
             spare_pieces: Semaphore::MAX_PERMITS,
             topology_age: limits::TOPOLOGY_AGE,
         }
@@ -126,6 +128,16 @@ impl Config {
     #[must_use]
     pub fn prefer(mut self, node: NodeId) -> Config {
         self.preferred = Some(node);
+        self
+    }
+
+    /// Whether a busy client sends its gets to one owner instead of each key's first owner, so that they share packets. Off by default.
+    ///
+    /// This saves CPU time on both sides. Enable it only if no other client lowers W for a request: a grouped get is a plain quorum read,
+    /// and can miss such a write.
+    #[must_use]
+    pub fn group_gets(mut self, groups_gets: bool) -> Config {
+        self.groups_gets = groups_gets;
         self
     }
 
@@ -187,7 +199,8 @@ pub(crate) struct Shared {
     refreshing: Arc<AsyncMutex<()>>,
     /// Round-robin counter for requests that any node can serve.
     spread: AtomicUsize,
-    pub(crate) grouping: Grouping,
+    /// Set if gets may be grouped.
+    pub(crate) grouping: Option<Grouping>,
     /// The topology may be stale: since it was fetched, a node was unreachable or could not reach its peers.
     doubted: AtomicBool,
     /// Set by [`Client::close`] and cleared by the next request. Suspends background refreshes.
@@ -230,7 +243,7 @@ impl Client {
             topology_age: config.topology_age,
             refreshing: Arc::default(),
             spread: AtomicUsize::new(rand::random_range(0..limits::NODES)),
-            grouping: Grouping::new(rand::random(), config.in_flight),
+            grouping: config.groups_gets.then(|| Grouping::new(rand::random(), config.in_flight)),
             doubted: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         };

@@ -4,7 +4,8 @@
 //! changes after a fixed number of operations, so a slow owner gets the same share of the gets as it would without grouping.
 //!
 //! Writes go to the first owner, so a get there sees them with any quorum. Another owner is as good only if R + W > N and the key has no
-//! fallback that could have counted towards W. Other gets are not grouped.
+//! fallback that could have counted towards W. Other gets are not grouped. A client cannot know that another one has lowered W, so
+//! grouping is off unless [`Config::group_gets`](crate::Config::group_gets) enables it.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_client::bucket::{BatchPutRequest, PutRequest};
-use kvorum_client::{Bucket, Client, ErrorKind, OperationError};
+use kvorum_client::{Bucket, Client, Config, ErrorKind, OperationError};
 use kvorum_protocol::message::{GetOutcome, PutItem, PutOutcome};
 use kvorum_protocol::{BucketName, Replaces, RequestError};
 use rand::rngs::SmallRng;
@@ -45,7 +45,9 @@ impl Bench {
         options: &RunArguments,
         output: Output,
     ) -> Outcome<Arc<Bench>> {
-        let clients = site.connect(options.load.connections.into(), |config| config).await?;
+        // All clients of a benchmark use the same W, so grouped gets miss nothing.
+        let grouped = |config: Config| config.group_gets(true);
+        let clients = site.connect(options.load.connections.into(), grouped).await?;
         let bucket = options.keys.bucket.parse::<BucketName>();
         let bucket = bucket.map_err(|error| Failure::usage(format!("--bucket: {error}")))?;
         let overwritten = options.workloads.iter().any(|workload| workload.mix().overwrites());

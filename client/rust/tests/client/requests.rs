@@ -91,6 +91,32 @@ async fn answers_in_any_order_reach_their_own_requests() {
     }
 }
 
+#[tokio::test]
+async fn a_busy_client_reads_through_the_first_owner_unless_it_is_told_to_group_gets() {
+    for groups_gets in [false, true] {
+        let cluster = Cluster::start(3).await;
+        let config = Config::new([Endpoint::loopback(cluster.nodes[0].address.port())]);
+        let config = if groups_gets { config.group_gets(true) } else { config };
+        let client = Client::connect(config.attempts(1)).await.expect("it answers");
+        let bucket = client.bucket("default").expect("a name");
+        let mut requests = tokio::task::JoinSet::new();
+        for number in 0..64 {
+            let get = bucket.get(format!("key {number}")).deadline(Duration::from_secs(20));
+            requests.spawn(get.send());
+        }
+        while let Some(done) = requests.join_next().await {
+            done.expect("no panic").expect("an answer");
+        }
+        let all_went_to_first_owners = cluster.nodes.iter().all(|node| {
+            node.asked().iter().filter_map(Request::key).all(|(_, key)| {
+                let key = std::str::from_utf8(key.as_bytes()).expect("text");
+                cluster.preference(&client, key)[0].id == node.id
+            })
+        });
+        assert_eq!(all_went_to_first_owners, !groups_gets);
+    }
+}
+
 /// Nodes send no context for a key that was never written.
 #[tokio::test]
 async fn a_write_with_the_context_of_a_read_that_found_nothing_replaces_nothing() {
