@@ -25,6 +25,8 @@
 //! older copy exists, and none of its ids can be retried. The next write folds it down to about 40 bytes. It keeps the newest increment,
 //! and stops at the first id that another slot also holds, since both slots would have to agree on which one counts it.
 
+mod clears;
+
 use super::events::{read_ids, read_numbers, unzigzag, write_ids, write_numbers, zigzag};
 use super::{Event, Joined, Operation, OperationRefusal};
 use crate::codec::{DecodeError, Invalid, Reader, Wire, Writer};
@@ -144,11 +146,17 @@ impl Counter {
         Ok(())
     }
 
-    /// Subtracts the counter's value. The ids stay, or a retry of an increment that was cleared would count again.
+    /// Cancels all increments (`counter/clears.rs`). The ids stay, or a retry of an increment that was cleared would count again.
     ///
-    /// Concurrent clears each subtract: the format stores a clear as a decrement, without the increments that it has seen.
+    /// If an actor has counted beyond 2^62, the clear is stored as a decrement instead, and concurrent clears each subtract.
     pub(super) fn clear(&mut self, event: Event) -> Result<(), OperationRefusal> {
-        self.add(event, -self.value())
+        if let Some(offsets) = self.offsets() {
+            *self = self.join(&offsets);
+        }
+        match self.value() {
+            0 => Ok(()),
+            rest => self.add(event, -rest),
+        }
     }
 
     fn add(&mut self, event: Event, by: i128) -> Result<(), OperationRefusal> {
@@ -181,6 +189,7 @@ impl Counter {
 
     /// Folds the increments of the dot's actor that are older than its last `kept` events. `dot` is being minted and counts as one.
     pub(super) fn fold_before(&mut self, dot: Dot, kept: usize) {
+        self.maintain_offsets();
         let Ok(place) = self.slots.binary_search_by_key(&dot.actor, |slot| slot.0) else { return };
         let slot = &self.slots[place].1;
         let through = dot.counter.saturating_sub(kept as u64);
@@ -211,13 +220,15 @@ impl Counter {
         slot.claimed = claimed;
         slot.sum = saturated(sum);
         slot.unfolded.drain(..excess);
+        self.maintain_offsets();
     }
 
     /// Folds the slots of actors that tombstone GC has dropped from the key's clock.
     pub(super) fn fold_ended(&mut self, has_ended: impl Fn(Actor) -> bool) {
+        self.maintain_offsets();
         for place in 0..self.slots.len() {
             let (actor, slot) = &self.slots[place];
-            if slot.unfolded.len() < 2 || !has_ended(*actor) {
+            if slot.unfolded.len() < 2 || slot.is_offset() || !has_ended(*actor) {
                 continue;
             }
             let others = || self.slots.iter().enumerate().filter(|(other, _)| *other != place);
@@ -245,7 +256,7 @@ impl Counter {
 
     /// A copy with the actor ids mapped through `name`.
     pub(super) fn renamed(&self, name: impl Fn(Actor) -> Actor) -> Counter {
-        let renamed = |(actor, slot): &(Actor, Slot)| (name(*actor), slot.clone());
+        let renamed = |entry: &(Actor, Slot)| (clears::renamed(entry, &name), entry.1.clone());
         let mut slots: Vec<(Actor, Slot)> = self.slots.iter().map(renamed).collect();
         slots.sort_by_key(|slot| slot.0);
         Counter { slots }
@@ -260,8 +271,8 @@ impl Counter {
 
     /// The sum of all increments, each operation id once.
     pub fn value(&self) -> i128 {
-        let folded: i128 = self.slots.iter().map(|(_, slot)| i128::from(slot.sum)).sum();
-        let slots = || self.slots.iter().enumerate();
+        let slots = || self.slots.iter().filter(|entry| self.emptied(entry).is_none()).enumerate();
+        let folded: i128 = slots().map(|(_, (_, slot))| i128::from(slot.sum)).sum();
         let mut unfolded: Vec<(OperationId, usize, i64)> = slots()
             .flat_map(|(place, (_, slot))| {
                 slot.unfolded.iter().map(move |one| (one.operation, place, one.by))

@@ -6,7 +6,7 @@
 //! A field is identified by its type and name. An operation of a different type on an existing name is rejected. Concurrent operations can
 //! still create one name with two types. These are separate fields, and a read returns both.
 //!
-//! A cleared field leaves metadata behind, or an older copy would restore it. Per actor, a counter leaves about 50 bytes (up to 300 until
+//! A cleared field leaves metadata behind, or an older copy would restore it. Per actor, a counter leaves about 100 bytes (up to 700 until
 //! the actor's next sixteen operations on the map) and a set about 300. A register leaves about 200 bytes. A map therefore suits hundreds
 //! of long-lived fields, but not thousands of short-lived ones.
 
@@ -314,6 +314,6 @@ mod tests {
         }
         assert_eq!(fields.shown(), []);
         let bytes = encode(&fields).len();
-        assert!(bytes < 60 * counters as usize + 16 * 64, "{bytes} bytes");
+        assert!(bytes < 120 * counters as usize + 16 * 64, "{bytes} bytes");
     }
 }

@@ -509,30 +509,96 @@ fn an_id_counts_once_in_a_field_whose_increments_were_folded_while_others_change
     }
 }
 
+fn field(operation: Operation) -> Operation {
+    Operation::Fields { changes: vec![change(b'n', operation)] }
+}
+
+/// The value of the counter field that [`field`] changes, even while it is cleared.
+fn count_in(replica: &Replica) -> i128 {
+    let mut probe = replica.clone();
+    assert!(probe.operate(99, 999_999, field(Operation::Increment { by: 0 })));
+    match shown_fields(&probe).into_iter().find(|field| field.name == bytes(b'n')) {
+        Some(JoinedField { value: Joined::Counter { negative, magnitude }, .. }) => {
+            i128::from(magnitude) * if negative { -1 } else { 1 }
+        }
+        other => panic!("{other:?} is no counter"),
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_counter_field_is_the_sum_of_the_increments_that_no_clear_has_seen(
+        history in history(),
+        retries in any::<bool>(),
+    ) {
+        let mut replicas = vec![Replica::default(); REPLICAS];
+        for (number, step) in history.iter().enumerate() {
+            let other = replicas[step.other].clone();
+            let replica = &mut replicas[step.at];
+            // A retry counts once only while its id is remembered.
+            let may_operate = !retries || replica.events < EVENTS;
+            match step.kind % 4 {
+                0 => replica.merge(&other),
+                1 if may_operate => {
+                    assert!(replica.operate(step.at, 5_000 + number as u128, field(Operation::Clear)));
+                    replica.removed.extend(&replica.added);
+                }
+                _ if may_operate => {
+                    let id = id_of(number, *step, retries);
+                    if replica.operate(step.at, id, field(increment(id))) {
+                        replica.added.insert((0, id));
+                    }
+                }
+                _ => {}
+            }
+            let left = replica.added.difference(&replica.removed);
+            prop_assert_eq!(count_in(replica), left.map(|(_, id)| amount(*id)).sum::<i128>());
+        }
+    }
+}
+
 #[test]
-fn concurrent_clears_of_a_counter_field_each_subtract_unless_one_is_a_retry() {
-    let field = |operation| Operation::Fields { changes: vec![change(b'n', operation)] };
-    for (second_clear, expected) in [(3, 20), (4, 15)] {
+fn concurrent_clears_of_a_counter_field_subtract_each_increment_once() {
+    for (second_clear, folds) in [(3, false), (4, false), (4, true)] {
         let (mut a, mut b) = (Replica::default(), Replica::default());
         assert!(a.operate(1, 1, field(Operation::Increment { by: 5 })));
         b.merge(&a);
         assert!(a.operate(1, 2, field(Operation::Increment { by: 1 })));
         assert!(a.operate(1, 3, field(Operation::Clear)));
         assert!(b.operate(2, second_clear, field(Operation::Clear)));
+        for id in (100..102 + EVENTS as u128).filter(|_| folds) {
+            let changes = vec![change(b'o', Operation::Clear)];
+            assert!(a.operate(1, id, Operation::Fields { changes }));
+        }
         a.merge(&b);
         assert_eq!(shown_fields(&a), []);
         assert!(a.operate(1, 5, field(Operation::Increment { by: 20 })));
-        assert_eq!(number_of(&a.state().unwrap(), b'n'), expected);
-        assert!(a.operate(1, 6, field(Operation::Clear)));
-        assert!(a.operate(1, 7, field(Operation::Increment { by: 1 })));
-        assert_eq!(number_of(&a.state().unwrap(), b'n'), 1, "a later clear resets it");
+        assert_eq!(number_of(&a.state().unwrap(), b'n'), 20);
     }
+}
+
+#[test]
+fn a_clear_from_before_a_delete_does_not_subtract_from_later_increments() {
+    let (mut a, mut b) = (Replica::default(), Replica::default());
+    assert!(a.operate(1, 1, field(Operation::Increment { by: 5 })));
+    assert!(a.operate(1, 2, field(Operation::Clear)));
+    b.merge(&a);
+    assert!(b.operate(2, 3, field(Operation::Increment { by: 100 })));
+    a.set = a.set.mint(Actor(3), Replaces::Latest, Change::Delete, OperationId(4)).unwrap().set;
+    assert!(a.operate(1, 5, field(Operation::Increment { by: 1 })));
+    a.merge(&b);
+    for count in 1..3 * EVENTS as u128 {
+        assert_eq!(count_in(&a), 100 + count as i128);
+        assert!(a.operate(1, 10 + count, field(Operation::Increment { by: 1 })));
+    }
+    assert!(b.operate(2, 6, field(Operation::Clear)));
+    a.merge(&b);
+    assert_eq!(count_in(&a), 3 * EVENTS as i128);
 }
 
 #[test]
 fn a_retry_of_an_increment_that_was_cleared_meanwhile_does_not_count_again() {
     let (mut a, mut b) = (Replica::default(), Replica::default());
-    let field = |operation| Operation::Fields { changes: vec![change(b'n', operation)] };
     assert!(a.operate(1, 1, field(Operation::Increment { by: 5 })));
     assert!(a.operate(1, 2, field(Operation::Clear)));
     assert!(b.operate(2, 1, field(Operation::Increment { by: 5 })));
