@@ -207,6 +207,8 @@ pub enum StoreEvent {
         token: Token,
         /// The keys, ascending, with their target owners. Unread and unreadable hints list no targets.
         hints: Vec<(RecordKey, Vec<NodeId>)>,
+        /// Those of the keys that are known to be best-effort hints, ascending.
+        best_effort: Vec<RecordKey>,
         /// Whether more keys follow.
         more: bool,
         /// Owned or hinted keys with a queued write, which no listing shows yet.

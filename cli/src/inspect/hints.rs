@@ -53,7 +53,7 @@ Examples:
   kv hints drain                   also ends a pause
   kv hints drain --wait 10m --node n3
 
-Exit 0: all hints are delivered, 3: some remain, because their owner is down or did not accept them in time.
+Exit 0: all hints are delivered, 3: some remain, because their owner is down or lost, or did not accept them in time.
 ";
 
 const PAUSE_EXAMPLES: &str = "\

@@ -139,6 +139,26 @@ fn a_dead_node_is_waited_for_until_it_is_named_lost() {
 }
 
 #[test]
+fn a_quorum_hint_for_a_lost_node_stays_until_the_node_is_replaced() {
+    for (w, kept) in [(2, 0), (3, 1)] {
+        let (mut cluster, key) = (Cluster::new(5), key("k"));
+        let owners = cluster.owners(&key);
+        cluster.kill(owners[2]);
+        let mut put = cluster.put_request(&key, "v", Replaces::Latest);
+        put.options.w = Some(w);
+        put_done(cluster.call(owners[0], Request::Put(put)));
+        assert_eq!(cluster.hints(), 1);
+        cluster.order(owners[0], losing(&owners[2..], false));
+        (0..20).for_each(|_| cluster.pass_ms(100));
+        assert_eq!(cluster.hints(), kept, "W = {w}");
+        let remaining: Vec<usize> = (0..5).filter(|node| *node != owners[2]).collect();
+        cluster.move_to(owners[0], &remaining);
+        assert_ends_with(&mut cluster, owners[0], &[key], "v");
+        assert_eq!(cluster.hints(), 0);
+    }
+}
+
+#[test]
 fn a_lost_node_that_comes_back_is_told_so_and_brings_nothing_back() {
     let (mut cluster, keys) = filled(3, 1);
     cluster.kill(2);

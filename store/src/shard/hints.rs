@@ -206,9 +206,12 @@ impl Shard {
             Hinted::Listed(known) => (key.clone(), known.targets.to_vec()),
             Hinted::Unread(_) | Hinted::Unreadable(_) => (key.clone(), Vec::new()),
         };
-        let hints = all.by_ref().take(limit).map(listed).collect();
+        let hints: Vec<_> = all.by_ref().take(limit).map(listed).collect();
+        let is_best_effort = |key: &&RecordKey| self.hints.known(key).is_some_and(|it| it.spare);
+        let best_effort =
+            hints.iter().map(|(key, _)| key).filter(is_best_effort).cloned().collect();
         let (more, awaited) = (all.next().is_some(), self.loads.to_be_written());
-        self.events.push_back(StoreEvent::AllHints { token, hints, more, awaited });
+        self.events.push_back(StoreEvent::AllHints { token, hints, best_effort, more, awaited });
     }
 
     /// An owner has durably stored a hinted record. A record that has changed since stays, because the owner lacks the change.

@@ -207,7 +207,7 @@ impl Store {
                 StoreEvent::Refilled { token, is_over } => {
                     self.of(token).refilled = Some(is_over);
                 }
-                StoreEvent::AllHints { token, hints, more, awaited } => {
+                StoreEvent::AllHints { token, hints, more, awaited, .. } => {
                     self.of(token).all_hints = Some((hints, more, awaited));
                 }
                 StoreEvent::Refilling { run } => self.refilling = Some(run),

@@ -37,7 +37,11 @@ impl Engine {
     /// Delivers the hints for an owner, if it is up.
     pub(crate) fn deliver_hints(&mut self, now: Now, target: NodeId) {
         if self.view.epoch.gone.contains(&target) {
-            return self.rebalancing.schedule_soon(now);
+            // While a lost node is in the layout, new hints wait for its replacement.
+            if self.view.layout().member(target).is_none() {
+                self.rebalancing.schedule_soon(now);
+            }
+            return;
         }
         if self.stopped || self.scheduler.is_paused(TaskKind::Hints) || !self.peers.is_up(target) {
             return;

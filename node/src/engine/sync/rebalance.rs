@@ -7,6 +7,8 @@
 //! is no longer an owner. The owners usually have these records already, but they are always asked: one may have been wiped since it
 //! copied, and an unacknowledged write may exist only here.
 //!
+//! A quorum hint for a lost owner goes to the remaining owners too, but stays until a layout has replaced that owner.
+//!
 //! ```text
 //!   HandoverPass            hands over the misplaced hints, and then starts several scans
 //!     └─ PartitionScan        lists the digests of partitions that this node does not own, a page at a time

@@ -18,24 +18,31 @@ impl World {
         nodes.map(|node| self.machine_of(node).ok_or(node)).collect::<BTreeSet<_>>().len()
     }
 
-    /// Checks a key after a node has removed its hint. A hint for a lost owner ends with that owner: it is a copy that a fault destroyed.
+    /// Checks a key after a node has removed its hint, if nodes share machines or an owner is lost.
+    ///
+    /// A former fallback has to hand its hints over. If a new owner is lost meanwhile, that owner's copy counts as destroyed by a fault.
     pub(crate) fn check_handoff(&mut self, number: u16, key: u16) {
-        if self.plan.machines.is_empty() {
+        let epoch = self.epoch_of(number);
+        let (owners, fallbacks) = self.preference_list(&epoch.layout, key);
+        let has_lost_owner = owners.iter().any(|owner| self.is_gone(epoch, *owner));
+        if self.plan.machines.is_empty() && !has_lost_owner {
             return;
         }
-        let epoch = self.epoch_of(number);
-        let (owners, _) = self.preference_list(&epoch.layout, key);
-        if !owners.iter().any(|owner| self.is_gone(epoch, *owner)) {
+        if !has_lost_owner || fallbacks.contains(&number) {
             self.holders.end_hint(number, key);
         }
-        self.check_machines(number, key);
+        self.check_copies(number, key);
     }
 
-    /// Checks all acknowledged writes to a key.
+    /// Checks all acknowledged writes to a key, if nodes share machines.
     pub(crate) fn check_machines(&mut self, number: u16, key: u16) {
-        if self.plan.machines.is_empty() {
-            return;
+        if !self.plan.machines.is_empty() {
+            self.check_copies(number, key);
         }
+    }
+
+    /// Checks that each acknowledged write to a key is on W machines. A node that names no machine has its own.
+    fn check_copies(&mut self, number: u16, key: u16) {
         let layouts = self
             .epochs
             .chosen

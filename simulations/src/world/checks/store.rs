@@ -523,10 +523,8 @@ impl World {
         // A version that was superseded within the hint is already gone, so the drop does not lose it.
         let is_replaced =
             |version| held.iter().any(|later| oracle.versions()[later].past.contains(version));
-        // A lost owner's hint is delivered to the remaining owners. A later hint that repeats the version owes them nothing.
-        let owners = self.owners_in(&self.view.epoch, key);
-        let mut delivered = self.holders.held_by_all(&owners, key);
-        delivered.union_with(&self.holders.handed_off(number, key));
+        // A later hint that repeats a version which was handed over owes the owners nothing.
+        let delivered = self.holders.handed_off(number, key);
         let held = held.iter().filter(|version| !delivered.contains(*version));
         let held = held.filter(|version| {
             let write = oracle.versions()[*version].write;

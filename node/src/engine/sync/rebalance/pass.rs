@@ -90,7 +90,13 @@ impl HandoverPass {
         Progress::Done
     }
 
-    fn handle_hints(&mut self, turn: &Turn<'_>, hints: Vec<(RecordKey, Vec<NodeId>)>, more: bool) {
+    fn handle_hints(
+        &mut self,
+        turn: &Turn<'_>,
+        hints: Vec<(RecordKey, Vec<NodeId>)>,
+        best_effort: &[RecordKey],
+        more: bool,
+    ) {
         self.phase = match hints.last().filter(|_| more) {
             Some((last, _)) => Phase::Hints(Some(last.clone())),
             None => Phase::LastHints,
@@ -103,6 +109,12 @@ impl HandoverPass {
             if owners.is_empty() || stands_in && targets.iter().all(|it| owners.contains(it)) {
                 continue;
             }
+            if best_effort.binary_search(&key).is_err()
+                && stands_in_for_lost_owner(turn, &key, &targets)
+            {
+                self.handovers.waiting.push_back(RecordHandover::keeping(key, owners));
+                continue;
+            }
             let to = match owners.contains(&turn.me) {
                 _ if turn.has_planted(Planted::DropsForeignHints) => Owners::new(),
                 // The hint becomes this node's replica, so no copy is lost. Anti-entropy updates the other owners.
@@ -112,6 +124,14 @@ impl HandoverPass {
             self.handovers.waiting.push_back(RecordHandover::new(key, to));
         }
     }
+}
+
+/// Whether the active layout has this node as a fallback of the key, and a lost node among the `targets` as an owner. The remaining owners
+/// are then fewer than N, so a quorum hint may still be one of its write's W copies.
+fn stands_in_for_lost_owner(turn: &Turn<'_>, key: &RecordKey, targets: &[NodeId]) -> bool {
+    let Some(list) = turn.view.layout().preference(key.class, key.partition) else { return false };
+    let is_lost_owner = |node: &NodeId| turn.view.epoch.gone.contains(node) && list.is_owner(*node);
+    list.fallbacks().any(|node| node == turn.me) && targets.iter().any(is_lost_owner)
 }
 
 impl Writes<Epochs> for HandoverPass {}
@@ -127,11 +147,11 @@ impl Machine for HandoverPass {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::AllHints { hints, more, awaited, .. } => {
+            StoreEvent::AllHints { hints, best_effort, more, awaited, .. } => {
                 let spaces = [Space::Owned, Space::Hinted];
                 let is_misplaced = |key| wrong_place(turn.me, turn.view, key, &spaces).is_some();
                 self.handovers.has_left_some |= awaited.iter().any(is_misplaced);
-                self.handle_hints(turn, hints, more);
+                self.handle_hints(turn, hints, &best_effort, more);
                 self.proceed(turn)
             }
             StoreEvent::Refused { .. } => {

@@ -87,6 +87,8 @@ pub(super) struct RecordHandover {
     awaited: Owners,
     /// An owner has failed, so the local copy must stay.
     has_failed: bool,
+    /// The local copy stays even after all owners have stored the record.
+    is_kept: bool,
 }
 
 impl RecordHandover {
@@ -99,7 +101,13 @@ impl RecordHandover {
             is_sent: false,
             awaited: to,
             has_failed: false,
+            is_kept: false,
         }
+    }
+
+    /// For a quorum hint of a lost owner. The remaining owners get it now, and it stays here for the replacement.
+    pub(super) fn keeping(key: RecordKey, to: Owners) -> RecordHandover {
+        RecordHandover { is_kept: true, ..RecordHandover::new(key, to) }
     }
 
     /// For an offered record that these owners lack.
@@ -149,6 +157,9 @@ impl RecordHandover {
         };
         if self.has_failed || turn.is_behind() {
             return turn.finish(ChildOutcome::Failed);
+        }
+        if self.is_kept {
+            return turn.finish(ChildOutcome::Done);
         }
         turn.alarm_ns = None;
         turn.peers.write(self).hand_over();
