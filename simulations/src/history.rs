@@ -44,7 +44,7 @@ pub struct Row {
     pub deadline_ns: u64,
     /// How it ended.
     pub outcome: Outcome,
-    /// For a strict read: the writes that a quorum of owners had acknowledged when it began.
+    /// For a strict read, or a strict delete without a context: the writes that a quorum of owners had acknowledged when it began.
     #[serde(skip)]
     pub owed: Bits,
     /// For a strict read: the writes that earlier strict reads returned, and made durable on enough owners to overlap this read's quorum.

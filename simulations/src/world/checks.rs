@@ -3,6 +3,7 @@
 //! The rules of the properties are in `crate::checkers`, which knows nothing of `World`. These modules collect the evidence and decide when
 //! a rule applies. Start with `store` (store events), `responses` (client responses) and `finish` (liveness after healing).
 
+pub(super) mod deletes;
 pub(super) mod expiries;
 pub(super) mod explanations;
 pub(super) mod finish;

@@ -186,6 +186,8 @@ impl World {
         let deadline_ns = now_ns + operation.timeout_us * 1_000;
         let choice = self.choose(&operation);
         let write = operation.is_write();
+        let deletes_latest = matches!(operation.kind, OperationKind::Delete { .. })
+            && choice.replaces == Replaces::Latest;
         let expiry = self.expiry_of(operation.id, &operation.kind);
         let earliest_ms = self.wall_clocks().0;
         for (key, id) in operation.keys().iter().zip(operation.id..) {
@@ -201,7 +203,7 @@ impl World {
                 ended_ns: 0,
                 deadline_ns: deadline_ns + GRACE_NS,
                 outcome: Outcome::Pending,
-                owed: match operation.strict && !write {
+                owed: match operation.strict && (!write || deletes_latest) {
                     true => self.acked_by_owners[usize::from(*key)].clone(),
                     false => Bits::new(),
                 },

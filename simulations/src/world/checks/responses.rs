@@ -293,7 +293,7 @@ impl World {
     pub(crate) fn receive_write(&mut self, write: WriteId, done: &PutDone) {
         let Some(row) = self.history.row(write) else { return };
         let (client, key) = (row.client, row.key);
-        let checked = self.check_write(write, done);
+        let checked = self.check_strict_delete(write).and_then(|()| self.check_write(write, done));
         match checked {
             Ok(Some(held)) => self.clients[usize::from(client)].hold(key, held),
             Ok(None) => {}
