@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_protocol::message::{
-    ArgumentKind, GetRange, LargeValueStatus, LimitKind, PlacePart, Placed, Repair, RepairTarget,
-    Request, RequestError, Response,
+    ArgumentKind, Features, GetRange, LargeValueStatus, LimitKind, PlacePart, Placed, Repair,
+    RepairTarget, Request, RequestError, Response,
 };
 use kvorum_protocol::{PartPlace, RecordKey, limits as bounds};
 use kvorum_ring::{KeyHash, NodeId};
@@ -38,7 +38,7 @@ use crate::bulk::holder::{Holder, Reaction, Requester};
 use crate::bulk::maintenance::backlog::Risk;
 use crate::bulk::maintenance::repair::RepairValues;
 use crate::bulk::maintenance::round::Round;
-use crate::bulk::maintenance::startup::Startup;
+use crate::bulk::maintenance::startup::{Startup, Step};
 use crate::bulk::maintenance::visit::VisitUpload;
 use crate::bulk::message::{Backlog, UploadName};
 use crate::bulk::request::at_risk::ListValues;
@@ -116,6 +116,13 @@ pub enum BulkInput {
         from: NodeId,
         /// The message.
         frame: BulkFrame,
+    },
+    /// A peer has connected and named its features. Precedes its [`BulkInput::PeerUp`].
+    Greeted {
+        /// The peer.
+        peer: NodeId,
+        /// The features in its greeting.
+        features: Features,
     },
     /// A peer can be reached from now on.
     PeerUp(NodeId),
@@ -290,6 +297,8 @@ pub struct Bulk {
 
 impl Bulk {
     /// Creates the machine for a node that stores the fragments `held`. All peers start as down. `seed` must differ from run to run.
+    ///
+    /// A disk without fragments counts as new, unless [`Bulk::with_new_disk`] says otherwise.
     pub fn new(
         me: NodeId,
         options: BulkOptions,
@@ -300,7 +309,8 @@ impl Bulk {
         let mut draws = Draws { seed, drawn: 0 };
         // Start at a random number, so that replies meant for an earlier run match no task.
         let next_task = draws.next() >> 1;
-        let startup = Startup::new(me, next_task, !held.is_empty());
+        let mut startup = Startup::new(me, next_task, options.planted);
+        startup.set_new_disk(held.is_empty());
         let mut holder =
             Holder::new(held, KeyHash(u128::from(draws.next()) << 64), options.planted);
         holder.expect_moves();
@@ -327,6 +337,18 @@ impl Bulk {
         bulk.retry_migrations(Now::default());
         bulk.report_count();
         bulk
+    }
+
+    /// Sets whether the disk is new. The caller has to remember that across restarts, until [`Bulk::has_new_disk`] returns false.
+    #[must_use]
+    pub fn with_new_disk(mut self, is_new: bool) -> Bulk {
+        self.startup.set_new_disk(is_new);
+        self
+    }
+
+    /// Whether the disk is new, and the members have yet to confirm that it has its share of the fragments.
+    pub fn has_new_disk(&self) -> bool {
+        self.startup.has_new_disk()
     }
 
     /// Whether a request is for this machine, and not for the engine.
@@ -402,6 +424,7 @@ impl Bulk {
             }
             BulkInput::Peer { from, .. } if self.view.epoch.gone.contains(&from) => {}
             BulkInput::Peer { from, frame } => self.handle_message(now, from, frame),
+            BulkInput::Greeted { peer, features } => self.startup.note_greeting(peer, features),
             BulkInput::PeerUp(node) => {
                 self.peers.on_peer_up(node);
                 self.holder.unsettled_mut().mark_waiting();
@@ -436,19 +459,36 @@ impl Bulk {
         for (job, what) in scrubbed.into_iter().chain(self.holder.remove_dropped()) {
             self.effects.push_back(BulkEffect::Disk { job, what });
         }
-        self.startup.handle_report(self.me, self.backlog());
-        for to in self.startup.advance(now, &self.view, &self.peers) {
-            let frame =
-                BulkFrame { task: self.startup.run, number: 0, message: BulkMessage::Check };
-            self.effects.push_back(BulkEffect::Send { to, frame });
-        }
+        self.advance_startup(now);
         self.report_count();
     }
 
-    fn backlog(&self) -> Backlog {
+    fn advance_startup(&mut self, now: Now) {
+        let polled = loop {
+            self.startup.handle_report(self.me, self.backlog(self.me));
+            match self.startup.advance(now, &self.view, &self.peers) {
+                Step::CheckAgain => self.holder.mark_all_unchecked(),
+                Step::Poll(peers) => break peers,
+            }
+        };
+        for to in polled {
+            let frame =
+                BulkFrame { task: self.startup.check, number: 0, message: BulkMessage::Check };
+            self.effects.push_back(BulkEffect::Send { to, frame });
+        }
+    }
+
+    /// This node's report to a node that has requested a check.
+    fn backlog(&self, requester: NodeId) -> Backlog {
         let unsettled = self.holder.unsettled();
-        let repairing = unsettled.count(&[Risk::Repairing]).known;
-        Backlog { unchecked: unsettled.unchecked(), repairing }
+        let waiting = unsettled.count(&[Risk::Waiting]).known;
+        let waits_for_node = waiting > 0 && !self.peers.reaches_all(self.me, &self.view);
+        Backlog {
+            unchecked: unsettled.unchecked(),
+            repairing: unsettled.count(&[Risk::Repairing]).known,
+            lacking: unsettled.lacked_by(requester),
+            waiting: if waits_for_node { waiting } else { 0 },
+        }
     }
 
     fn report_count(&mut self) {
@@ -469,6 +509,9 @@ impl Bulk {
         let policy = |view, class| Policy::of(view, class, self.options.planted);
         let mut classes = view.layout().classes().map(|class| class.id());
         let asks_more = classes.any(|it| !policy(&view, it).follows_from(&policy(&before, it)));
+        if self.startup.follow_view(&before, &view) {
+            self.holder.mark_all_unchecked();
+        }
         let (before, epoch) = (&before.epoch, &view.epoch);
         self.holder.set_leaving(is_leaving(&view, self.me));
         if asks_more || before.layout.name() != epoch.layout.name() || before.gone != epoch.gone {
@@ -577,7 +620,7 @@ impl Bulk {
         let BulkFrame { task, number, message } = frame;
         let requester = Requester { node: from, task, number };
         match message {
-            BulkMessage::Checked(backlog) if task == self.startup.run => {
+            BulkMessage::Checked(backlog) if task == self.startup.check => {
                 return self.startup.handle_report(from, backlog);
             }
             _ if message.is_answer() => {
@@ -586,10 +629,10 @@ impl Bulk {
             // Wait until the sender is known to be up, or the checks would treat it as down.
             BulkMessage::Check if !self.peers.up.contains(&from) => return,
             BulkMessage::Check => {
-                if self.startup.is_new_run(from, task, self.options.planted) {
+                if self.startup.is_new_check(from, task) {
                     self.holder.on_node_restart(from);
                 }
-                return self.answer(now, requester, BulkMessage::Checked(self.backlog()));
+                return self.answer(now, requester, BulkMessage::Checked(self.backlog(from)));
             }
             BulkMessage::CannotWrite => return self.peers.note_refusal(from, now),
             BulkMessage::Tend(upload) => {

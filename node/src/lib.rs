@@ -2,7 +2,8 @@
 //!
 //! - [`engine`] makes all decisions about records. It is a state machine without clock, I/O or randomness, which the simulator also runs.
 //! - [`bulk`] is a second pure state machine, which stores and reads erasure-coded large values.
-//! - [`runtime`] owns the clock, sockets and threads, and carries out the effects of both.
+//! - [`readiness`] decides from the state of both whether the node is ready.
+//! - [`runtime`] owns the clock, sockets and threads, and carries out the effects of the machines.
 //! - [`peer_message`] defines the messages between engines, and [`epoch`] the agreed layout.
 //! - [`config`], [`identity`], [`invitation`] and [`provision`] cover settings, certificates and the creation of node directories.
 
@@ -18,4 +19,5 @@ pub mod invitation;
 pub mod limits;
 pub mod peer_message;
 pub mod provision;
+pub mod readiness;
 pub mod runtime;

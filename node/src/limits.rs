@@ -389,10 +389,11 @@ pub const GIVEN_UP_PARTS: usize = 1_024;
 /// Initial polling interval of the startup check for missing fragments, in milliseconds. It grows over time.
 pub const STARTUP_ASK_MS: u64 = 50;
 
-/// How long the startup check waits for members to connect before it treats them as down, in milliseconds.
+/// How long the startup check waits for members to connect before it treats them as down, in milliseconds. A new disk waits for ever.
 pub const STARTUP_CONNECT_MS: u64 = 5_000;
 
-/// A node that started with fragments is ready after this many milliseconds if none was found missing. That checks thousands of values.
+/// No longer used: a starting node trusts no sample.
+#[doc(hidden)]
 pub const STARTUP_SAMPLE_MS: u64 = 30_000;
 
 /// Lost values that a node remembers although it holds no fragment of them. Each takes the memory of its key.

@@ -20,6 +20,7 @@ pub mod p24_explanations;
 pub mod p25_expiry;
 pub mod p26_linearizability;
 pub mod p27_votes;
+pub mod p29_readiness;
 pub mod p2_convergence;
 pub mod p3_siblings;
 pub mod p4_domination;

@@ -60,6 +60,10 @@ pub struct Fragments {
     missed: BTreeSet<Fragment>,
     /// The parts that lost fragments in a wipe since the cluster last reported itself healthy, each with the wiped node.
     struck: BTreeSet<(PartName, u16)>,
+    /// The nodes that have passed a startup check with their current disk. Stands for the absence of the file `NEW_DISK`.
+    checked_disks: BTreeSet<u16>,
+    /// The wiped nodes that have not been ready since.
+    replaced_disks: BTreeSet<u16>,
     promises: BTreeMap<PartName, Promise>,
     /// For each part, the number of fragments needed to decode it.
     needed: BTreeMap<u64, usize>,
@@ -100,12 +104,37 @@ impl Fragments {
         let rotten = self.rotten.iter().filter(|(holder, _)| *holder == node);
         let rotten: Vec<Fragment> = rotten.map(|(_, fragment)| *fragment).collect();
         self.rotten.retain(|(holder, _)| *holder != node);
+        self.checked_disks.remove(&node);
+        self.replaced_disks.insert(node);
         let held = self.held.remove(&node).unwrap_or_default();
         self.missed.extend(&held);
         for fragment in held.into_iter().chain(rotten) {
             self.wiped.insert((node, fragment));
             self.struck.insert((fragment.of(), node));
         }
+    }
+
+    /// Whether a node's disk has never passed a startup check.
+    pub(crate) fn has_new_disk(&self, node: u16) -> bool {
+        !self.checked_disks.contains(&node)
+    }
+
+    pub(crate) fn note_checked_disk(&mut self, node: u16) {
+        self.checked_disks.insert(node);
+    }
+
+    /// Whether a node was wiped, and has not been ready since.
+    pub(crate) fn is_replaced(&self, node: u16) -> bool {
+        self.replaced_disks.contains(&node)
+    }
+
+    pub(crate) fn note_ready(&mut self, node: u16) {
+        self.replaced_disks.remove(&node);
+    }
+
+    /// The parts of which a node has lost a fragment in a wipe.
+    pub(crate) fn wiped_parts(&self, node: u16) -> BTreeSet<PartName> {
+        self.wiped.iter().filter(|(holder, _)| *holder == node).map(|(_, one)| one.of()).collect()
     }
 
     /// Records a seal permanently, even if the node or the fragment is lost later.

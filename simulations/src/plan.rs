@@ -784,6 +784,15 @@ pub enum Fault {
         /// How long the operator keeps trying.
         for_us: u64,
     },
+    /// An operator replaces the disks of these nodes in turn, each as soon as all nodes are ready.
+    ReplaceDisksWhenReady {
+        /// The nodes.
+        nodes: Vec<u16>,
+        /// How long each is down.
+        down_us: u64,
+        /// How long the operator keeps trying.
+        for_us: u64,
+    },
     /// A node's bulk machine, which serves large values, misses new epochs while its engine adopts them.
     StaleView {
         /// The node.
@@ -935,9 +944,9 @@ impl Fault {
             | Self::SlowSync { node, .. }
             | Self::NoRoom { node, .. }
             | Self::ClockJump { node, .. } => vec![*node],
-            Self::Bipartition { side: nodes, .. } | Self::ReplaceDisks { nodes, .. } => {
-                nodes.clone()
-            }
+            Self::Bipartition { side: nodes, .. }
+            | Self::ReplaceDisks { nodes, .. }
+            | Self::ReplaceDisksWhenReady { nodes, .. } => nodes.clone(),
             Self::PowerCut { .. }
             | Self::OwnersAway { .. }
             | Self::FallbacksRestart { .. }

@@ -226,7 +226,9 @@ rare_states! {
     /// A fragment was corrupted on disk.
     FragmentRotted: 150,
     /// An operator replaced a disk because the status was healthy.
-    DiskReplacedByStatus: 150,
+    DiskReplacedByStatus: 200,
+    /// An operator replaced a disk because all nodes were ready.
+    DiskReplacedByReadiness: 150,
     /// A disk had no room for fragments.
     FragmentRefused: 1_000,
     /// Holders accepted all fragments of a piece directly from the client.

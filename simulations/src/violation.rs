@@ -57,6 +57,8 @@ pub enum Property {
     P27,
     /// Once the owners agree, a watcher has their state.
     P28,
+    /// A node that is ready after the loss of its disk lacks no records or fragments.
+    P29,
     /// The code did not panic.
     Crash,
 }
@@ -122,6 +124,7 @@ impl Property {
             Self::P26 => "keys with consensus are linearizable",
             Self::P27 => "such a key answers only from a chosen state",
             Self::P28 => "a watch misses no change",
+            Self::P29 => "a ready node lacks nothing",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -152,7 +155,8 @@ impl Property {
             | Self::P25
             | Self::P26
             | Self::P27
-            | Self::P28 => FailureClass::Safety,
+            | Self::P28
+            | Self::P29 => FailureClass::Safety,
         }
     }
 }

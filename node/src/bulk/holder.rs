@@ -152,8 +152,9 @@ impl Holder {
         }
     }
 
-    /// Forgets a restarted node's confirmations and marks all uploads as unchecked, because the node may have lost its fragments.
+    /// Begins the check that a restarted node has requested. The node may have lost the fragments that it has confirmed or vouched for.
     pub(crate) fn on_node_restart(&mut self, node: NodeId) {
+        self.offered.clear();
         self.confirmed.values_mut().for_each(|(held, _)| held.retain(|(_, other)| *other != node));
         self.mark_all_unchecked();
     }
@@ -248,6 +249,10 @@ impl Holder {
 
     pub(crate) fn withdraw_offer(&mut self, name: FragmentName) {
         self.offered.remove(&name);
+    }
+
+    pub(crate) fn is_offered(&self, name: FragmentName) -> bool {
+        self.offered.contains(&name)
     }
 
     pub(crate) fn has_offers(&self) -> bool {

@@ -153,7 +153,7 @@ wire_enum! {
             /// The upload's key. Sent if the value seems lost, because there may be no fragment left to read the key from.
             key: Option<RecordKey>,
         },
-        /// I have started: check all values of which you hold fragments. The task number identifies my run.
+        /// I have started: check all values of which you hold fragments. A new task number begins a new check, and the same one polls it.
         13 = Check,
         /// I could not write a fragment: place new ones elsewhere for a while. Not answered.
         14 = CannotWrite,
@@ -204,6 +204,10 @@ wire_struct! {
         pub unchecked: u64,
         /// Values that are below full redundancy and being repaired.
         pub repairing: u64,
+        /// Values that are below full redundancy, and of which the requester lacks its share.
+        pub lacking: u64 = 0,
+        /// Values that are below full redundancy, and wait for a node that the sender cannot reach.
+        pub waiting: u64 = 0,
     }
 }
 
@@ -426,7 +430,7 @@ mod tests {
             BulkMessage::Confirm { upload: of, part, holders },
             BulkMessage::Abandon { upload: of, part, reason: Some(Refusal::Full) },
             BulkMessage::Doubt { upload: of, key: Some(key.clone()) },
-            BulkMessage::Checked(Backlog { unchecked: 1, repairing: 2 }),
+            BulkMessage::Checked(Backlog { unchecked: 1, repairing: 2, lacking: 3, waiting: 4 }),
             BulkMessage::Written,
             BulkMessage::Sealed(SealedFragment { head, length, hash }),
             BulkMessage::Range { bytes: "four".into() },

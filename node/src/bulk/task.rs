@@ -154,12 +154,7 @@ impl Turn<'_> {
 
     /// Whether every possible holder is reachable, including members that are known only from the layout so far.
     pub(crate) fn reaches_all(&self) -> bool {
-        let is_here = |node: NodeId| {
-            let is_member = self.view.member(node).is_some();
-            self.view.epoch.gone.contains(&node) || is_member && self.reaches(node)
-        };
-        self.view.members.iter().all(|member| is_here(member.id))
-            && self.view.layout().members().iter().all(|member| is_here(member.id))
+        self.peers.reaches_all(self.me, self.view)
     }
 
     /// Records a refused write, so that later writes avoid the node.
@@ -233,6 +228,16 @@ impl Holders {
     pub(crate) fn on_peer_down(&mut self, node: NodeId, now: Now) {
         self.up.remove(&node);
         self.away.entry(node).or_insert(now.mono_ns);
+    }
+
+    /// As [`Turn::reaches_all`], for the node `me`.
+    pub(crate) fn reaches_all(&self, me: NodeId, view: &ClusterView) -> bool {
+        let is_here = |node: NodeId| {
+            let is_up = node == me || self.up.contains(&node);
+            view.epoch.gone.contains(&node) || view.member(node).is_some() && is_up
+        };
+        view.members.iter().all(|member| is_here(member.id))
+            && view.layout().members().iter().all(|member| is_here(member.id))
     }
 
     pub(crate) fn avoid(&mut self, node: NodeId, until_ns: u64) {

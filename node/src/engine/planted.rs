@@ -282,6 +282,14 @@ planted_bugs! {
     WatchTrustsState = "211-watch-trusts-state",
     /// Bug 214: a former owner removes a partition whose fingerprint only one owner has confirmed.
     OneFingerprintSuffices = "214-one-fingerprint-suffices",
+    /// Bug 220: a starting node trusts a member that has found nothing missing so far, although its check is unfinished.
+    ReadyAfterSample = "220-ready-after-a-sample",
+    /// Bug 221: a starting node requests the check of its fragments only once.
+    OneCheck = "221-one-check",
+    /// Bug 222: a node with a new disk does not wait for absent members, or for the values that wait for them.
+    WaitingCountsAsDone = "222-waiting-counts-as-done",
+    /// Bug 223: a node is ready while its records are being rebuilt.
+    ReadyWhileRebuilding = "223-ready-while-rebuilding",
 }
 
 impl Planted {

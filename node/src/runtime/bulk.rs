@@ -33,6 +33,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::metrics::FragmentCounts;
 use crate::runtime::peers::{BulkHandle, BulkLink, Channel, LinkId, PeerEvent, Purpose, read};
+use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::workers::{PanicGuard, WorkerReport};
 
 /// The cluster as the driver sees it.
@@ -63,6 +64,7 @@ pub(crate) struct BulkParts<F> {
     pub(crate) fragment_options: FragmentOptions,
     /// The fragments found on disk.
     pub(crate) held: Vec<FragmentName>,
+    pub(crate) new_disk: NewDiskMark,
     pub(crate) reports: mpsc::Sender<BulkReport>,
     pub(crate) counts: Arc<FragmentCounts>,
     /// Receives the errors of failed fragment writes.
@@ -223,6 +225,7 @@ impl Chunks {
 struct EventLoop {
     clock: Clock,
     machine: Bulk,
+    new_disk: NewDiskMark,
     lanes: Lanes,
     /// Small requests since the send windows were last set.
     small: Span,
@@ -245,6 +248,7 @@ impl EventLoop {
             options,
             fragment_options,
             held,
+            new_disk,
             reports,
             counts,
             write_errors,
@@ -253,7 +257,9 @@ impl EventLoop {
         let (to_frames, frames) = mpsc::channel(limits::BULK_ORDERS);
         Ok(EventLoop {
             clock,
-            machine: Bulk::new(me, options, rand::random(), view, held),
+            machine: Bulk::new(me, options, rand::random(), view, held)
+                .with_new_disk(new_disk.is_set()),
+            new_disk,
             lanes: Lanes::start(&files, fragment_options, small, &write_errors, &done)?,
             small: small.span(),
             disk,
@@ -302,6 +308,7 @@ impl EventLoop {
                 () = due => self.handle(BulkInput::Tick),
             }
             self.settle().await;
+            self.new_disk.set(self.machine.has_new_disk());
             self.counts.set(&self.machine, self.clock.now());
         }
         self.lanes.stop();
@@ -325,7 +332,7 @@ impl EventLoop {
 
     /// Registers a connection, replacing any earlier one to the same peer.
     fn connect(&mut self, link: BulkLink) {
-        let BulkLink { peer, id, connection, main } = link;
+        let BulkLink { peer, id, features, connection, main } = link;
         let outgoing = Rc::<Chunks>::default();
         let writing = Rc::clone(&outgoing);
         spawn_local(async move { writing.write(main.send).await });
@@ -342,6 +349,7 @@ impl EventLoop {
             earlier.outgoing.close();
             self.handle(BulkInput::PeerDown(peer));
         }
+        self.handle(BulkInput::Greeted { peer, features });
         if !self.dead.contains(&peer) {
             self.handle(BulkInput::PeerUp(peer));
         }

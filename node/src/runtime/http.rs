@@ -19,7 +19,9 @@ use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::runtime::cluster::{PartitionCounts, Snapshot};
+use crate::readiness::{NodeCondition, Quorums, Unready};
+use crate::runtime::cluster::Snapshot;
+use crate::runtime::handicap;
 use crate::runtime::limits;
 use crate::runtime::metrics::{CONTENT_TYPE, expose};
 use crate::runtime::net::handshakes::{HandshakeSlot, Handshakes};
@@ -230,36 +232,48 @@ fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
 
 /// Whether clients should be sent to this node, with a one-line reason.
 ///
-/// A cluster-wide problem must not take all nodes out of service. Missing quorums therefore count only if they affect most partitions.
-/// Buckets with one or two copies are ignored, because any failure costs them a quorum. So are unusable certificate files, while the
-/// certificate in use is valid.
+/// Unusable certificate files are only mentioned, because one bad file that is copied to all nodes must cause no outage.
 fn readiness(snapshot: &Snapshot) -> Result<String, String> {
-    let PartitionCounts { all, unserved, .. } = snapshot.partitions;
-    if snapshot.is_stopping {
-        return Err("stopping: it takes no new requests\n".to_owned());
-    }
     let errors = snapshot.node.certificate_errors.clone().unwrap_or_default();
-    if let Some(error) = &errors.in_use {
-        return Err(format!("certificate refused: it {error}\n"));
-    }
-    if snapshot.node.refilling {
-        return Err("refilling: it is rebuilding lost records from other replicas\n".to_owned());
-    }
-    let served = all.saturating_sub(unserved);
-    if served < unserved {
-        return Err(format!(
-            "below quorum: it reaches a quorum for only {served} of {all} partitions\n"
+    let condition = NodeCondition {
+        is_stopping: snapshot.is_stopping,
+        has_valid_certificate: errors.in_use.is_none(),
+        is_serving: snapshot.is_serving,
+        is_rebuilding: snapshot.node.refilling,
+        quorums: snapshot.quorums,
+        has_fragments: snapshot.large().is_ready,
+    };
+    let Quorums { reached, partitions } = snapshot.quorums;
+    let Err(unready) = condition.decide(handicap::planted()) else {
+        let files =
+            errors.files.map(|error| format!("; certificate files cannot be used: {error}"));
+        let files = files.unwrap_or_default();
+        return Ok(format!(
+            "ready: it reaches a quorum for {reached} of {partitions} partitions{files}\n"
         ));
-    }
-    if !snapshot.large().is_ready {
-        return Err(
-            "checking fragments: its large values are not known to have their full redundancy\n"
-                .to_owned(),
-        );
-    }
-    let files = errors.files.map(|error| format!("; certificate files cannot be used: {error}"));
-    let files = files.unwrap_or_default();
-    Ok(format!("ready: it reaches a quorum for {served} of {all} partitions{files}\n"))
+    };
+    let reason = match unready {
+        Unready::Stopping => "stopping: it takes no new requests".to_owned(),
+        Unready::CertificateRefused => {
+            format!("certificate refused: it {}", errors.in_use.unwrap_or_default())
+        }
+        Unready::Starting => {
+            "starting: it waits for other members to confirm its layout".to_owned()
+        }
+        Unready::Rebuilding => {
+            "refilling: it is rebuilding lost records from other replicas".to_owned()
+        }
+        Unready::BelowQuorum => {
+            format!(
+                "below quorum: it reaches a quorum for only {reached} of {partitions} partitions"
+            )
+        }
+        Unready::CheckingFragments => {
+            "checking fragments: its large values are not known to have their full redundancy"
+                .to_owned()
+        }
+    };
+    Err(reason + "\n")
 }
 
 #[cfg(test)]
@@ -283,7 +297,8 @@ mod tests {
     use crate::identity::{
         AUTHORITY_FILE, CERTIFICATE_FILE, ClusterAuthority, Credentials, KEY_FILE, dial,
     };
-    use crate::runtime::cluster::{PartitionCounts, Snapshot};
+    use crate::readiness::Quorums;
+    use crate::runtime::cluster::Snapshot;
     use crate::runtime::limits;
     use crate::runtime::tls::Current;
     use crate::runtime::tls::renewal::{Home, Renewal};
@@ -368,8 +383,7 @@ mod tests {
     fn a_node_is_ready_while_it_reaches_quorums_for_most_partitions() {
         let told = |below_quorum, refilling, is_stopping| {
             let mut snapshot = Snapshot::sample();
-            snapshot.partitions =
-                PartitionCounts { all: 64, degraded: 64, below_quorum: 64, unserved: below_quorum };
+            snapshot.quorums = Quorums { reached: 64 - below_quorum, partitions: 64 };
             (snapshot.node.refilling, snapshot.is_stopping) = (refilling, is_stopping);
             readiness(&snapshot)
         };
@@ -378,6 +392,8 @@ mod tests {
         assert!(told(64, false, false).is_err_and(|reason| reason.starts_with("below quorum")));
         assert!(told(0, true, false).is_err_and(|reason| reason.starts_with("refilling")));
         assert!(told(0, true, true).is_err_and(|reason| reason.starts_with("stopping")));
+        let starting = Snapshot { is_serving: false, ..Snapshot::sample() };
+        assert!(readiness(&starting).is_err_and(|reason| reason.starts_with("starting")));
     }
 
     #[tokio::test]

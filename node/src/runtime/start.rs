@@ -51,6 +51,7 @@ use crate::runtime::resume::Known;
 use crate::runtime::storage::directory::Directory;
 use crate::runtime::storage::disk_space::{DiskSpace, Disks};
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
+use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::saver::Saver;
 use crate::runtime::storage::set_aside;
 use crate::runtime::storage::workers::{StoreWorkers, WorkerReport, Workers};
@@ -374,6 +375,7 @@ fn start_bulk(
 ) -> Result<(BulkThread, BulkHandle, Disks), RunError> {
     let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
     let path = log.join(set_aside::FRAGMENTS);
+    let new_disk = NewDiskMark::open(directory, &path)?;
     let files = Arc::new(FaultInjected(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
@@ -398,6 +400,7 @@ fn start_bulk(
         options,
         fragment_options,
         held,
+        new_disk,
         reports,
         counts,
         write_errors,

@@ -238,8 +238,10 @@ impl Nodes {
     fn start(&mut self, node: usize) {
         let files = Arc::new(self.nodes[node].files.crash(node as u64));
         let held = open_fragments(&*files).unwrap();
+        self.next += 1;
         let (view, seed) = (Arc::clone(&self.view), self.next + 100);
         let machine = Bulk::new(node_id(node), options(), seed, view, held);
+        let machine = machine.with_new_disk(self.nodes[node].machine.has_new_disk());
         let worker = FragmentWorker::new(Arc::clone(&files), files_options());
         self.nodes[node] =
             Node { machine, files, worker, is_up: true, is_silent: false, count: None };
@@ -642,6 +644,8 @@ impl Nodes {
     fn wipe(&mut self, node: usize) {
         self.kill(node);
         self.nodes[node].files = Arc::new(SimFiles::new());
+        let view = Arc::clone(&self.view);
+        self.nodes[node].machine = Bulk::new(node_id(node), options(), 0, view, Vec::new());
         self.start(node);
     }
 }

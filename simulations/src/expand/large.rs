@@ -106,7 +106,7 @@ fn interrupt(own: &mut Stream, plan: &mut Plan) {
     add_faults(plan, faults);
 }
 
-/// In one plan of three an operator replaces disks one after the other, as fast as the status allows.
+/// In one plan of three an operator replaces disks one after the other, as fast as the status or the readiness allows.
 fn replace_disks(own: &mut Stream, plan: &mut Plan) {
     if own.below(3) > 0 {
         return;
@@ -116,7 +116,11 @@ fn replace_disks(own: &mut Stream, plan: &mut Plan) {
     let at_us = own.between(plan.heal_at_us / 4, plan.heal_at_us);
     plan.heal_at_us += 1_000_000;
     let (down_us, for_us) = (own.pick(&[1_000, 100_000]), plan.heal_at_us);
-    add_faults(plan, vec![(at_us, Fault::ReplaceDisks { nodes, down_us, for_us })]);
+    let fault = match Stream::at(plan.seed, Purpose::Topology, 220, 0) % 3 {
+        0 => Fault::ReplaceDisksWhenReady { nodes, down_us, for_us },
+        _ => Fault::ReplaceDisks { nodes, down_us, for_us },
+    };
+    add_faults(plan, vec![(at_us, fault)]);
 }
 
 fn add_faults(plan: &mut Plan, faults: Vec<(u64, Fault)>) {

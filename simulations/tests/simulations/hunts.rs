@@ -121,6 +121,10 @@ const SEEDS: &[(&str, u64)] = &[
     ("212-streams-superseded", 26),
     ("213-fingerprint-of-index", 837),
     ("214-one-fingerprint-suffices", 879),
+    ("220-ready-after-a-sample", 35),
+    ("221-one-check", 14),
+    ("222-waiting-counts-as-done", 35),
+    ("223-ready-while-rebuilding", 57),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -181,7 +185,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 148, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 152, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -8,6 +8,7 @@ use std::ops::Bound;
 
 use kvorum_protocol::RecordKey;
 use kvorum_protocol::message::ValueCount;
+use kvorum_ring::NodeId;
 
 use crate::bulk::message::UploadName;
 
@@ -29,6 +30,8 @@ pub(crate) struct Entry {
     /// The number of fragments to migrate or reconstruct.
     pub(crate) fragments: u64,
     pub(crate) risk: Risk,
+    /// The reachable nodes that lack their share of a value at risk.
+    pub(crate) lacking: BTreeSet<NodeId>,
     /// This node counts the value in cluster-wide totals, so that it is counted only once.
     pub(crate) is_counted: bool,
     /// The key, if no local fragment records it.
@@ -46,6 +49,8 @@ pub(crate) struct Unsettled {
     fragments: u64,
     /// Indexed by [`Risk`].
     counts: [ValueCount; 4],
+    /// For each node, the number of entries that list it as lacking its share.
+    lacking: BTreeMap<NodeId, u64>,
 }
 
 impl Unsettled {
@@ -59,6 +64,11 @@ impl Unsettled {
         let counts = || risks.iter().map(|risk| self.counts[*risk as usize]);
         let known = counts().map(|count| count.known).sum();
         ValueCount { known, counted: counts().map(|count| count.counted).sum() }
+    }
+
+    /// Counts the values at risk of which this node lacks its share.
+    pub(crate) fn lacked_by(&self, node: NodeId) -> u64 {
+        self.lacking.get(&node).copied().unwrap_or(0)
     }
 
     pub(crate) fn unchecked(&self) -> u64 {
@@ -86,6 +96,7 @@ impl Unsettled {
             count.known += 1;
             count.counted += u64::from(entry.is_counted);
             self.fragments += entry.fragments;
+            entry.lacking.iter().for_each(|node| *self.lacking.entry(*node).or_default() += 1);
             self.entries.insert(upload, entry);
         }
     }
@@ -96,6 +107,7 @@ impl Unsettled {
         count.known -= 1;
         count.counted -= u64::from(entry.is_counted);
         self.fragments -= entry.fragments;
+        entry.lacking.iter().for_each(|node| *self.lacking.entry(*node).or_default() -= 1);
         Some(entry)
     }
 

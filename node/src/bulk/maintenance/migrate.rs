@@ -15,7 +15,7 @@
 //! ```
 //!
 //! The holder that offers last sees all earlier offers. If it drops its fragment, everything in its plan is still stored, and the part has
-//! that plan's tolerance.
+//! that plan's tolerance. A node that restarts may have lost what it vouched for, so its startup check cancels all offers.
 //!
 //! The task replies only if it has changed something or was postponed.
 
@@ -200,7 +200,9 @@ impl Task for Migrate {
                 self.skip_step(turn)
             }
             (Step::Vouching(_), BulkMessage::Vouched) if !turn.open.is_empty() => Progress::Waiting,
-            (Step::Vouching(index), BulkMessage::Vouched) => {
+            (Step::Vouching(index), BulkMessage::Vouched)
+                if turn.holder.is_offered(self.name(index)) =>
+            {
                 let name = self.name(index);
                 turn.drop_fragments(self.upload, |other| *other == name);
                 turn.holder.withdraw_offer(name);

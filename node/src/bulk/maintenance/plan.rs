@@ -8,7 +8,7 @@
 //!   removed, no spare is removed and nothing is copied from outside the preference list.
 //! - A node that cannot write is skipped at once. The others take the missing fragments, plus any copies needed for the minimum tolerance.
 
-use kvorum_protocol::Part;
+use kvorum_protocol::{Coding, Part};
 use kvorum_ring::NodeId;
 
 use crate::bulk::maintenance::backlog::Risk;
@@ -42,6 +42,8 @@ pub(crate) struct Plan {
     pub(crate) left: u64,
     /// Whether the part is below full redundancy. Never [`Risk::Lost`], which takes two surveys to establish.
     pub(crate) risk: Risk,
+    /// The reachable nodes that lack their share, if the part is below full redundancy.
+    pub(crate) lacking: Vec<NodeId>,
     /// Too few fragments were found to read the part.
     pub(crate) is_unreadable: bool,
     /// The work targets a node whose last write failed.
@@ -98,6 +100,7 @@ impl Plan {
             let is_undecided = need == Need::Perhaps && !turn.reaches_all();
             let waits = !away.is_empty() || is_unreadable || is_undecided || plan.is_retry;
             plan.risk = if waits { Risk::Waiting } else { Risk::Repairing };
+            plan.lacking = lacking(turn, policy, coding, &row, held);
         }
         let waits =
             margin.is_some() || !away.is_empty() || targets.has_duplicates() && !copies.is_empty();
@@ -134,6 +137,25 @@ impl Plan {
         }
         plan
     }
+}
+
+/// The reachable nodes of a preference list that hold less than an even share. Empty if the absent nodes may hold all missing fragments.
+fn lacking(
+    turn: &Turn<'_>,
+    policy: &Policy,
+    coding: Coding,
+    row: &[NodeId],
+    held: &Holdings,
+) -> Vec<NodeId> {
+    let quotas = row.iter().zip(policy.quotas(coding.fragments(), row));
+    let absent = quotas.filter(|(node, _)| !turn.reaches(**node));
+    let on_absent_nodes: usize = absent.map(|(_, quota)| quota.max(1)).sum();
+    if left(held, &[]).len() + on_absent_nodes >= coding.fragments() {
+        return Vec::new();
+    }
+    let share = (coding.fragments() / row.len().max(1)).max(1);
+    let load = |node: &NodeId| held.get(node).map_or(0, |fragments| fragments.len());
+    row.iter().copied().filter(|node| turn.reaches(*node) && load(node) < share).collect()
 }
 
 /// The node that keeps a fragment in this node's place.

@@ -1,74 +1,114 @@
-//! The startup check: does this node lack fragments?
+//! The startup check: proves that this node lacks no fragments.
 //!
-//! A node cannot tell by itself, because its disk may be new and no record lists its fragments. It therefore tells every member that it has
-//! started. Each member checks all values of which it holds fragments, and reports how many are unchecked or under repair. The node polls
-//! until both counts are 0. Lost values and those that wait for a third node do not count, because this node cannot help them.
+//! A node cannot tell by itself, because no record lists its fragments. It therefore requests a check from every member, including itself.
+//! Each member checks all values of which it holds fragments, and reports its [`Backlog`]. The node polls until every member is done.
 //!
-//! A node that has lost its cluster metadata knows only the initial members, and not their features, until a peer has sent it the rest.
+//! **The check is requested twice.** Until a holder receives the first request, it may drop a fragment that this node has vouched for
+//! before it lost its disk. Members that have reported by then do not notice that. The second check begins when no holder can do so any
+//! more.
 //!
-//! After its first seconds, a node that has become ready stays ready. Otherwise, a returning node would take all nodes that started in its
-//! absence out of the load balancer.
+//! | this node's disk | members that must be done | a member is done when no value is |
+//! |---|---|---|
+//! | new | all | unchecked, under repair, short of this node's share, or waiting for a node that the member cannot reach |
+//! | has passed a check before | the reachable ones | unchecked, under repair, or short of this node's share |
+//!
+//! A new disk waits for absent members, because they may be the only ones that know of a value. Other nodes must be able to restart during
+//! an outage. Lost values never count, because this node cannot help them.
+//!
+//! A member that returns later is still asked to check. This node stays ready meanwhile, unless that member finds its share missing.
+//! Otherwise, a returning node would take all nodes that started in its absence out of the load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::Features;
-use kvorum_ring::NodeId;
+use kvorum_ring::{Member, NodeId};
 use kvorum_store::Now;
 use kvorum_store::clock::NS_PER_MS;
 
 use crate::bulk::message::Backlog;
-use crate::bulk::task::Holders;
-use crate::engine::ClusterView;
+use crate::bulk::task::{Holders, is_current};
 use crate::engine::planted::Planted;
+use crate::engine::{ClusterView, MemberView};
 use crate::limits;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    FirstCheck,
+    SecondCheck,
+    Passed,
+}
+
+/// What the caller of [`Startup::advance`] has to do.
+pub(crate) enum Step {
+    /// A new check has begun. Start this node's part of it, and advance again.
+    CheckAgain,
+    /// Send a `Check` request to these peers.
+    Poll(Vec<NodeId>),
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Startup {
     me: NodeId,
-    /// Identifies this run of the node. Used as the task number of its `Check` requests.
-    pub(crate) run: u64,
-    /// The node has started with fragments, so its disk is not new.
-    had_fragments: bool,
+    /// Identifies the current check. Used as the task number of its `Check` requests, so that answers to earlier ones are ignored.
+    pub(crate) check: u64,
+    stage: Stage,
+    /// The disk had never passed a check when this process started.
+    began_with_new_disk: bool,
     began_ns: Option<u64>,
-    /// When the first peer came up, in milliseconds since the start.
-    connected_ms: Option<u64>,
+    /// When the awaited members last gained one, in milliseconds since the start. Polling slows down from then on.
+    polled_since_ms: u64,
     next_ns: u64,
-    /// The last report of each member.
+    /// The last report of each member in the current check.
     reports: BTreeMap<NodeId, Backlog>,
-    /// Members that have reported an empty backlog.
+    /// Members that are done with the current check.
     done: BTreeSet<NodeId>,
-    /// Reachable members that have not reported an empty backlog.
+    /// Reachable members that are not done.
     awaited: Vec<NodeId>,
-    is_ready: bool,
-    /// The `run` of each peer's last `Check` request.
-    runs: BTreeMap<NodeId, u64>,
+    /// The features in each peer's last greeting.
+    greetings: BTreeMap<NodeId, Features>,
+    /// The last check that each peer has requested.
+    requested: BTreeMap<NodeId, u64>,
+    planted: Option<Planted>,
 }
 
 impl Startup {
-    pub(crate) fn new(me: NodeId, run: u64, had_fragments: bool) -> Startup {
+    /// Later checks count down from `check`, so task numbers must count up from it.
+    pub(crate) fn new(me: NodeId, check: u64, planted: Option<Planted>) -> Startup {
         Startup {
             me,
-            run,
-            had_fragments,
+            check,
+            stage: Stage::FirstCheck,
+            began_with_new_disk: true,
             began_ns: None,
-            connected_ms: None,
+            polled_since_ms: 0,
             next_ns: 0,
             reports: BTreeMap::new(),
             done: BTreeSet::new(),
             awaited: Vec::new(),
-            is_ready: false,
-            runs: BTreeMap::new(),
+            greetings: BTreeMap::new(),
+            requested: BTreeMap::new(),
+            planted,
         }
     }
 
-    /// Whether the node is ready for clients, so that a rolling restart may proceed to the next node.
+    pub(crate) fn set_new_disk(&mut self, is_new: bool) {
+        self.began_with_new_disk = is_new;
+    }
+
+    /// Whether the disk has never passed a check.
+    pub(crate) fn has_new_disk(&self) -> bool {
+        self.began_with_new_disk && self.stage != Stage::Passed
+    }
+
+    /// Whether the node is known to have its fragments, so that the next node may be restarted or wiped.
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_ready
+        let misses_share = |node| self.reports.get(node).is_some_and(|report| report.lacking > 0);
+        self.stage == Stage::Passed && !self.awaited.iter().any(misses_share)
     }
 
     /// Whether a member has yet to confirm that nothing is missing.
     pub(crate) fn is_open(&self) -> bool {
-        !self.is_ready || !self.awaited.is_empty()
+        self.stage != Stage::Passed || !self.awaited.is_empty()
     }
 
     /// When the members are to be asked again, in monotonic nanoseconds.
@@ -76,50 +116,99 @@ impl Startup {
         self.is_open().then_some(self.next_ns)
     }
 
-    /// Records a peer's run, and returns whether the peer has started since its last request.
-    pub(crate) fn is_new_run(&mut self, peer: NodeId, run: u64, planted: Option<Planted>) -> bool {
-        let known = self.runs.insert(peer, run);
-        known != Some(run) && !(known.is_some() && Planted::RestartUnnoticed.is_armed(planted))
+    pub(crate) fn note_greeting(&mut self, peer: NodeId, features: Features) {
+        self.greetings.insert(peer, features);
+    }
+
+    /// Records a peer's request, and returns whether it begins a new check.
+    pub(crate) fn is_new_check(&mut self, peer: NodeId, check: u64) -> bool {
+        let known = self.requested.insert(peer, check);
+        known != Some(check)
+            && !(known.is_some() && Planted::RestartUnnoticed.is_armed(self.planted))
     }
 
     pub(crate) fn handle_report(&mut self, member: NodeId, backlog: Backlog) {
         self.reports.insert(member, backlog);
-        if backlog == Backlog::default() {
+        let Backlog { unchecked, repairing, lacking, waiting } = backlog;
+        let is_checked = unchecked == 0 || Planted::ReadyAfterSample.is_armed(self.planted);
+        let has_share = lacking == 0 && (waiting == 0 || !self.has_new_disk())
+            || Planted::WaitingCountsAsDone.is_armed(self.planted);
+        if is_checked && repairing == 0 && has_share {
             self.done.insert(member);
         }
     }
 
-    /// Updates readiness from the reports so far, and returns the peers to poll now.
-    pub(crate) fn advance(&mut self, now: Now, view: &ClusterView, peers: &Holders) -> Vec<NodeId> {
+    /// Starts over if a new view shows that this node has checked with only a part of the cluster. Returns whether it did.
+    ///
+    /// A node that has lost its whole directory knows only the initial members, until a peer sends it the rest. A node that joins in the
+    /// normal way is first a member, then in the target layout, and only then an owner.
+    pub(crate) fn follow_view(&mut self, before: &ClusterView, view: &ClusterView) -> bool {
+        let has_skipped_epochs = view.epoch.number > before.epoch.number + 1;
+        let is_surprise = |owner: &Member| {
+            let mut layouts = std::iter::once(before.layout()).chain(before.epoch.target());
+            let was_planned = layouts.any(|layout| layout.member(owner.id).is_some());
+            let was_unknown = before.member(owner.id).is_none() && view.member(owner.id).is_some();
+            was_unknown || has_skipped_epochs && !was_planned
+        };
+        let was_behind =
+            self.began_with_new_disk && view.layout().members().iter().any(is_surprise);
+        if was_behind {
+            self.begin(Stage::FirstCheck);
+        }
+        was_behind
+    }
+
+    fn begin(&mut self, stage: Stage) {
+        self.stage = stage;
+        self.check = self.check.wrapping_sub(1);
+        self.reports.clear();
+        self.done.clear();
+        self.awaited.clear();
+    }
+
+    /// Whether a member is known to run a release that does not understand `Check`.
+    ///
+    /// Features that have not arrived yet look like those of the first release. Only the member's greeting tells the two apart.
+    fn is_too_old(&self, member: &MemberView) -> bool {
+        let listed = Some(member.features).filter(|features| *features != Features::NONE);
+        let known = listed.or(self.greetings.get(&member.id).copied());
+        known.is_some_and(|features| !features.contains(Features::REDUNDANCY))
+    }
+
+    /// Evaluates the reports so far.
+    pub(crate) fn advance(&mut self, now: Now, view: &ClusterView, peers: &Holders) -> Step {
         let passed_ms =
             now.mono_ns.saturating_sub(*self.began_ns.get_or_insert(now.mono_ns)) / NS_PER_MS;
-        // Older releases do not understand `Check`.
-        let members = view.members.iter().filter(|it| it.features.contains(Features::REDUNDANCY));
+        let members = view.members.iter().filter(|member| !self.is_too_old(member));
         let open = members.map(|member| member.id).filter(|node| !self.done.contains(node));
-        let (awaited, away): (Vec<NodeId>, Vec<NodeId>) =
+        let (awaited, absent): (Vec<NodeId>, Vec<NodeId>) =
             open.partition(|node| *node == self.me || peers.up.contains(node));
         let has_more = awaited.iter().any(|node| !self.awaited.contains(node));
         self.awaited = awaited;
-        // Checking millions of values is slow. If the disk is not new and the first values lack nothing, assume that it is complete.
-        let trusts_sample = self.had_fragments && passed_ms >= limits::STARTUP_SAMPLE_MS;
-        let is_clear = |node: &NodeId| {
-            trusts_sample && self.reports.get(node).is_some_and(|report| report.repairing == 0)
-        };
+
         let has_waited = passed_ms >= limits::STARTUP_CONNECT_MS && !peers.up.is_empty();
-        // Features that have not arrived look like those of the first release, so the wait for them is limited.
-        self.connected_ms = self.connected_ms.or((!peers.up.is_empty()).then_some(passed_ms));
-        let knows_members = view.members.iter().all(|it| it.features != Features::NONE)
-            || self.connected_ms.is_some_and(|ms| passed_ms >= ms + limits::STARTUP_CONNECT_MS);
-        let is_final = self.is_ready && passed_ms >= limits::STARTUP_CONNECT_MS;
-        self.is_ready = is_final
-            || knows_members
-                && self.awaited.iter().all(is_clear)
-                && (away.is_empty() || has_waited);
-        if now.mono_ns < self.next_ns && !has_more {
-            return Vec::new();
+        let needs_all = self.has_new_disk() && !Planted::WaitingCountsAsDone.is_armed(self.planted);
+        let is_complete =
+            self.awaited.is_empty() && (absent.is_empty() || has_waited && !needs_all);
+        if is_complete {
+            if self.stage == Stage::FirstCheck && !Planted::OneCheck.is_armed(self.planted) {
+                self.begin(Stage::SecondCheck);
+                return Step::CheckAgain;
+            }
+            self.stage = Stage::Passed;
         }
-        let pause_ms = (passed_ms / 16).clamp(limits::STARTUP_ASK_MS, limits::HURRY_MS);
+
+        if now.mono_ns < self.next_ns && !has_more {
+            return Step::Poll(Vec::new());
+        }
+        if has_more {
+            self.polled_since_ms = passed_ms;
+        }
+        let polled_ms = passed_ms.saturating_sub(self.polled_since_ms);
+        let pause_ms = (polled_ms / 16).clamp(limits::STARTUP_ASK_MS, limits::HURRY_MS);
         self.next_ns = now.after_ms(pause_ms);
-        self.awaited.iter().copied().filter(|node| *node != self.me).collect()
+        // A member is asked only once its features have arrived, because the other members arrive with them.
+        let can_be_asked = |node: &NodeId| *node != self.me && is_current(view, *node);
+        Step::Poll(self.awaited.iter().copied().filter(can_be_asked).collect())
     }
 }

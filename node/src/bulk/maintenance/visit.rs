@@ -66,6 +66,8 @@ struct Findings {
     /// The holders that have to act first.
     awaits: BTreeSet<NodeId>,
     risk: Risk,
+    /// The reachable nodes that lack their share of a part at risk.
+    lacking: BTreeSet<NodeId>,
     /// The upload is a value, and too few fragments of one of its parts were found.
     is_unreadable: bool,
 }
@@ -202,7 +204,7 @@ impl VisitUpload {
             turn.holder.unsettled_mut().forget(upload);
             return Progress::Done;
         }
-        let Findings { mut due, left, awaits, mut risk, is_unreadable } =
+        let Findings { mut due, left, awaits, mut risk, lacking, is_unreadable } =
             self.examine(turn, &key, &found);
         if self.visit.is_repeated() {
             // Prompt the awaited holders. They may see nothing wrong locally, and would otherwise wait for their next round.
@@ -234,6 +236,7 @@ impl VisitUpload {
             let is_awaited = before.is_some() || risk != Risk::None;
             let is_repaired = matches!(risk, Risk::Waiting | Risk::Repairing);
             entry.fragments = if is_awaited { left.max(is_repaired.into()) } else { 0 };
+            entry.lacking = if is_repaired { lacking } else { BTreeSet::new() };
             (entry.risk, entry.is_counted) = (risk, is_counted);
         });
         if risk == Risk::Repairing {
@@ -271,6 +274,10 @@ impl VisitUpload {
             // An unreadable part of an open upload is no risk, because the upload cannot finish with it.
             if !plan.is_unreadable || self.is_value || *need == Need::Perhaps {
                 findings.risk = findings.risk.max(plan.risk);
+                // No node can regain its share of a part that all members together cannot read.
+                if !plan.is_unreadable || !turn.reaches_all() {
+                    findings.lacking.extend(&plan.lacking);
+                }
             }
             if !holdings.contains_key(&turn.me) {
                 continue;

@@ -15,7 +15,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{
     BucketName, BucketSettings, Request, RequestError, Response, Rights, TokenId, codec, limits,
 };
-use kvorum_ring::{ClassId, NodeId};
+use kvorum_ring::NodeId;
 use kvorum_store::ShardStats;
 
 use crate::engine::{Reading, TaskFigures};
@@ -183,7 +183,6 @@ impl Cluster {
                     (row.owners().filter(|owner| is_up(*owner)).count(), row.owners().len());
                 is_degraded |= up < owners;
                 is_below_quorum |= up <= owners / 2;
-                told.unserved += u32::from(up <= owners / 2 && class.id() == ClassId::default());
             }
             told.all += 1;
             told.degraded += u32::from(is_degraded);

@@ -4,8 +4,11 @@
 //! every release. Such a peer is treated as down, and no metadata or records pass between the two.
 //!
 //! A starting node may be misconfigured, behind or removed. It therefore accepts clients once a majority matches and it has caught up with
-//! them, or after they have had [`limits::CONFIG_CHECK_WITHIN`] to object. An initial member without saved metadata waits for all members.
-//! It cannot tell a new cluster from a disk lost years later, when most members are unknown to it.
+//! them, or after they have had [`limits::CONFIG_CHECK_WITHIN`] to object.
+//!
+//! An initial member without saved metadata cannot tell a new cluster from a disk lost years later. So it never serves on its own. It
+//! waits for all members, and after that time for a majority, or for one peer that remembers its earlier store. A sole initial member has
+//! nobody to wait for.
 
 use std::collections::BTreeMap;
 
@@ -65,7 +68,14 @@ impl ConfigCheck {
 
     pub(super) fn tick(&mut self, now_ns: u64) {
         let within_ns = u64::try_from(limits::CONFIG_CHECK_WITHIN.as_nanos()).unwrap_or(u64::MAX);
-        self.has_waited = now_ns >= *self.until_ns.get_or_insert(now_ns.saturating_add(within_ns));
+        let until_ns = *self.until_ns.get_or_insert(now_ns.saturating_add(within_ns));
+        let has_waited_before = std::mem::replace(&mut self.has_waited, now_ns >= until_ns);
+        if self.has_waited && !has_waited_before && self.is_new && self.peers.is_empty() {
+            tracing::warn!(
+                "this node has a new directory, and no other member has answered. If the cluster has other members, it accepts clients \
+                 only after they have confirmed its layout. Start them"
+            );
+        }
     }
 
     /// Whether an entry may be exchanged with a peer. Entries derived from settings wait until the settings are known to match.
@@ -145,14 +155,25 @@ impl Cluster {
         // A sole initial member waits for nodes that may have joined, except under `kv dev`, where none can join before the first start.
         let has_all = with == members.len() && (with > 1 || self.config.listen.dev_plaintext);
         let is_confirmed = if *is_new { has_all } else { has_majority };
-        let may_serve = match has_waited {
-            true => has_majority || !is_doubted,
-            false => is_confirmed && self.view.epoch.number >= *latest,
+        let has_caught_up = self.view.epoch.number >= *latest;
+        let may_serve = match (has_waited, is_new) {
+            (false, _) => is_confirmed && has_caught_up,
+            (true, false) => has_majority || !is_doubted,
+            (true, true) => {
+                has_caught_up && (has_majority || !is_doubted && self.is_remembered_by_peer())
+            }
         };
         if !serves && !is_behind && may_serve {
             self.serve();
         }
         self.config_check.is_new &= !(has_majority && self.config_check.serves);
+    }
+
+    /// Whether a peer has sent the entry of an earlier store of this node, which shows that it has the cluster's metadata.
+    fn is_remembered_by_peer(&self) -> bool {
+        let is_own = |fact: &&Fact| fact.key.name.starts_with(&self.me.to_bytes());
+        let own_stores = self.facts.set().of_kind(FactKind::STORE).filter(is_own).count();
+        own_stores > 1 && self.config_check.has_matching_peer()
     }
 
     /// Starts accepting clients.

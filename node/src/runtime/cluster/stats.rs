@@ -7,6 +7,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::{ShardStats, TargetHints};
 
 use crate::engine::{EngineStats, PeerStats, TaskFigures};
+use crate::readiness::Quorums;
 use crate::runtime::admission::AdmissionStats;
 use crate::runtime::metrics::{LargeValues, Meters, ProcessUse};
 use crate::runtime::storage::disk_space::Measured;
@@ -59,8 +60,6 @@ pub(crate) struct PartitionCounts {
     pub(crate) degraded: u32,
     /// Partitions without a majority of their owners up.
     pub(crate) below_quorum: u32,
-    /// Partitions below quorum in the default class.
-    pub(crate) unserved: u32,
 }
 
 #[derive(Clone)]
@@ -89,6 +88,10 @@ pub(crate) struct Snapshot {
     pub(crate) clients: usize,
     pub(crate) detection: Detection,
     pub(crate) partitions: PartitionCounts,
+    /// The partitions that count for readiness.
+    pub(crate) quorums: Quorums,
+    /// The node accepts clients.
+    pub(crate) is_serving: bool,
     /// A graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
 }
@@ -165,6 +168,8 @@ impl Snapshot {
             clients: 1,
             detection: Detection::default(),
             partitions: PartitionCounts { all: 64, ..PartitionCounts::default() },
+            quorums: Quorums { reached: 64, partitions: 64 },
+            is_serving: true,
             is_stopping: false,
         }
     }

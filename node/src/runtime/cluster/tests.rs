@@ -307,11 +307,36 @@ fn a_node_serves_when_a_majority_matches_or_has_had_time_to_object() {
         one.adopt(&one.view().epoch.next().into());
         assert!(one.config_check.serves());
     }
-    let mut alone = starting(&config(1));
+    let saved = (one.facts.set().clone(), Marks::default());
+    let mut alone = Cluster::resume(&config(1), saved, keys(), None).unwrap();
     alone.tick(0);
     assert!(!alone.config_check.serves());
     alone.tick(alone.next_deadline());
     assert!(alone.config_check.serves());
+}
+
+#[test]
+fn a_new_directory_serves_only_with_a_majority_or_a_peer_that_remembers_it() {
+    let waited = || {
+        let mut new = starting(&config(1));
+        new.note_store(8, &Default::default());
+        new.tick(0);
+        new.tick(u64::MAX / 2);
+        assert!(!new.config_check.serves() && new.saved == 0 && new.saving.is_none());
+        new
+    };
+    let mut new = waited();
+    for (peer, serves) in [(2, false), (3, true)] {
+        connect(&mut new, &mut starting(&config(peer)));
+        assert_eq!(new.config_check.serves(), serves);
+    }
+
+    let (mut earlier, mut peer) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
+    earlier.note_store(7, &Default::default());
+    connect(&mut earlier, &mut peer);
+    let mut new = waited();
+    connect(&mut new, &mut peer);
+    assert!(new.config_check.serves());
 }
 
 #[test]

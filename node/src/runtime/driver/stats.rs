@@ -8,6 +8,7 @@ use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
 
 use crate::engine::{Now, Reading, TaskFigures};
+use crate::readiness::{self, OwnerState, Quorums};
 use crate::runtime::cluster::{Detection, Snapshot};
 use crate::runtime::driver::{Driver, Parts};
 use crate::runtime::metrics::ProcessUse;
@@ -31,8 +32,7 @@ impl Driver {
             log_bytes: store.log_bytes,
             live_bytes: store.live_bytes,
             index_backlog: store.index_backlog as u64,
-            // In both cases the node counts for no quorum yet, and a rolling restart has to wait.
-            refilling: store.refilling || store.rebuilding,
+            refilling: readiness::is_rebuilding(&store),
             requests: self.clients.answered(),
             hinted_keys: store.hints.keys as u64,
             certificate_expires_at_ms: self.parts.security.borrow().expires_at_ms,
@@ -46,6 +46,7 @@ impl Driver {
             certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
+        let owner_state = |node| if is_up(node) { OwnerState::Up } else { OwnerState::Down };
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);
         Snapshot {
             node,
@@ -67,6 +68,8 @@ impl Driver {
                 suspects: membership.suspects(),
             },
             partitions: cluster.partitions(is_up),
+            quorums: Quorums::count(cluster.view(), owner_state),
+            is_serving: *self.parts.serves.borrow(),
             is_stopping: self.stopping.is_some(),
         }
     }

@@ -73,6 +73,8 @@ pub(crate) struct BulkHandle {
 pub(crate) struct BulkLink {
     pub(crate) peer: NodeId,
     pub(crate) id: LinkId,
+    /// The features in the peer's greeting.
+    pub(crate) features: Features,
     pub(crate) connection: Connection,
     pub(crate) main: Duplex,
 }
@@ -155,7 +157,7 @@ pub(crate) async fn carry(
         Purpose::Requests => stream(main, Channel::Requests),
         Purpose::Membership => stream(main, Channel::Silent),
         Purpose::Bulk => {
-            let link = BulkLink { peer, id, connection: connection.clone(), main };
+            let link = BulkLink { peer, id, features, connection: connection.clone(), main };
             // This fails only if the bulk thread has died, which it reports itself.
             let _ = bulk.links.send(link).await;
             open_heavy_streams(peer, &connection, (clock, events.clone()))

@@ -461,3 +461,35 @@ fn paused_migration_does_not_block_reconstruction() {
     nodes.pass(SOON, None);
     nodes.check_spread(&parts);
 }
+
+#[test]
+fn a_wiped_node_is_not_ready_while_a_holder_may_act_on_its_earlier_promise() {
+    // Node 0 moves its fragment to node 6, and waits for the promise of node 1. Node 6 has promised already, and then loses its disk.
+    let is_promise = |flight: &Flight| matches!(flight, Flight::Frame { from: 1, to: 0, frame } if frame.message == BulkMessage::Vouched);
+    let is_check = |flight: &Flight| matches!(flight, Flight::Frame { from: 6, to: 0, frame } if frame.message == BulkMessage::Check);
+    for is_promise_first in [true, false] {
+        let mut nodes = Nodes::of(7, 0..6);
+        let part = nodes.store_value(1)[0];
+        nodes.switch(1..7);
+        let run = |nodes: &mut Nodes, waits: &dyn Fn(&Flight) -> bool| {
+            for _ in 0..20 {
+                nodes.step(usize::MAX, waits);
+                nodes.tick(50);
+            }
+        };
+        run(&mut nodes, &is_promise);
+        assert_eq!(nodes.loads(&part), [1; 7]);
+        nodes.wipe(6);
+        run(&mut nodes, &|flight| is_promise(flight) || is_check(flight));
+        nodes.step(usize::MAX, |it| if is_promise_first { is_check(it) } else { is_promise(it) });
+        let until_ns = nodes.now.after_ms(SOON);
+        while !nodes.nodes[6].machine.is_ready() {
+            assert!(nodes.now.mono_ns < until_ns);
+            assert!(is_promise_first || nodes.bears(&part) == 2, "the check cancels the move");
+            if !nodes.step(1, |_| false) {
+                nodes.tick(10);
+            }
+        }
+        assert_eq!(nodes.bears(&part), 2, "{:?}", nodes.lying(&part));
+    }
+}

@@ -13,6 +13,7 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{Actor, Part};
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, ReplicationClass};
 use kvorum_store::Files;
+use kvorum_store::sim_files::SimFiles;
 
 use super::{Flight, MINUTES, Nodes, PIECE, remove_files, repair, request_options, twos, value};
 use crate::cluster::{bucket, key, node_id};
@@ -150,6 +151,7 @@ fn a_node_that_has_also_lost_its_metadata_is_not_ready_without_its_share() {
         derived.members.truncate(if is_sole_initial_member { 1 } else { 3 });
         let current = std::mem::replace(&mut nodes.view, Arc::new(derived));
         nodes.wipe(0);
+        nodes.tick(MINUTES);
         assert_eq!(nodes.nodes[0].machine.is_ready(), is_sole_initial_member);
         nodes.view = Arc::clone(&current);
         nodes.tell(0, BulkInput::View(current));
@@ -190,6 +192,65 @@ fn a_node_becomes_ready_while_another_is_down_and_stays_so_when_that_returns() {
     assert!(nodes.nodes[1].machine.is_ready() && !nodes.nodes[2].machine.is_ready());
     nodes.pass(SOON, None);
     assert!(nodes.is_safe() && nodes.listed().is_empty());
+}
+
+#[test]
+fn a_node_without_its_fragments_is_not_ready_while_another_is_away() {
+    for (count, is_wiped) in [(3, true), (3, false), (6, true), (6, false)] {
+        let mut nodes = Nodes::new(count);
+        let part = nodes.store_value(1)[0];
+        nodes.kill(2);
+        match is_wiped {
+            true => nodes.wipe(0),
+            false => nodes.nodes[0].files = Arc::new(SimFiles::new()),
+        }
+        for _ in 0..2 {
+            nodes.kill(0);
+            nodes.start(0);
+            nodes.pass(2 * MINUTES, None);
+            assert!(!nodes.nodes[0].machine.is_ready(), "{count} nodes, wiped: {is_wiped}");
+        }
+        nodes.start(2);
+        let until_ns = nodes.now.after_ms(4 * SOON);
+        while !nodes.nodes[0].machine.is_ready() {
+            assert!(nodes.now.mono_ns < until_ns, "{count} nodes, wiped: {is_wiped}");
+            if !nodes.step(1, |_| false) {
+                nodes.tick(10);
+            }
+        }
+        assert_eq!(nodes.bears(&part), 1 + count / 6);
+    }
+}
+
+#[test]
+fn a_new_disk_waits_for_an_absent_member_that_alone_knows_of_a_value() {
+    let mut nodes = Nodes::new(3);
+    nodes.kill(1);
+    let part = nodes.store_value(1)[0];
+    nodes.start(1);
+    nodes.pass(2 * SOON, None);
+    assert_eq!(nodes.loads(&part), [1, 0, 1]);
+    nodes.kill(2);
+    nodes.wipe(0);
+    nodes.pass(20 * MINUTES, None);
+    assert!(!nodes.nodes[0].machine.is_ready());
+    nodes.start(2);
+    nodes.pass(4 * SOON, None);
+    assert!(nodes.nodes[0].machine.is_ready() && nodes.bears(&part) == 1);
+}
+
+#[test]
+fn only_a_greeting_shows_that_a_member_without_features_runs_the_first_release() {
+    let mut nodes = Nodes::new(2);
+    let mut derived = ClusterView::clone(&nodes.view);
+    derived.members[1].features = Features::NONE;
+    nodes.view = Arc::new(derived);
+    nodes.wipe(0);
+    for (features, is_ready) in [(Features::KNOWN, false), (Features::NONE, true)] {
+        nodes.tell(0, BulkInput::Greeted { peer: node_id(1), features });
+        nodes.pass(MINUTES, None);
+        assert_eq!(nodes.nodes[0].machine.is_ready(), is_ready);
+    }
 }
 
 #[test]

@@ -31,11 +31,11 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
     Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
 }
 
-/// Replaces four in ten of the plans with large values by an episode, and returns whether it did.
+/// Replaces almost half of the plans with large values by an episode, and returns whether it did.
 pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
-    if other.is_some_and(|other| other > 3) {
+    if other.is_some_and(|other| other > 4) {
         return false;
     }
     calm(plan);
@@ -46,6 +46,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     match (episode > 0).then(|| script.own.below(5)) {
         _ if other == Some(0) => script.moves_by_two_layouts(),
         _ if other == Some(1) => script.outlives_outages(),
+        _ if other == Some(4) => script.replaces_a_disk_during_an_outage(),
         _ if other.is_some() => script.fails_before_the_end(),
         None => script.loses_an_owner_that_has_answered(),
         Some(0 | 1) => script.ends_too_late(),
@@ -162,6 +163,32 @@ impl Episode<'_> {
             self.fault(250, Fault::Wipe { node: lost, down_us: 1_000 });
         }
         self.ask(1_000, first, READ);
+    }
+
+    /// A node gets a new disk while another is cut off, for longer than a starting node waits for its peers. It may restart meanwhile.
+    /// An operator replaces the next disk as soon as all nodes are ready.
+    fn replaces_a_disk_during_an_outage(&mut self) {
+        self.plan.large = Some(LargePlan { round_ms: 1_000, away_ms: 60_000, ..LARGE });
+        let [wiped, next, away] = self.cast();
+        // A value that is written while `next` is down is mirrored on the other two.
+        if self.own.below(2) == 0 {
+            self.fault(100, Fault::restart(next, 400_000));
+        }
+        self.ask(200, wiped, upload(UploadEnd::Finished, false));
+        let for_us = 13_000_000;
+        let outage = match self.own.below(3) {
+            0 => Fault::Pause { node: away, for_us },
+            1 => Fault::Isolate { node: away, inbound: true, outbound: true, for_us },
+            _ => Fault::Cut { from: away, to: self.own.pick(&[wiped, next]), both: true, for_us },
+        };
+        self.fault(1_000, outage);
+        self.fault(0, Fault::Wipe { node: wiped, down_us: 1_000 });
+        if self.own.below(2) == 0 {
+            self.fault(6_000, Fault::restart(wiped, 1_000));
+        }
+        let (nodes, for_us) = (vec![next], 15_000_000);
+        self.fault(10, Fault::ReplaceDisksWhenReady { nodes, down_us: 1_000, for_us });
+        self.ask(15_000, away, READ);
     }
 
     /// A finish request has verified its parts, and waits for an unrelated node. Meanwhile the upload is aborted, or finished elsewhere and

@@ -59,9 +59,12 @@ impl World {
             | Fault::Unreadable { .. } => {
                 self.begin_disk_fault(fault);
             }
-            Fault::ReplaceDisks { nodes, down_us, for_us } => {
+            Fault::ReplaceDisks { nodes, down_us, for_us }
+            | Fault::ReplaceDisksWhenReady { nodes, down_us, for_us } => {
                 let (nodes, down_ns) = (nodes.iter().rev().copied().collect(), down_us * 1_000);
-                self.ask_status(Replacement { nodes, down_ns, until_ns: self.until_ns(*for_us) });
+                let by_readiness = matches!(fault, Fault::ReplaceDisksWhenReady { .. });
+                let until_ns = self.until_ns(*for_us);
+                self.ask_status(Replacement { nodes, down_ns, until_ns, by_readiness });
             }
             Fault::StaleView { node, for_us } => self.withhold_views(*node, self.until_ns(*for_us)),
             Fault::ClockJump { node, by_ms } => self.jump_clock(*node, *by_ms),

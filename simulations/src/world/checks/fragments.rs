@@ -40,7 +40,7 @@ impl World {
         self.report(checked, Some(number), None);
     }
 
-    fn is_written_off(&self, number: u16) -> bool {
+    pub(crate) fn is_written_off(&self, number: u16) -> bool {
         self.budget.failed.contains(&number) || self.is_gone(&self.view.epoch, number)
     }
 

@@ -1,8 +1,10 @@
-//! Checks the redundancy guarantee of large values, and simulates an operator who relies on the reported status.
+//! Checks the redundancy guarantee of large values, and simulates an operator who relies on the reported status or readiness.
 //!
 //! A part gets its guarantee (`Promise`) when a node allows its upload to finish. The guarantee is checked then, at the acknowledgement,
 //! whenever a spare fragment is removed, and whenever the status is "healthy". It also sets the fault budget: a disk may be wiped if the
 //! guarantee covers that loss, regardless of the fragments actually stored.
+
+mod readiness;
 
 use std::collections::BTreeSet;
 
@@ -20,13 +22,15 @@ use crate::world::{Event, World};
 /// The interval at which the operator polls the status.
 const ASK_EVERY_NS: u64 = 15_000_000;
 
-/// An operator who polls the status, and replaces the next disk as soon as the status is "healthy".
+/// An operator who replaces the next disk as soon as the status is "healthy", or as soon as all nodes are ready.
 #[derive(Clone, Debug)]
 pub(crate) struct Replacement {
     /// The remaining nodes, in reverse order.
     pub(crate) nodes: Vec<u16>,
     pub(crate) down_ns: u64,
     pub(crate) until_ns: u64,
+    /// Whether the operator asks `/readyz` instead of the status.
+    pub(crate) by_readiness: bool,
 }
 
 impl World {
@@ -189,9 +193,7 @@ impl World {
     /// Whether `kv status` would say "healthy", considering only nodes and large values.
     pub(crate) fn is_healthy(&mut self) -> bool {
         let present = self.present();
-        let has_lost =
-            self.view.layout().members().iter().any(|it| !present.contains(&self.number_of(it.id)));
-        !has_lost
+        !self.has_lost_owner()
             && present.iter().all(|number| {
                 self.has_safe_values(*number)
                     && self.nodes[usize::from(*number)].is_awake()
@@ -199,6 +201,17 @@ impl World {
                     && self.epoch_of(*number).number == self.view.epoch.number
                     && self.peers_of(*number).len() + 1 >= present.len()
             })
+    }
+
+    /// Whether a node that is switched off for good still has partitions.
+    fn has_lost_owner(&self) -> bool {
+        let present = self.present();
+        self.view.layout().members().iter().any(|it| !present.contains(&self.number_of(it.id)))
+    }
+
+    /// Whether every member is ready. A lost owner never is.
+    fn are_all_ready(&mut self) -> bool {
+        !self.has_lost_owner() && self.present().into_iter().all(|number| self.is_ready(number))
     }
 
     /// Checks all values against their guarantees.
@@ -211,8 +224,9 @@ impl World {
         }
     }
 
-    /// Checks all values if this node's report has just made the cluster status healthy.
+    /// Checks a node's readiness, and all values if its report has just made the cluster status healthy.
     pub(crate) fn check_status(&mut self, number: u16) {
+        self.check_readiness(number);
         let Some(bulk) = self.process(number).and_then(|process| process.bulk.as_mut()) else {
             return;
         };
@@ -222,16 +236,23 @@ impl World {
         }
     }
 
-    /// The operator asks for the status, and replaces the next disk if it is healthy.
+    /// The operator asks for the status or the readiness, and replaces the next disk if that is reported as safe.
     pub(crate) fn ask_status(&mut self, mut replacement: Replacement) {
         if self.healed || self.schedule.now_ns() >= replacement.until_ns {
             return replacement.nodes.into_iter().for_each(|number| self.watch_left_out(number));
         }
-        if self.is_healthy() {
-            self.check_values("while the status is healthy");
+        let (is_safe, when) = match replacement.by_readiness {
+            true => (self.are_all_ready(), "while all nodes are ready"),
+            false => (self.is_healthy(), "while the status is healthy"),
+        };
+        if is_safe {
+            self.check_values(when);
             self.fragments.forget_wipes();
             if replacement.nodes.last().is_some_and(|node| self.wipe(*node, replacement.down_ns)) {
-                self.reached.mark(Rare::DiskReplacedByStatus);
+                self.reached.mark(match replacement.by_readiness {
+                    true => Rare::DiskReplacedByReadiness,
+                    false => Rare::DiskReplacedByStatus,
+                });
                 replacement.nodes.pop();
             }
         }

@@ -24,6 +24,7 @@ use kvorum_store::{
 };
 
 use crate::checkers::p17_fragment_gc;
+use crate::checkers::p29_readiness::CheckRequests;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Plan};
 use crate::streams::Purpose;
@@ -54,6 +55,10 @@ pub(crate) struct BulkProcess {
     is_stale: bool,
     /// The previous result of [`BulkProcess::is_safe`].
     pub(crate) was_safe: bool,
+    /// For each peer, when it received the requests of this machine's startup check.
+    pub(crate) check_requests: BTreeMap<u16, CheckRequests>,
+    /// The task numbers of this machine's startup checks.
+    checks: BTreeSet<u64>,
     /// The machine's current cluster view.
     view: Arc<ClusterView>,
     /// The view at the arrival of each `FinishUpload`, by request id.
@@ -165,7 +170,8 @@ impl World {
                 seed,
                 Arc::clone(&view),
                 held,
-            ),
+            )
+            .with_new_disk(self.fragments.has_new_disk(number)),
             workers: [worker(), worker()],
             jobs: BTreeMap::new(),
             free_ns: [0; 2],
@@ -173,6 +179,8 @@ impl World {
             asked: BTreeMap::new(),
             is_stale: false,
             was_safe: false,
+            check_requests: BTreeMap::new(),
+            checks: BTreeSet::new(),
             view,
             ending: BTreeMap::new(),
             up: BTreeSet::new(),
@@ -326,6 +334,9 @@ impl World {
                 if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
                     self.check_confirmation(number, (upload.upload.0, part.0), holders);
                 }
+                if frame.message == BulkMessage::Check {
+                    self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));
+                }
                 if let BulkMessage::Vouch { name, .. } = &frame.message {
                     let me = self.nodes[usize::from(number)].id;
                     let absent = self.bulk(number).and_then(|bulk| bulk.absent(me, name));
@@ -380,9 +391,22 @@ impl World {
             return;
         }
         self.trace.hash.word(digest);
-        let from = self.nodes[usize::from(from)].id;
         match decode::<BulkFrame>(frame) {
-            Ok(frame) => self.feed_bulk(to, BulkInput::Peer { from, frame }),
+            Ok(frame) => {
+                if frame.message == BulkMessage::Check
+                    && let Some(sender) = self.bulk(from)
+                    && sender.checks.contains(&frame.task)
+                {
+                    sender
+                        .check_requests
+                        .entry(to)
+                        .or_default()
+                        .entry(frame.task)
+                        .or_insert(now_ns);
+                }
+                let from = self.nodes[usize::from(from)].id;
+                self.feed_bulk(to, BulkInput::Peer { from, frame });
+            }
             Err(error) => {
                 let what = format!("cannot decode a fragment message: {error}");
                 self.report(Err(Violation::new(Property::P13, what)), Some(to), None);

@@ -1,0 +1,129 @@
+//! Readiness: whether clients should be sent to this node, and whether the next node may be restarted or wiped.
+//!
+//! The runtime serves the decision at `/readyz`, and the simulator's operator acts on it. Both only gather the inputs.
+//!
+//! A problem of the whole cluster must not take all nodes out of service. Missing quorums therefore count only if they affect most
+//! partitions. Buckets with one or two copies are ignored, because any failure costs them a quorum.
+
+use std::collections::BTreeSet;
+
+use kvorum_protocol::MergeRule;
+use kvorum_ring::{ClassId, NodeId, PartitionId};
+use kvorum_store::ShardStats;
+
+use crate::engine::ClusterView;
+use crate::engine::planted::Planted;
+
+/// With fewer owners, the failure of one leaves no majority.
+const OWNERS_FOR_TOLERANCE: usize = 3;
+
+/// The state of an owner, as the deciding node sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OwnerState {
+    /// It cannot be reached.
+    Down,
+    /// It accepts writes, but does not vote for keys of `consensus` buckets.
+    Rebuilding,
+    /// It counts towards every quorum.
+    Up,
+}
+
+/// The number of partitions for which a node reaches a quorum.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Quorums {
+    /// The partitions with a quorum.
+    pub reached: u32,
+    /// All partitions.
+    pub partitions: u32,
+}
+
+impl Quorums {
+    /// Counts the partitions that have a majority of owners up for the default replication factor, and a majority of voters for every
+    /// `consensus` bucket.
+    pub fn count(view: &ClusterView, state: impl Fn(NodeId) -> OwnerState) -> Quorums {
+        let buckets = view.live_buckets().map(|(_, settings)| settings);
+        let voting: BTreeSet<ClassId> =
+            buckets.filter(|it| it.rule == MergeRule::Consensus).map(|it| it.class).collect();
+        let has_majority = |owners: &[NodeId], counts: fn(OwnerState) -> bool| {
+            2 * owners.iter().filter(|owner| counts(state(**owner))).count() > owners.len()
+        };
+        let can_vote = |owners: &[NodeId]| {
+            owners.len() < OWNERS_FOR_TOLERANCE || has_majority(owners, |it| it == OwnerState::Up)
+        };
+        let has_quorum = |partition: &PartitionId| {
+            let owners = view.replica_sets(ClassId::default(), *partition).serving;
+            let mut voters = voting.iter().map(|class| view.replica_sets(*class, *partition));
+            has_majority(&owners, |it| it != OwnerState::Down)
+                && voters.all(|sets| can_vote(&sets.serving) && can_vote(&sets.next))
+        };
+        let partitions = || view.layout().partitions().partitions();
+        Quorums {
+            reached: partitions().filter(has_quorum).count() as u32,
+            partitions: partitions().count() as u32,
+        }
+    }
+}
+
+/// Whether a store counts for no read quorum yet, because it is rebuilding its records or its index.
+pub fn is_rebuilding(store: &ShardStats) -> bool {
+    store.refilling || store.rebuilding
+}
+
+/// Everything that readiness depends on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NodeCondition {
+    /// A graceful shutdown is in progress.
+    pub is_stopping: bool,
+    /// Peers and clients accept the certificate in use.
+    pub has_valid_certificate: bool,
+    /// The node accepts clients, because its peers have confirmed its layout.
+    pub is_serving: bool,
+    /// The result of [`is_rebuilding`].
+    pub is_rebuilding: bool,
+    /// The result of [`Quorums::count`].
+    pub quorums: Quorums,
+    /// The result of [`Bulk::is_ready`](crate::bulk::Bulk::is_ready).
+    pub has_fragments: bool,
+}
+
+/// Why a node is not ready.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unready {
+    /// It takes no new requests.
+    Stopping,
+    /// Its certificate is expired, revoked or not yet valid.
+    CertificateRefused,
+    /// It does not accept clients yet.
+    Starting,
+    /// It may lack records.
+    Rebuilding,
+    /// It reaches no quorum for most partitions.
+    BelowQuorum,
+    /// It may lack fragments of large values.
+    CheckingFragments,
+}
+
+impl NodeCondition {
+    /// Decides whether the node is ready.
+    ///
+    /// # Errors
+    /// The first reason that applies, in the order of the variants.
+    pub fn decide(&self, planted: Option<Planted>) -> Result<(), Unready> {
+        let Quorums { reached, partitions } = self.quorums;
+        if self.is_stopping {
+            Err(Unready::Stopping)
+        } else if !self.has_valid_certificate {
+            Err(Unready::CertificateRefused)
+        } else if !self.is_serving {
+            Err(Unready::Starting)
+        } else if self.is_rebuilding && !Planted::ReadyWhileRebuilding.is_armed(planted) {
+            Err(Unready::Rebuilding)
+        } else if 2 * reached < partitions {
+            Err(Unready::BelowQuorum)
+        } else if !self.has_fragments {
+            Err(Unready::CheckingFragments)
+        } else {
+            Ok(())
+        }
+    }
+}

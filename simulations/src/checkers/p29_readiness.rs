@@ -1,0 +1,47 @@
+//! P29: a node that reports itself ready after the loss of its disk lacks nothing.
+//!
+//! Its records are rebuilt, and every large value that had fragments on the lost disk has its guaranteed redundancy without them.
+
+use std::collections::BTreeMap;
+
+use super::p15_large_values::{Holdings, Promise, Zones};
+use crate::violation::{Property, Violation};
+
+/// When one peer first received each of a node's startup checks, by the check's number.
+pub type CheckRequests = BTreeMap<u64, u64>;
+
+/// Checks that a ready node is not rebuilding its records.
+pub fn check_records(is_rebuilding: bool) -> Result<(), Violation> {
+    Property::P29.check(!is_rebuilding, || "the node is ready while it lacks records".to_owned())
+}
+
+/// Checks that a part has its guarantee again. `held` omits the fragments that the ready node has lost.
+pub fn check_fragments(
+    part: u64,
+    held: &Holdings,
+    needed: usize,
+    (promise, zones): (Promise, &Zones),
+) -> Result<(), Violation> {
+    let Some(lost) = promise.breach(held, needed, zones) else { return Ok(()) };
+    let what = format!(
+        "the node is ready, but part {part:x} has fewer than {needed} fragments without nodes {lost:?}: {held:?}"
+    );
+    Err(Violation::new(Property::P29, what))
+}
+
+/// Checks that every peer began a check after all peers had learned of the restart.
+///
+/// Until a peer learns of it, it may drop a fragment that the node vouched for before it lost its disk. An earlier check does not see that.
+/// Faults rarely hit that moment, so the order is checked instead of the loss.
+pub fn check_order(requests: &BTreeMap<u16, CheckRequests>) -> Result<(), Violation> {
+    let told = requests.iter().filter_map(|(peer, times)| Some((*times.values().min()?, *peer)));
+    let Some((last_told_ns, last_told)) = told.max() else { return Ok(()) };
+    let is_early = |times: &CheckRequests| times.values().all(|at_ns| *at_ns < last_told_ns);
+    let Some((early, _)) = requests.iter().find(|(_, times)| is_early(times)) else {
+        return Ok(());
+    };
+    let what = format!(
+        "the node is ready, but node {early} began its last check before node {last_told} had learned of the restart"
+    );
+    Err(Violation::new(Property::P29, what))
+}

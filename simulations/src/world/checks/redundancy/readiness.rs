@@ -1,0 +1,75 @@
+//! Asks the nodes for their readiness, and checks it after the loss of a disk.
+//!
+//! The decision is the production code's. The simulator has no certificates, graceful shutdown or configuration check, so those inputs are
+//! always favourable.
+
+use kvorum_node::engine::planted::Planted;
+use kvorum_node::readiness::{self, NodeCondition, OwnerState, Quorums};
+
+use crate::checkers::p17_fragment_gc::Need;
+use crate::checkers::p29_readiness;
+use crate::fragments::Count;
+use crate::world::World;
+
+impl World {
+    /// Whether a node would answer `/readyz` with 200.
+    pub(crate) fn is_ready(&mut self, number: u16) -> bool {
+        let (view, peers) = (self.view_of(number), self.peers_of(number));
+        let node = &self.nodes[usize::from(number)];
+        let Some(process) = node.process.as_ref().filter(|_| node.is_awake()) else { return false };
+        let state = |owner| match owner == node.id || peers.contains(&owner) {
+            true => OwnerState::Up,
+            false => OwnerState::Down,
+        };
+        let condition = NodeCondition {
+            is_stopping: false,
+            has_valid_certificate: true,
+            is_serving: true,
+            is_rebuilding: readiness::is_rebuilding(&process.shard.stats()),
+            quorums: Quorums::count(&view, state),
+            has_fragments: process.bulk.as_ref().is_none_or(|bulk| bulk.machine.is_ready()),
+        };
+        condition.decide(self.plan.planted.as_deref().and_then(Planted::named)).is_ok()
+    }
+
+    /// Checks a node whose startup check has just passed with a new disk, or that has just become ready after a wipe.
+    pub(crate) fn check_readiness(&mut self, number: u16) {
+        if self.is_written_off(number) {
+            return;
+        }
+        let process = self.nodes[usize::from(number)].process.as_ref();
+        // The startup check is tested by itself, because a slow rebuild of the records would hide its errors.
+        if let Some(bulk) = process.and_then(|process| process.bulk.as_ref())
+            && !bulk.machine.has_new_disk()
+            && self.fragments.has_new_disk(number)
+        {
+            let mut requests = bulk.check_requests.clone();
+            requests.retain(|peer, _| !self.is_gone(self.epoch_of(number), *peer));
+            let order = p29_readiness::check_order(&requests);
+            self.fragments.note_checked_disk(number);
+            if self.fragments.is_replaced(number) {
+                self.check_restored(number);
+                self.report(order, Some(number), None);
+            }
+        }
+        if self.fragments.is_replaced(number) && self.is_ready(number) {
+            self.fragments.note_ready(number);
+            let is_rebuilding = self.process(number).is_some_and(|it| it.rebuild.is_some());
+            self.report(p29_readiness::check_records(is_rebuilding), Some(number), None);
+            self.check_restored(number);
+        }
+    }
+
+    /// Checks the values that had fragments on a node's lost disk. The losses of other nodes are left to their own readiness.
+    fn check_restored(&mut self, number: u16) {
+        let zones = self.zones_in(self.view.layout());
+        for part in self.fragments.wiped_parts(number) {
+            let is_value = self.need_of_part(part) == Need::Value;
+            let Some(promise) = self.promise_of(part).filter(|_| is_value) else { continue };
+            let held = self.fragments.holdings(part, Count::Ever(Some(number)));
+            let needed = self.fragments.needed(part.1);
+            let checked = p29_readiness::check_fragments(part.1, &held, needed, (promise, &zones));
+            self.report(checked, Some(number), None);
+        }
+    }
+}
