@@ -7,6 +7,7 @@ pub(crate) mod delete_prefix;
 pub(crate) mod dump;
 pub(crate) mod get;
 pub(crate) mod lock;
+pub(crate) mod lost;
 pub(crate) mod ls;
 mod partial;
 pub(crate) mod put;

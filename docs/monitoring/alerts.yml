@@ -102,7 +102,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} counts {{ $value }} lost large values"
-          description: "Too few of their fragments are left. kv repair ls lists them: put them again, or delete their keys."
+          description: "Too few of their fragments are left. kv repair ls lists them, and says how to replace or remove each."
 
       - alert: KvorumLogSetAside
         expr: kvorum_logs_set_aside > 0

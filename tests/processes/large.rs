@@ -1,5 +1,7 @@
 //! Large values: files, pipes and ranges, node failures, and interrupted commands.
 
+mod versions;
+
 use std::fs::{self, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use kvorum_client::{Client, OperationError, Topology};
+use kvorum_protocol::Actor;
 use kvorum_protocol::message::{
     OwnerCause, RepairDone, RepairHolding, RepairedOwner, RepairedValue,
 };
@@ -15,6 +16,8 @@ use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
+use crate::keys::get::merge;
+use crate::keys::lost::KeyValues;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
@@ -95,7 +98,8 @@ Examples:
   kv repair key cart/17                shows what each replica stored, and whether it agrees now
   kv repair key cart/17 --bucket shop --json
 
-For a large value, all nodes also check their fragments and reconstruct the missing ones.
+For each large value, including siblings and older versions, all nodes also check their fragments and
+reconstruct the missing ones.
 
 Exit 0: all replicas agree, durably. Exit 14: a replica is not confirmed (its row says why), or a large value is
 unreadable until other nodes are back. Exit 7: a part of a large value is lost.
@@ -156,6 +160,10 @@ async fn repair_key(
     let reply = reply.map_err(|error| explain::operation(&doing, &error, &topology))?;
     let agree = reply.all_agree();
     let values = reply.large.as_deref();
+    let stored = match values {
+        Some([_, ..]) => Some(KeyValues::read(&client, &key.bucket, &key.key).await),
+        _ => None,
+    };
     let code = code_of_key(agree, values.unwrap_or_default());
     if output.is_json() {
         let owner = |owner: &RepairedOwner| {
@@ -169,7 +177,7 @@ async fn repair_key(
         output.json(&json!({
             "key": key_text(&key.key), "bucket": key.bucket.to_string(), "led_by": topology.name_of(reply.node),
             "agreed": agree, "after": reply.after.map(holding_json), "owners": owners,
-            "large": values.map(|values| values_json(values, &topology)),
+            "large": values.map(|values| values_json(values, stored.as_ref(), &topology)),
         }))?;
         return Ok(code);
     }
@@ -189,16 +197,39 @@ async fn repair_key(
     if let Some(after) = reply.after.filter(|_| agree) {
         output.line(&format!("all owners hold {}, durably", holding_text(after)))?;
     }
-    match values {
-        None => output
-            .remark("kv: could not check whether the key has large values with missing fragments"),
-        Some(values) => {
-            for value in values {
-                output.line(&value_text(value, &topology, style))?;
-            }
-        }
+    if values.is_none() {
+        output
+            .remark("kv: could not check whether the key has large values with missing fragments");
+    }
+    if let Some((values, stored)) = values.zip(stored.as_ref()) {
+        output.line(&value_lines(values, stored, &topology, style).join("\n"))?;
     }
     Ok(code)
+}
+
+/// A line for each large value, followed by advice if it is lost.
+fn value_lines(
+    values: &[RepairedValue],
+    stored: &KeyValues,
+    topology: &Topology,
+    style: Style,
+) -> Vec<String> {
+    let lost = values.iter().filter(|value| value.unreadable > 0 && value.silent.is_empty());
+    let lost: Vec<Actor> = lost.map(|value| value.dot.actor).collect();
+    let mut values = values.to_vec();
+    values.sort_by_key(|value| value.dot.counter);
+    let mut lines = Vec::new();
+    for value in &values {
+        let (upload, text) = (value.dot.actor, value_text(value, topology, style));
+        lines.push(match stored.role(upload).text() {
+            Some(role) => format!("{role}: {text}"),
+            None => text,
+        });
+        if lost.contains(&upload) {
+            lines.push(format!("  {}", stored.advice(upload, &lost)));
+        }
+    }
+    lines
 }
 
 /// The exit code of `kv repair key`. An unreadable large value counts as lost only if every node answered.
@@ -227,7 +258,7 @@ fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> Strin
             of_parts(*lacking)
         ),
         (.., true) => style.bad(&format!(
-            "the large value is damaged: too few fragments are left for {}. Put it again",
+            "the large value is damaged: too few fragments are left for {}",
             of_parts(*unreadable)
         )),
         (.., false) => style.bad(&format!(
@@ -237,13 +268,20 @@ fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> Strin
     }
 }
 
-fn values_json(values: &[RepairedValue], topology: &Topology) -> Vec<Value> {
+fn values_json(
+    values: &[RepairedValue],
+    stored: Option<&KeyValues>,
+    topology: &Topology,
+) -> Vec<Value> {
     let value = |value: &RepairedValue| {
         let silent: Vec<String> = value.silent.iter().map(|node| topology.name_of(*node)).collect();
-        json!({
+        let mut document = stored.map_or(json!({}), |it| it.role(value.dot.actor).json());
+        let fields = json!({
             "dot": value.dot.to_string(), "parts": value.parts, "lacking": value.lacking,
             "unreadable": value.unreadable, "silent": silent,
-        })
+        });
+        merge(&mut document, fields);
+        document
     };
     values.iter().map(value).collect()
 }

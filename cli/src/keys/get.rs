@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
 use crate::connect::{Access, Read, Request, SessionFile, check_rule, connect_with, explain};
+use crate::keys::lost::KeyValues;
 use crate::keys::partial::Partial;
 use crate::keys::stat::about_json;
 use crate::keys::transfer::ByteProgress;
@@ -175,10 +176,13 @@ pub(crate) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
                 is_exact: options.revision.is_some(),
                 output,
             };
-            match options.file.as_deref().filter(|path| !is_standard(path)) {
-                Some(path) => delivery.to_file(value, path).await?,
-                None if output.is_json() => {}
-                None => delivery.to_stdout(value, options.range).await?,
+            let delivered = match options.file.as_deref().filter(|path| !is_standard(path)) {
+                Some(path) => delivery.to_file(value, path).await,
+                None if output.is_json() => Ok(()),
+                None => delivery.to_stdout(value, options.range).await,
+            };
+            if let Err(failure) = delivered {
+                return Err(delivery.advise(failure, value).await);
             }
         }
         if output.is_json() {
@@ -279,6 +283,15 @@ struct Delivery<'a> {
 impl Delivery<'_> {
     fn failed(&self, error: &OperationError) -> Failure {
         explain::large_read(error, &self.client.topology())
+    }
+
+    /// If the value is lost, replaces the general advice with that for this sibling or version.
+    async fn advise(&self, failure: Failure, value: &GetValue) -> Failure {
+        if failure.code() != ExitCode::Damaged {
+            return failure;
+        }
+        let values = KeyValues::read(self.client, self.bucket.name(), self.key).await;
+        failure.advise_only(values.advice(value.dot.actor, &[value.dot.actor]))
     }
 
     async fn open(&self, value: &GetValue, range: ByteRange) -> Outcome<Reader> {
@@ -561,7 +574,7 @@ pub(super) fn value_json(value: &GetValue) -> Value {
 }
 
 /// Adds the fields of one JSON object to another.
-pub(super) fn merge(document: &mut Value, more: Value) {
+pub(crate) fn merge(document: &mut Value, more: Value) {
     if let (Value::Object(fields), Value::Object(more)) = (document, more) {
         fields.extend(more);
     }

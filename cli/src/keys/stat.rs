@@ -19,7 +19,7 @@ Examples:
   kv stat photo                    its size, when it was written, its type and its tags
   kv stat photo film --json | jq '.[].values[0].bytes'
 
-Prints one line per sibling. Exit 0: all keys exist, 1: some do not.
+Prints one line per sibling, and the revision in a consensus bucket. Exit 0: all keys exist, 1: some do not.
 ";
 
 /// Arguments of `kv stat`.
@@ -34,11 +34,15 @@ pub(crate) struct StatArguments {
 /// The maximum number of keys in one batch request.
 const AT_ONCE: usize = 256;
 
+/// The revision follows the key, as in `kv versions ls`.
+const REVISION_COLUMN: usize = 1;
+
 pub(crate) async fn run(options: &StatArguments, output: Output) -> Outcome<ExitCode> {
     let mut session = SessionFile::open(&options.read.session)?;
     let client = connect(&options.read.connection, output).await?;
     let bucket = client.bucket_named(options.keys.bucket.clone());
-    let (mut known, mut code) = (MetadataTable::default(), ExitCode::Success);
+    let has_revisions = client.topology().is_consensus(&options.keys.bucket);
+    let (mut known, mut code) = (MetadataTable::new(has_revisions), ExitCode::Success);
     for keys in options.keys.keys.chunks(AT_ONCE) {
         let request = bucket.stat_batch(keys.to_vec()).with(&options.read);
         let outcomes = session
@@ -68,9 +72,15 @@ pub(super) struct MetadataTable {
     pub(super) rows: Vec<Vec<String>>,
     /// A document for each key.
     documents: Vec<Value>,
+    /// The keys are in a `consensus` bucket.
+    pub(super) has_revisions: bool,
 }
 
 impl MetadataTable {
+    pub(super) fn new(has_revisions: bool) -> MetadataTable {
+        MetadataTable { has_revisions, ..MetadataTable::default() }
+    }
+
     /// Adds the result of a read. Returns a failure if the read failed or found no value.
     fn add(&mut self, key: &Key, outcome: &GetOutcome) -> Option<Failure> {
         let (values, complete) = match self.add_values(key, outcome) {
@@ -103,8 +113,17 @@ impl MetadataTable {
         let name = key_text(key);
         Ok(match outcome {
             GetOutcome::Done(done) => {
-                self.rows.extend(done.values.iter().map(|value| row(&name, value)));
-                (done.values.iter().map(known_json).collect(), done.complete)
+                let mut documents = Vec::new();
+                for value in &done.values {
+                    let (mut cells, mut document) = (row(&name, value), known_json(value));
+                    if self.has_revisions {
+                        cells.insert(REVISION_COLUMN, value.dot.counter.to_string());
+                        document["revision"] = value.dot.counter.into();
+                    }
+                    self.rows.push(cells);
+                    documents.push(document);
+                }
+                (documents, done.complete)
             }
             GetOutcome::Merged(MergedDone { value, written_ms, complete, .. }) => {
                 let kind = value.as_ref().map(|value| crdt::shown(value)["kind"].clone());
@@ -125,7 +144,11 @@ impl MetadataTable {
     pub(super) fn print(self, output: Output) -> Outcome<()> {
         let left = |name| (name, Align::Left);
         let size = ("size", Align::Right);
-        let columns = [left("key"), size, left("written (UTC)"), left("type"), left("tags")];
+        let mut columns =
+            vec![left("key"), size, left("written (UTC)"), left("type"), left("tags")];
+        if self.has_revisions {
+            columns.insert(REVISION_COLUMN, ("revision", Align::Right));
+        }
         let mut table = Table::new(&columns);
         if self.rows.is_empty() {
             return Ok(());

@@ -70,6 +70,12 @@ impl Failure {
         self
     }
 
+    /// Replaces all earlier advice.
+    pub(crate) fn advise_only(mut self, advice: impl Into<String>) -> Failure {
+        self.advice.clear();
+        self.advise(advice)
+    }
+
     pub(crate) fn code(&self) -> ExitCode {
         self.code
     }

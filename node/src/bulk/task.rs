@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use kvorum_protocol::message::{Features, Request, RequestError, Response, TaskKind};
+use kvorum_protocol::message::{
+    Features, Get, Request, RequestError, RequestOptions, Response, TaskKind,
+};
 use kvorum_protocol::{Actor, RecordKey};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -114,6 +116,17 @@ impl Turn<'_> {
     pub(crate) fn judge_now(&mut self, key: RecordKey, upload: Actor) -> Progress {
         self.judge = Some(Question { key, upload, thoroughly: false, work: None });
         Progress::Waiting
+    }
+
+    /// Asks the engine for all large values of a key, including its older versions. The answer is a `Get`, a `Stored` or an error.
+    pub(crate) fn read_values(&mut self, key: &RecordKey, options: RequestOptions) {
+        let options = RequestOptions { strict: true, ..options };
+        let get = Get::new(key.bucket.clone(), key.key.clone(), options);
+        let has_history = self.view.is_consensus(&key.bucket);
+        self.to_engine = Some(match has_history {
+            true => Request::GetStored(Get { about_only: true, ..get }),
+            false => Request::Get(get),
+        });
     }
 
     /// Sends a request to every reachable member.

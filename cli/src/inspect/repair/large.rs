@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kvorum_client::{Client, OperationError};
+use futures_util::stream::{self, StreamExt};
+use kvorum_client::{Bucket, Client, ErrorKind, OperationError};
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
-use kvorum_protocol::message::ValueAtRisk;
-use kvorum_protocol::{BucketName, Key};
+use kvorum_protocol::message::{GetOutcome, KeyVersions, ListItem, RepairedValue, ValueAtRisk};
+use kvorum_protocol::{Actor, BucketName, Key, RequestError, Versioning};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::connect::{connect, explain};
+use crate::keys::get::merge;
+use crate::keys::lost::{KeyValues, Role};
 use crate::state::health::Health;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::key_text;
@@ -24,17 +27,68 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The polling interval for values with missing fragments.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keys whose large values lack fragments, each with whether a value is lost.
+/// The number of keys whose metadata is read with one request.
+const KEYS_AT_ONCE: usize = 256;
+
+/// The large values that lack fragments: for each key its uploads, each with whether it is lost.
 #[derive(Default)]
-pub(super) struct Damaged(BTreeMap<(BucketName, Key), bool>);
+struct Damaged(BTreeMap<(BucketName, Key), BTreeMap<Option<Actor>, bool>>);
+
+/// One damaged value, as it is shown.
+struct Row {
+    bucket: BucketName,
+    key: Key,
+    role: Role,
+    /// What to do, if the value is lost.
+    advice: Option<String>,
+}
 
 impl Damaged {
-    fn add(&mut self, bucket: BucketName, key: Key, is_lost: bool) {
-        *self.0.entry((bucket, key)).or_default() |= is_lost;
+    /// `upload` is `None` if the key's values could not be determined.
+    fn add(&mut self, bucket: BucketName, key: Key, upload: Option<Actor>, is_lost: bool) {
+        *self.0.entry((bucket, key)).or_default().entry(upload).or_default() |= is_lost;
     }
 
+    /// Reads the keys, to tell which sibling or version each value is.
+    async fn identify(self, client: &Client) -> Report {
+        let read = |((bucket, key), uploads)| async move {
+            let values = KeyValues::read(client, &bucket, &key).await;
+            rows_of(&bucket, &key, &values, &uploads)
+        };
+        let rows = stream::iter(self.0).map(read).buffered(KEYS_AT_ONCE / 4);
+        Report(rows.concat().await)
+    }
+}
+
+fn rows_of(
+    bucket: &BucketName,
+    key: &Key,
+    values: &KeyValues,
+    uploads: &BTreeMap<Option<Actor>, bool>,
+) -> Vec<Row> {
+    let lost: Vec<Actor> =
+        uploads.iter().filter(|(_, is_lost)| **is_lost).filter_map(|(it, _)| *it).collect();
+    let row = |(upload, is_lost): (&Option<Actor>, &bool)| Row {
+        bucket: bucket.clone(),
+        key: key.clone(),
+        role: upload.map_or(Role::Unknown, |upload| values.role(upload)),
+        advice: upload.filter(|_| *is_lost).map(|upload| values.advice(upload, &lost)),
+    };
+    let mut rows: Vec<Row> = uploads.iter().map(row).collect();
+    rows.sort_by_key(|row| match row.role {
+        Role::Version { revision, .. } => revision,
+        _ => 0,
+    });
+    rows
+}
+
+/// The damaged values, in key order.
+#[derive(Default)]
+struct Report(Vec<Row>);
+
+impl Report {
     fn lost(&self) -> u64 {
-        self.0.values().filter(|is_lost| **is_lost).count() as u64
+        self.0.iter().filter(|row| row.advice.is_some()).count() as u64
     }
 
     /// The exit code; `None` if no value is damaged.
@@ -44,27 +98,38 @@ impl Damaged {
     }
 
     fn json(&self) -> Vec<Value> {
-        let one = |((bucket, key), is_lost): (&(BucketName, Key), &bool)| {
-            let state = if *is_lost { "lost" } else { "at_risk" };
-            json!({ "bucket": bucket.as_str(), "key": key_text(key), "state": state })
+        let one = |Row { bucket, key, role, advice }: &Row| {
+            let state = if advice.is_some() { "lost" } else { "at_risk" };
+            let mut document =
+                json!({ "bucket": bucket.as_str(), "key": key_text(key), "state": state });
+            merge(&mut document, role.json());
+            document
         };
         self.0.iter().map(one).collect()
     }
 
-    /// A table of the keys, if there are any, and a line with the totals.
+    /// A table of the values, if there are any, the advice for each lost one, and a line with the totals.
     fn lines(&self, style: Style) -> Vec<String> {
-        let mut table =
-            Table::new(&[("bucket", Align::Left), ("key", Align::Left), ("state", Align::Left)]);
-        for ((bucket, key), is_lost) in &self.0 {
-            let state =
-                if *is_lost { style.bad("lost") } else { style.warn("below full redundancy") };
-            table.row(vec![bucket.to_string(), key_text(key), state]);
+        let has_roles = self.0.iter().any(|row| row.role.text().is_some());
+        let columns = ["bucket", "key", "state", "value"].map(|name| (name, Align::Left));
+        let mut table = Table::new(&columns[..if has_roles { 4 } else { 3 }]);
+        let mut advice = Vec::new();
+        for row in &self.0 {
+            let state = match row.advice {
+                Some(_) => style.bad("lost"),
+                None => style.warn("below full redundancy"),
+            };
+            let key = key_text(&row.key);
+            advice.extend(row.advice.as_ref().map(|advice| format!("{key}: {advice}")));
+            let cells = [row.bucket.to_string(), key, state];
+            table.row(cells.into_iter().chain(row.role.text()).collect());
         }
         let (lost, all) = (self.lost(), self.0.len() as u64);
-        let advice = if lost > 0 { ". Put a lost value again, or delete its key" } else { "" };
         let (lost, at_risk) = (units::count(lost), units::count(all - lost));
         let mut lines = if all > 0 { table.lines(style) } else { Vec::new() };
-        lines.push(format!("large values: {at_risk} below full redundancy, {lost} lost{advice}"));
+        advice.dedup();
+        lines.extend(advice);
+        lines.push(format!("large values: {at_risk} below full redundancy, {lost} lost"));
         lines
     }
 }
@@ -88,8 +153,8 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
                     &client.topology(),
                 )
             })?;
-            for ValueAtRisk { bucket, key, is_lost, .. } in page.values {
-                damaged.add(bucket, key, is_lost);
+            for ValueAtRisk { bucket, key, upload, is_lost } in page.values {
+                damaged.add(bucket, key, Some(upload), is_lost);
             }
             after = page.next;
             if after.is_none() {
@@ -97,6 +162,7 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
             }
         }
     }
+    let damaged = damaged.identify(&client).await;
     let unchecked = health.large_values().unchecked;
     if output.is_json() {
         output
@@ -117,97 +183,85 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
     Ok(damaged.code().unwrap_or(if is_complete { ExitCode::Success } else { ExitCode::SomeSilent }))
 }
 
-/// A check of all large values. It finds them by listing keys, so it also detects a value that has lost every fragment.
+/// A check of all large values. It finds them by listing keys and versions, so it also detects a value that has lost every fragment.
 #[derive(Default)]
 pub(super) struct Check {
     checked: u64,
-    /// The number of keys whose missing fragments were reconstructed.
+    /// The number of values whose missing fragments were reconstructed.
     repaired: u64,
-    damaged: Damaged,
+    damaged: Report,
     /// Why not all values were checked.
     failure: Option<String>,
 }
 
-/// A key with fragments that can be reconstructed now, and the number of affected parts.
-type Lacking = (BucketName, Key, u32);
+/// For each key, the values whose fragments can be reconstructed now.
+type Lacking = BTreeMap<(BucketName, Key), Vec<RepairedValue>>;
 
 impl Check {
     /// Repairs every large value, and waits for missing fragments to be reconstructed.
     pub(super) async fn run(&mut self, client: &Client, output: Output) {
         self.failure = Some("it was interrupted".to_owned());
         let step = Step::measured(output, "check large values", 1);
-        self.failure = self.repair_all(client, &step).await.err().map(|error| error.to_string());
+        let mut damaged = Damaged::default();
+        let ended = self.repair_all(client, &mut damaged, &step).await;
+        self.damaged = damaged.identify(client).await;
+        self.failure = ended.err().map(|error| error.to_string());
         step.end(&format!("{} checked", units::plural(self.checked, "value")));
     }
 
-    async fn repair_all(&mut self, client: &Client, step: &Step) -> Result<(), OperationError> {
-        let mut lacking = Vec::new();
-        for name in client.topology().buckets.keys() {
-            let (bucket, mut after) = (client.bucket_named(name.clone()), None::<Key>);
+    async fn repair_all(
+        &mut self,
+        client: &Client,
+        damaged: &mut Damaged,
+        step: &Step,
+    ) -> Result<(), OperationError> {
+        let mut lacking = Lacking::new();
+        let topology = client.topology();
+        for (name, settings) in topology.buckets.iter().filter(|(_, it)| !it.rule.is_mergeable()) {
+            let (bucket, mut after) = (client.bucket_named(name.clone()), None);
             loop {
-                let list = bucket.list(Vec::new());
-                let list = match &after {
-                    Some(after) => list.after(after.clone()),
-                    None => list,
-                };
-                let page = list.send().await?.answer;
-                for item in
-                    page.items.into_iter().filter(|it| it.value_bytes > INLINE_VALUE_BYTES as u64)
-                {
-                    self.checked += 1;
-                    lacking.extend(self.repair(client, name.clone(), item.key).await?);
+                let (keys, next) = candidates(&bucket, settings.versioning(), after).await?;
+                for key in keys {
+                    self.checked += repair(client, (name, &key), damaged, &mut lacking).await?;
                     step.reach_saying(
                         0,
                         format!("{} checked", units::plural(self.checked, "value")),
                     );
                 }
-                after = page.next;
+                after = next;
                 if after.is_none() {
                     break;
                 }
             }
         }
-        let parts = |lacking: &[Lacking]| lacking.iter().map(|it| u64::from(it.2)).sum::<u64>();
+        let parts = |lacking: &Lacking| -> u64 {
+            lacking.values().flatten().map(|value| u64::from(value.lacking)).sum()
+        };
         let mut gained = Instant::now();
         while !lacking.is_empty() && gained.elapsed() < TIMEOUT {
             let before = parts(&lacking);
             step.reach_saying(0, format!("{} to reconstruct", units::plural(before, "part")));
             sleep(POLL_INTERVAL).await;
-            for (bucket, key, _) in std::mem::take(&mut lacking) {
-                let known = self.damaged.0.len();
-                let still = self.repair(client, bucket, key).await?;
-                self.repaired += u64::from(still.is_none() && self.damaged.0.len() == known);
-                lacking.extend(still);
+            for (name, earlier) in std::mem::take(&mut lacking) {
+                repair(client, (&name.0, &name.1), damaged, &mut lacking).await?;
+                let is_repaired = |value: &&RepairedValue| {
+                    let mut still = lacking.get(&name).into_iter().flatten();
+                    let mut failed = damaged.0.get(&name).into_iter().flat_map(BTreeMap::keys);
+                    !still.any(|other| other.dot == value.dot)
+                        && !failed.any(|upload| upload.is_none_or(|it| it == value.dot.actor))
+                };
+                self.repaired += earlier.iter().filter(is_repaired).count() as u64;
             }
             if parts(&lacking) < before {
                 gained = Instant::now();
             }
         }
-        lacking.into_iter().for_each(|(bucket, key, _)| self.damaged.add(bucket, key, false));
-        Ok(())
-    }
-
-    /// Repairs one key, and returns it if reconstruction is pending. Records it as damaged if its fragments cannot be reconstructed now.
-    async fn repair(
-        &mut self,
-        client: &Client,
-        bucket: BucketName,
-        key: Key,
-    ) -> Result<Option<Lacking>, OperationError> {
-        let Some(values) = client.repair_key(bucket.clone(), key.clone()).await?.answer.large
-        else {
-            // Too few owners answered to determine the key's large values.
-            self.damaged.add(bucket, key, false);
-            return Ok(None);
-        };
-        let lacking = || values.iter().filter(|value| value.lacking > 0);
-        if lacking().any(|value| value.unreadable > 0 || !value.silent.is_empty()) {
-            let is_lost = lacking().any(|value| value.unreadable > 0 && value.silent.is_empty());
-            self.damaged.add(bucket, key, is_lost);
-            return Ok(None);
+        for ((bucket, key), values) in lacking {
+            for value in values {
+                damaged.add(bucket.clone(), key.clone(), Some(value.dot.actor), false);
+            }
         }
-        let parts = lacking().map(|value| value.lacking).sum();
-        Ok((parts > 0).then_some((bucket, key, parts)))
+        Ok(())
     }
 
     /// The exit code; `None` if all values were checked and none is damaged.
@@ -231,4 +285,79 @@ impl Check {
             ))],
         }
     }
+}
+
+/// Repairs one key, and returns the number of its large values. Adds each incomplete value to `lacking` if it is being reconstructed, and
+/// otherwise to `damaged`.
+async fn repair(
+    client: &Client,
+    (bucket, key): (&BucketName, &Key),
+    damaged: &mut Damaged,
+    lacking: &mut Lacking,
+) -> Result<u64, OperationError> {
+    let Some(values) = client.repair_key(bucket.clone(), key.clone()).await?.answer.large else {
+        // Too few owners answered to determine the key's large values.
+        damaged.add(bucket.clone(), key.clone(), None, false);
+        return Ok(0);
+    };
+    for value in values.iter().filter(|value| value.lacking > 0) {
+        if value.unreadable == 0 && value.silent.is_empty() {
+            lacking.entry((bucket.clone(), key.clone())).or_default().push(value.clone());
+        } else {
+            let is_lost = value.unreadable > 0 && value.silent.is_empty();
+            damaged.add(bucket.clone(), key.clone(), Some(value.dot.actor), is_lost);
+        }
+    }
+    Ok(values.len() as u64)
+}
+
+/// The keys of one page that may have a value with fragments, and the cursor of the next page.
+///
+/// A size proves nothing: a multipart upload may be tiny, and a record with many versions stores small values as fragments too. Listings
+/// do not show that, so every key with an older version is a candidate.
+async fn candidates(
+    bucket: &Bucket,
+    versioning: Versioning,
+    after: Option<Key>,
+) -> Result<(Vec<Key>, Option<Key>), OperationError> {
+    let list = after.into_iter().fold(bucket.list(Vec::new()), |list, after| list.after(after));
+    let (mut keys, mut others) = (Vec::new(), Vec::new());
+    let next = if versioning == Versioning::Off {
+        let page = list.send().await?.answer;
+        for ListItem { key, value_bytes, .. } in page.items {
+            if value_bytes > INLINE_VALUE_BYTES as u64 { keys.push(key) } else { others.push(key) }
+        }
+        page.next
+    } else {
+        let page = list.send_versions(true).await?.answer;
+        for KeyVersions { key, versions } in page.items {
+            let has_older = versions.iter().skip(1).any(|version| !version.is_marker);
+            if has_older { keys.push(key) } else { others.push(key) }
+        }
+        page.next
+    };
+    for batch in others.chunks(KEYS_AT_ONCE) {
+        keys.extend(with_fragments(bucket, batch).await?);
+    }
+    Ok((keys, next))
+}
+
+/// The keys that have a current value with fragments, or that could not be read.
+async fn with_fragments(bucket: &Bucket, keys: &[Key]) -> Result<Vec<Key>, OperationError> {
+    let outcomes = match bucket.stat_batch(keys.to_vec()).send().await {
+        Ok(reply) => reply.answer.outcomes,
+        // A release that cannot read metadata has no small values with fragments either.
+        Err(OperationError {
+            kind: ErrorKind::Answered { error: RequestError::OldNode { .. }, .. },
+            ..
+        }) => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    let may_have_fragments = |outcome: &GetOutcome| match outcome {
+        GetOutcome::Done(done) => done.values.iter().any(|value| value.large.is_some()),
+        GetOutcome::Merged(_) | GetOutcome::Failed { error: RequestError::OldNode { .. } } => false,
+        GetOutcome::Failed { .. } => true,
+    };
+    let found = keys.iter().zip(outcomes).filter(|(_, outcome)| may_have_fragments(outcome));
+    Ok(found.map(|(key, _)| key.clone()).collect())
 }

@@ -1,7 +1,8 @@
 //! Manual repair of a key: first its record, then its large values.
 //!
-//! 1. The engine repairs the record and reads it.
-//! 2. Every member checks which fragment files of the values it has.
+//! 1. The engine repairs the record and reads it. Siblings and older versions are values too.
+//! 2. Every member checks which fragment files of the values it has. If a value seems lost, the record and the files are read again until
+//!    the result repeats, because the value may have been replaced meanwhile, or its fragments may be migrating.
 //! 3. Every member is told to maintain these values next. The reply reports what was missing before that.
 //!
 //! Maintenance rounds do the same automatically, only later. A manual repair does not trust the in-memory fragment lists, so it checks the
@@ -10,7 +11,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_protocol::message::{
-    Get, GetValue, Repair, RepairDone, RepairedValue, Request, RequestOptions, Response,
+    GetValue, Repair, RepairDone, RepairedValue, Request, RequestOptions, Response,
 };
 use kvorum_protocol::{Coding, Dot, Manifest, Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
@@ -18,6 +19,10 @@ use kvorum_store::clock::NS_PER_MS;
 
 use crate::bulk::message::{BulkMessage, HeldPart, UploadName};
 use crate::bulk::task::{Progress, Task, Turn};
+use crate::limits;
+
+/// A key may have a thousand versions, and a holder refuses requests while its queue of disk jobs is full.
+const VALUES_AT_ONCE: usize = limits::FRAGMENT_JOBS / 8;
 
 enum Phase {
     Repairing,
@@ -26,6 +31,7 @@ enum Phase {
 }
 
 /// The fragments found for one large value.
+#[derive(PartialEq, Eq)]
 struct Found {
     dot: Dot,
     manifest: Manifest,
@@ -40,14 +46,29 @@ pub(crate) struct RepairValues {
     phase: Phase,
     deadline_ns: u64,
     values: Vec<Found>,
+    /// The number of values that the members were asked about so far.
+    surveyed: usize,
+    /// The number of requests in earlier surveys. A late reply to one of them must not count.
+    earlier_requests: u32,
+    /// The previous survey, if it found a value lost.
+    previous: Vec<Found>,
     /// Members that can be reached.
     asked: Vec<NodeId>,
 }
 
 impl RepairValues {
     pub(crate) fn new(key: RecordKey, repair: Repair) -> RepairValues {
-        let (phase, values, asked) = (Phase::Repairing, Vec::new(), Vec::new());
-        RepairValues { repair, key, phase, deadline_ns: 0, values, asked }
+        RepairValues {
+            repair,
+            key,
+            phase: Phase::Repairing,
+            deadline_ns: 0,
+            values: Vec::new(),
+            surveyed: 0,
+            earlier_requests: 0,
+            previous: Vec::new(),
+            asked: Vec::new(),
+        }
     }
 
     /// Half of the time that is left, in milliseconds: each step leaves some to the next.
@@ -56,16 +77,28 @@ impl RepairValues {
         u32::try_from(left_ns / NS_PER_MS / 2).unwrap_or(u32::MAX).max(1)
     }
 
-    /// Sends a request about each value to each reachable member. Requests about one value have consecutive numbers.
-    fn ask(&self, turn: &mut Turn<'_>, question: impl Fn(UploadName) -> BulkMessage) {
-        let upload =
-            |value: &Found| UploadName { key: self.key.key_hash(), upload: value.dot.actor };
-        let uploads = self.values.iter().map(upload);
-        let questions =
-            uploads.flat_map(|upload| self.asked.iter().map(move |node| (upload, *node)));
-        for (number, (upload, node)) in (0..).zip(questions) {
-            turn.ask(node, number, question(upload));
+    fn name(&self, value: &Found) -> UploadName {
+        UploadName { key: self.key.key_hash(), upload: value.dot.actor }
+    }
+
+    fn read(&mut self, turn: &mut Turn<'_>, done: RepairDone) -> Progress {
+        self.phase = Phase::Reading(done);
+        let options = RequestOptions::new(self.repair.options.operation);
+        turn.read_values(&self.key, RequestOptions { deadline_ms: self.half_ms(turn), ..options });
+        Progress::Waiting
+    }
+
+    /// Asks each reachable member about the next few values. Requests about one value have consecutive numbers.
+    fn survey_next(&mut self, turn: &mut Turn<'_>) {
+        let end = self.values.len().min(self.surveyed + VALUES_AT_ONCE);
+        let mut number = self.earlier_requests + (self.surveyed * self.asked.len()) as u32;
+        for value in &self.values[self.surveyed..end] {
+            for node in &self.asked {
+                turn.ask(*node, number, BulkMessage::Describe(self.name(value)));
+                number += 1;
+            }
         }
+        self.surveyed = end;
     }
 
     /// Asks all members about the large values of the repaired record.
@@ -78,28 +111,43 @@ impl RepairValues {
         self.values = values.into_iter().filter_map(found).collect();
         (self.phase, self.asked) = (Phase::Asking(done), turn.reachable());
         *turn.alarm_ns = turn.now.after_ms(self.half_ms(turn).into());
-        self.ask(turn, BulkMessage::Describe);
+        self.surveyed = 0;
         self.conclude(turn)
     }
 
-    /// Once all members have replied, schedules maintenance and reports the missing fragments.
+    /// Once all members have replied about all values, schedules maintenance and reports the missing fragments.
     fn conclude(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match &mut self.phase {
-            Phase::Asking(done) if turn.open.is_empty() => {
-                done.large = Some(self.values.iter().map(Found::told).collect());
-                let done = done.clone();
-                for (value, told) in self.values.iter().zip(done.large.iter().flatten()) {
-                    let upload = UploadName { key: self.key.key_hash(), upload: value.dot.actor };
-                    if told.lacking > 0 {
-                        turn.doubt(upload, Some(&self.key).filter(|_| told.unreadable > 0));
-                    }
-                }
-                // Replies are not awaited: a node that misses this does the work in its next round.
-                self.ask(turn, BulkMessage::Tend);
-                turn.answer(Response::Repair(done))
-            }
-            _ => Progress::Waiting,
+        let Phase::Asking(done) = &self.phase else { return Progress::Waiting };
+        if !turn.open.is_empty() {
+            return Progress::Waiting;
         }
+        if self.surveyed < self.values.len() {
+            self.survey_next(turn);
+            return Progress::Waiting;
+        }
+        let done = done.clone();
+        let reports: Vec<RepairedValue> = self.values.iter().map(Found::told).collect();
+        self.earlier_requests += (self.values.len() * self.asked.len()) as u32;
+        let seems_lost = reports.iter().any(|it| it.unreadable > 0 && it.silent.is_empty());
+        if seems_lost && self.previous != self.values {
+            self.previous = std::mem::take(&mut self.values);
+            return self.read(turn, done);
+        }
+        let mut values: Vec<_> = self.values.iter().zip(&reports).collect();
+        // A member queues only a limited number of requested visits, so the incomplete values go first.
+        values.sort_by_key(|(_, report)| report.lacking == 0);
+        let mut number = self.earlier_requests;
+        for (value, report) in values {
+            if report.lacking > 0 {
+                turn.doubt(self.name(value), Some(&self.key).filter(|_| report.unreadable > 0));
+            }
+            // Replies are not awaited: a node that misses this does the work in its next round.
+            for node in &self.asked {
+                turn.ask(*node, number, BulkMessage::Tend(self.name(value)));
+                number += 1;
+            }
+        }
+        turn.answer(Response::Repair(RepairDone { large: Some(reports), ..done }))
     }
 }
 
@@ -132,18 +180,10 @@ impl Task for RepairValues {
 
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         match (std::mem::replace(&mut self.phase, Phase::Repairing), response) {
-            (Phase::Repairing, Response::Repair(done)) => {
-                self.phase = Phase::Reading(done);
-                let RecordKey { bucket, key, .. } = self.key.clone();
-                let options = RequestOptions {
-                    deadline_ms: self.half_ms(turn),
-                    strict: true,
-                    ..RequestOptions::new(self.repair.options.operation)
-                };
-                turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
-                Progress::Waiting
+            (Phase::Repairing, Response::Repair(done)) => self.read(turn, done),
+            (Phase::Reading(done), Response::Get(read) | Response::Stored(read)) => {
+                self.look(turn, done, read.values)
             }
-            (Phase::Reading(done), Response::Get(read)) => self.look(turn, done, read.values),
             // A CRDT is never a large value.
             (Phase::Reading(done), Response::Merged(_)) => self.look(turn, done, Vec::new()),
             // The read failed, so the values are unknown.
@@ -160,7 +200,8 @@ impl Task for RepairValues {
         answer: BulkMessage,
     ) -> Progress {
         if let BulkMessage::Described { parts, .. } = answer
-            && let Some(value) = self.values.get_mut(number as usize / self.asked.len())
+            && let Some(value) =
+                self.values.get_mut((number - self.earlier_requests) as usize / self.asked.len())
         {
             let fragments =
                 |part: HeldPart| part.fragments.into_iter().map(move |index| (part.id, index));
@@ -172,7 +213,10 @@ impl Task for RepairValues {
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.phase {
-            Phase::Asking(_) => drop(turn.give_up()),
+            Phase::Asking(_) => {
+                turn.give_up();
+                self.surveyed = self.values.len();
+            }
             // The engine answers by its own deadline.
             _ => turn.wait_long(),
         }

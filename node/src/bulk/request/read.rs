@@ -14,8 +14,7 @@ use kvorum_protocol::RecordKey;
 use kvorum_protocol::large::Slice;
 use kvorum_protocol::limits::CELL_BYTES;
 use kvorum_protocol::message::{
-    Get, GetRange, OwnerCause, OwnerFailure, RangeDone, Request, RequestError, RequestOptions,
-    Response,
+    GetRange, OwnerCause, OwnerFailure, RangeDone, RequestError, RequestOptions, Response,
 };
 use kvorum_protocol::{Coding, Part};
 use kvorum_ring::{KeyHash, NodeId};
@@ -231,10 +230,7 @@ impl ReadRange {
             return self.find(turn);
         }
         self.phase = Phase::Asking;
-        let GetRange { bucket, key, options, .. } = &self.range;
-        let (bucket, key) = (bucket.clone(), key.clone());
-        let options = RequestOptions { strict: true, ..RequestOptions::new(options.operation) };
-        turn.to_engine = Some(Request::Get(Get::new(bucket, key, options)));
+        turn.read_values(&self.key, RequestOptions::new(self.range.options.operation));
         Progress::Waiting
     }
 
@@ -387,7 +383,7 @@ impl Task for ReadRange {
     fn on_response(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
         let upload = self.range.upload;
         let error = match response {
-            Response::Get(done) => {
+            Response::Get(done) | Response::Stored(done) => {
                 let holds = done
                     .values
                     .iter()

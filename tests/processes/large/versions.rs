@@ -1,0 +1,91 @@
+//! Older versions and siblings of large values count like current ones, and the advice for a lost one works.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use super::large;
+use crate::consensus::{self, on};
+use crate::kv::Run;
+use crate::site::{NODES, Site};
+use crate::until::until;
+
+fn fragment_files(site: &Site) -> BTreeSet<PathBuf> {
+    let folders = NODES.iter().map(|name| site.directory(name).join("log/fragments"));
+    let files = folders.flat_map(|folder| fs::read_dir(folder).expect("listed").flatten());
+    files.map(|file| file.path()).collect()
+}
+
+/// Runs a put, and then removes all fragment files that it has created.
+fn put_and_lose(site: &Site, put: impl FnOnce() -> Run) -> String {
+    let before = fragment_files(site);
+    let printed = put().expect(0).text();
+    let created: Vec<PathBuf> = fragment_files(site).difference(&before).cloned().collect();
+    assert_eq!(created.len(), 6, "{created:?}");
+    created.iter().for_each(|file| fs::remove_file(file).expect("removed"));
+    printed
+}
+
+/// Runs the command with which a line of advice ends.
+fn follow(site: &Site, advice: &str) {
+    let command = advice.lines().find_map(|line| line.split_once(": kv ")).expect("a command").1;
+    site.kv(&Vec::from_iter(command.split(' '))).expect(0);
+}
+
+/// Restarts a node, so that all holders check their values at once.
+fn is_healthy_after_a_check(site: &mut Site) {
+    site.stop("n1");
+    site.start_node("n1");
+    site.is_healthy();
+    site.kv(&["repair", "ls"]).expect(0);
+}
+
+#[test]
+fn a_lost_older_version_is_found_named_and_removed_as_advised() {
+    let mut site = consensus::site(3);
+    site.patiently(&["bucket", "set", "locks", "--versioning", "enabled"]);
+    site.is_healthy();
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    fs::write(site.home().join("clip"), &large(1)[..700_000]).expect("written");
+    let film = put_and_lose(&site, || on(&site, "put film --file film"));
+    on(&site, "put film small").expect(0);
+    // The second clip is stored as fragments although it is small, because the record has no room for it.
+    on(&site, "put clip --file clip").expect(0);
+    let clip = put_and_lose(&site, || on(&site, "put clip --file clip"));
+    on(&site, "delete clip").expect(0);
+
+    let lost = |key: &str, revision: &str| {
+        let revision: u64 = revision.parse().expect("a revision");
+        json!({ "bucket": "locks", "key": key, "state": "lost", "revision": revision, "current": false })
+    };
+    let both = json!([lost("clip", &clip), lost("film", &film)]);
+    let repaired = site.kv(&["repair", "node", "n1", "--json"]).expect(7).json();
+    assert_eq!(repaired["large_values"]["values"], both);
+    until("both are listed", || {
+        (site.kv(&["repair", "ls", "--json"]).json()["values"] == both).then_some(())
+    });
+    site.kv(&["status"]).expect(10);
+
+    let advice = format!("kv versions delete --revision {film} film --bucket locks");
+    let read = on(&site, &format!("get film --revision {film}")).expect(7).stderr;
+    let listed = site.kv(&["repair", "ls"]).expect(7).text();
+    assert!(read.contains(&advice) && listed.contains(&advice), "{read}\n{listed}");
+    follow(&site, &read);
+    follow(&site, &on(&site, "repair key clip").expect(7).text());
+    is_healthy_after_a_check(&mut site);
+    assert_eq!(on(&site, "get film").expect(0).text(), "small");
+}
+
+#[test]
+fn the_advice_for_a_lost_sibling_keeps_the_other_one() {
+    let mut site = Site::start(3);
+    site.is_healthy();
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    put_and_lose(&site, || site.kv(&["put", "film", "--file", "film"]));
+    site.kv(&["put", "film", "intact", "--sibling"]).expect(0);
+    follow(&site, &site.kv(&["repair", "key", "film"]).expect(7).text());
+    is_healthy_after_a_check(&mut site);
+    assert_eq!(site.kv(&["get", "film"]).expect(0).text(), "intact");
+}
