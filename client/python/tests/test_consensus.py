@@ -113,6 +113,17 @@ def test_a_stale_operation_gets_a_later_time_unless_it_is_in_doubt() -> None:
         assert (error.not_applied, error.operation_id) == (False, asked[0].options.operation)
 
 
+def test_a_stale_item_of_a_batch_gets_a_later_time_unless_it_is_in_doubt() -> None:
+    items = [kvorum.put_item(key, b"v") for key in (b"applied", b"stale", b"in doubt")]
+    in_doubt = errors.EarlierAttemptUnknown(items[2].operation, STALE)
+    first = messages.BatchPutDone((PUT, messages.Failed(STALE), messages.Failed(in_doubt)))
+    done, asked = play([first, messages.BatchPutDone((PUT,))], lambda client: client.bucket("locks").put_batch(items))
+    assert (done[:2], done[2].not_applied) == ([PUT, PUT], False)
+    (again,) = asked[1].items
+    assert again.operation[:9] == items[1].operation[:9]
+    assert int.from_bytes(again.operation[9:]) >= STALE.time_us
+
+
 def test_a_batch_is_not_hedged() -> None:
     script = [lambda: asyncio.sleep(2 * SILENCE_S, messages.BatchPutDone((PUT,)))] * 2
     done, asked = play(script, lambda client: client.bucket("locks").put_batch([kvorum.put_item(b"k", b"v")]))

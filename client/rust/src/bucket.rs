@@ -532,10 +532,10 @@ impl DeleteRequest {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is sent before `send`"]
 pub struct BatchPutRequest {
-    bucket: Bucket,
-    items: Vec<PutItem>,
-    about: Vec<About>,
-    settings: Settings,
+    pub(crate) bucket: Bucket,
+    pub(crate) items: Vec<PutItem>,
+    pub(crate) about: Vec<About>,
+    pub(crate) settings: Settings,
 }
 
 impl BatchPutRequest {
@@ -549,7 +549,7 @@ impl BatchPutRequest {
     /// # Errors
     /// [`OperationError`] when the whole batch failed. Each of its puts may then have been applied, unless the error says that none was.
     pub async fn send(self) -> Result<Reply<BatchPutDone>, OperationError> {
-        self.ready()?.send().await
+        crate::retiming::send(self).await
     }
 
     pub(crate) fn ready(self) -> Result<Ready<BatchPutDone>, OperationError> {

@@ -20,7 +20,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use kvorum_protocol::OperationId;
-use kvorum_protocol::limits::{DEADLINE_MAX_MS, OPERATION_STEP_US};
+use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
     ArgumentKind, ErrorClass, GetValue, OwnerCause, Request, RequestError, Response,
@@ -34,6 +34,7 @@ use crate::endpoint::Endpoint;
 use crate::error::{ConnectError, ErrorKind, OperationError};
 use crate::limits;
 use crate::nodes::Destination;
+use crate::retiming::retimed;
 use crate::transport::Purpose;
 
 /// With less time left than this, an attempt gets all of it.
@@ -364,9 +365,7 @@ impl CallState {
         }
         self.attempts.most += 1;
         self.attempts.failed(outcome.clone());
-        // Other clients keep writing while the next attempt travels.
-        let lead_us = (2 * took.as_micros() as u64).min(OPERATION_STEP_US / 2);
-        self.call.operation = self.call.operation.at(time_us.saturating_add(lead_us));
+        self.call.operation = retimed(self.call.operation, *time_us, took);
         self.call
             .request
             .options_mut()

@@ -50,6 +50,7 @@ pub mod large;
 pub mod limits;
 pub mod merged;
 mod nodes;
+mod retiming;
 pub mod session;
 mod transport;
 mod verifier;

@@ -30,7 +30,7 @@ from kvorum import config, download, errors, messages, upload
 from kvorum.about import described
 from kvorum.blake3 import derived
 from kvorum.cluster import Cluster
-from kvorum.consensus import Updater
+from kvorum.consensus import Updater, send_retiming
 from kvorum.data import Data, returned, sent
 from kvorum.endpoint import Endpoint, Identity, bare
 from kvorum.errors import ConnectError, LargeValue, Limit, RequestError, TooLarge
@@ -755,8 +755,12 @@ class Bucket(Generic[Data]):
         """
         options = self._options(None, w, strict, None, retry)
         request = messages.BatchPut(self.name, tuple(self._item(item) for item in _batch(items)), options)
-        done = await self._call(request, messages.BatchPutDone, deadline, session)
-        return [item.error if isinstance(item, messages.Failed) else item for item in done.outcomes]
+
+        async def send(batch: messages.BatchPut, deadline_s: float) -> list[messages.PutDone | RequestError]:
+            done = await self._call(batch, messages.BatchPutDone, deadline_s, session)
+            return [item.error if isinstance(item, messages.Failed) else item for item in done.outcomes]
+
+        return await send_retiming(request, self._core.deadline_s if deadline is None else deadline, send)
 
     async def get_batch(
         self,

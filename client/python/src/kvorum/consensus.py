@@ -1,15 +1,18 @@
-"""The read-modify-write loop of ``Bucket.update`` in a ``consensus`` bucket."""
+"""The loops for ``consensus`` buckets: the read-modify-write of ``Bucket.update``, and the stale items of a batch."""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import random
 import time
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Generic
 
 from kvorum import messages
+from kvorum.cluster import ATTEMPTS, LEAD_LONGEST_S
 from kvorum.data import Data
-from kvorum.errors import ConditionFailed
+from kvorum.errors import ConditionFailed, DeadlineExceeded, KvorumError, OutcomeUnknown, RequestError, StaleOperation
 
 if TYPE_CHECKING:
     from kvorum.aio import Bucket
@@ -59,3 +62,37 @@ class Updater(Generic[Data]):
         await asyncio.sleep(min((time.monotonic() - self._begun) * self._spread, PAUSE_LONGEST_S) * random.random())
         self._spread = min(2 * self._spread, SPREAD)
         return None
+
+
+async def send_retiming(
+    batch: messages.BatchPut,
+    deadline_s: float,
+    send: Callable[[messages.BatchPut, float], Awaitable[list[messages.PutDone | RequestError]]],
+) -> list[messages.PutDone | RequestError]:
+    """Sends a batch, and then again with a later time the items whose operation ids were too old.
+
+    A node reports ``StaleOperation`` unwrapped only if no attempt can have applied the item.
+    """
+    begun = time.monotonic()
+    end = begun + deadline_s
+    outcomes = await send(batch, deadline_s)
+    for _ in range(1, ATTEMPTS):
+        took_s, begun = time.monotonic() - begun, time.monotonic()
+        # Other clients keep writing while the next attempt travels.
+        lead_us = int(min(2 * took_s, LEAD_LONGEST_S) * 1_000_000)
+        stale = {
+            place: dataclasses.replace(item, operation=messages.operation_at(item.operation, outcome.time_us + lead_us))
+            for place, (item, outcome) in enumerate(zip(batch.items, outcomes, strict=False))
+            if isinstance(outcome, StaleOperation)
+        }
+        # An attempt that runs out of time would turn a definite refusal into an unknown outcome.
+        if not stale or end - begun <= 2 * took_s:
+            break
+        try:
+            again = await send(dataclasses.replace(batch, items=tuple(stale.values())), end - begun)
+        except KvorumError as error:
+            refusal = error if isinstance(error, RequestError) else DeadlineExceeded()
+            again = [refusal if error.not_applied else OutcomeUnknown(batch.items[place].operation) for place in stale]
+        for place, outcome in zip(stale, again, strict=True):
+            outcomes[place] = outcome
+    return outcomes

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use kvorum_client::{Bucket, Client, limits};
-use kvorum_protocol::message::{ArgumentKind, PutItem};
+use kvorum_protocol::message::{ArgumentKind, PutItem, PutOutcome, Request};
 use kvorum_protocol::{Key, Replaces, RequestError, RequestOptions};
 use tokio::sync::Notify;
 
-use crate::scripted::Reaction::{Await, Fail, Hang, Hangup};
+use crate::scripted::Reaction::{Await, Fail, Hang, Hangup, Items};
 use crate::scripted::{Cluster, Node};
 
 const FAILED: RequestError = RequestError::ConditionFailed { revision: 7 };
@@ -79,19 +79,36 @@ async fn a_stale_operation_gets_a_later_time_unless_it_is_in_doubt() {
     }
 }
 
-#[tokio::test]
-async fn a_batch_is_not_hedged() {
-    let (bucket, owners) = start(2).await;
-    owners.iter().for_each(|owner| owner.script([Hang]));
-    let item = PutItem {
-        key: Key::new("k").unwrap(),
+fn item(key: &'static str) -> PutItem {
+    PutItem {
+        key: Key::new(key).unwrap(),
         value: "v".into(),
         replaces: Replaces::Revision { revision: 0 },
         operation: Client::draw_operation(),
         expires_at_ms: None,
         ttl_ms: None,
-    };
+    }
+}
+
+#[tokio::test]
+async fn a_stale_item_of_a_batch_gets_a_later_time_unless_it_is_in_doubt() {
+    let (bucket, owners) = start(1).await;
+    let items = ["applied", "stale", "in doubt"].map(item);
+    let in_doubt = STALE.of_retry(items[2].operation);
+    owners[0].script([Items(vec![None, Some(STALE), Some(in_doubt.clone())]), Items(vec![None])]);
+    let done = bucket.put_batch(items.to_vec()).send().await.unwrap();
+    assert!(matches!(done.outcomes[..2], [PutOutcome::Done(_), PutOutcome::Done(_)]), "{done:?}");
+    assert_eq!(done.outcomes[2], PutOutcome::Failed { error: in_doubt });
+    let [_, Request::BatchPut(second)] = &owners[0].asked()[..] else { panic!("not two batches") };
+    let [again] = &second.items[..] else { panic!("{second:?}") };
+    assert!(again.operation.is_same(items[1].operation) && again.operation.time_us() >= LATER_US);
+}
+
+#[tokio::test]
+async fn a_batch_is_not_hedged() {
+    let (bucket, owners) = start(2).await;
+    owners.iter().for_each(|owner| owner.script([Hang]));
     // The deadline allows a hedge, but no retry.
-    let batch = bucket.put_batch(vec![item]).deadline(limits::SILENCE * 3 / 2);
+    let batch = bucket.put_batch(vec![item("k")]).deadline(limits::SILENCE * 3 / 2);
     assert!(batch.send().await.unwrap_err().attempts <= 1);
 }

@@ -17,8 +17,8 @@ use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::LayoutHash;
 use kvorum_protocol::message::{
     BatchGetDone, BatchPutDone, Bucket, BucketSettings, Buckets, Features, GetDone, GetOutcome,
-    GetValue, Greeting, LayoutLabel, PutDone, Request, RequestError, Response, TopologyDone,
-    TopologyNode, Welcome,
+    GetValue, Greeting, LayoutLabel, PutDone, PutOutcome, Request, RequestError, Response,
+    TopologyDone, TopologyNode, Welcome,
 };
 use kvorum_protocol::{Actor, Dot, Key, MergeRule};
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
@@ -36,6 +36,8 @@ pub(crate) enum Reaction {
     Usual,
     /// Respond with this error.
     Fail(RequestError),
+    /// Respond to a batch of puts with these errors, and with a success where there is none.
+    Items(Vec<Option<RequestError>>),
     /// Wait for the notification, then respond with the error, or normally without one.
     Await(Arc<Notify>, Option<RequestError>),
     /// Never respond.
@@ -312,6 +314,10 @@ pub(crate) async fn speak(
             send(&mut writer, id, &Response::Error { error }).await;
             continue;
         }
+        if let Reaction::Items(errors) = reaction {
+            send(&mut writer, id, &batch_done(errors)).await;
+            continue;
+        }
         let answer = match &shape.model {
             Some(model) => model.answer(request),
             None => Some(usual(&request)),
@@ -323,7 +329,7 @@ pub(crate) async fn speak(
                 gathered.push((id, answer));
                 missing -= 1;
             }
-            Reaction::Hang | Reaction::Fail(_) | Reaction::Await(..) => {}
+            Reaction::Hang | Reaction::Fail(_) | Reaction::Items(_) | Reaction::Await(..) => {}
             Reaction::Hangup => return,
             Reaction::Gather(more) => {
                 gathered.push((id, answer));
@@ -378,6 +384,14 @@ fn usual(request: &Request) -> Response {
         Request::BatchPut(_) => Response::BatchPut(BatchPutDone { outcomes: Vec::new() }),
         _ => Response::Put(put_done(dot)),
     }
+}
+
+fn batch_done(errors: Vec<Option<RequestError>>) -> Response {
+    let outcomes = errors.into_iter().map(|error| match error {
+        Some(error) => PutOutcome::Failed { error },
+        None => PutOutcome::Done(put_done(Dot::new(Actor(1), 1))),
+    });
+    Response::BatchPut(BatchPutDone { outcomes: outcomes.collect() })
 }
 
 fn put_done(dot: Dot) -> PutDone {
