@@ -42,6 +42,9 @@ fn conditions_hold_for_small_and_large_values_across_a_lost_directory_and_an_exp
         done["operation"].as_str().expect("an id")
     );
     assert_eq!(revision(on(&site, &retry)), done["revision"]);
+    let future = format!("put name eve --retry --operation {}", "f".repeat(32));
+    let refused = on(&site, &future).expect(6).stderr;
+    assert!(refused.contains("Read the key") && !refused.contains("--retry"), "{refused}");
     assert!(
         site.kv(&["put", "k", "v", "--if-absent"]).expect(2).stderr.contains("--rule consensus")
     );

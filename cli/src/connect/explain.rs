@@ -124,6 +124,11 @@ pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) ->
     if failure.code() != ExitCode::Unknown {
         return failure;
     }
+    if is_refused_for_its_time(error) {
+        return failure.advise(
+            "Another retry with this id would be refused too. Read the key to see whether the write took effect.",
+        );
+    }
     let command = retry_command(std::env::args_os().skip(1), error.operation);
     let operation = error.operation;
     let failure = failure.advise(format!(
@@ -133,6 +138,27 @@ pub(crate) fn write(doing: &str, error: &OperationError, topology: &Topology) ->
     match without_secrets(command.clone()) == command {
         true => failure.detail("retry", command.as_str()).advise(format!("  {command}")),
         false => failure.advise(format!("  the same command with --operation {operation} --retry")),
+    }
+}
+
+/// Whether a `consensus` bucket has refused the time in the operation's id.
+fn is_refused_for_its_time(error: &OperationError) -> bool {
+    let ErrorKind::Answered { error, .. } = &error.kind else { return false };
+    matches!(
+        error.of_attempt(),
+        RequestError::StaleOperation { .. }
+            | RequestError::InvalidArgument { argument: ArgumentKind::OperationTime }
+    )
+}
+
+/// The failure of a page of `kv ls`.
+pub(crate) fn listing(error: &OperationError, topology: &Topology) -> Failure {
+    let failure = read("list keys", error, topology);
+    match &error.kind {
+        ErrorKind::Answered { error: RequestError::Uncovered { .. }, .. } => {
+            failure.advise("kv ls --partial lists the reachable keys.")
+        }
+        _ => failure,
     }
 }
 
@@ -196,9 +222,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
             Some("kv versions ls KEY lists the versions.")
         }
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
-        RequestError::Uncovered { .. } => Some(
-            "kv status shows which nodes are down or being rebuilt. kv ls --partial lists the reachable keys.",
-        ),
+        RequestError::Uncovered { .. } => {
+            Some("kv status shows which nodes are down, full or being rebuilt.")
+        }
         RequestError::Unavailable { .. } => Some("kv status shows which nodes are up."),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(

@@ -195,7 +195,7 @@ async fn list(
         if options.quorum {
             request = request.quorum();
         }
-        let failed = |error| explain::read("list keys", &error, &client.topology());
+        let failed = |error| explain::listing(&error, &client.topology());
         let page = request.send().await.map_err(failed)?;
         if options.long {
             let outcomes = stat(&bucket, &page.items, options).await.map_err(failed)?;
