@@ -54,5 +54,6 @@ mod three_machines;
 mod transfer;
 mod until;
 mod values;
+mod watch_state;
 mod watching;
 mod why;

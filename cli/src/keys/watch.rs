@@ -1,12 +1,13 @@
 //! `kv watch`: prints the keys of a prefix, and then each change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use kvorum_client::Topology;
 use kvorum_client::watch::{Event, Watch};
 use kvorum_protocol::{BucketName, Key};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,9 @@ pub(crate) struct WatchArguments {
     /// Remember what was printed in this file, and resume from it
     #[arg(long, value_name = "FILE")]
     state: Option<PathBuf>,
+    /// Accept a state file from another cluster, such as after a failover to a mirror
+    #[arg(long, requires = "state")]
+    other_cluster: bool,
     /// Exit once all changes so far are printed
     #[arg(long)]
     once: bool,
@@ -58,17 +62,36 @@ struct Saved {
     bucket: String,
     prefix: String,
     digests: BTreeMap<String, u128>,
+    /// Missing in the files of earlier releases.
+    origin: Option<Origin>,
+}
+
+/// The cluster that was watched. Two clusters may share a name, but never a node.
+#[derive(Serialize, Deserialize)]
+struct Origin {
+    cluster: String,
+    members: BTreeSet<String>,
+}
+
+impl Origin {
+    fn of(topology: &Topology) -> Origin {
+        let members = topology.nodes.iter().map(|node| node.id.to_string()).collect();
+        Origin { cluster: topology.cluster.clone(), members }
+    }
 }
 
 pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
-    let (state, client) = (options.load()?, connect(&options.connection, output).await?);
+    let (state, origin) = options.load()?;
+    let client = connect(&options.connection, output).await?;
+    options.check_origin(origin, &client.topology())?;
+    let save = |watch: &Watch| options.save(watch, &client.topology());
     let failed = |error| {
         explain::read(&format!("watch bucket {}", options.bucket), &error, &client.topology())
     };
     let mut watch = client
         .bucket_named(options.bucket.clone())
         .resume_watch(options.prefix.as_bytes().to_vec(), state);
-    options.save(&watch)?;
+    save(&watch)?;
     let (mut signals, mut due) = (Signals::watch()?, Instant::now() + SAVE_EVERY);
     let (mut is_saved, mut failing_since) = (true, None::<Instant>);
     let ended = loop {
@@ -89,7 +112,7 @@ pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<Exi
         }
         let began = Instant::now();
         if !std::mem::replace(&mut is_saved, true) {
-            options.save(&watch)?;
+            save(&watch)?;
         }
         // Saving many keys takes at most a tenth of the time.
         due = began + SAVE_EVERY.max(began.elapsed() * 10);
@@ -106,15 +129,15 @@ pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<Exi
             (error, since) => error.and(since),
         };
     };
-    options.save(&watch)?;
+    save(&watch)?;
     ended.map(|()| ExitCode::Success).map_err(failed)
 }
 
 impl WatchArguments {
-    fn load(&self) -> Outcome<BTreeMap<Key, u128>> {
-        let Some(path) = &self.state else { return Ok(BTreeMap::new()) };
+    fn load(&self) -> Outcome<(BTreeMap<Key, u128>, Option<Origin>)> {
+        let Some(path) = &self.state else { return Ok(Default::default()) };
         let Some(bytes) = read_state(path)?.filter(|it| !it.is_empty()) else {
-            return Ok(BTreeMap::new());
+            return Ok(Default::default());
         };
         let fits = |it: &Saved| {
             it.bucket == self.bucket.as_str() && it.prefix == base64(self.prefix.as_bytes())
@@ -123,7 +146,9 @@ impl WatchArguments {
             Some((Key::new(from_base64(key.as_bytes())?).ok()?, digest))
         };
         let saved = serde_json::from_slice(&bytes).ok().filter(fits);
-        saved.and_then(|it| it.digests.into_iter().map(pair).collect()).ok_or_else(|| {
+        let decoded =
+            |it: Saved| Some((it.digests.into_iter().map(pair).collect::<Option<_>>()?, it.origin));
+        saved.and_then(decoded).ok_or_else(|| {
             Failure::usage(format!(
                 "{} is not the state of a watch of this bucket and prefix",
                 path.display()
@@ -132,7 +157,25 @@ impl WatchArguments {
         })
     }
 
-    fn save(&self, watch: &Watch) -> Outcome<()> {
+    /// Refuses the state of another cluster. Its keys would be reported as deleted.
+    fn check_origin(&self, saved: Option<Origin>, topology: &Topology) -> Outcome<()> {
+        let (Some(saved), Some(path), false) = (saved, &self.state, self.other_cluster) else {
+            return Ok(());
+        };
+        let current = Origin::of(topology);
+        let other = if saved.cluster != current.cluster {
+            format!("cluster {}", inert(&saved.cluster))
+        } else if saved.members.is_disjoint(&current.members) {
+            "a cluster with other nodes".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(Failure::usage(format!("{} is the state of a watch of {other}", path.display()))
+            .advise("Give --state a new file, to start with all keys.")
+            .advise("After a failover, or if all nodes were replaced, add --other-cluster once."))
+    }
+
+    fn save(&self, watch: &Watch, topology: &Topology) -> Outcome<()> {
         let Some(path) = &self.state else { return Ok(()) };
         let digests =
             watch.state().iter().map(|(key, digest)| (base64(key.as_bytes()), *digest)).collect();
@@ -140,6 +183,7 @@ impl WatchArguments {
             bucket: self.bucket.to_string(),
             prefix: base64(self.prefix.as_bytes()),
             digests,
+            origin: Some(Origin::of(topology)),
         };
         write_state(path, &serde_json::to_vec(&saved).expect("its keys are text"))
     }
