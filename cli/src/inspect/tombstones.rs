@@ -50,7 +50,8 @@ pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
     let topology = client.topology();
     let mut told = Vec::new();
     for (id, name) in explain::wanted(&client, options.node.as_deref()).await? {
-        told.push(NodeReply { name, id, tombstones: client.tombstones_of(id).await });
+        let tombstones = client.tombstones_of(id).await.map(without_outdated_states);
+        told.push(NodeReply { name, id, tombstones });
     }
     if let Some(NodeReply { tombstones: Err(error), .. }) = told.first()
         && told.iter().all(|told| told.tombstones.is_err())
@@ -69,6 +70,14 @@ pub(crate) async fn run(options: &TombstonesArguments, output: Output) -> Outcom
     }
     let all = told.iter().all(|told| told.tombstones.is_ok());
     Ok(if all { ExitCode::Success } else { ExitCode::SomeSilent })
+}
+
+/// Replaces the states that a paused node reports. They are from its last round, so the node that they blame may be up again.
+fn without_outdated_states(mut done: TombstonesDone) -> TombstonesDone {
+    if done.paused {
+        done.partitions.iter_mut().for_each(|row| row.state = ReclaimState::Found);
+    }
+    done
 }
 
 /// Picks one report per partition: the GC coordinator's, or else the one with the most tombstones.
@@ -131,6 +140,11 @@ fn print(told: &[NodeReply], topology: &Topology, output: Output) -> Outcome<()>
     for NodeReply { name, .. } in told.iter().filter(|told| told.tombstones.is_err()) {
         output.line(&format!("{}: {}", style.name(name), style.bad("does not answer")))?;
     }
+    let is_paused = |told: &&NodeReply| told.tombstones.as_ref().is_ok_and(|done| done.paused);
+    for NodeReply { name, .. } in told.iter().filter(is_paused) {
+        let advice = format!("tombstone-gc is paused on {name}: kv tasks resume --node {name}");
+        output.line(&style.warn(&advice))?;
+    }
     if rows.is_empty() {
         return output.line("no tombstones");
     }
@@ -188,5 +202,32 @@ fn held_up_by(state: &ReclaimState) -> Option<NodeId> {
         | ReclaimState::Disturbed { node } => Some(*node),
         ReclaimState::Unconfirmed { node } => *node,
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_protocol::message::{ReclaimState, TombstonesDone, WaitingTombstones};
+    use kvorum_ring::{ClassId, NodeId, PartitionId};
+
+    use super::{held_up_by, without_outdated_states};
+
+    #[test]
+    fn a_paused_node_does_not_blame_the_node_that_blocked_its_last_round() {
+        for (paused, blamed) in [(false, Some(NodeId(2))), (true, None)] {
+            let (class, partition) = (ClassId(0), PartitionId(0));
+            let state = ReclaimState::Away { node: NodeId(2) };
+            let partitions = vec![WaitingTombstones {
+                class,
+                partition,
+                count: 1,
+                more: false,
+                for_ms: 0,
+                state,
+            }];
+            let done =
+                TombstonesDone { paused, reclaimed: 0, rounds: 0, broken_off: 1, partitions };
+            assert_eq!(held_up_by(&without_outdated_states(done).partitions[0].state), blamed);
+        }
     }
 }

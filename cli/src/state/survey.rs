@@ -7,7 +7,7 @@ use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError};
 use kvorum_node::limits::{STEP_BYTES, STEPS_MOST_PER_S};
 use kvorum_protocol::message::{
-    BucketSettings, ClusterMember, DiskRoom, LargeValueStatus, MemberState, StatusDone,
+    BucketSettings, ClusterMember, DiskRoom, LargeValueStatus, MemberState, StatusDone, TaskKind,
 };
 use kvorum_protocol::{BucketName, RequestError};
 use kvorum_ring::{NodeId, Zone};
@@ -51,6 +51,8 @@ pub(crate) struct Load {
     pub(crate) log_reserve_bytes: u64,
     /// Whether the node is being rebuilt after losing records.
     pub(crate) is_refilling: bool,
+    /// Whether its rebalancing task is paused.
+    pub(crate) is_paused: bool,
     /// The status of its large values; `None` if its release does not report it.
     pub(crate) large: Option<LargeValueStatus>,
     /// The steps of background work per second to expect: its floor, or its highest limit while it has no clients. `None` if not reported.
@@ -87,6 +89,7 @@ impl Load {
                 options.kept_free_bytes
             }),
             is_refilling: status.refilling,
+            is_paused: done.tasks.iter().any(|it| it.paused && it.name == TaskKind::Moves.name()),
             large: done.large,
         }
     }

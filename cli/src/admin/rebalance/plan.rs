@@ -361,6 +361,12 @@ fn warnings(survey: &Survey, target: &Layout, cost: &Cost) -> Vec<String> {
         warnings.extend(machine_warnings(survey, target, cost));
     }
     for node in &cost.nodes {
+        if survey.loads.get(&node.id).is_some_and(|load| load.is_paused) {
+            warnings.push(format!(
+                "rebalancing is paused on {0}, so the change will wait: kv tasks resume --node {0}",
+                node.name
+            ));
+        }
         if node.fills_index {
             warnings.push(format!(
                 "{} will reach its index limit and refuse new keys. Raise its index_mib first",
@@ -506,6 +512,15 @@ mod tests {
         assert_eq!(zone(&survey, &replace("n2", "n4")), "d");
         let zones = vec![("n4".to_owned(), "e".parse().expect("a zone"))];
         assert_eq!(zone(&survey, &Changes { zones, ..replace("n2", "n4") }), "e");
+    }
+
+    #[test]
+    fn a_plan_names_the_nodes_on_which_rebalancing_is_paused() {
+        let mut survey = survey(3, 1);
+        assert!(planned(&survey, &join(&["n4"])).warnings.is_empty());
+        survey.loads.get_mut(&NodeId(2)).expect("a load").is_paused = true;
+        let warnings = planned(&survey, &join(&["n4"])).warnings;
+        assert!(warnings[0].starts_with("rebalancing is paused on n2"), "{warnings:?}");
     }
 
     #[test]
