@@ -153,3 +153,17 @@ fn a_picked_sibling_does_not_get_the_time_to_live_of_its_bucket() {
     kv(&["put", "key", "new"]);
     assert!(kv(&["export"]).text().contains("expires_at_ms"));
 }
+
+#[test]
+fn a_paused_task_is_named_where_it_keeps_a_key_waiting() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    dev.kv(&["tasks", "pause", "tombstone-gc"]).expect(0);
+    dev.kv(&["put", "cart", "milk"]).expect(0);
+    assert!(!dev.kv(&["key", "why", "cart"]).text().contains("paused"));
+    dev.kv(&["delete", "cart"]).expect(0);
+    let text = dev.kv(&["key", "why", "cart"]).text();
+    assert!(text.contains("n1 has paused tombstone-gc: kv tasks resume --node n1"), "{text}");
+    let text = dev.kv(&["tombstones"]).expect(0).text();
+    assert!(text.contains("tombstone-gc is paused on n1"), "{text}");
+}

@@ -12,11 +12,12 @@ use kvorum_protocol::explain::{
     WaitsFor, explain,
 };
 use kvorum_protocol::message::{
-    Happened, KeptCopy, KeptRecord, Testimony, Way, WhyDone, WriteMode,
+    Happened, KeptCopy, KeptRecord, TaskKind, Testimony, Way, WhyDone, WriteMode,
 };
 use kvorum_ring::NodeId;
 
 use crate::connect::{connect, explain};
+use crate::inspect::tasks;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
@@ -47,6 +48,7 @@ pub(crate) enum KeyVerb {
 }
 
 mod document;
+mod pauses;
 
 /// A key, its replica reports and their analysis.
 struct KeyReport<'a> {
@@ -54,6 +56,8 @@ struct KeyReport<'a> {
     topology: &'a Topology,
     done: &'a WhyDone,
     explanation: &'a Explanation,
+    /// The paused tasks of each node, if there is a finding that they could explain.
+    pauses: &'a [(NodeId, Vec<TaskKind>)],
 }
 
 impl KeyReport<'_> {
@@ -91,8 +95,13 @@ pub(crate) async fn run(
     let reply = reply.map_err(|error| explain::read(&doing, &error, &client.topology()))?;
     let topology = client.topology();
     let explanation = explain(&reply.answer);
+    let done = &reply.answer;
+    let pauses = match explanation.findings.is_empty() {
+        true => Vec::new(),
+        false => pauses::ask(&client, done).await,
+    };
     let report =
-        KeyReport { key, topology: &topology, done: &reply.answer, explanation: &explanation };
+        KeyReport { key, topology: &topology, done, explanation: &explanation, pauses: &pauses };
     if output.is_json() {
         output.json(&document::of(&report))?;
     } else {
@@ -193,6 +202,11 @@ fn findings(report: &KeyReport<'_>) -> Vec<String> {
     }
     if report.explanation.siblings.are_several() {
         lines.extend(sibling_lines(report));
+    }
+    for (node, kinds) in report.pauses {
+        let tasks: Vec<&str> = kinds.iter().map(|kind| tasks::label(*kind)).collect();
+        let (name, tasks) = (report.name(*node), tasks.join(", "));
+        lines.push(format!("{name} has paused {tasks}: kv tasks resume --node {name}"));
     }
     lines
 }

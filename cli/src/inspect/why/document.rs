@@ -222,6 +222,11 @@ fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
     let deletions = record.deletions.iter().map(|deletion| {
         json!({ "dot": deletion.dot.to_string(), "operation": deletion.operation.to_string() })
     });
+    let kind = match record.live {
+        0 if record.is_promise() => "promise",
+        0 => "tombstone",
+        _ => "record",
+    };
     let ballots = record.ballots.as_ref().map(|it| {
         let [promised, accepted] =
             [it.promised, it.accepted].map(|it| format!("{}.{:016x}", it.round, it.actor));
@@ -229,7 +234,7 @@ fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
     });
     let clock = record.clock.iter().map(|(actor, counter)| format!("{actor}:{counter}"));
     json!({
-        "kind": if record.live == 0 { "tombstone" } else { "record" },
+        "kind": kind,
         "versions": versions.collect::<Vec<_>>(), "live": record.live,
         "deletions": deletions.collect::<Vec<_>>(), "clock": clock.collect::<Vec<_>>(), "ballots": ballots,
         "digest": format!("{:032x}", record.digest.0), "sequence": record.sequence,
