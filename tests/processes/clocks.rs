@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::certificates::figure;
+use crate::dev::{Dev, directory};
+use crate::kv::run;
 use crate::site::{NODES, Site};
 use crate::until::until;
 
@@ -70,4 +72,22 @@ fn expiry_is_correct_and_the_skew_is_reported_when_one_clock_is_an_hour_off() {
             }
         }
     }
+}
+
+#[test]
+fn a_last_write_that_has_expired_only_by_the_nodes_clocks_is_imported_without_an_error() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    dev.kv(&["bucket", "create", "seen", "--rule", "lossy-lww"]).expect(0);
+    let export = until("the value is exported before it expires", || {
+        dev.kv(&["put", "ada", "today", "--bucket", "seen", "--ttl", "1s"]).expect(0);
+        let export = dev.kv(&["export", "--bucket", "seen"]).expect(0);
+        export.text().contains("\"ada\"").then_some(export.stdout)
+    });
+    let is_absent = || dev.kv(&["get", "ada", "--bucket", "seen"]).code == Some(1);
+    until("the value expires", || is_absent().then_some(()));
+    let mut import = dev.command(&["import", "-", "--existing", "replace"]);
+    import.env("LD_PRELOAD", shifted_clock(home.path(), -3_600));
+    run(import, &export).expect(0);
+    assert!(is_absent());
 }

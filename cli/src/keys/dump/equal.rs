@@ -49,6 +49,12 @@ impl Replacement<'_> {
                 return Ok(Some(if self.has_written { Done::Written } else { Done::Unchanged }));
             }
             match &merged {
+                // The key was deleted and restored, and is still absent. So the value has expired by the nodes' clocks.
+                Some(held)
+                    if attempt > 1 && held.expires_at_ms.is_some() && found.values.is_empty() =>
+                {
+                    return Ok(Some(Done::Written));
+                }
                 _ if attempt == attempts => {}
                 _ if wanted.is_empty() => self.delete(&found).await?,
                 Some(held) => self.restore(&found, held, attempt > 0).await?,
