@@ -20,6 +20,12 @@ fn a_machine_that_is_lost_while_a_node_is_down_is_replaced_without_losing_a_valu
     }
     let status = site.patiently(&["status"]).text();
     assert!(status.contains("3 machines: losing one loses no acknowledged write"), "{status}");
+    for (machine, is_new) in [("m2", false), ("m22", true)] {
+        let invite =
+            format!("cluster invite n9 --machine {machine} --ca cluster/authority --timeout 60s");
+        let warnings = kv(&site, &invite).expect(0).stderr;
+        assert_eq!(warnings.contains("counts as a new machine"), is_new, "{warnings}");
+    }
     let invitation = site.invite("m4", &["--nodes", "2"]);
     let at = format!("127.0.0.1:{}", free_bases(2));
     site.spawn("m4", &["node", "join", &invitation, "--at", &at, "cluster/m4"]);

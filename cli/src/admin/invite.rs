@@ -100,6 +100,12 @@ pub(crate) async fn run(options: &InviteArguments, output: Output) -> Outcome<Ex
     let zone = machine::in_zone(&options.zone.clone().unwrap_or_default(), machine)?;
     let cluster = cluster(&client.topology());
     check_names(&cluster, &options.name, &names, machine)?;
+    let is_used = |name: &&str| cluster.members.iter().any(|it| it.zone.machine() == Some(*name));
+    if let Some(name) = options.machine.as_deref().filter(|name| !is_used(name)) {
+        output.warn(&format!(
+            "no member is on a machine called {name}, so it counts as a new machine. Check the name with kv cluster status."
+        ));
+    }
     let mut invitations = Vec::new();
     for name in names {
         let weight = options.weight.unwrap_or_default();
