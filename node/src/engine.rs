@@ -115,8 +115,6 @@ pub struct Engine {
     upkeep: Upkeep,
     /// The store has failed, so this node serves no more requests.
     stopped: bool,
-    /// Until this monotonic time, the store may lack writes that it refused for lack of space.
-    stale_until_ns: u64,
     stats: EngineStats,
 }
 
@@ -151,7 +149,6 @@ impl Engine {
             edge: Edge::new(options.planted),
             upkeep: Upkeep::default(),
             stopped: false,
-            stale_until_ns: 0,
             stats: EngineStats::default(),
         }
     }
@@ -289,7 +286,7 @@ impl Engine {
         let (me, view, peers, clocks) = (self.me, &self.view, &self.peers, &self.clocks);
         let may_be_outdated = view.epoch.number == 0 && self.rebuild.awaits_first_answer();
         let planted = self.options.planted;
-        let was_full = now.mono_ns < self.stale_until_ns;
+        let was_full = self.anti_entropy.is_behind_any();
         let context =
             RequestContext { now, me, view, peers, clocks, may_be_outdated, was_full, planted };
         match self.request_room().and_then(|()| context.admit(arrival)) {
@@ -598,7 +595,7 @@ impl Engine {
 
     fn handle_store(&mut self, now: Now, event: StoreEvent) {
         if let StoreEvent::Refused { reason: StoreRefusal::DiskFull, .. } = event {
-            self.stale_until_ns = now.after_ms(limits::STALE_AFTER_FULL_MS);
+            self.note_refused_write(now);
         }
         if let Some(token) = event.token() {
             return self.turn(now, token, |machine, turn| machine.on_store(turn, event));

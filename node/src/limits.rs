@@ -14,9 +14,6 @@ pub const MAX_REPLICA_TASKS: usize = 65_536;
 /// Retry delay after hitting [`MAX_REQUESTS`]: about the time that a loaded node needs to drain its queue.
 pub const RETRY_AFTER_MS: u32 = 50;
 
-/// How long a node treats its records as stale after its full disk has refused a write. It covers the catch-up once space is freed.
-pub(crate) const STALE_AFTER_FULL_MS: u64 = 600_000;
-
 /// Forwarded requests remembered for deduplication. A duplicate that arrives after this many others is past its deadline.
 pub const HEARD_FORWARDS: usize = 4_096;
 

@@ -246,6 +246,10 @@ impl Engine {
         let members = &self.view.members;
         self.clocks.keep(|node| members.iter().any(|member| member.id == node));
         self.anti_entropy.forget_shared();
+        if self.anti_entropy.is_behind_any() {
+            // The peers that share partitions may have changed.
+            self.fall_behind(now);
+        }
         self.tombstone_gc.forget_owned();
         self.plan_walks(now);
     }

@@ -1,15 +1,15 @@
 //! One full disk is invisible to clients while other owners have space: a write through any node is applied exactly once.
 
-use kvorum_node::engine::EngineOptions;
+use kvorum_node::engine::{EngineOptions, Input};
 use kvorum_protocol::Replaces;
 use kvorum_protocol::mergeable::{Joined, Operation};
 use kvorum_protocol::message::{
     BatchPut, MergeRule, OwnerCause, PutItem, PutOutcome, Request, RequestError, RequestOptions,
-    Response, Update,
+    Response, TaskKind, Update,
 };
 use kvorum_store::StoreRefusal;
 
-use crate::cluster::{Cluster, Settings, bucket, error, key, put_done, values};
+use crate::cluster::{Cluster, Settings, bucket, error, key, node_id, put_done, values};
 
 fn fill(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].disk.refuses = Some(StoreRefusal::DiskFull);
@@ -58,6 +58,40 @@ fn a_delete_at_a_full_owner_covers_the_put_that_it_has_missed() {
         cluster.nodes[0].disk.refuses_merges = refusal;
         assert_eq!(cluster.delete(0, &key, Replaces::Latest).replaced, [put.dot], "{refusal:?}");
         assert!(cluster.get(1, &key).values.is_empty());
+    }
+}
+
+#[test]
+fn a_formerly_full_owner_is_behind_until_anti_entropy_has_brought_what_it_missed() {
+    let engine = EngineOptions { exchange_every_ms: 1_000, ..EngineOptions::default() };
+    for full in 0..3 {
+        let mut cluster = Cluster::with(3, Settings { engine, ..Settings::default() });
+        let is_behind = |cluster: &Cluster| {
+            (0..3).any(|peer| cluster.nodes[full].engine.peer_stats(node_id(peer)).is_ahead)
+        };
+        let pause = |cluster: &mut Cluster, paused| {
+            let input = || Input::TaskPaused { kind: TaskKind::Exchanges, paused };
+            (0..3).for_each(|node| cluster.tell(node, input()));
+        };
+        let [deleted, kept] = ["deleted", "kept"].map(key);
+        cluster.put(full, &deleted, "old", Replaces::Latest);
+        assert!(!is_behind(&cluster));
+        cluster.nodes[full].disk.refuses_merges = Some(StoreRefusal::DiskFull);
+        let missed = cluster.put((full + 1) % 3, &deleted, "new", Replaces::Latest);
+        cluster.put((full + 1) % 3, &kept, "v", Replaces::Latest);
+        for _ in 0..100 {
+            cluster.pass_ms(50);
+            assert!(is_behind(&cluster), "node {full} is still full");
+        }
+        pause(&mut cluster, true);
+        (0..100).for_each(|_| cluster.pass_ms(50));
+        cluster.nodes[full].disk.refuses_merges = None;
+        cluster.pass_ms(3_600_000);
+        assert!(is_behind(&cluster), "time alone repairs nothing");
+        assert_eq!(cluster.delete(full, &deleted, Replaces::Latest).replaced, [missed.dot]);
+        pause(&mut cluster, false);
+        cluster.pass_until(|cluster| !is_behind(cluster));
+        assert!(cluster.holdings(&kept).iter().all(Option::is_some));
     }
 }
 

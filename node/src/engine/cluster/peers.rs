@@ -219,6 +219,7 @@ impl Peers {
             breaker_opened: breaker.map_or(0, Breaker::opened),
             clock_off_ms: 0,
             uncompared: false,
+            is_ahead: false,
         }
     }
 

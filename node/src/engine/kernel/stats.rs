@@ -132,6 +132,8 @@ pub struct PeerStats {
     pub clock_off_ms: i64,
     /// This node initiates anti-entropy with the peer, and has not compared all shared partitions since the peer came up.
     pub uncompared: bool,
+    /// The peer may have writes that this node's full disk has refused.
+    pub is_ahead: bool,
 }
 
 impl Engine {
@@ -188,6 +190,7 @@ impl Engine {
         PeerStats {
             clock_off_ms: self.clocks.peer_off_ms(node),
             uncompared: self.anti_entropy.is_uncompared(node),
+            is_ahead: self.anti_entropy.is_behind(node),
             ..self.peers.stats(node)
         }
     }

@@ -58,7 +58,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) clocks: &'a Clocks,
     /// This node has lost its disk, and no peer has confirmed its epoch since.
     pub(crate) may_be_outdated: bool,
-    /// This node has recently missed a write, because its disk was full.
+    /// This node may lack a write that its full disk has refused.
     pub(crate) was_full: bool,
     pub(crate) planted: Option<Planted>,
 }

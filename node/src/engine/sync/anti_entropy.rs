@@ -7,12 +7,14 @@
 //! - **Schedule** ([`AntiEntropy`]). The interval grows with the number of pairs. It is shorter when the peer has come up, and after an
 //!   exchange that found differences or was aborted.
 //! - **Catch-up** (`anti_entropy/catch_up.rs`). Writes that an owner is known to have missed need no exchange.
+//! - **After a full disk** (`anti_entropy/behind.rs`), a node initiates exchanges with all its peers until it has caught up.
 //! - **No duplicate work.** A node compares a partition in detail with one peer at a time. A third owner gets "busy" and skips the
 //!   partition.
 //! - **Limits.** There is one exchange per peer and class, which handles one partition at a time. Key repairs have a node-wide concurrency
 //!   limit. A slow or silent peer delays only its own exchange.
 
 pub(crate) mod answer;
+mod behind;
 mod catch_up;
 mod pair_repair;
 
@@ -33,6 +35,7 @@ use crate::engine::cluster::peers::stretched_ms;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
+use crate::engine::sync::anti_entropy::behind::{Behind, Uncompared};
 use crate::engine::sync::anti_entropy::catch_up::MissedKeys;
 use crate::engine::sync::anti_entropy::pair_repair::PairRepair;
 use crate::limits;
@@ -45,6 +48,12 @@ impl Engine {
             self.start(now, Box::new(catch_up), None, Kind::Background);
         }
         while let Some((peer, class)) = self.anti_entropy.take_due(now) {
+            if peer < self.me && !self.anti_entropy.is_behind(peer) {
+                // This node has caught up, and the peer initiates from now on.
+                self.anti_entropy.break_off(peer, class);
+                continue;
+            }
+            self.anti_entropy.behind.begin(peer, class);
             let shared = self.anti_entropy.shared(&self.view, class, (self.me, peer));
             if shared.is_empty() {
                 self.anti_entropy.compared(peer, class, &[]);
@@ -58,6 +67,28 @@ impl Engine {
             }
         }
     }
+
+    /// Records that the store has refused a write for lack of space.
+    pub(crate) fn note_refused_write(&mut self, now: Now) {
+        if !self.anti_entropy.behind.is_untouched() {
+            self.fall_behind(now);
+        }
+    }
+
+    /// Requires a new exchange with every member that shares a partition, and schedules those that are not scheduled yet.
+    pub(crate) fn fall_behind(&mut self, now: Now) {
+        let (me, view, state) = (self.me, &*self.view, &mut self.anti_entropy);
+        let mut pairs = Vec::new();
+        for peer in view.members.iter().map(|member| member.id).filter(|peer| *peer != me) {
+            let classes = view.layout().classes().map(|class| class.id());
+            let shared = classes.filter(|class| !state.shared(view, *class, (me, peer)).is_empty());
+            pairs.extend(shared.map(|class| (peer, class)));
+        }
+        state.behind.reset(pairs);
+        for peer in self.peers.all_up() {
+            state.schedule_catching_up(now, view, peer);
+        }
+    }
 }
 
 /// The schedule of exchanges for one peer and class.
@@ -65,6 +96,8 @@ impl Engine {
 struct RoundTime {
     next_ns: u64,
     is_running: bool,
+    /// The peer is the pair's initiator. This node initiates too, because it is behind.
+    is_additional: bool,
 }
 
 /// A peer's temporary exclusive right to compare a partition with this node in detail.
@@ -82,8 +115,9 @@ pub(crate) struct AntiEntropy {
     is_paused: bool,
     /// When the exchanges with each peer are due.
     times: BTreeMap<(NodeId, ClassId), RoundTime>,
-    /// Partitions that no exchange has compared since the peer came up. `None` stands for all shared partitions.
-    uncompared: BTreeMap<(NodeId, ClassId), Option<BTreeSet<PartitionId>>>,
+    /// Partitions that no exchange has compared since the peer came up.
+    uncompared: Uncompared,
+    behind: Behind,
     /// The partition that each locally initiated exchange is comparing in detail.
     own_claims: BTreeMap<(NodeId, ClassId), ClassPartition>,
     /// The partition that each peer is comparing with this node in detail.
@@ -154,12 +188,25 @@ impl AntiEntropy {
     /// Schedules an early exchange with a peer that has come up, because either node may have missed writes.
     pub(crate) fn on_peer_up(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
         if self.every_ms == 0 || node < me {
-            return;
+            return self.schedule_catching_up(now, view, node);
         }
         let next_ns = now.after_ms(self.soon_ms());
         for class in view.layout().classes() {
             self.times.entry((node, class.id())).or_default().next_ns = next_ns;
-            self.uncompared.insert((node, class.id()), None);
+            self.uncompared.add(node, class.id());
+        }
+        self.update_next();
+    }
+
+    /// Schedules exchanges with a peer that otherwise initiates them, if this node is behind it.
+    fn schedule_catching_up(&mut self, now: Now, view: &ClusterView, peer: NodeId) {
+        if self.every_ms == 0 || !self.is_behind(peer) {
+            return;
+        }
+        let next_ns = now.after_ms(self.soon_ms());
+        for class in view.layout().classes() {
+            let time = RoundTime { next_ns, is_running: false, is_additional: true };
+            self.times.entry((peer, class.id())).or_insert(time);
         }
         self.update_next();
     }
@@ -216,29 +263,39 @@ impl AntiEntropy {
 
     /// Records that an exchange repaired every difference it found. The partitions in `passed_over` remain to be compared.
     pub(crate) fn compared(&mut self, peer: NodeId, class: ClassId, passed_over: &[PartitionId]) {
-        let Some(left) = self.uncompared.get_mut(&(peer, class)) else { return };
-        let passed_over: BTreeSet<PartitionId> = passed_over.iter().copied().collect();
-        let still = left.as_ref().map_or(passed_over.clone(), |left| left & &passed_over);
-        if still.is_empty() {
-            self.uncompared.remove(&(peer, class));
-        } else {
-            *left = Some(still);
-        }
+        self.uncompared.compared(peer, class, passed_over);
+        self.behind.compared(peer, class, passed_over);
     }
 
     /// Whether some partition has not been compared with a peer since it came up. Only the initiator of the pair tracks this.
     pub(crate) fn is_uncompared(&self, peer: NodeId) -> bool {
-        self.uncompared.keys().any(|(node, _)| *node == peer)
+        self.uncompared.has(peer)
+    }
+
+    /// Whether this peer may have writes that the local disk has refused.
+    pub(crate) fn is_behind(&self, peer: NodeId) -> bool {
+        self.behind.is_behind(peer)
+    }
+
+    /// Whether any peer may have writes that the local disk has refused.
+    pub(crate) fn is_behind_any(&self) -> bool {
+        self.behind.is_behind_any()
     }
 
     /// Ends an exchange and schedules the next one, after the short interval if `is_soon`.
     pub(crate) fn end(&mut self, now: Now, peer: NodeId, class: ClassId, is_soon: bool) {
         self.own_claims.remove(&(peer, class));
-        let pause_ms = if is_soon { self.soon_ms() } else { self.rest_ms(class) };
+        let mut pause_ms = if is_soon { self.soon_ms() } else { self.rest_ms(class) };
+        let is_additional = self.times.get(&(peer, class)).is_some_and(|time| time.is_additional);
+        if is_additional {
+            // Two exchanges of one pair would otherwise keep meeting, and skip each other's claimed partitions.
+            pause_ms += self.soon_ms() / 2;
+        }
         if self.every_ms == 0 {
             self.times.remove(&(peer, class));
         } else {
-            let time = RoundTime { next_ns: now.after_ms(pause_ms), is_running: false };
+            let time =
+                RoundTime { next_ns: now.after_ms(pause_ms), is_running: false, is_additional };
             self.times.insert((peer, class), time);
         }
         self.update_next();
