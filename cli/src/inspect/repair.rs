@@ -298,7 +298,8 @@ fn holding_text(holding: RepairHolding) -> String {
     match holding {
         RepairHolding::Nothing => "nothing".to_owned(),
         RepairHolding::Damaged => "a damaged record".to_owned(),
-        RepairHolding::Record { values: 0, .. } => "a tombstone".to_owned(),
+        // This may be a tombstone, an open upload or a Paxos promise.
+        RepairHolding::Record { values: 0, .. } => "a record without values".to_owned(),
         RepairHolding::Record { values, bytes, digest } => {
             let [first, second, third, fourth, ..] = digest.0;
             let digest = u32::from_be_bytes([first, second, third, fourth]);
