@@ -49,7 +49,9 @@ pub(crate) fn read(doing: &str, error: &OperationError, topology: &Topology) -> 
 pub(crate) fn large_read(error: &OperationError, topology: &Topology) -> Failure {
     let failure = Failure::new(code_of(error.class()), explain_read(error, topology));
     let failure = match failure.code() {
-        ExitCode::Damaged => failure.advise("Put the value again, or delete the key."),
+        ExitCode::Damaged => failure.advise("Put the value again, or delete the key.").advise(
+            "If the key has siblings or versions, follow the advice of kv repair ls instead.",
+        ),
         _ => failure,
     };
     with_details(failure, error)

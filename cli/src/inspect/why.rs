@@ -18,6 +18,7 @@ use kvorum_ring::NodeId;
 
 use crate::connect::{connect, explain};
 use crate::inspect::tasks;
+use crate::inspect::why::history::History;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
@@ -30,7 +31,7 @@ Examples:
   kv key why cart/17 --bucket shop --json
 
 Values are not read. Nodes keep a limited history, and report how far back it goes. Exit 0: all owners answered
-and store the same single version, 1: no node has the key, 4: the owners agree on siblings, 7: their records contradict
+and store the same versions, 1: no node has the key, 4: the owners agree on siblings, 7: their records contradict
 each other or a difference is unexplained, 12: an owner did not answer or its state is unknown, 16: an owner is behind.
 ";
 
@@ -48,6 +49,7 @@ pub(crate) enum KeyVerb {
 }
 
 mod document;
+mod history;
 mod pauses;
 
 /// A key, its replica reports and their analysis.
@@ -58,11 +60,17 @@ struct KeyReport<'a> {
     explanation: &'a Explanation,
     /// The paused tasks of each node, if there is a finding that they could explain.
     pauses: &'a [(NodeId, Vec<TaskKind>)],
+    /// Set in a `consensus` bucket.
+    history: Option<History>,
 }
 
 impl KeyReport<'_> {
     fn name(&self, node: NodeId) -> String {
         self.topology.name_of(node)
+    }
+
+    fn has_siblings(&self) -> bool {
+        self.history.is_none() && self.explanation.siblings.are_several()
     }
 
     /// Lists the nodes' names, as in `n1, n2 and n3`.
@@ -100,8 +108,18 @@ pub(crate) async fn run(
         true => Vec::new(),
         false => pauses::ask(&client, done).await,
     };
-    let report =
-        KeyReport { key, topology: &topology, done, explanation: &explanation, pauses: &pauses };
+    let history = match topology.is_consensus(&key.bucket) {
+        true => Some(History::of(&bucket, &key.key, &explanation).await),
+        false => None,
+    };
+    let report = KeyReport {
+        key,
+        topology: &topology,
+        done,
+        explanation: &explanation,
+        pauses: &pauses,
+        history,
+    };
     if output.is_json() {
         output.json(&document::of(&report))?;
     } else {
@@ -112,7 +130,10 @@ pub(crate) async fn run(
         }
         print(&report, output)?;
     }
-    Ok(code(&explanation))
+    Ok(match code(&explanation) {
+        ExitCode::Conflict if !report.has_siblings() => ExitCode::Success,
+        code => code,
+    })
 }
 
 /// The exit code for the worst finding.
@@ -152,10 +173,11 @@ fn verdict(report: &KeyReport<'_>) -> String {
 fn known(report: &KeyReport<'_>) -> String {
     let owners = report.done.owners.len();
     let siblings = report.explanation.siblings.0.len();
-    let what = match siblings {
-        0 => "no live value".to_owned(),
-        1 => "1 version".to_owned(),
-        more => format!("{more} concurrent siblings"),
+    let what = match (report.history, siblings) {
+        (Some(history), _) => history.text(),
+        (None, 0) => "no live value".to_owned(),
+        (None, 1) => "1 version".to_owned(),
+        (None, more) => format!("{more} concurrent siblings"),
     };
     match report.explanation.verdict {
         Verdict::Nothing => "no node has a record of this key".to_owned(),
@@ -200,7 +222,7 @@ fn findings(report: &KeyReport<'_>) -> Vec<String> {
             finding => lines.push(sentence(report, finding)),
         }
     }
-    if report.explanation.siblings.are_several() {
+    if report.has_siblings() {
         lines.extend(sibling_lines(report));
     }
     for (node, kinds) in report.pauses {
@@ -278,8 +300,12 @@ fn behind_lines(report: &KeyReport<'_>, behind: &Behind) -> Vec<String> {
 }
 
 fn event(report: &KeyReport<'_>, lack: &Lack) -> String {
-    let what = if lack.live { "version" } else { "event" };
-    format!("{what} {} (known to {})", lack.dot, report.names(&lack.holders))
+    let what = match (report.history, lack.live) {
+        (Some(_), true) => format!("revision {}", lack.dot.counter),
+        (None, true) => format!("version {}", lack.dot),
+        (_, false) => format!("event {}", lack.dot),
+    };
+    format!("{what} (known to {})", report.names(&lack.holders))
 }
 
 fn reason(report: &KeyReport<'_>, lack: &Lack, name: &str) -> String {
@@ -540,6 +566,7 @@ fn happened(report: &KeyReport<'_>, what: &Happened) -> String {
     let siblings = |live: u32| match live {
         0 => ", no live value".to_owned(),
         1 => String::new(),
+        more if report.history.is_some() => format!(", {more} versions"),
         more => format!(", {more} siblings"),
     };
     match what {

@@ -58,7 +58,7 @@ pub(crate) struct ListArguments {
     /// Read from a quorum of replicas, so that the list reflects recent writes and deletes
     #[arg(long)]
     quorum: bool,
-    /// Also show each value's size, write time, content type and tags
+    /// Also show each value's size, write time, content type and tags, and its revision in a consensus bucket
     #[arg(long, short)]
     long: bool,
     #[command(flatten)]
@@ -82,7 +82,8 @@ impl ListArguments {
 pub(crate) async fn run(options: &ListArguments, output: Output) -> Outcome<ExitCode> {
     let after = options.after()?;
     let client = connect(&options.connection, output).await?;
-    let mut listed = Listed { after, ..Listed::default() };
+    let known = MetadataTable::new(client.topology().is_consensus(&options.bucket));
+    let mut listed = Listed { after, known, ..Listed::default() };
     let gone_wrong = list(&client, options, &mut listed, output).await.err();
     // Even after a failure, finish the output of the keys listed so far, with the cursor at which to resume.
     if gone_wrong.is_none() || listed.keys > 0 {
@@ -118,7 +119,7 @@ impl Listed {
         partial: bool,
         output: Output,
     ) -> Outcome<()> {
-        let (mut known, mut documents) = (MetadataTable::default(), Vec::new());
+        let (mut known, mut documents) = (MetadataTable::new(self.known.has_revisions), Vec::new());
         let mut outcomes = outcomes.into_iter();
         for (name, item) in in_order(page) {
             let Some((item, outcome)) = item.and_then(|item| Some((item, outcomes.next()?))) else {

@@ -50,7 +50,7 @@ fn a_lost_older_version_is_found_named_and_removed_as_advised() {
     fs::write(site.home().join("film"), large(2)).expect("written");
     fs::write(site.home().join("clip"), &large(1)[..700_000]).expect("written");
     let film = put_and_lose(&site, || on(&site, "put film --file film"));
-    on(&site, "put film small").expect(0);
+    let current = on(&site, "put film small").expect(0).text();
     // The second clip is stored as fragments although it is small, because the record has no room for it.
     on(&site, "put clip --file clip").expect(0);
     let clip = put_and_lose(&site, || on(&site, "put clip --file clip"));
@@ -68,6 +68,21 @@ fn a_lost_older_version_is_found_named_and_removed_as_advised() {
     });
     site.kv(&["status"]).expect(10);
 
+    for command in ["stat film", "ls film --long"] {
+        let text = on(&site, command).expect(0).text();
+        let second_column = text.lines().filter_map(|line| line.split_whitespace().nth(1));
+        assert!(second_column.eq(["revision", current.as_str()]), "{text}");
+    }
+    for (key, says) in [("film", format!("revision {current}")), ("clip", "delete marker".into())] {
+        let why = until("the owners agree", || {
+            Some(on(&site, &format!("key why {key}"))).filter(|run| run.code == Some(0))
+        });
+        assert!(why.text().contains(&says) && !why.text().contains("sibling"), "{}", why.text());
+    }
+
+    on(&site, "put film smaller").expect(0);
+    assert_eq!(on(&site, "ls film --json").expect(0).json()["keys"][0]["siblings"], 1);
+
     let advice = format!("kv versions delete --revision {film} film --bucket locks");
     let read = on(&site, &format!("get film --revision {film}")).expect(7).stderr;
     let listed = site.kv(&["repair", "ls"]).expect(7).text();
@@ -75,7 +90,7 @@ fn a_lost_older_version_is_found_named_and_removed_as_advised() {
     follow(&site, &read);
     follow(&site, &on(&site, "repair key clip").expect(7).text());
     is_healthy_after_a_check(&mut site);
-    assert_eq!(on(&site, "get film").expect(0).text(), "small");
+    assert_eq!(on(&site, "get film").expect(0).text(), "smaller");
 }
 
 #[test]

@@ -20,12 +20,17 @@ pub(super) fn of(report: &KeyReport<'_>) -> Value {
     let silent = report.done.silent.iter().map(
         |silent| json!({ "node": named(report, silent.node), "cause": silent.cause.to_string() }),
     );
+    // Older versions are in the replicas' reports.
+    let current = report.explanation.siblings.0.iter().filter(|one| {
+        report.history.is_none_or(|it| !it.is_deleted && it.newest == Some(one.version.dot.counter))
+    });
     json!({
         "key": key_text(&report.key.key), "bucket": report.key.bucket.to_string(),
         "partition": report.done.partition.0,
         "owners": nodes(&report.done.owners), "fallbacks": nodes(&report.done.fallbacks),
         "verdict": verdict(report.explanation.verdict), "says": why::verdict(report),
-        "siblings": report.explanation.siblings.0.iter().map(|one| sibling(report, one)).collect::<Vec<_>>(),
+        "siblings": current.map(|one| sibling(report, one)).collect::<Vec<_>>(),
+        "revision": report.history.and_then(|history| history.newest),
         "findings": report.explanation.findings.iter().map(|one| finding(report, one)).collect::<Vec<_>>(),
         "sentences": why::findings(report),
         "testimonies": report.done.testimonies.iter().map(|one| replica(report, one)).collect::<Vec<_>>(),
