@@ -194,6 +194,9 @@ impl Health {
             let member = cluster.as_ref().and_then(|cluster| cluster.member(*node));
             lost.contains(node) || member.is_some_and(is_gone)
         };
+        let is_unlisted = |node: &NodeId| {
+            cluster.as_ref().and_then(|it| it.member(*node)).is_some_and(|it| it.is_unlisted)
+        };
         let unasked = OperationError {
             operation: OperationId(0),
             attempts: 0,
@@ -238,6 +241,7 @@ impl Health {
             troubles.extend(
                 large.into_iter().flat_map(|it| Trouble::of_large_values(it, has_fragments)),
             );
+            troubles.extend(is_unlisted(node).then_some(Trouble::UnlistedVoter));
             (*node, (doubted_by, troubles))
         });
         let mut told: BTreeMap<NodeId, (Vec<String>, Vec<Trouble>)> = told.collect();
@@ -360,7 +364,7 @@ fn open_pairs(answers: &Answers) -> Vec<OpenPair> {
     open
 }
 
-/// A problem that `kv status` reports for a node. All except clock skew degrade the cluster. Node names are sorted.
+/// A problem that `kv status` reports for a node. All except clock skew and unlisted stores degrade the cluster. Node names are sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     /// It answers neither this client nor any node.
@@ -373,6 +377,8 @@ pub(crate) enum Trouble {
     CutOff { from: Vec<String> },
     /// It lost records and is being rebuilt from the other replicas.
     Refilling,
+    /// The epoch does not list its store, so it does not count towards the majority that a change needs.
+    UnlistedVoter,
     /// It may lack what was written while it was down.
     CatchingUp {
         /// The peers with which anti-entropy is pending.
@@ -497,7 +503,10 @@ impl Trouble {
 
     /// Whether it degrades the cluster.
     pub(crate) fn degrades(&self) -> bool {
-        !matches!(self, Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. })
+        !matches!(
+            self,
+            Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } | Trouble::UnlistedVoter
+        )
     }
 
     /// Its stable name in `--json`.
@@ -508,6 +517,7 @@ impl Trouble {
             Trouble::NoAnswer { .. } => "no_answer",
             Trouble::CutOff { .. } => "cut_off",
             Trouble::Refilling => "refilling",
+            Trouble::UnlistedVoter => "unlisted_voter",
             Trouble::CatchingUp { .. } => "catching_up",
             Trouble::NotHandedOver { .. } => "not_handed_over",
             Trouble::MayLackFragments => "may_lack_fragments",
@@ -536,6 +546,7 @@ impl Trouble {
             Trouble::NoAnswer { .. } => "unreachable from this client",
             Trouble::CutOff { .. } => "cut off from others",
             Trouble::Refilling => "rebuilding",
+            Trouble::UnlistedVoter => "no vote on changes",
             Trouble::CatchingUp { .. } => "catching up",
             Trouble::NotHandedOver { .. } => "waiting for hints",
             Trouble::MayLackFragments => "may lack fragments",
@@ -570,6 +581,7 @@ impl Trouble {
             }
             Trouble::CutOff { from } => format!("believed down by {}", from.join(", ")),
             Trouble::Refilling => "rebuilding".to_owned(),
+            Trouble::UnlistedVoter => "no vote on changes: its store is not listed yet".to_owned(),
             Trouble::CatchingUp { with } => {
                 format!("catching up: anti-entropy pending with {}", with.join(", "))
             }
@@ -796,6 +808,15 @@ pub(crate) mod tests {
         survey.cluster.phase = ChangePhase::Resting;
         (survey.cluster.layout, survey.cluster.other) = (layout_of(&survey, &[1, 3]), None);
         assert_eq!((health(&survey).code(), health(&survey).nodes.len()), (ExitCode::Success, 2));
+    }
+
+    #[test]
+    fn a_voter_with_an_unlisted_store_is_named_and_takes_no_quorum_away() {
+        let mut survey = survey(3, 0);
+        member(&mut survey, 2).is_unlisted = true;
+        let health = Health::judge(&topology(), Some(survey.cluster), &[], whole());
+        assert_eq!(health.nodes[1].troubles, [Trouble::UnlistedVoter]);
+        assert_eq!(health.code(), ExitCode::Success);
     }
 
     #[test]

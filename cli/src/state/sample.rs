@@ -43,6 +43,7 @@ pub(crate) fn with_zones(owners: u128, gateways: u128, zones: &[&str]) -> Survey
         up: true,
         can_change: true,
         duty: Some(duty),
+        is_unlisted: false,
     };
     let load = |id: u128| {
         let empty = Load { free_bytes: Some(400 * GIB), ..Load::default() };

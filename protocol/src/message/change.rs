@@ -111,6 +111,8 @@ crate::wire_struct! {
         pub can_change: bool,
         /// Its migration progress; `None` if it did not respond.
         pub duty: Option<Duty>,
+        /// It votes on the next epoch, but has a store that this epoch does not list. So it does not count towards a majority.
+        pub is_unlisted: bool = false,
     }
 }
 

@@ -1,6 +1,6 @@
 //! A sample of every message and stored type, for the encoding tests.
 
-mod change;
+pub(crate) mod change;
 pub(crate) mod consensus;
 pub(crate) mod versions;
 mod watch;

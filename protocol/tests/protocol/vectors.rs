@@ -212,6 +212,7 @@ const APPENDED: &[(&str, u32)] = &[
     ("buckets-response", 2),
     ("token-create-request", 2),
     ("tokens-response", 2),
+    ("cluster-response", 2),
     ("begin-upload-request", 2),
 ];
 
@@ -481,6 +482,9 @@ fn messages_of_older_releases_decode_with_defaults() {
         (peer.may_lack, peer.uncompared) = (false, false);
     }
     assert_eq!(decode_older::<Response>("status-response-1"), Response::Status(status));
+    let mut cluster = samples::change::cluster_done();
+    cluster.members.iter_mut().for_each(|member| member.is_unlisted = false);
+    assert_eq!(decode_older::<Response>("cluster-response-1"), Response::Cluster(cluster));
     let mut why = samples::why::why_done();
     if let KeptCopy::Record(record) = &mut why.testimonies[0].owned {
         record.ballots = None;

@@ -99,6 +99,8 @@ class ClusterMember:
     can_change: bool
     duty: Duty | None
     """``None`` if it did not answer."""
+    is_unlisted: bool = False
+    """It has a new store, and does not count towards the majority that a change needs."""
 
 
 @dataclass(frozen=True)

@@ -54,6 +54,9 @@ impl Status {
             (_, true) => MemberState::Leaving,
             _ => MemberState::Member,
         };
+        let is_voter = placed.is_some() && state != MemberState::Gone;
+        let has_other_store =
+            self.survey.store(id).is_some_and(|store| epoch.stores.get(&id) != Some(&store));
         ClusterMember {
             id,
             name: member.name.clone(),
@@ -64,6 +67,7 @@ impl Status {
             up: turn.reaches(id),
             can_change: member.features.contains(Features::EPOCHS),
             duty: self.survey.duty(id),
+            is_unlisted: is_voter && has_other_store,
         }
     }
 }

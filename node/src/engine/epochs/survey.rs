@@ -69,6 +69,11 @@ impl Survey {
         self.answers.get(&node).map(|(_, duty)| *duty)
     }
 
+    /// The store id of a node that has replied.
+    pub(crate) fn store(&self, node: NodeId) -> Option<u128> {
+        self.answers.get(&node).map(|(store, _)| *store)
+    }
+
     /// The store ids of the nodes that have replied.
     pub(crate) fn stores(&self) -> impl Iterator<Item = (NodeId, u128)> + '_ {
         self.answers.iter().map(|(node, (store, _))| (*node, *store))

@@ -42,6 +42,7 @@ pub(crate) fn cluster_done() -> ClusterDone {
         up: duty.is_some(),
         can_change: true,
         duty,
+        is_unlisted: duty.is_some(),
     };
     ClusterDone {
         epoch: 1 << 32 | 7,

@@ -2,8 +2,9 @@
 //!
 //! - **Copies.** Every write keeps a durable copy. Copies on new owners do not count while the old owners still serve. A write that strict
 //!   reads must find keeps a copy on an owner.
-//! - **Voters.** A majority of the voters keeps the store ids that the epoch lists, except in a forced recovery. If no voter is dead, half
-//!   are enough, because all can vote together. The same applies to the next layout once the switch no longer waits for the victim.
+//! - **Voters.** After a wipe, a majority of the voters keeps the store ids that the epoch lists. If no voter is dead, half are enough,
+//!   because all can vote together. After a loss, one such voter is enough, because the operator can force a recovery. That also applies to
+//!   the next layout once the switch no longer waits for the victim.
 //! - **One at a time.** A wiped node restarts in epoch 0, and a lost node may return in any epoch. Two such nodes could form a quorum in an
 //!   obsolete epoch. So the previous victim must have caught up, or have been declared lost and stopped.
 //!
@@ -41,8 +42,6 @@ pub(crate) struct FaultBudget {
 enum Failure {
     Wipe,
     Loss,
-    /// A loss followed by forced recovery, which needs no majority.
-    ForcedRecovery,
 }
 
 impl World {
@@ -77,11 +76,10 @@ impl World {
         anew: bool,
         back_us: Option<u64>,
     ) -> bool {
-        let failure = if anew { Failure::ForcedRecovery } else { Failure::Loss };
         let may_lose = self.may_lose_fragments(number)
             && self.keeps_majorities(number)
             && self.holders.may_lose(number, self.plan.topology.nodes, &self.oracle);
-        if !may_lose || !self.tolerates(number, failure) {
+        if !may_lose || !self.tolerates(number, Failure::Loss) {
             self.reached.mark(Rare::HarmOverBudget);
             return false;
         }
@@ -190,10 +188,7 @@ impl World {
             |next: &[u16]| next.iter().filter(|it| **it != victim).filter(is_whole).count();
         match failure {
             Failure::Wipe => 2 * able >= now.len() + usize::from(has_dead),
-            Failure::Loss => {
-                2 * able > now.len() && next.is_none_or(|next| 2 * others(&next) > next.len())
-            }
-            Failure::ForcedRecovery => able > 0 && next.is_none_or(|next| others(&next) > 0),
+            Failure::Loss => able > 0 && next.is_none_or(|next| others(&next) > 0),
         }
     }
 

@@ -4,7 +4,8 @@
 //! operator starts over at the next node. Like clients, operators reach every running node.
 //!
 //! After healing, a cleanup operator inspects the cluster every second and takes the steps that need a person: declaring dead nodes lost,
-//! cancelling a change whose new owners have died, and removing lost members from the layout. All other work must finish by itself.
+//! cancelling a change whose new owners have died, and removing lost members from the layout. It forces a recovery if the status shows that
+//! the remaining voters with listed stores are no majority. All other work must finish by itself.
 
 use std::sync::Arc;
 
@@ -12,10 +13,10 @@ use kvorum_node::engine::{ClientId, Input};
 use kvorum_node::epoch::Epoch;
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{
-    ChangeAsk, ChangeStep, ClusterAsk, ClusterDone, MemberState, Request, RequestError,
+    ChangeAsk, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, MemberState, Request, RequestError,
     RequestOptions, Response,
 };
-use kvorum_ring::{Layout, LayoutInput, Member, Weight, Zone};
+use kvorum_ring::{Layout, LayoutInput, Member, NodeId, Weight, Zone};
 
 use crate::checkers::p10_epochs::{self, Standing};
 use crate::limits;
@@ -56,6 +57,17 @@ pub(crate) struct Question {
 
 pub(crate) fn zone(number: u8) -> Zone {
     Zone::try_from(format!("z{number}")).expect("the name is valid")
+}
+
+/// Whether the status shows that a majority of the voters can agree on the loss of a node.
+fn has_majority_without(cluster: &ClusterDone, lost: NodeId) -> bool {
+    let layout: Layout = rmp_serde::from_slice(&cluster.layout).expect("a layout was sent");
+    let is_voter =
+        |it: &&ClusterMember| it.state != MemberState::Gone && layout.member(it.id).is_some();
+    let voters = Vec::from_iter(cluster.members.iter().filter(is_voter));
+    let counted = voters.iter().filter(|voter| voter.id != lost && !voter.is_unlisted).count();
+    // All voters together are a quorum, whatever their stores.
+    voters.iter().all(|voter| voter.id != lost) || 2 * counted > voters.len()
 }
 
 impl World {
@@ -177,7 +189,8 @@ impl World {
 
     /// The change to submit for a task; `None` if there is nothing to do.
     fn order_of(&self, task: u32, cluster: &ClusterDone) -> Option<ChangeStep> {
-        Some(match &self.operator_tasks[task as usize].operator.step {
+        let task = &self.operator_tasks[task as usize];
+        Some(match &task.operator.step {
             Step::Move(wanted) => {
                 let layout = rmp_serde::to_vec(&self.plan_layout(wanted, cluster)?).ok()?;
                 ChangeStep::Move { layout: layout.into() }
@@ -185,7 +198,9 @@ impl World {
             Step::Cancel => ChangeStep::Cancel,
             Step::AddClass { copies } => ChangeStep::AddClass { n: *copies },
             Step::Lose { lost, anew, .. } => {
-                ChangeStep::Lose { nodes: vec![self.nodes[usize::from(*lost)].id], anew: *anew }
+                let lost = self.nodes[usize::from(*lost)].id;
+                let anew = *anew || task.is_cleanup && !has_majority_without(cluster, lost);
+                ChangeStep::Lose { nodes: vec![lost], anew }
             }
         })
     }
