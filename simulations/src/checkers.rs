@@ -3,6 +3,7 @@
 //! A checker works on plain ids, clocks and bit sets. It shares no logic with the engine or the store, so a bug there cannot also hide in
 //! the checker. The modules in `world/checks` observe a run and call the checkers.
 
+pub mod acceptors;
 pub mod p10_epochs;
 pub mod p11_transitions;
 pub mod p12_trees;
@@ -20,8 +21,11 @@ pub mod p24_explanations;
 pub mod p25_expiry;
 pub mod p26_linearizability;
 pub mod p27_votes;
+pub mod p28_watches;
 pub mod p29_readiness;
 pub mod p2_convergence;
+pub mod p30_repair;
+pub mod p31_metadata;
 pub mod p3_siblings;
 pub mod p4_domination;
 pub mod p5_dots;
@@ -29,6 +33,7 @@ pub mod p6_contexts;
 pub mod p7_sessions;
 pub mod p8_resurrection;
 pub mod p9_hints;
+pub mod registers;
 
 // Aliases for the names under which these modules were released.
 #[doc(hidden)]

@@ -11,6 +11,7 @@ mod consensus;
 mod episodes;
 mod large;
 mod machines;
+mod upkeep;
 
 use crate::plan::{
     Action, ClockPlan, ContextChoice, DetectorPlan, DiskErrorKind, DiskPlan, Fault, GossipPlan,
@@ -139,7 +140,9 @@ pub fn expand(seed: u64) -> Plan {
     set_one_clock_wrong(&mut plan);
     specialise(&mut plan);
     let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
-    Plan { watcher: watcher(seed), stream_after_records, ..plan }
+    let mut plan = Plan { watcher: watcher(seed), stream_after_records, ..plan };
+    upkeep::add(&mut plan);
+    plan
 }
 
 /// One plan in four has a watcher. In the others, its reads repair nothing.

@@ -185,9 +185,10 @@ impl Holders {
     }
 
     /// Whether the fault budget allows corrupting the record of `key` on `node`: all its durable writes must be durable elsewhere too.
+    /// Garbage-collected versions need no copy.
     pub fn may_rot(&self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) -> bool {
         let Some(held) = self.held(node, key) else { return false };
-        held.iter().all(|version| {
+        held.iter().filter(|version| !oracle.reclaimed().contains(*version)).all(|version| {
             let write = oracle.versions()[version].write;
             self.copies(key, oracle, write, nodes, Some(node)) > 0
         })

@@ -157,6 +157,10 @@ pub enum Rule {
     LossyLww,
     /// Contexts stand for conditions, and `Nothing` for "if absent". Uploads have no fragments, and a `Read` also looks up their states.
     Consensus,
+    /// Puts and deletes each change a counter, a set and a register in the key's map.
+    Map,
+    /// Puts and deletes assign their operation ids to the key's register.
+    Register,
 }
 
 impl Rule {
@@ -293,6 +297,19 @@ pub enum Action {
     Operator(Operator),
     /// Sets a trigger: an action that waits for a moment of a layout change.
     Ambush(Trigger),
+    /// An operator runs `kv repair`.
+    Repair(ManualRepair),
+}
+
+/// A manual repair.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManualRepair {
+    /// The key.
+    pub key: u16,
+    /// The owner that is asked: its place in the key's preference list, modulo the number of owners.
+    pub owner: u8,
+    /// Whether all keys of that partition are compared.
+    pub whole_partition: bool,
 }
 
 /// An operation of a client.
@@ -556,6 +573,7 @@ impl Plan {
                     operator.nodes().iter().all(|node| *node < topology.nodes)
                 }
                 Action::Ambush(_) => true,
+                Action::Repair(repair) => repair.key < topology.keys,
             };
             if !fits {
                 return Err(PlanError::Event(index));
@@ -754,6 +772,13 @@ pub enum Fault {
         /// How long it is down.
         down_us: u64,
     },
+    /// The process dies and its metadata file is deleted. A plan with this fault and with `gossip` also gossips cluster metadata.
+    LoseMetadata {
+        /// The node.
+        node: u16,
+        /// How long it is down.
+        down_us: u64,
+    },
     /// One disk operation fails.
     DiskError {
         /// The node.
@@ -933,6 +958,7 @@ impl Fault {
             | Self::CrashAfterMint { node, .. }
             | Self::Pause { node, .. }
             | Self::Wipe { node, .. }
+            | Self::LoseMetadata { node, .. }
             | Self::DiskError { node, .. }
             | Self::Rot { node, .. }
             | Self::RotFragment { node, .. }

@@ -43,6 +43,8 @@ rare_states! {
     AllDown: 20,
     /// A process died before its store had applied any write.
     CrashLoop: 5,
+    /// A process died as planned, shortly after a mint.
+    CrashedAfterMint: 20,
     /// A recovery found its index damaged and rebuilt it.
     IndexRebuilt: 5,
     /// A recovery wrote the last batch again, because nothing proved that it had been synced.
@@ -167,6 +169,16 @@ rare_states! {
     RecordDamaged: 40,
     /// A corrupt record was repaired from all other owners.
     RecordHealed: 40,
+    /// The last copy of a tombstone was corrupted, and an operator wrote its key again.
+    LastTombstoneCorrupted: 1_000,
+    /// A record of a `consensus` bucket had lost a vote when its owner was asked for the next.
+    VoteForgotten: 400,
+    /// A former owner offered a record whose copy on a new owner was corrupt.
+    CorruptCopyOffered: 1_000,
+    /// A manual repair of a partition found keys that differ.
+    PartitionRepaired: 100,
+    /// A node lost its metadata file.
+    MetadataLost: 150,
     /// A client hedged a write while the first attempt was still pending.
     WrittenTwiceAtOnce: 40,
     /// A step of background work waited for the rate limit.
@@ -277,6 +289,12 @@ rare_states! {
     WipedAfterChange: 100,
     /// An epoch was chosen only to record a node's new store id.
     StoreNamedAnew: 40,
+    /// A member whose store the epoch does not list was asked to vote on a key.
+    UnlistedOwnerAsked: 1_000,
+    /// A key of a `consensus` bucket was written after half of its owners were lost, or after a forced recovery.
+    WrittenAfterMajorityLoss: 400,
+    /// An operator forced a recovery, because the status showed too few voters with listed stores.
+    ForcedByUnlistedVoters: 400,
     /// A node died before its epoch or its vote was on its disk.
     KeepLost: 40,
     /// A proposer gave way to a higher ballot.

@@ -4,7 +4,9 @@
 //! and simpler settings, repeated until nothing more can be removed. Random streams are named by their purpose, so a
 //! run without one event is otherwise the same run.
 
-use crate::plan::{Action, Fault, Move, NetworkPlan, OperationKind, Plan, PlanEvent, Step};
+use crate::plan::{
+    Action, Fault, ManualRepair, Move, NetworkPlan, OperationKind, Plan, PlanEvent, Step,
+};
 use crate::violation::Property;
 
 /// A smaller plan, and the runs that it took.
@@ -174,13 +176,14 @@ fn keep_within(action: &mut Action, nodes: u16) -> bool {
             operator.nodes().iter().all(|node| *node < nodes)
         }
         Action::Ambush(trigger) => keep_within(&mut trigger.action, nodes),
+        Action::Repair(_) => true,
     }
 }
 
 /// Maps the keys of an event onto the first `keys` keys.
 pub(crate) fn merge_event_keys(event: &mut PlanEvent, keys: u16) {
-    if let Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. }) =
-        event.action.bare_mut()
+    if let Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. })
+    | Action::Repair(ManualRepair { key, .. }) = event.action.bare_mut()
     {
         *key %= keys;
     }

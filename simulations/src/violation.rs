@@ -59,6 +59,10 @@ pub enum Property {
     P28,
     /// A node that is ready after the loss of its disk lacks no records or fragments.
     P29,
+    /// After a manual repair that reports success, no owner lacks a value or keeps a deleted one.
+    P30,
+    /// Cluster metadata only moves forward, and converges.
+    P31,
     /// The code did not panic.
     Crash,
 }
@@ -125,6 +129,8 @@ impl Property {
             Self::P27 => "such a key answers only from a chosen state",
             Self::P28 => "a watch misses no change",
             Self::P29 => "a ready node lacks nothing",
+            Self::P30 => "a successful repair leaves the owners equal",
+            Self::P31 => "cluster metadata converges",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -156,7 +162,9 @@ impl Property {
             | Self::P26
             | Self::P27
             | Self::P28
-            | Self::P29 => FailureClass::Safety,
+            | Self::P29
+            | Self::P30
+            | Self::P31 => FailureClass::Safety,
         }
     }
 }

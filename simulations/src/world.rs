@@ -25,7 +25,7 @@ use kvorum_protocol::codec::{Wire, Writer};
 use kvorum_protocol::message::{Features, Request, Response};
 use kvorum_protocol::{BucketName, BucketSettings, ContextKeys, Key, MergeRule, RecordKey};
 use kvorum_ring::{
-    ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, PartitionId, Preference,
+    ClassId, KeyHash, Layout, LayoutInput, Member, NodeId, PartitionCount, PartitionId, Preference,
     ReplicationClass, Weight, Zone,
 };
 use kvorum_store::{StoreEvent, StoreRequest, StoreWrite};
@@ -133,6 +133,8 @@ pub(crate) enum Event {
     Settle { seconds: u64 },
     /// A `why` request for a key is sent.
     Explain { key: u16 },
+    /// An operator requests the next step of a partition's repair.
+    RepairStep { task: usize, from: KeyHash },
     /// A step of the client that watches the bucket.
     Watcher(actors::watcher::WatcherEvent),
     /// All faults end.
@@ -145,6 +147,8 @@ pub(crate) enum Event {
     Maintained,
     /// A membership datagram reaches a node.
     Datagram { from: u16, to: u16, connection: u32, datagram: Bytes },
+    /// A message about cluster metadata reaches a node.
+    Metadata { from: u16, to: u16, connection: u32, message: Bytes },
     /// A timer of a node's membership machine fires.
     DetectorTick { node: u16, run: u32 },
     /// The time limit for gossip to detect a failure or return has passed.
@@ -160,7 +164,13 @@ pub(crate) enum Event {
 impl Event {
     /// Whether events of this kind recur for ever, so that no phase waits for them.
     const fn is_background(&self) -> bool {
-        matches!(self, Self::Datagram { .. } | Self::DetectorTick { .. } | Self::BulkTick { .. })
+        matches!(
+            self,
+            Self::Datagram { .. }
+                | Self::Metadata { .. }
+                | Self::DetectorTick { .. }
+                | Self::BulkTick { .. }
+        )
     }
 }
 
@@ -229,6 +239,12 @@ pub(crate) struct World {
     view: Arc<ClusterView>,
     epochs: Epochs,
     operator_tasks: Vec<OperatorTask>,
+    repairs: Vec<actors::repairs::RepairTask>,
+    /// The keys that an operator wrote again, because their only record was corrupt.
+    rewritten: BTreeSet<u16>,
+    /// The keys whose tombstone had only one copy left when the indexes lost entries.
+    last_tombstones: BTreeSet<u16>,
+    metadata: machines::metadata::Metadata,
     /// Triggers that have not fired yet.
     triggers: Vec<Trigger>,
     budget: FaultBudget,
@@ -251,6 +267,8 @@ pub(crate) struct World {
     /// Take the place of the oracle and the holders in a `consensus` bucket.
     registers: actors::conditions::Registers,
     acceptors: checks::votes::Acceptors,
+    ballots: checks::ballots::Ballots,
+    offers: checks::offers::Offers,
     transfers: Transfers,
     fragments: Fragments,
     /// The versions that each node recovered at its last start, by node and key, even if they were never reported durable.
@@ -329,6 +347,10 @@ impl World {
             peer_views: PeerViews::new(plan.seed, plan.topology.nodes, &plan.detector),
             epochs: Epochs::new(view.epoch.clone(), plan.has_operators()),
             operator_tasks: Vec::new(),
+            repairs: Vec::new(),
+            rewritten: BTreeSet::new(),
+            last_tombstones: BTreeSet::new(),
+            metadata: machines::metadata::Metadata::of(&plan),
             triggers: Vec::new(),
             budget: FaultBudget::default(),
             transitions: Transitions::default(),
@@ -347,6 +369,8 @@ impl World {
             holders: Holders::default(),
             registers: Default::default(),
             acceptors: Default::default(),
+            ballots: Default::default(),
+            offers: Default::default(),
             transfers: Transfers::default(),
             fragments: Fragments::default(),
             recovered: BTreeMap::new(),
@@ -492,6 +516,7 @@ impl World {
             Event::Start { node } => self.start(node),
             Event::Wake { node } => self.wake(node),
             Event::Explain { key } => self.ask_why(key),
+            Event::RepairStep { task, from } => self.ask_for_repair(task, from),
             Event::Heal if self.is_watching() => {
                 self.after(limits::LOOK_EVERY_US * 1_000, Event::Heal);
             }
@@ -504,6 +529,9 @@ impl World {
             Event::Reclaimed => self.continue_tombstone_gc(),
             Event::Datagram { from, to, connection, datagram } => {
                 self.receive_datagram(from, to, connection, datagram);
+            }
+            Event::Metadata { from, to, connection, message } => {
+                self.receive_metadata(from, to, connection, message);
             }
             Event::DetectorTick { node, run } => self.tick_detector(node, run),
             Event::Absence(absence) => self.continue_absence(absence),
@@ -786,6 +814,8 @@ fn merge_rule(rule: Rule) -> MergeRule {
         Rule::Siblings => MergeRule::Siblings,
         Rule::Counter => MergeRule::Counter,
         Rule::Set => MergeRule::Set,
+        Rule::Map => MergeRule::Map,
+        Rule::Register => MergeRule::Register,
         Rule::LossyLww => MergeRule::LossyLww,
         Rule::Consensus => MergeRule::Consensus,
     }

@@ -7,12 +7,15 @@
 
 use std::collections::BTreeSet;
 
+use kvorum_antientropy::Sum;
+use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{Request, RequestError, Response};
 use kvorum_protocol::{OperationId, Replaces};
 use kvorum_store::{Proposal, StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::engine::effect::Effect;
 use crate::engine::input::Input;
+use crate::limits::REVISIONS_SKIPPED;
 use crate::peer_message::PeerMessage;
 
 /// Defines [`Planted`] from one list of bugs and their names.
@@ -290,6 +293,28 @@ planted_bugs! {
     WaitingCountsAsDone = "222-waiting-counts-as-done",
     /// Bug 223: a node is ready while its records are being rebuilt.
     ReadyWhileRebuilding = "223-ready-while-rebuilding",
+    /// Bug 240: an owner answers a prepare message before its promise is on disk.
+    PromiseBeforeSync = "240-promise-before-sync",
+    /// Bug 241: a member votes for keys although the epoch lists no store for it.
+    UnlistedVotes = "241-unlisted-votes",
+    /// Bug 242: a watch does not repeat the reads that are running when a scan begins.
+    WatchTrustsRunningReads = "242-watch-trusts-running-reads",
+    /// Bug 243: an owner votes with a record that it wrote over a corrupt one.
+    CorruptOwnerVotes = "243-corrupt-owner-votes",
+    /// Bug 244: revisions do not jump after half of a key's owners were declared lost.
+    RevisionsDoNotJump = "244-revisions-do-not-jump",
+    /// Bug 245: the verification of a new owner's log ignores damage.
+    VerificationIgnoresDamage = "245-verification-ignores-damage",
+    /// Bug 246: two unknown fingerprints count as equal.
+    UnknownFingerprintsEqual = "246-unknown-fingerprints-equal",
+    /// Bug 247: after tombstone GC, a key accepts the operations that it had already seen.
+    HorizonRestarts = "247-horizon-restarts",
+    /// Bug 248: the repair of a partition ignores the keys that only other owners have.
+    RepairIgnoresExtraKeys = "248-repair-ignores-extra-keys",
+    /// Bug 249: two states of a metadata entry count as equal if their versions are.
+    MetadataComparesVersions = "249-metadata-compares-versions",
+    /// Bug 250: a map ignores the clearing of a field if the operation changes other fields too.
+    MapIgnoresClear = "250-map-ignores-clear",
 }
 
 impl Planted {
@@ -309,11 +334,12 @@ impl Planted {
 pub(super) struct Edge {
     bug: Option<Planted>,
     retried: BTreeSet<OperationId>,
+    is_rebuilding: bool,
 }
 
 impl Edge {
     pub(super) fn new(bug: Option<Planted>) -> Edge {
-        Edge { bug, retried: BTreeSet::new() }
+        Edge { bug, ..Edge::default() }
     }
 
     fn has(&self, bug: Planted) -> bool {
@@ -327,10 +353,30 @@ impl Edge {
             Input::Store(StoreEvent::Read { synced, .. } | StoreEvent::Digest { synced, .. }) => {
                 *synced |= self.has(Planted::ReadUnsynced);
             }
+            Input::Store(event) if cfg!(feature = "planted") => self.enter_store_event(event),
             Input::Peer { frame, .. } => {
                 if let PeerMessage::Forward { request, .. } = &mut frame.message {
                     self.enter_request(request);
                 }
+            }
+            _ => {}
+        }
+    }
+
+    fn enter_store_event(&mut self, event: &mut StoreEvent) {
+        match event {
+            StoreEvent::Refilling { .. } => self.is_rebuilding = true,
+            StoreEvent::Refilled { is_over: true, .. } => self.is_rebuilding = false,
+            StoreEvent::Voted { abstains, .. } if self.has(Planted::CorruptOwnerVotes) => {
+                *abstains &= self.is_rebuilding;
+            }
+            StoreEvent::Log { page, .. } if self.has(Planted::VerificationIgnoresDamage) => {
+                page.is_damaged = false;
+            }
+            StoreEvent::Records { result: Ok(page), .. }
+                if self.has(Planted::UnknownFingerprintsEqual) =>
+            {
+                page.fingerprints.iter_mut().for_each(|it| *it = it.or(Some(Sum(0))));
             }
             _ => {}
         }
@@ -345,6 +391,11 @@ impl Edge {
             Request::Put(put) if self.has(Planted::SiblingExplosion) => {
                 if let Replaces::Context { .. } = put.replaces {
                     put.replaces = Replaces::Nothing;
+                }
+            }
+            Request::Update(update) if self.has(Planted::MapIgnoresClear) => {
+                if let Operation::Fields { changes } = &mut update.change {
+                    changes.retain(|field| field.change != Operation::Clear);
                 }
             }
             Request::Get(get) if self.has(Planted::StrictGetUnsynced) && get.options.strict => {
@@ -373,6 +424,8 @@ impl Edge {
         match (self.bug, &mut proposal.write) {
             (Some(Planted::BallotRestarts), _) => proposal.floor.round = 0,
             (Some(Planted::CountRestarts), _) => proposal.floor.count = 0,
+            (Some(Planted::HorizonRestarts), _) => proposal.floor.time_us = 0,
+            (Some(Planted::RevisionsDoNotJump), _) => proposal.floor.count %= REVISIONS_SKIPPED,
             (Some(Planted::NoMemory), Some(write)) => {
                 write.operation.0 ^= u128::from((token.0 ^ token.0 >> 32) as u32) << 64
             }

@@ -372,6 +372,15 @@ impl Machine for Replica {
             {
                 reply.refused(ReplicaRefusal::Refilling)
             }
+            (Reply::Accepted { round }, StoreEvent::Voted { set, .. })
+                if turn.has_planted(Planted::PromiseBeforeSync)
+                    && self.voted.as_ref().is_some_and(|it| {
+                        it.rank() == Default::default() && it.promised() != Default::default()
+                    }) =>
+            {
+                let held = Some(set).filter(|set| Some(set) != self.voted.as_ref());
+                PeerMessage::Accepted { round, outcome: ReplicateOutcome::Durable, held }
+            }
             (_, StoreEvent::Voted { set, .. }) => {
                 self.voted = Some(set).filter(|set| Some(set) != self.voted.as_ref());
                 return Progress::Waiting;

@@ -131,6 +131,22 @@ impl Votes {
         self.removed.rank.1 >= count
     }
 
+    /// The rank of the newest state that an answer was based on, or that tombstone GC has removed.
+    pub fn settled(&self) -> (Ballot, u64) {
+        self.answered.max(self.removed.rank)
+    }
+
+    /// Whether a node has synced a promise of this ballot.
+    pub fn has_promised(&self, node: u16, ballot: Ballot) -> bool {
+        self.synced_from(node, Default::default()).any(|at| at.promised == ballot)
+    }
+
+    /// Whether a node has synced the newest state that any store has applied.
+    pub fn has_newest(&self, node: u16) -> bool {
+        let Some((newest, _)) = self.states.last_key_value() else { return true };
+        self.synced_from(node, *newest).any(|at| !self.uncertain.contains(&(node, at)))
+    }
+
     fn synced_from(&self, node: u16, rank: (Ballot, u64)) -> impl Iterator<Item = Position> {
         let range =
             (node, Position { rank, promised: Ballot::default() })..(node + 1, Position::default());

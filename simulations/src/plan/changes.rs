@@ -100,6 +100,8 @@ pub enum Moment {
     Displaced,
     /// A node learns that the change is over.
     Rested,
+    /// Tombstone GC asks a store to remove a record. This moment is independent of layout changes.
+    Collecting,
 }
 
 impl Operator {
@@ -154,7 +156,7 @@ impl Action {
                 | Fault::SlowDisk { node, .. }
                 | Fault::Unreadable { node, .. },
             ) => *node = target,
-            Self::Fault(_) | Self::Ambush(_) => {}
+            Self::Fault(_) | Self::Ambush(_) | Self::Repair(_) => {}
         }
     }
 }

@@ -5,6 +5,8 @@ pub(super) mod conditions;
 pub(super) mod fault_budget;
 pub(super) mod faults;
 pub(super) mod operators;
+pub(super) mod repairs;
+pub(super) mod rewrites;
 pub(super) mod transfers;
 pub(super) mod triggers;
 pub(super) mod watcher;

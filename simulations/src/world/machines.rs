@@ -3,5 +3,6 @@
 pub(super) mod bulk;
 pub(super) mod detectors;
 pub(super) mod epochs;
+pub(super) mod metadata;
 pub(super) mod node;
 pub(super) mod timing;

@@ -37,18 +37,18 @@ const SEEDS: &[(&str, u64)] = &[
     ("82-owners-first", 34),
     ("83-restarts-ignored", 301),
     ("84-memory-counts", 342),
-    ("85-mended-unasked", 94),
+    ("85-mended-unasked", 95),
     ("86-second-dot", 386),
     ("87-abort-covers-finish", 128),
     ("88-finish-blind", 195),
     ("89-puts-cover-uploads", 69),
     ("90-no-settling", 210),
-    ("92-unknown-in-change", 191),
-    ("93-off-early", 253),
+    ("92-unknown-in-change", 11),
+    ("93-off-early", 103),
     ("94-absent-holder-counts", 53),
     ("95-ready-without-fragments", 98),
     ("96-finish-with-bare-k", 53),
-    ("97-vouches-for-what-it-offers", 1813),
+    ("97-vouches-for-what-it-offers", 532),
     ("99-zones-ignored", 98),
     ("100-read-old-epoch", 3),
     ("101-cancel-late", 24),
@@ -68,11 +68,11 @@ const SEEDS: &[(&str, u64)] = &[
     ("130-lost-holder-counts", 106),
     ("131-confirms-planned-holders", 420),
     ("132-stale-check-clears-mark", 466),
-    ("133-drops-spares-in-outage", 363),
+    ("133-drops-spares-in-outage", 974),
     ("134-offer-not-withdrawn", 392),
     ("135-stricter-policy-unchecked", 57),
     ("136-adopts-first-accepted", 30),
-    ("137-handover-skips-unreachable", 239),
+    ("137-handover-skips-unreachable", 1158),
     ("138-missing-watch-is-quiet", 31),
     ("141-peer-read-assumed-synced", 366),
     ("143-longer-row-same-quorum", 61),
@@ -114,7 +114,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("202-old-versions-collected", 1607),
     ("203-watch-hears-one-owner", 446),
     ("204-watch-scans-first", 48),
-    ("205-watch-drops-notice", 1241),
+    ("205-watch-drops-notice", 7),
     ("208-watch-ignores-overflow", 57),
     ("210-watch-keeps-members", 343),
     ("211-watch-trusts-state", 82),
@@ -125,6 +125,17 @@ const SEEDS: &[(&str, u64)] = &[
     ("221-one-check", 14),
     ("222-waiting-counts-as-done", 35),
     ("223-ready-while-rebuilding", 57),
+    ("240-promise-before-sync", 1003),
+    ("241-unlisted-votes", 1038),
+    ("242-watch-trusts-running-reads", 1015),
+    ("243-corrupt-owner-votes", 1122),
+    ("244-revisions-do-not-jump", 1290),
+    ("245-verification-ignores-damage", 1214),
+    ("246-unknown-fingerprints-equal", 1078),
+    ("247-horizon-restarts", 1106),
+    ("248-repair-ignores-extra-keys", 1042),
+    ("249-metadata-compares-versions", 1002),
+    ("250-map-ignores-clear", 1270),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -185,7 +196,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 152, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 163, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

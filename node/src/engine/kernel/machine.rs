@@ -271,7 +271,9 @@ impl Turn<'_> {
     /// not tell that its directory was replaced.
     pub(crate) fn may_vote(&self) -> bool {
         let epoch = &self.view.epoch;
-        let is_listed = epoch.number == 0 || epoch.stores.contains_key(&self.me);
+        let is_listed = epoch.number == 0
+            || epoch.stores.contains_key(&self.me)
+            || self.has_planted(Planted::UnlistedVotes);
         epoch.consensus.is_some() && (is_listed || epoch.layout.member(self.me).is_none())
     }
 

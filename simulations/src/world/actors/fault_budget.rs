@@ -77,7 +77,7 @@ impl World {
         back_us: Option<u64>,
     ) -> bool {
         let may_lose = self.may_lose_fragments(number)
-            && self.keeps_majorities(number)
+            && (self.keeps_majorities(number) || self.keeps_newest_states(number))
             && self.holders.may_lose(number, self.plan.topology.nodes, &self.oracle);
         if !may_lose || !self.tolerates(number, Failure::Loss) {
             self.reached.mark(Rare::HarmOverBudget);

@@ -5,10 +5,10 @@
 //! A corrupted record does not count as a copy until it is rewritten, even while its node still serves it from memory.
 
 use kvorum_protocol::Space;
-use kvorum_store::sim_files;
+use kvorum_store::{Location, sim_files};
 
 use crate::network::Rates;
-use crate::plan::{DiskErrorKind, Fault, IndexDamage};
+use crate::plan::{DiskErrorKind, Fault, IndexDamage, Rule};
 use crate::reached::Rare;
 use crate::world::checks::redundancy::Replacement;
 use crate::world::machines::node::{Death, PlannedDeath};
@@ -47,6 +47,7 @@ impl World {
                     self.watch_left_out(*node);
                 }
             }
+            Fault::LoseMetadata { node, down_us } => self.lose_metadata(*node, down_us * 1_000),
             Fault::Lossy { for_us, .. }
             | Fault::Far { for_us, .. }
             | Fault::SlowSync { for_us, .. }
@@ -118,7 +119,7 @@ impl World {
         }
     }
 
-    fn jump_clock(&mut self, node: u16, by_ms: i64) {
+    pub(crate) fn jump_clock(&mut self, node: u16, by_ms: i64) {
         (0..self.plan.topology.keys).for_each(|key| self.note_lapses(key));
         self.latest_ms = self.latest_time_ms();
         self.jumped_ns = self.schedule.now_ns();
@@ -270,6 +271,8 @@ impl World {
         self.epochs.name_store(self.nodes[usize::from(node)].id, None);
         self.holders.wipe(node);
         self.acceptors.lose(node, None);
+        self.forget_corrupted(node);
+        self.metadata.lose_file(node);
         self.fragments.wipe(node);
         self.check_survival();
         self.lose_uploads(node, None);
@@ -314,6 +317,15 @@ impl World {
         self.notice(node);
     }
 
+    /// Whether a node's current record of a key is the one at this place in its log.
+    pub(crate) fn is_newest_place(&self, number: u16, key: u16, place: Location) -> bool {
+        let record = self.record_of(self.keys[usize::from(key)].clone());
+        let node = &self.nodes[usize::from(number)];
+        let in_memory = node.process.as_ref().and_then(|process| process.shard.place_of(&record));
+        in_memory.is_none_or(|newest| newest == place)
+            && node.index.entry(&record.to_index_bytes()) == Some(place)
+    }
+
     /// Flips a bit of a node's record of a key, if other disks hold all its versions and open uploads.
     fn rot(&mut self, number: u16, key: u16, bit: u32) {
         let nodes = self.plan.topology.nodes;
@@ -323,17 +335,11 @@ impl World {
         let is_tolerated = !self.epochs.may_change
             || self.owners[usize::from(key)].iter().any(is_other) && self.keeps_copies(number, key);
         let is_last = self.has_last_upload(number, Some(key));
-        if !is_tolerated
-            || is_last
-            || !self.may_corrupt_vote(number, key)
-            || !self.holders.may_rot(number, nodes, key, oracle)
-        {
-            return;
-        }
-        // Owners remove a tombstone independently, so any copy may become the last. It would stay corrupt until the next write.
-        let is_live = self.holders.now(number, key).iter().any(|one| oracle.is_undeleted(one))
-            || self.acceptors.is_live(number, key);
-        if self.plan.reclaim.is_some() && !is_live {
+        let has_other_copies = match self.plan.rule {
+            Rule::Consensus => self.may_corrupt_vote(number, key),
+            _ => self.holders.may_rot(number, nodes, key, oracle),
+        };
+        if !is_tolerated || is_last || !has_other_copies {
             return;
         }
         let record = self.record_of(self.keys[usize::from(key)].clone());
@@ -342,11 +348,7 @@ impl World {
         // Corrupt only records before a checkpoint. The manifest proves that they were synced, so recovery cannot mistake the damage for a
         // torn tail.
         let Some(place) = node.index.flushed(&record.to_index_bytes()) else { return };
-        let is_newest = match &node.process {
-            Some(process) => process.shard.place_of(&record).is_none_or(|newest| newest == place),
-            None => true,
-        };
-        if !is_newest || node.index.entry(&record.to_index_bytes()) != Some(place) {
+        if !self.is_newest_place(number, key, place) {
             return;
         }
         let bit = bit % (place.length * 8);
@@ -358,6 +360,7 @@ impl World {
             self.excuse_rotted(number, key);
             self.holders.rot(number, key);
             self.acceptors.lose(number, Some(key));
+            self.note_corrupted(number, key, place);
             self.lose_uploads(number, Some(key));
             self.has_rotted = true;
             self.reached.mark(Rare::Rotted);

@@ -13,8 +13,8 @@ use kvorum_node::engine::{ClientId, Input};
 use kvorum_node::epoch::Epoch;
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{
-    ChangeAsk, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, MemberState, Request, RequestError,
-    RequestOptions, Response,
+    ChangeAsk, ChangeStep, ClusterAsk, ClusterDone, ClusterMember, MemberState, Request,
+    RequestError, RequestOptions, Response,
 };
 use kvorum_ring::{Layout, LayoutInput, Member, NodeId, Weight, Zone};
 
@@ -179,6 +179,11 @@ impl World {
             }
             _ => None,
         };
+        let is_cleanup = self.operator_tasks[question.task as usize].is_cleanup;
+        let is_forced = matches!(step, Some(ChangeStep::Lose { anew: true, .. }));
+        if is_cleanup && is_forced && !self.budget.is_forced {
+            self.reached.mark(Rare::ForcedByUnlistedVoters);
+        }
         match step {
             Some(step) => self.put_question(question.task, 0, |options| {
                 Request::Change(ChangeAsk { step, options })

@@ -10,6 +10,7 @@ impl World {
             Action::Fault(fault) => self.begin_fault(&fault),
             Action::Operator(operator) => self.begin_operator_task(operator),
             Action::Ambush(trigger) => self.triggers.push(trigger),
+            Action::Repair(order) => self.begin_repair(order),
         }
     }
 

@@ -11,6 +11,7 @@ use kvorum_protocol::message::{BatchGetState, List, RecentKeys, RecentPage, Stat
 use kvorum_protocol::watch::{ChangeQueue, Delivered};
 use kvorum_protocol::{EncodedSet, Key, OperationId, Request, RequestOptions, Response};
 
+use crate::checkers::p28_watches::Obligations;
 use crate::plan::{Action, Plan, Rule, WatcherPlan};
 use crate::streams::{Purpose, Stream};
 use crate::violation::Property;
@@ -57,6 +58,7 @@ pub(crate) struct Watcher {
     bug: Option<Planted>,
     queue: ChangeQueue,
     delivered: Delivered,
+    obligations: Obligations,
     members: Vec<u16>,
     /// The requests in flight, each with the turn in which it was sent. Turns are the queue's clock.
     asked: BTreeMap<u64, (Asked, u64)>,
@@ -86,6 +88,7 @@ impl Watcher {
             bug: plan.planted.as_deref().and_then(Planted::named),
             queue: ChangeQueue::new(own.queue_keys.into()),
             delivered: Delivered::default(),
+            obligations: Obligations::default(),
             members: Vec::new(),
             asked: BTreeMap::new(),
             requests: 0,
@@ -99,6 +102,30 @@ impl Watcher {
 
     fn awaits(&self, wanted: impl Fn(&Asked) -> bool) -> bool {
         self.asked.values().any(|(asked, _)| wanted(asked))
+    }
+
+    /// The keys that are being read.
+    fn running(&self) -> Vec<Key> {
+        let keys = self.asked.values().flat_map(|(asked, _)| match asked {
+            Asked::Read(keys) => &keys[..],
+            _ => &[],
+        });
+        keys.cloned().collect()
+    }
+
+    /// Whether to request the next page of a scan.
+    fn wants_page(&mut self) -> bool {
+        if self.awaits(|it| *it == Asked::Page) {
+            return false;
+        }
+        if self.bug == Some(Planted::WatchTrustsRunningReads) && self.queue.has_room_for_scan() {
+            // Hides the running reads from the queue while the scan begins.
+            let running = self.running();
+            running.iter().for_each(|key| self.queue.finish(key, true));
+            self.queue.begin_scan();
+            running.iter().for_each(|key| _ = self.queue.claim(key));
+        }
+        Delivered::wants_page(&mut self.queue)
     }
 
     /// The delay of a request or its answer. Polls may arrive late, and the answers of the other requests may be stale.
@@ -119,6 +146,7 @@ impl Watcher {
     fn restart(&mut self) {
         (self.queue, self.delivered.after) = (ChangeQueue::new(self.plan.queue_keys.into()), None);
         self.asked.clear();
+        self.obligations = Obligations::default();
         if self.bug == Some(Planted::WatchTrustsState) {
             self.queue.begin_scan();
             self.queue.end_scan();
@@ -137,7 +165,7 @@ impl Watcher {
             Rule::Consensus => set.current().is_some(),
             Rule::Siblings | Rule::LossyLww => set.values().next().is_some(),
             // A CRDT is the join of all live states, since each may contain operations that no other has.
-            Rule::Counter | Rule::Set => set.live() > 0,
+            Rule::Counter | Rule::Set | Rule::Map | Rule::Register => set.live() > 0,
         };
         let digest = set.filter(has_value).map_or(0, |set| set.live_digest().0);
         let expires = set.is_some_and(|set| set.agreement().is_none() && set.has_expired(u64::MAX));
@@ -207,11 +235,17 @@ impl World {
         }
         let present = self.present();
         let is_member = |node: &u16| self.view.epoch.has_owner(self.nodes[usize::from(*node)].id);
+        if !watcher.members.iter().all(|node| present.contains(node) && is_member(node)) {
+            watcher.obligations.note_gap();
+        }
         if watcher.bug != Some(Planted::WatchKeepsMembers) || watcher.turn == 1 {
             watcher.members = present.iter().copied().filter(is_member).collect();
         }
         let ids = watcher.members.iter().map(|node| self.nodes[usize::from(*node)].id);
         watcher.queue.set_members(&Vec::from_iter(ids));
+        if watcher.queue.is_empty() && !watcher.queue.needs_scan() {
+            self.report(watcher.obligations.check_idle(), None, None);
+        }
         if let Some(stable_turn) = watcher.stable_turn {
             let is_heard =
                 !watcher.queue.unheard(stable_turn).any(|id| present.contains(&self.number_of(id)));
@@ -230,11 +264,14 @@ impl World {
                 self.ask_as_watcher(watcher, Asked::Poll(node));
             }
         }
-        if !watcher.awaits(|it| *it == Asked::Page) && Delivered::wants_page(&mut watcher.queue) {
+        if watcher.wants_page() {
+            let running = watcher.running();
+            watcher.obligations.begin_page(running);
             self.ask_as_watcher(watcher, Asked::Page);
         }
         let keys = watcher.queue.take(watcher.random.between(1, 8) as usize);
         if !keys.is_empty() {
+            watcher.obligations.begin_reads(&keys);
             self.ask_as_watcher(watcher, Asked::Read(keys));
         }
         self.after(watcher.turn_ns, Event::Watcher(WatcherEvent::Turn));
@@ -289,21 +326,35 @@ impl World {
         self.log(None, None, || format!("watcher: {asked:?}: {response:?}"));
         match (asked, response) {
             (Asked::Poll(node), Some(Response::Recent(mut page))) => {
+                // A node that has left since the poll is covered by a scan.
+                if watcher.members.contains(&node) {
+                    watcher.obligations.require_reads(page.keys.iter().cloned());
+                    if page.is_gap {
+                        watcher.obligations.note_gap();
+                    }
+                }
                 self.plant_in_poll(watcher, node, &mut page);
                 watcher.queue.receive(self.nodes[usize::from(node)].id, turn, page);
             }
             (Asked::Page, Some(Response::Digests(page))) => {
+                if page.next.is_none() {
+                    watcher.obligations.end_scan();
+                }
                 watcher.delivered.compare(page, &mut watcher.queue)
             }
             (Asked::Read(keys), Some(Response::BatchState(done))) => {
                 for (key, outcome) in keys.iter().zip(done.outcomes) {
-                    if let StateOutcome::Done(state) = &outcome {
-                        watcher.delivered.note(key, state.digest);
+                    match &outcome {
+                        StateOutcome::Done(state) => _ = watcher.delivered.note(key, state.digest),
+                        _ => watcher.obligations.require_reads([key.clone()]),
                     }
                     watcher.queue.finish(key, matches!(outcome, StateOutcome::Done(_)));
                 }
             }
-            (Asked::Read(keys), _) => keys.iter().for_each(|key| watcher.queue.finish(key, false)),
+            (Asked::Read(keys), _) => {
+                keys.iter().for_each(|key| watcher.queue.finish(key, false));
+                watcher.obligations.require_reads(keys);
+            }
             _ => {}
         }
     }

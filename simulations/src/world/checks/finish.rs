@@ -217,6 +217,10 @@ impl World {
                 self.after(limits::LOOK_EVERY_US * 1_000, Event::CheckAllPeers);
                 true
             }
+            Phase::Faults if self.rewrite_corrupt_key() => {
+                self.phase = Phase::Faults;
+                true
+            }
             Phase::Faults => {
                 self.check_all_up();
                 self.check_drained();
@@ -593,7 +597,8 @@ impl World {
             p14_honest_results::check_seen(oracle, seen)?;
             self.check_kept((*owner, key, Shelf::Owned), seen)?;
         }
-        if !held.iter().any(|(owner, _)| self.removed.contains(&(*owner, key))) {
+        let is_removed = held.iter().any(|(owner, _)| self.removed.contains(&(*owner, key)));
+        if !is_removed && !self.last_tombstones.contains(&key) {
             let seen: Vec<Seen> = held.iter().map(|(_, seen)| seen.clone()).collect();
             let owed = self.holders.left(key, oracle.acknowledged());
             p1_acknowledged_writes::check_final(oracle, &owed, &seen)?;
@@ -609,6 +614,12 @@ impl World {
         seen: &Seen,
     ) -> Result<(), Violation> {
         let (number, key, _) = place;
+        if self.last_tombstones.contains(&key) {
+            // No owner can restore this tombstone if an index has lost it. The older values in the logs must still not return.
+            return Property::P8.check(seen.live.is_empty(), || {
+                "a deleted value came back after the loss of its last tombstone".to_owned()
+            });
+        }
         match self.removed.contains(&(number, key)) {
             true => p8_resurrection::check_removed(number, seen),
             false => self.holders.check_kept(place, &self.oracle[usize::from(key)], seen),
@@ -709,13 +720,13 @@ impl World {
             return self.cut_all_power();
         }
         // A store that refused to remove a tombstone may hold its last copy.
-        let has_last_copy = |number: u16| {
-            self.removed.iter().any(|(_, key)| {
-                let left = self.owners[usize::from(*key)].iter();
-                left.filter(|owner| !self.removed.contains(&(**owner, *key))).eq([&number])
-            })
-        };
-        for (node, number) in self.nodes.iter().zip(0..).filter(|it| !has_last_copy(it.1)) {
+        for (_, key) in &self.removed {
+            let owners = self.owners[usize::from(*key)].iter();
+            if owners.filter(|owner| !self.removed.contains(&(**owner, *key))).count() == 1 {
+                self.last_tombstones.insert(*key);
+            }
+        }
+        for (node, number) in self.nodes.iter().zip(0_u16..) {
             node.index.lose_entries(Stream::at(
                 self.plan.seed,
                 Purpose::DiskRemains,

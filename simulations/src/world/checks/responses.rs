@@ -8,15 +8,11 @@
 //!
 //! A strict read responds only when its result is durable on enough owners to overlap any later strict read with the same r. So each strict
 //! read must account for the results of all earlier ones, from any client.
-//!
-//! In counter and set buckets, an operation's number determines what it adds, so a value reveals which operations it includes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
 use kvorum_node::engine::ClientId;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
-use kvorum_protocol::mergeable::{Joined, Operation as Change};
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
     GetDone, GetOutcome, ListDone, MergedDone, PutDone, PutOutcome, Response, UpdateDone,
@@ -25,6 +21,7 @@ use kvorum_protocol::{Context, Dot, RequestError};
 use kvorum_ring::KeyHash;
 use kvorum_store::StoreRequest;
 
+use super::crdts::Reading;
 use super::explanations::EXPLAINER;
 use super::replies::Reply;
 use super::store::{describe, shadow};
@@ -37,17 +34,15 @@ use crate::checkers::{
 };
 use crate::history::Outcome;
 use crate::oracle::{Seen, WriteId};
-use crate::plan::{Operation, OperationKind, Rule};
+use crate::plan::{OperationKind, Rule};
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
 use crate::world::actors::clients::Held;
 use crate::world::actors::operators::OPERATORS;
+use crate::world::actors::repairs::REPAIRERS;
 use crate::world::actors::transfers::TRANSFERS;
 use crate::world::actors::watcher::WATCHER;
 use crate::world::{Attempt, Event, World};
-
-/// In set buckets, a delete removes the elements of this many preceding operations.
-const REMOVED: u32 = 4;
 
 /// The state of the replicas when an attempt reached its coordinator.
 #[derive(Debug)]
@@ -93,6 +88,9 @@ impl World {
         }
         if client == WATCHER {
             return self.answer_watcher(request_id, response);
+        }
+        if client == REPAIRERS {
+            return self.answer_repair(request_id, &response);
         }
         if client == OPERATORS {
             return self.answer_operator(number, request_id, response);
@@ -676,22 +674,6 @@ impl World {
         Ok(())
     }
 
-    /// The key and the update of a write in a bucket of counters or sets; `None` for other operations and rules.
-    pub(crate) fn change_of(&self, operation: &Operation) -> Option<(u16, Change)> {
-        let (key, id) = (*operation.keys().first()?, operation.id);
-        let change = match (self.plan.rule, &operation.kind) {
-            (Rule::Counter, OperationKind::Put { .. } | OperationKind::Delete { .. }) => {
-                Change::Increment { by: p23_one_effect::amount(id) }
-            }
-            (Rule::Set, OperationKind::Put { .. }) => Change::Add { elements: vec![element(id)] },
-            (Rule::Set, OperationKind::Delete { .. }) => {
-                Change::Remove { elements: removed_by(id).map(element).collect() }
-            }
-            _ => return None,
-        };
-        Some((key, change))
-    }
-
     fn receive_update(&mut self, write: WriteId, done: &UpdateDone) {
         let Some(row) = self.history.row(write) else { return };
         let key = row.key;
@@ -717,7 +699,10 @@ impl World {
         }
         match &done.value {
             // The returned value includes at least the operation itself.
-            Some(value) => self.check_value(key, value, &BTreeSet::from([write])),
+            Some(value) => {
+                let reading = Reading { key, must: &BTreeSet::from([write]), clock: &[] };
+                self.check_value(Rule::Counter, Some(value), &reading)
+            }
             None => Ok(()),
         }
     }
@@ -734,61 +719,17 @@ impl World {
             self.reached.mark(Rare::MergedOwed);
         }
         self.log(None, Some(key), || format!("operation {read} reads {:?}", done.value));
-        let nothing = match self.plan.rule {
-            Rule::Counter => Joined::Counter { negative: false, magnitude: 0 },
-            _ => Joined::Set { elements: Vec::new() },
-        };
         let clock = done.context.as_ref().map(|context| self.open(key, context)).transpose();
         let checked = clock
             .map(|clock| Seen { clock: clock.unwrap_or_default(), live: Vec::new() })
             .inspect(|seen| self.watch_read(read, seen))
-            .and_then(|seen| self.check_strict_read(read, &seen.clock))
-            .and_then(|()| self.check_value(key, done.value.as_ref().unwrap_or(&nothing), &must));
+            .and_then(|Seen { clock, .. }| {
+                self.check_strict_read(read, &clock)?;
+                let reading = Reading { key, must: &must, clock: &clock };
+                self.check_value(self.plan.rule, done.value.as_ref(), &reading)
+            });
         self.report(checked, None, Some(key));
         self.end_row(read, Outcome::Ok);
-    }
-
-    /// Checks a counter or set that was returned: it must include the writes in `must`.
-    fn check_value(
-        &self,
-        key: u16,
-        value: &Joined,
-        must: &BTreeSet<WriteId>,
-    ) -> Result<(), Violation> {
-        let adds: BTreeSet<WriteId> = self.writes_of(key, false).collect();
-        match value {
-            Joined::Counter { negative: false, magnitude } => {
-                let all = adds.into_iter().chain(self.writes_of(key, true)).collect();
-                p23_one_effect::check_counter(i128::from(*magnitude), must, &all)
-            }
-            Joined::Set { elements } => {
-                let elements = elements.iter().map(number).collect::<Result<_, _>>()?;
-                let removed: BTreeSet<WriteId> =
-                    self.writes_of(key, true).flat_map(removed_by).collect();
-                let must = must.iter().filter(|id| adds.contains(*id) && !removed.contains(*id));
-                p23_one_effect::check_set(&elements, &must.copied().collect(), &adds)
-            }
-            other => {
-                let what = format!(
-                    "a read returned {other:?}, which does not fit the bucket's merge rule"
-                );
-                Err(Violation::new(Property::P13, what))
-            }
-        }
-    }
-
-    /// The puts to `key` that may have taken effect, or the deletes if `deletes` is set. Batches are excluded.
-    fn writes_of(&self, key: u16, deletes: bool) -> impl Iterator<Item = WriteId> + '_ {
-        self.running.iter().filter_map(move |running| {
-            let id = running.operation.id;
-            let (found, is_delete) = match &running.operation.kind {
-                OperationKind::Put { key, .. } => (*key, false),
-                OperationKind::Delete { key, .. } => (*key, true),
-                _ => return None,
-            };
-            let failed = self.history.row(id).is_some_and(|row| row.outcome == Outcome::Failed);
-            (found == key && is_delete == deletes && !failed).then_some(id)
-        })
     }
 
     /// For each key, the versions that all its owners hold durably, in every epoch still in use.
@@ -903,20 +844,4 @@ impl World {
 /// majority is enough for any `r`.
 fn lasting(owners: usize, r: u8) -> usize {
     (owners + 1).saturating_sub(r.into()).min(owners / 2 + 1)
-}
-
-fn element(id: WriteId) -> Bytes {
-    Bytes::copy_from_slice(&id.to_be_bytes())
-}
-
-fn number(element: &Bytes) -> Result<WriteId, Violation> {
-    let bytes = <[u8; 4]>::try_from(&element[..]);
-    bytes.map(WriteId::from_be_bytes).map_err(|_| {
-        Violation::new(Property::P13, format!("a set contains {element:?}, which was never added"))
-    })
-}
-
-/// The elements that a delete removes, by the numbers of the operations that added them.
-fn removed_by(id: WriteId) -> std::ops::Range<WriteId> {
-    id.saturating_sub(REMOVED)..id
 }

@@ -22,7 +22,7 @@ use crate::checkers::{
 };
 use crate::holders::Shelf;
 use crate::oracle::{Seen, ShadowDot, WriteId};
-use crate::plan::Rule;
+use crate::plan::{Moment, Rule};
 use crate::reached::Rare;
 use crate::violation::{Property, Violation};
 use crate::world::World;
@@ -66,6 +66,9 @@ impl World {
             Err(violation) => return self.report(Err(violation), Some(number), None),
         };
         self.check_request(number, key, request);
+        if matches!(request, StoreRequest::Reclaim { .. }) && spent.is_none() {
+            self.fire_triggers(Moment::Collecting, number);
+        }
         if self.plan.rule == Rule::Consensus {
             return self.note_step(number, key, request);
         }

@@ -1,6 +1,7 @@
 //! Follows the records of a `consensus` bucket through the stores for P27, and keeps that bucket's fault budget.
 //!
-//! The budget is the manual's promise: fewer than half of a key's owners are lost, or have lost data and not yet recovered it.
+//! The budget is the manual's promise: fewer than half of a key's owners are lost, or have lost data and not yet recovered it. More may be
+//! lost for good if another owner has the newest state. The key then stays linearizable, and its revisions must jump.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +16,7 @@ use crate::checkers::p26_linearizability::Answer;
 use crate::checkers::p27_votes::{self, Position, State, Votes};
 use crate::oracle::WriteId;
 use crate::plan::Rule;
+use crate::reached::Rare;
 use crate::world::actors::conditions::answers;
 use crate::world::{Attempt, World};
 
@@ -29,8 +31,12 @@ struct Step {
     kind: Kind,
     /// The write that a coordinator proposes with it.
     write: Option<WriteId>,
+    /// The node's epoch at the time of the request.
+    epoch: u64,
     /// The resulting record, once the store has applied a write.
     applied: Option<Position>,
+    /// Whether the node was allowed to vote with that record.
+    is_vote: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,8 +52,8 @@ enum Kind {
 pub(crate) struct Acceptors {
     votes: BTreeMap<u16, Votes>,
     steps: BTreeMap<u16, Vec<Step>>,
-    /// By node and key: the last record that was applied, and whether it has a value.
-    records: BTreeMap<(u16, u16), (Position, bool)>,
+    /// By node and key: the last record that was applied.
+    records: BTreeMap<(u16, u16), Position>,
     /// By key and rank: the earliest epoch in which a store has applied the state. No earlier epoch can have chosen it.
     first_epochs: BTreeMap<(u16, Rank), u64>,
     /// By write and revision: the ranks of the states with which a store has applied the write, or has recognised its retry.
@@ -69,11 +75,16 @@ impl Acceptors {
     }
 
     pub(crate) fn position_on(&self, node: u16, key: u16) -> Position {
-        self.records.get(&(node, key)).map(|(at, _)| *at).unwrap_or_default()
+        self.records.get(&(node, key)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn is_live(&self, node: u16, key: u16) -> bool {
-        self.records.get(&(node, key)).is_some_and(|(_, is_live)| *is_live)
+    /// The rank of the newest state that all later ones must continue.
+    pub(crate) fn settled(&self, key: u16) -> Rank {
+        self.votes.get(&key).map(Votes::settled).unwrap_or_default()
+    }
+
+    pub(crate) fn has_promised(&self, node: u16, key: u16, ballot: p27_votes::Ballot) -> bool {
+        self.votes.get(&key).is_some_and(|votes| votes.has_promised(node, ballot))
     }
 
     fn sync(&mut self, node: u16, step: Step) {
@@ -88,10 +99,14 @@ impl Acceptors {
     }
 }
 
-fn describe(set: &VersionSet) -> (Position, State) {
+pub(super) fn position_of(set: &VersionSet) -> Position {
     let (ballot, (accepted, count)) = (|it: Ballot| (it.round, it.actor), set.rank());
+    Position { rank: (ballot(accepted), count), promised: ballot(set.promised()) }
+}
+
+fn state_of(set: &VersionSet) -> State {
     let operations = set.agreement().into_iter().flat_map(|it| it.operations());
-    let state = State {
+    State {
         revision: set.revision(),
         actors: set
             .versions()
@@ -100,8 +115,7 @@ fn describe(set: &VersionSet) -> (Position, State) {
             .map(|(dot, _)| dot.actor.0)
             .collect(),
         operations: operations.map(|(id, _)| (id.0 >> 96) as u32).collect(),
-    };
-    (Position { rank: (ballot(accepted), count), promised: ballot(set.promised()) }, state)
+    }
 }
 
 impl World {
@@ -118,71 +132,103 @@ impl World {
             }
             _ => None,
         };
-        let step = Step { token: request.token(), key, kind, write, applied: None };
+        let (token, epoch) = (request.token(), self.epoch_of(node).number);
+        let step = Step { token, key, kind, write, epoch, applied: None, is_vote: false };
         self.acceptors.steps.entry(node).or_default().push(step);
     }
 
     /// Handles a crash. Unsynced records may have reached the disk.
     pub(crate) fn interrupt_steps(&mut self, node: u16) {
         for step in self.acceptors.steps.remove(&node).unwrap_or_default() {
+            if matches!(step.kind, Kind::HandOver | Kind::Collect) {
+                self.ballots.acceptor(node, step.key).reset();
+            }
             let votes = self.acceptors.votes.entry(step.key).or_default();
             step.applied.inspect(|at| votes.sync_uncertain(node, *at));
         }
     }
 
     pub(crate) fn check_acceptor(&mut self, node: u16, event: &StoreEvent) {
-        if let StoreEvent::Refilled { is_over: true, .. } = event
-            && self.epoch_of(node).number == self.epochs.highest().number
-        {
-            self.acceptors.losses.remove(&(node, None));
+        if let StoreEvent::Refilled { is_over: true, .. } = event {
+            self.ballots.note_rebuilt(node);
+            if self.epoch_of(node).number == self.epochs.highest().number {
+                self.acceptors.losses.remove(&(node, None));
+            }
         }
         let Some(steps) = self.acceptors.steps.get_mut(&node) else { return };
         let is_durable = matches!(event, StoreEvent::Durable { .. });
         let is_next =
             |it: &Step| Some(it.token) == event.token() && (is_durable || it.applied.is_none());
         let Some(place) = steps.iter().position(is_next) else { return };
-        let Step { key, write, .. } = steps[place];
+        let step = steps[place];
         match event {
             StoreEvent::Applied { set, .. } | StoreEvent::Voted { set, .. } => {
-                let (at, state) = describe(set);
-                steps[place].applied = Some(at);
-                self.log(Some(node), Some(key), || format!("holds {at:x?} {state:?}"));
-                self.acceptors.records.insert((node, key), (at, set.live() > 0));
-                let epoch = self.epoch_of(node).number;
-                let first = self.acceptors.first_epochs.entry((key, at.rank)).or_insert(epoch);
-                *first = epoch.min(*first);
-                let checked = self.acceptors.votes.entry(key).or_default().apply(at, state);
-                self.report(checked, Some(node), Some(key));
+                let is_vote = self.check_record(node, step, set);
+                let applied = Some(position_of(set));
+                self.acceptors.steps.entry(node).or_default()[place] =
+                    Step { applied, is_vote, ..step };
                 if let StoreEvent::Voted { decision: Some(Decision::Applied(revision)), .. } = event
-                    && let Some(write) = write
+                    && let Some(write) = step.write
                 {
+                    let at = position_of(set);
                     let ranks = self.acceptors.applications.entry((write, *revision)).or_default();
                     ranks.insert(at.rank);
-                    self.acceptors.votes.entry(key).or_default().propose(node, at);
+                    self.acceptors.votes.entry(step.key).or_default().propose(node, at);
                     self.count_mint(node);
                 }
             }
-            StoreEvent::Reclaiming { .. } => self.check_collected(node, key),
+            StoreEvent::Reclaiming { .. } => self.check_collected(node, step.key),
             StoreEvent::Refused { .. } => drop(steps.remove(place)),
             StoreEvent::Durable { .. } => {
-                let step = steps.remove(place);
-                self.log(Some(node), Some(key), || {
-                    format!("has synced {:?} {:x?}", step.kind, step.applied)
-                });
-                self.acceptors.sync(node, step);
-                if step.kind != Kind::Write {
-                    self.acceptors.losses.remove(&(node, Some(key)));
-                }
-                if step.kind == Kind::HandOver {
-                    self.acceptors.records.remove(&(node, key));
-                }
+                steps.remove(place);
+                self.note_synced_step(node, step);
             }
             _ => {}
         }
     }
 
+    /// Checks the record that a step has left in a store. Returns whether the node may vote with it.
+    fn check_record(&mut self, node: u16, step: Step, set: &VersionSet) -> bool {
+        let (key, at, state) = (step.key, position_of(set), state_of(set));
+        self.log(Some(node), Some(key), || format!("holds {at:x?} {state:?}"));
+        self.acceptors.records.insert((node, key), at);
+        let epoch = self.epoch_of(node).number;
+        let first = self.acceptors.first_epochs.entry((key, at.rank)).or_insert(epoch);
+        *first = epoch.min(*first);
+        let checked = self.acceptors.votes.entry(key).or_default().apply(at, state);
+        self.report(checked, Some(node), Some(key));
+        self.check_new_state(node, key, set, step.epoch);
+        if step.kind == Kind::Repair {
+            self.ballots.acceptor(node, key).reset();
+        }
+        if !self.is_rebuilding(node) && self.ballots.acceptor(node, key).has_forgotten(at) {
+            self.reached.mark(Rare::VoteForgotten);
+        }
+        !self.must_abstain(node, key, at)
+    }
+
+    fn note_synced_step(&mut self, node: u16, step: Step) {
+        let key = step.key;
+        self.log(Some(node), Some(key), || {
+            format!("has synced {:?} {:x?}", step.kind, step.applied)
+        });
+        self.acceptors.sync(node, step);
+        let acceptor = self.ballots.acceptor(node, key);
+        match step.applied {
+            Some(at) => acceptor.sync(at, step.is_vote),
+            None => acceptor.reset(),
+        }
+        if step.kind != Kind::Write {
+            self.acceptors.losses.remove(&(node, Some(key)));
+        }
+        if step.kind == Kind::HandOver {
+            self.acceptors.records.remove(&(node, key));
+        }
+    }
+
     fn check_collected(&mut self, node: u16, key: u16) {
-        let Some((at, _)) = self.acceptors.records.remove(&(node, key)) else { return };
+        self.ballots.acceptor(node, key).reset();
+        let Some(at) = self.acceptors.records.remove(&(node, key)) else { return };
         self.log(Some(node), Some(key), || format!("removes the tombstone {at:x?}"));
         let owners = self.owners_in(self.epoch_of(node), key);
         let checked = self.acceptors.votes.entry(key).or_default().remove(at, &owners);
@@ -265,7 +311,7 @@ impl World {
         self.report(checked, None, Some(key));
     }
 
-    fn replica_sets(&self, epoch: &Epoch, key: u16) -> Vec<Vec<u16>> {
+    pub(super) fn replica_sets(&self, epoch: &Epoch, key: u16) -> Vec<Vec<u16>> {
         let layouts = std::iter::once(&epoch.layout).chain(epoch.target());
         layouts.map(|layout| self.preference_list(layout, key).0).collect()
     }
@@ -278,8 +324,26 @@ impl World {
 
     /// Whether the budget allows corrupting a record. Before any write is chosen, it may be the only one, and could never be repaired.
     pub(crate) fn may_corrupt_vote(&self, victim: u16, key: u16) -> bool {
-        self.plan.rule != Rule::Consensus
-            || self.keeps_majority(victim, key) && self.registers.was_written(key)
+        self.keeps_majority(victim, key) && self.registers.was_written(key)
+    }
+
+    /// Whether a node may fail for good although half of some key's owners are then lost: the layout is stable, all remaining owners are
+    /// intact, and one of them has synced the key's newest state.
+    pub(crate) fn keeps_newest_states(&self, victim: u16) -> bool {
+        let epoch = self.epochs.highest();
+        let is_kept = |key: u16| {
+            let mut owners = self.preference_list(&epoch.layout, key).0;
+            owners.retain(|owner| *owner != victim && !self.budget.failed.contains(owner));
+            let has_newest = |owner: &u16| {
+                self.acceptors.votes.get(&key).is_none_or(|votes| votes.has_newest(*owner))
+                    && self.acceptors.position_on(*owner, key).rank >= self.acceptors.settled(key)
+            };
+            !owners.iter().any(|owner| self.acceptors.has_lost(*owner, key))
+                && owners.iter().any(has_newest)
+        };
+        epoch.is_resting()
+            && epoch.number == self.view.epoch.number
+            && (0..self.plan.topology.keys).all(is_kept)
     }
 
     fn keeps_majority(&self, victim: u16, key: u16) -> bool {

@@ -11,6 +11,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
+use kvorum_gossip::facts::FactSummary;
 use kvorum_gossip::{Membership, MembershipOptions, MembershipOutput, Seed};
 use kvorum_node::bulk::BulkInput;
 use kvorum_node::engine::Input;
@@ -186,10 +187,12 @@ impl World {
         if was_up && (!up || broke) {
             self.feed(observer, Input::PeerDown { node });
             self.feed_bulk(observer, BulkInput::PeerDown(node));
+            self.step_metadata(observer, |facts| facts.peer_down(node));
         }
         if up && (!was_up || broke) {
             self.feed(observer, Input::PeerUp { node });
             self.feed_bulk(observer, BulkInput::PeerUp(node));
+            self.step_metadata(observer, |facts| facts.peer_up(node));
         }
         if is_new {
             self.connected(observer, target);
@@ -251,6 +254,13 @@ impl World {
         }
     }
 
+    /// Spreads the news of a metadata entry with a node's next datagrams.
+    pub(crate) fn announce(&mut self, number: u16, summary: &FactSummary) {
+        if let Some(detector) = self.detector_mut(number) {
+            detector.machine.announce_fact(summary);
+        }
+    }
+
     /// A datagram arrives, if its receiver is still up.
     pub(crate) fn receive_datagram(
         &mut self,
@@ -288,6 +298,7 @@ impl World {
         }
         detector.tick_ns = None;
         detector.machine.tick(now_ns);
+        self.tick_metadata(number);
         self.pump_detector(number);
     }
 
@@ -337,7 +348,9 @@ impl World {
                 self.check_peer(number, target);
             }
             MembershipOutput::Renewed(_) => self.reached.mark(Rare::Renewed),
-            MembershipOutput::News { .. } => {}
+            MembershipOutput::News { from, summary } => {
+                self.hear_announcement(number, from, summary)
+            }
         }
     }
 
@@ -381,7 +394,10 @@ impl World {
                 self.check_all_peers();
                 self.after(bound_ns, Event::Absence(Absence::Back));
             }
-            Absence::Back => self.stop_detectors(),
+            Absence::Back => {
+                self.check_metadata();
+                self.stop_detectors();
+            }
         }
     }
 

@@ -367,6 +367,7 @@ impl World {
             process.detector = detector;
             process.bulk = bulk;
         }
+        self.start_metadata(number);
         self.report_fragments(number);
         self.pump(number);
         self.pump_detector(number);
@@ -455,6 +456,7 @@ impl World {
     pub(crate) fn die_after_mint(&mut self, number: u16, run: u32, planned: PlannedDeath) {
         if self.nodes[usize::from(number)].run == run && !self.healed {
             let PlannedDeath { within_io, down_ns, .. } = planned;
+            self.reached.mark(Rare::CrashedAfterMint);
             self.die(number, Death { within_io, index: IndexDamage::Whole, power: true }, down_ns);
         }
     }
@@ -748,6 +750,8 @@ impl World {
         self.check_round(from, to, &frame);
         self.check_fetched(from, &frame);
         self.check_rebuild_message(from, to, &frame);
+        self.check_ballot_message(from, to, &frame);
+        self.check_offer_message(from, to, &frame);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         frame.write(&mut Writer::new(&mut buffer));

@@ -29,6 +29,7 @@ use kvorum_store::{ContentsPage, ContentsRange, StoreEvent, StoreRefusal, StoreR
 
 use crate::engine::cluster::quorum::{Owners, Quorum};
 use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn};
+use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::{list_live, scope};
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -141,7 +142,12 @@ impl RepairPartition {
         }
     }
 
-    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: Answer) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, mut answer: Answer) -> Progress {
+        if let Answer::Contents { extra, .. } = &mut answer
+            && turn.has_planted(Planted::RepairIgnoresExtraKeys)
+        {
+            extra.clear();
+        }
         let partitions = turn.view.layout().partitions();
         let RepairPhase::Comparing(page) = &mut self.phase else { return Progress::Waiting };
         match page.take(answer, self.range.partition, partitions) {
