@@ -19,6 +19,7 @@
 //!
 //! Not simulated: QUIC, client frames and threads. Peer messages are delivered whole, and only some runs encode them.
 
+pub mod applied;
 pub mod bits;
 pub mod checkers;
 pub mod consistency;

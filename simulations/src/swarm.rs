@@ -9,6 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 
+use crate::applied::{FaultCount, FaultCounts};
 use crate::checkers::p22_determinism;
 use crate::plan::Plan;
 use crate::reached::{Rare, Reached, Visits};
@@ -69,6 +70,8 @@ pub struct SwarmReport {
     pub never_reached: Vec<String>,
     /// The unreached states that this many seeds should have reached. Each is a defect of the simulator.
     pub missed: Vec<String>,
+    /// For each kind of fault and each merge rule, how many seeds scheduled and applied it.
+    pub faults: Vec<FaultCount>,
 }
 
 impl SwarmReport {
@@ -95,6 +98,7 @@ struct Found {
     explained: u64,
     reclaimed: u64,
     reached: Reached,
+    faults: FaultCounts,
     violations: Vec<(u64, Violation)>,
 }
 
@@ -144,6 +148,7 @@ impl Swarm {
         found.explained += verdict.explained;
         found.reclaimed += verdict.reclaimed_ms.len() as u64;
         found.reached.add(&verdict.reached);
+        found.faults.add(plan, &verdict.reached);
         if let Some(violation) = verdict.violation {
             found.progress.violations += 1;
             found.violations.push((seed, violation));
@@ -189,6 +194,7 @@ impl Swarm {
             reached: found.reached.visits(),
             never_reached: names(found.reached.never()),
             missed: names(found.reached.missed(found.progress.seeds)),
+            faults: found.faults.list(),
         })
     }
 }

@@ -9,11 +9,13 @@ pub(super) mod runner;
 mod scale;
 pub(super) mod scenario;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use kvorum_simulations::applied::FaultCount;
 use kvorum_simulations::limits::SHRINK_RUNS;
 use kvorum_simulations::run::{
     RunError, RunOptions, RunReport, Source, run as run_once, twins as run_twins,
@@ -329,6 +331,7 @@ fn print_swarm(
         table.row(vec![style.warn(state), style.warn("never"), units::count(0)]);
     }
     output.table(&table)?;
+    print_faults(&report.faults, output)?;
     match &report.first {
         None if !report.missed.is_empty() => output.line(&format!(
             "{} {}: no property was violated, but this many seeds should have reached these states",
@@ -348,6 +351,26 @@ fn print_swarm(
             print_run(first, output)
         }
     }
+}
+
+/// Prints the seeds that applied and that scheduled each kind of fault, with a column for each merge rule.
+fn print_faults(counts: &[FaultCount], output: Output) -> Outcome<()> {
+    let rules = BTreeSet::from_iter(counts.iter().map(|count| count.rule.as_str()));
+    let mut columns = vec![("fault: applied/scheduled", Align::Left)];
+    columns.extend(rules.iter().map(|rule| (*rule, Align::Right)));
+    let mut table = Table::new(&columns);
+    for of_fault in counts.chunk_by(|one, other| one.fault == other.fault) {
+        let cell = |rule: &&str| match of_fault.iter().find(|count| count.rule == *rule) {
+            Some(count) => format!("{}/{}", count.applied, count.scheduled),
+            None => "-".to_owned(),
+        };
+        table.row([vec![of_fault[0].fault.clone()], rules.iter().map(cell).collect()].concat());
+    }
+    output.table(&table)?;
+    let never = counts.iter().filter(|count| count.applied == 0);
+    let never = Vec::from_iter(never.map(|count| format!("{} ({})", count.fault, count.rule)));
+    let never = if never.is_empty() { "none".to_owned() } else { never.join(", ") };
+    output.line(&format!("scheduled but never applied: {never}"))
 }
 
 #[cfg(test)]

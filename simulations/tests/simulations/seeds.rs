@@ -12,6 +12,9 @@ use crate::cores;
 /// The default build runs a quick sample. Only the build with planted bugs has enough seeds to require the rare states.
 const SEEDS: u64 = if cfg!(feature = "planted") { 3_000 } else { 40 };
 
+/// A fault that this many seeds schedule must take effect in one of them.
+const MANY_SEEDS: u64 = 30;
+
 fn options(source: Source) -> RunOptions {
     RunOptions { source, planted: None, trace: false }
 }
@@ -27,6 +30,11 @@ fn seeds_violate_nothing_and_reach_the_rare_states() {
     }
     assert_eq!(report.seeds, SEEDS);
     assert!(report.missed.is_empty(), "the seeds never reached {:?}", report.missed);
+    for count in report.faults.iter().filter(|count| count.scheduled >= MANY_SEEDS) {
+        // A `consensus` bucket has no hints, and so no fallbacks.
+        let is_void = count.rule == "consensus" && count.fault == "fallbacks_restart";
+        assert!(count.applied > 0 || is_void, "a fault is always skipped: {count:?}");
+    }
 }
 
 #[test]
