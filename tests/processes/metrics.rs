@@ -266,14 +266,42 @@ fn a_node_that_has_lost_its_whole_directory_is_not_ready_without_its_fragments()
     }
     site.start_node("n1");
     site.is_logged("n1", "rebuild finished");
-    let reason = || {
-        let ours = site.directory("client");
-        let name = ServerName::try_from("metrics.kvorum.internal").expect("a DNS name");
-        let client = rustls::ClientConnection::new(tls(&ours, Some(&ours)), name).expect("TLS");
-        let stream = rustls::StreamOwned::new(client, connect(site.base("n1") + 2));
-        request(stream, "/readyz").expect("an answer").2
-    };
+    let reason = || readiness(&site, "n1");
     assert!(reason().starts_with("checking fragments"), "{}", reason());
     site.patiently(&["tasks", "resume"]);
     until("n1 is ready", || reason().starts_with("ready").then_some(()));
+}
+
+/// The line with which a node answers `/readyz`.
+fn readiness(site: &Site, node: &str) -> String {
+    let ours = site.directory("client");
+    let name = ServerName::try_from("metrics.kvorum.internal").expect("a DNS name");
+    let client = rustls::ClientConnection::new(tls(&ours, Some(&ours)), name).expect("TLS");
+    let stream = rustls::StreamOwned::new(client, connect(site.base(node) + 2));
+    request(stream, "/readyz").expect("an answer").2
+}
+
+#[test]
+fn an_owner_that_is_being_rebuilt_is_no_voter_for_readiness() {
+    let mut site = crate::consensus::site(3);
+    site.is_healthy();
+    site.stop("n3");
+    site.stop("n2");
+    for name in ["log", "index"] {
+        fs::remove_dir_all(site.directory("n2").join(name)).expect("removed");
+    }
+    site.start_node("n2");
+    let sees_n2 = || site.kv(&["status", "--json"]).text().contains("refilling");
+    until("n2 is being rebuilt", || sees_n2().then_some(()));
+    site.patiently(&["put", "sloppy", "works"]);
+    until("n1 is below quorum", || {
+        readiness(&site, "n1").starts_with("below quorum").then_some(())
+    });
+
+    site.start_node("n3");
+    until("n2 is ready", || readiness(&site, "n2").starts_with("ready").then_some(()));
+    assert!(!site.directory("n2").join("NEW_DISK").exists());
+    site.stop("n3");
+    until("n3 is down", || (site.kv(&["status"]).code == Some(10)).then_some(()));
+    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
 }

@@ -39,6 +39,8 @@ impl FactKind {
     /// The facts of deleted buckets that every node drops. The name is empty, and the body is a list of [`FactSummary`]. A node that misses
     /// one list brings its facts back, which is harmless: they say "deleted", and are listed again.
     pub const DROPPED: FactKind = FactKind(11);
+    /// Whether a member is rebuilding its records. The name is its node id in 16 bytes. The body is empty if it is not.
+    pub const REBUILDING: FactKind = FactKind(12);
 }
 
 /// The name of a fact.
@@ -89,6 +91,11 @@ impl FactKey {
     pub fn revocation_list(writer: NodeId, list: &[u8]) -> FactKey {
         let name = [&writer.to_bytes()[..], &blake3::hash(list).as_bytes()[..16]].concat();
         FactKey { kind: FactKind::REVOCATION_LIST, name: name.into() }
+    }
+
+    /// The fact that says whether a member is rebuilding its records.
+    pub fn rebuilding(node: NodeId) -> FactKey {
+        FactKey { kind: FactKind::REBUILDING, ..FactKey::member(node) }
     }
 
     /// The fact about a member's store.

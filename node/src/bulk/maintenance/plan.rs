@@ -76,8 +76,7 @@ impl Plan {
         };
         let targets = Targets::plan(policy, coding, &nodes, held);
         let (mut copies, mut reconstructs) = work(&targets);
-        let own = held.get(&turn.me).cloned().unwrap_or_default();
-        let spares: Vec<u8> = own.difference(&targets.share(turn.me)).copied().collect();
+        let spares = spares(&targets, held, turn.me);
         let mut plan = Plan { margin, is_unreadable, ..Plan::default() };
 
         // Each round retries the nodes that could not write.
@@ -156,6 +155,12 @@ fn lacking(
     let share = (coding.fragments() / row.len().max(1)).max(1);
     let load = |node: &NodeId| held.get(node).map_or(0, |fragments| fragments.len());
     row.iter().copied().filter(|node| turn.reaches(*node) && load(node) < share).collect()
+}
+
+/// The fragments that a node holds beyond its share.
+fn spares(targets: &Targets, held: &Holdings, node: NodeId) -> Vec<u8> {
+    let own = held.get(&node).cloned().unwrap_or_default();
+    own.difference(&targets.share(node)).copied().collect()
 }
 
 /// The node that keeps a fragment in this node's place.

@@ -68,6 +68,23 @@ impl Cluster {
         Stores { me: self.me, facts }.missed_by(mine)
     }
 
+    /// Whether a member has announced that it is rebuilding its records. Earlier releases never do.
+    pub(crate) fn is_rebuilding(&self, node: NodeId) -> bool {
+        self.facts.set().body(&FactKey::rebuilding(node)).is_some_and(|body| !body.is_empty())
+    }
+
+    /// Announces whether this node is rebuilding its records, because its peers' readiness depends on that.
+    pub(crate) fn note_rebuilding(&mut self, is_rebuilding: bool) {
+        if self.is_rebuilding(self.me) == is_rebuilding {
+            return;
+        }
+        let body = if is_rebuilding { Bytes::from_static(&[1]) } else { Bytes::new() };
+        if self.facts.write(FactKey::rebuilding(self.me), body).is_none() {
+            tracing::error!("cannot announce this node's rebuild: the cluster metadata is full");
+        }
+        self.settle();
+    }
+
     /// Records that the current store is complete, and has recovered the records of `missed`.
     pub(crate) fn note_store(&mut self, mine: u128, missed: &BTreeSet<u128>) {
         let key = FactKey::store(self.me, mine);

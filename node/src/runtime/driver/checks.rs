@@ -106,13 +106,20 @@ pub(super) struct Losses {
     needs_check: bool,
     /// This store must be recorded in the metadata once it is complete.
     must_record: bool,
+    /// The store was being rebuilt at the last check.
+    is_rebuilding: bool,
     /// Earlier stores whose records are being rebuilt.
     missed: BTreeSet<u128>,
 }
 
 impl Default for Losses {
     fn default() -> Losses {
-        Losses { needs_check: true, must_record: true, missed: BTreeSet::new() }
+        Losses {
+            needs_check: true,
+            must_record: true,
+            is_rebuilding: false,
+            missed: BTreeSet::new(),
+        }
     }
 }
 
@@ -124,12 +131,14 @@ impl Losses {
 }
 
 impl Driver {
-    /// Starts a rebuild if this store replaced another, and records the store once it is complete. Returns whether a check was due.
+    /// Starts a rebuild if this store replaced another, announces any rebuild, and records the store once it is complete. Returns
+    /// whether a check was due.
     pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
         let (cluster, shard, losses) =
             (&mut self.parts.cluster, &mut self.parts.shard, &mut self.losses);
         let records_now = losses.must_record && !shard.is_refilling();
-        if !losses.needs_check && !records_now {
+        let was_rebuilding = std::mem::replace(&mut losses.is_rebuilding, shard.is_refilling());
+        if !losses.needs_check && !records_now && was_rebuilding == losses.is_rebuilding {
             return false;
         }
         let store = shard.store_id();
@@ -147,6 +156,7 @@ impl Driver {
             (losses.missed, losses.must_record) = (missed, true);
             shard.begin_refilling(self.parts.engine.time(now));
         }
+        cluster.note_rebuilding(shard.is_refilling());
         true
     }
 }

@@ -46,7 +46,13 @@ impl Driver {
             certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
-        let owner_state = |node| if is_up(node) { OwnerState::Up } else { OwnerState::Down };
+        let members = cluster.view().members.iter().map(|member| member.id);
+        let rebuilding: Vec<NodeId> = members.filter(|id| cluster.is_rebuilding(*id)).collect();
+        let owner_state = |node| match is_up(node) {
+            true if rebuilding.contains(&node) => OwnerState::Rebuilding,
+            true => OwnerState::Up,
+            false => OwnerState::Down,
+        };
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);
         Snapshot {
             node,

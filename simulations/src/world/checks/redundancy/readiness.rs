@@ -18,6 +18,7 @@ impl World {
         let node = &self.nodes[usize::from(number)];
         let Some(process) = node.process.as_ref().filter(|_| node.is_awake()) else { return false };
         let state = |owner| match owner == node.id || peers.contains(&owner) {
+            true if self.is_rebuilding(self.number_of(owner)) => OwnerState::Rebuilding,
             true => OwnerState::Up,
             false => OwnerState::Down,
         };
