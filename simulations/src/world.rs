@@ -240,10 +240,6 @@ pub(crate) struct World {
     epochs: Epochs,
     operator_tasks: Vec<OperatorTask>,
     repairs: Vec<actors::repairs::RepairTask>,
-    /// The keys that an operator wrote again, because their only record was corrupt.
-    rewritten: BTreeSet<u16>,
-    /// The keys whose tombstone had only one copy left when the indexes lost entries.
-    last_tombstones: BTreeSet<u16>,
     metadata: machines::metadata::Metadata,
     /// Triggers that have not fired yet.
     triggers: Vec<Trigger>,
@@ -324,9 +320,8 @@ impl World {
 
     fn before_start(plan: Plan, view: Arc<ClusterView>, text: bool) -> Self {
         let ids: Vec<NodeId> = view.members.iter().map(|member| member.id).collect();
-        let bucket = bucket();
         let keys: Vec<Key> = (0..plan.topology.keys).map(key).collect();
-        let owners = keys.iter().map(|key| owners(&view, &bucket, key, &ids)).collect();
+        let owners = keys.iter().map(|key| owners(&view, &bucket(), key, &ids)).collect();
         let nodes = ids.iter().zip(0..).map(|(id, number)| Node::new(&plan, *id, number)).collect();
         Self {
             schedule: Schedule::default(),
@@ -348,14 +343,12 @@ impl World {
             epochs: Epochs::new(view.epoch.clone(), plan.has_operators()),
             operator_tasks: Vec::new(),
             repairs: Vec::new(),
-            rewritten: BTreeSet::new(),
-            last_tombstones: BTreeSet::new(),
             metadata: machines::metadata::Metadata::of(&plan),
             triggers: Vec::new(),
             budget: FaultBudget::default(),
             transitions: Transitions::default(),
             view,
-            bucket,
+            bucket: bucket(),
             owners,
             clients: (0..plan.topology.clients)
                 .map(|number| Client::new(plan.seed, number, keys.len(), plan.sessions))

@@ -36,6 +36,10 @@ pub(crate) struct FaultBudget {
     reported_done: BTreeSet<(u16, u64)>,
     /// Those of them that were wiped afterwards.
     wiped_when_done: BTreeSet<(u16, u64)>,
+    /// The keys that an operator wrote again, because their only record was corrupt.
+    pub(crate) rewritten: BTreeSet<u16>,
+    /// The keys whose tombstone had only one copy left when the indexes lost entries.
+    pub(crate) last_tombstones: BTreeSet<u16>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

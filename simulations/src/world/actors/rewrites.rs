@@ -15,12 +15,13 @@ const TIMEOUT_US: u64 = 10_000_000;
 impl World {
     /// Writes the next key whose record is still corrupt after all repairs. Returns false if there is none. No key is written twice.
     pub(crate) fn rewrite_corrupt_key(&mut self) -> bool {
-        let mut keys = (0..self.plan.topology.keys).filter(|key| !self.rewritten.contains(key));
+        let mut keys =
+            (0..self.plan.topology.keys).filter(|key| !self.budget.rewritten.contains(key));
         let is_corrupt = |key: &u16| {
             self.owners[usize::from(*key)].iter().any(|owner| self.doubts(*owner, *key))
         };
         let Some(key) = keys.find(is_corrupt) else { return false };
-        self.rewritten.insert(key);
+        self.budget.rewritten.insert(key);
         self.reached.mark(Rare::LastTombstoneCorrupted);
         let owners = self.owners[usize::from(key)].clone();
         let has_record = |owner: &&u16| {

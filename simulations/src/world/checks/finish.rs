@@ -598,7 +598,7 @@ impl World {
             self.check_kept((*owner, key, Shelf::Owned), seen)?;
         }
         let is_removed = held.iter().any(|(owner, _)| self.removed.contains(&(*owner, key)));
-        if !is_removed && !self.last_tombstones.contains(&key) {
+        if !is_removed && !self.budget.last_tombstones.contains(&key) {
             let seen: Vec<Seen> = held.iter().map(|(_, seen)| seen.clone()).collect();
             let owed = self.holders.left(key, oracle.acknowledged());
             p1_acknowledged_writes::check_final(oracle, &owed, &seen)?;
@@ -614,7 +614,7 @@ impl World {
         seen: &Seen,
     ) -> Result<(), Violation> {
         let (number, key, _) = place;
-        if self.last_tombstones.contains(&key) {
+        if self.budget.last_tombstones.contains(&key) {
             // No owner can restore this tombstone if an index has lost it. The older values in the logs must still not return.
             return Property::P8.check(seen.live.is_empty(), || {
                 "a deleted value came back after the loss of its last tombstone".to_owned()
@@ -723,7 +723,7 @@ impl World {
         for (_, key) in &self.removed {
             let owners = self.owners[usize::from(*key)].iter();
             if owners.filter(|owner| !self.removed.contains(&(**owner, *key))).count() == 1 {
-                self.last_tombstones.insert(*key);
+                self.budget.last_tombstones.insert(*key);
             }
         }
         for (node, number) in self.nodes.iter().zip(0_u16..) {
