@@ -148,6 +148,7 @@ fn three_nodes_become_five_and_then_four_and_a_dead_one_is_replaced_while_no_req
     let keys = application.works_during(|| {
         ["n4", "n5", "n6"].into_iter().for_each(|name| site.add(name));
         let grown = cluster(&site, "join n4 n5 --yes --wait --json").expect(0).json();
+        site.kv(&["status"]).expect(0);
         let five = partitions(&grown["status"]);
         assert!(
             five.len() == 5 && five.iter().all(|(_, count)| (19..=20).contains(count)),
@@ -166,6 +167,7 @@ fn three_nodes_become_five_and_then_four_and_a_dead_one_is_replaced_while_no_req
         let shrunk = cluster(&site, "leave n1 --yes --wait").expect(0).text();
         assert!(shrunk.contains("may be switched off: n1, n2"), "{shrunk}");
         assert!(shrunk.contains("config.toml still names n1, n2"), "{shrunk}");
+        site.kv(&["status"]).expect(0);
         assert_eq!(site.ended("n1"), Some(0));
     });
     assert_eq!(partitions(&status(&site)), ["n3", "n4", "n5", "n6"].map(|name| (name, 24)));

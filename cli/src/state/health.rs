@@ -268,6 +268,20 @@ impl Health {
         Totals::of(&nodes.collect::<Vec<_>>())
     }
 
+    /// Whether the cluster is degraded only by comparisons and checks that end by themselves.
+    pub(crate) fn is_only_checking(&self) -> bool {
+        let is_check = |trouble: &Trouble| {
+            matches!(
+                trouble,
+                Trouble::CatchingUp { .. } | Trouble::CheckingValues { .. } | Trouble::MayLackFragments
+            )
+        };
+        let troubles = self.nodes.iter().flat_map(|node| &node.troubles);
+        self.code() == ExitCode::Degraded
+            && self.partitions.code() == ExitCode::Success
+            && troubles.filter(|trouble| trouble.degrades()).all(is_check)
+    }
+
     /// The exit code of `kv status`. A node in trouble degrades the cluster even if every partition has all its owners.
     pub(crate) fn code(&self) -> ExitCode {
         let mut troubles = self.nodes.iter().flat_map(|node| &node.troubles);

@@ -110,6 +110,8 @@ pub(crate) struct Progress {
     pub(crate) nodes: Vec<NodeProgress>,
     /// The nodes whose disks are known to refuse records or fragments.
     pub(crate) unwritable: BTreeSet<NodeId>,
+    /// The nodes that are known to be rebuilding their records or their index.
+    pub(crate) rebuilding: BTreeSet<NodeId>,
 }
 
 fn fragments(member: &ClusterMember) -> Option<FragmentsLeft> {
@@ -151,7 +153,7 @@ impl Progress {
         };
         let mut nodes: Vec<NodeProgress> = cluster.members.iter().map(node).collect();
         nodes.sort_by(|one, other| one.member.name.cmp(&other.member.name));
-        Progress { cluster, nodes, unwritable: BTreeSet::new() }
+        Progress { cluster, nodes, unwritable: BTreeSet::new(), rebuilding: BTreeSet::new() }
     }
 
     /// Whether all data has moved and all leaving nodes have left.
@@ -282,9 +284,17 @@ impl Progress {
         };
         let stuck =
             "this change cannot finish, because too many new owners are lost: kv cluster cancel";
+        let rebuilding = self.nodes.iter().filter(|node| self.rebuilding.contains(&node.member.id));
+        let rebuilding = rebuilding.map(|NodeProgress { member, .. }| {
+            format!(
+                "{} is being rebuilt: keep the other nodes running, and see kv tasks",
+                member.name
+            )
+        });
         self.nodes
             .iter()
             .filter_map(of_node)
+            .chain(rebuilding)
             .chain(self.cluster.is_stuck.then(|| stuck.to_owned()))
             .collect()
     }
@@ -426,6 +436,12 @@ mod tests {
     fn a_node_that_cannot_write_is_named() {
         let progress = Progress { unwritable: [NodeId(2)].into(), ..progress(&survey(3, 0)) };
         assert!(progress.advice()[0].starts_with("n2 cannot receive data"));
+    }
+
+    #[test]
+    fn a_node_that_is_being_rebuilt_is_named() {
+        let progress = Progress { rebuilding: [NodeId(2)].into(), ..progress(&survey(3, 0)) };
+        assert!(progress.advice()[0].starts_with("n2 is being rebuilt"));
     }
 
     #[test]

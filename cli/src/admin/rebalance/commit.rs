@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_client::admin::move_to;
-use kvorum_protocol::message::ChangeStep;
+use kvorum_protocol::message::{ChangePhase, ChangeStep};
 use kvorum_ring::{Layout, NodeId};
 use serde_json::{Value, json};
 
@@ -100,8 +100,11 @@ pub(super) async fn run(
 
 async fn nothing_to_change(operator: &Operator, survey: &Survey) -> Outcome<ExitCode> {
     let target = survey.cluster.course().1;
-    operator
-        .say([format!("nothing to change: layout {} already matches", target.name().version)])?;
+    let version = target.name().version;
+    operator.say([match survey.cluster.phase {
+        ChangePhase::Resting => format!("nothing to change: layout {version} already matches"),
+        _ => format!("nothing to change: the change to layout {version} is already under way"),
+    }])?;
     operator.end(json!({ "plan": id_of(target), "changes": false }), false).await
 }
 

@@ -1,11 +1,11 @@
 //! `kv cluster status [--wait]`: shows the members, the progress of rebalancing, the nodes it waits for, and the client endpoints.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
 use kvorum_client::admin::Cluster;
-use kvorum_protocol::message::{ChangePhase, DiskRoom, TaskKind, TaskState, TasksAsk};
+use kvorum_protocol::message::{ChangePhase, DiskRoom, NodeStatus, TaskKind, TaskState, TasksAsk};
 use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -14,6 +14,7 @@ use super::POLL_INTERVAL;
 use super::commit::arrow;
 use crate::connect::{Environment, Origin, connect, find, together};
 use crate::inspect::tasks::label;
+use crate::state::health::Health;
 use crate::state::machines;
 use crate::state::progress::{Moves, NodeProgress, Progress, Role, Wait};
 use crate::state::survey::{is_gone, members};
@@ -30,6 +31,9 @@ const PRINT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polling backs off to this interval, because each poll queries every node.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(2);
+
+/// How long `--wait` waits for the checks after a change. They take a few seconds, unless they are paused.
+const CHECKS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The resolution of the progress bar.
 const PARTS: u64 = 1_000;
@@ -52,21 +56,24 @@ async fn look(client: &Client) -> Outcome<Progress> {
     let cluster = members(client).await?;
     let moves = moves(client, &cluster).await;
     let mut progress = Progress::of(cluster, &moves);
-    if !progress.is_settled() {
-        progress.unwritable = unwritable(client, &progress).await;
+    let is_settled = progress.is_settled();
+    for status in owners_statuses(client, &progress).await {
+        if !is_settled && (status.disk == DiskRoom::Full || status.disk_fault.is_some()) {
+            progress.unwritable.insert(status.node);
+        }
+        if status.refilling {
+            progress.rebuilding.insert(status.node);
+        }
     }
     Ok(progress)
 }
 
-/// The future owners whose disks refuse records or fragments.
-async fn unwritable(client: &Client, progress: &Progress) -> BTreeSet<NodeId> {
+/// The status of each future owner that answers.
+async fn owners_statuses(client: &Client, progress: &Progress) -> Vec<NodeStatus> {
     let owners = progress.nodes.iter().filter(|node| node.member.up && node.partitions.after > 0);
     let asking = owners.map(|node| {
         let (client, node) = (client.clone(), node.member.id);
-        async move {
-            let status = timeout(TIMEOUT, client.status_of(node)).await.ok()?.ok()?.node;
-            (status.disk == DiskRoom::Full || status.disk_fault.is_some()).then_some(node)
-        }
+        async move { Some(timeout(TIMEOUT, client.status_of(node)).await.ok()?.ok()?.node) }
     });
     together(asking).await.into_iter().flatten().collect()
 }
@@ -123,7 +130,22 @@ pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
             }
         };
     }
+    if timeout(CHECKS_TIMEOUT, await_checks(client)).await.is_err() {
+        let advice =
+            "the change has finished, but nodes are still checking their data: see kv status";
+        watch.advise(vec![advice.to_owned()]);
+    }
     Ok(progress)
+}
+
+/// Waits for the comparisons that follow each change, during which `kv status` reports a degraded cluster. Returns at once if the cluster
+/// has another problem, because waiting would not make it healthy.
+async fn await_checks(client: &Client) {
+    // Status would otherwise expect an answer from a node that has just left. If the refresh fails, that ends the waiting early.
+    let _ = client.refresh_topology().await;
+    while Health::ask(client).await.is_only_checking() {
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// The progress display of `--wait`: a live bar on a terminal, otherwise periodic lines. It prints nothing with `--json`.
@@ -282,6 +304,7 @@ pub(crate) fn document(client: &Client, progress: &Progress) -> Value {
             "name": member.name, "id": member.id.to_string(), "role": node.role.name(), "up": member.up,
             "zone": zone, "machine": machine, "weight": weight, "clients": member.client_address, "can_change": member.can_change,
             "partitions": node.partitions, "waited_for": node.wait.map(Wait::name), "duty": duty,
+            "rebuilding": progress.rebuilding.contains(&member.id),
         })
     };
     let cluster = &progress.cluster;
