@@ -315,6 +315,10 @@ planted_bugs! {
     MetadataComparesVersions = "249-metadata-compares-versions",
     /// Bug 250: a map ignores the clearing of a field if the operation changes other fields too.
     MapIgnoresClear = "250-map-ignores-clear",
+    /// Bug 270: a quorum hint for a lost owner is removed once the remaining owners have it.
+    LostOwnersHintDropped = "270-lost-owners-hint-dropped",
+    /// Bug 271: a strict delete without a context does not read the key first.
+    StrictDeleteUnread = "271-strict-delete-unread",
 }
 
 impl Planted {

@@ -136,6 +136,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("248-repair-ignores-extra-keys", 1042),
     ("249-metadata-compares-versions", 1002),
     ("250-map-ignores-clear", 1270),
+    ("270-lost-owners-hint-dropped", 239),
+    ("271-strict-delete-unread", 651),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -196,7 +198,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 163, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 165, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -425,7 +425,8 @@ impl RequestContext<'_> {
         let first_read = if !deletes_latest {
             None
         } else if options.strict && r + w > place.n() {
-            Some(FirstRead { r, strict: true })
+            let is_skipped = Planted::StrictDeleteUnread.is_armed(self.planted);
+            (!is_skipped).then_some(FirstRead { r, strict: true })
         } else {
             let r = place.n().saturating_sub(bucket_w) + 1;
             (self.was_full && place.owners.contains(&self.me))

@@ -111,6 +111,7 @@ impl HandoverPass {
             }
             if best_effort.binary_search(&key).is_err()
                 && stands_in_for_lost_owner(turn, &key, &targets)
+                && !turn.has_planted(Planted::LostOwnersHintDropped)
             {
                 self.handovers.waiting.push_back(RecordHandover::keeping(key, owners));
                 continue;
