@@ -273,7 +273,9 @@ impl Health {
         let is_check = |trouble: &Trouble| {
             matches!(
                 trouble,
-                Trouble::CatchingUp { .. } | Trouble::CheckingValues { .. } | Trouble::MayLackFragments
+                Trouble::CatchingUp { .. }
+                    | Trouble::CheckingValues { .. }
+                    | Trouble::MayLackFragments
             )
         };
         let troubles = self.nodes.iter().flat_map(|node| &node.troubles);
@@ -330,7 +332,7 @@ fn held_for(node: NodeId, answers: &Answers) -> u64 {
 /// The nodes that may have missed writes, each with the peers with which anti-entropy is still pending.
 ///
 /// If only one node of a pair may lack data, that one is behind. If both may, it is the one with more pending pairs, because it was
-/// probably cut off from all of them. On a tie it is the one that started last.
+/// probably cut off from all of them. On a tie it is the one that started last. A node whose disk was full reports this itself.
 fn behind(answers: &Answers) -> BTreeMap<NodeId, Vec<NodeId>> {
     let open = open_pairs(answers);
     let weight = |node: NodeId| {
@@ -346,6 +348,15 @@ fn behind(answers: &Answers) -> BTreeMap<NodeId, Vec<NodeId>> {
         };
         let (late, with) = if is_first { (pair.one, pair.other) } else { (pair.other, pair.one) };
         behind.entry(late).or_default().push(with);
+    }
+    for (node, status) in answers {
+        let peers = status.iter().flat_map(|status| others(*node, status));
+        for peer in peers.filter(|peer| peer.up && peer.is_ahead) {
+            let with = behind.entry(*node).or_default();
+            if !with.contains(&peer.node) {
+                with.push(peer.node);
+            }
+        }
     }
     behind
 }
@@ -393,7 +404,7 @@ pub(crate) enum Trouble {
     Refilling,
     /// The epoch does not list its store, so it does not count towards the majority that a change needs.
     UnlistedVoter,
-    /// It may lack what was written while it was down.
+    /// It may lack what was written while it was down or its disk was full.
     CatchingUp {
         /// The peers with which anti-entropy is pending.
         with: Vec<String>,
@@ -721,6 +732,7 @@ pub(crate) mod tests {
                 hinted_ms: 0,
                 may_lack: false,
                 uncompared: false,
+                is_ahead: false,
             });
             let (peers, tasks) = (peers.collect(), Vec::new());
             let node = node_status(id, &format!("n{id}"));
@@ -764,6 +776,16 @@ pub(crate) mod tests {
         assert_eq!(Health::judge(&topology(), None, &[], answers.clone()).partitions.degraded, 16);
         cut(&mut answers, 2, 3);
         assert_eq!(judged(answers), (ExitCode::BelowQuorum, vec![vec!["cut_off"]; 3]));
+    }
+
+    #[test]
+    fn a_formerly_full_node_is_catching_up_while_a_peer_may_have_what_it_refused() {
+        let mut answers = whole();
+        peer(&mut answers, 2, 1).is_ahead = true;
+        assert_eq!(
+            judged(answers),
+            (ExitCode::Degraded, vec![vec![], vec!["catching_up"], vec![]])
+        );
     }
 
     #[test]

@@ -99,6 +99,8 @@ crate::wire_struct! {
         pub may_lack: bool = false,
         /// No anti-entropy round has completed since the peer last became reachable. Reported only by the node with the lower id.
         pub uncompared: bool = false,
+        /// The peer may have writes that the responding node has refused because its disk was full.
+        pub is_ahead: bool = false,
     }
 }
 

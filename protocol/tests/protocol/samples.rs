@@ -617,6 +617,7 @@ pub(crate) fn status() -> StatusDone {
         hinted_ms: 4_000,
         may_lack: true,
         uncompared: true,
+        is_ahead: true,
     };
     let task = TaskStatus {
         name: "compaction".to_owned(),

@@ -179,7 +179,7 @@ const GREETINGS: &[&str] = &["hello", "welcome", "refused", "hello-with-token"];
 
 /// Messages that gained fields after a release, with the number of their newest file.
 const APPENDED: &[(&str, u32)] = &[
-    ("status-response", 6),
+    ("status-response", 7),
     ("why-response", 5),
     ("get-response", 3),
     ("batch-get-response", 3),
@@ -466,6 +466,8 @@ fn an_older_node_reports_no_floor() {
 #[test]
 fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
+    status.peers.iter_mut().for_each(|peer| peer.is_ahead = false);
+    assert_eq!(decode_older::<Response>("status-response-6"), Response::Status(status.clone()));
     status.node.certificate_errors = None;
     assert_eq!(decode_older::<Response>("status-response-5"), Response::Status(status.clone()));
     (status.node.disk_fault, status.large) = (None, None);

@@ -1299,6 +1299,7 @@ class PeerStatus:
     hinted_ms: int = 0
     may_lack: bool = False
     uncompared: bool = False
+    is_ahead: bool = False
 
 
 @dataclass(frozen=True)

@@ -119,6 +119,7 @@ impl Cluster {
                 hinted_ms,
                 may_lack: peer.may_lack,
                 uncompared: peer.answers.uncompared,
+                is_ahead: peer.answers.is_ahead,
             }
         });
         let tasks = self.task_remarks(snapshot);
