@@ -14,6 +14,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{Actor, Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
+use kvorum_store::clock::NS_PER_MS;
 
 use crate::bulk::maintenance::targets::Move;
 use crate::bulk::message::{BulkMessage, HeldPart, UploadName};
@@ -143,7 +144,7 @@ impl FindParts {
                     .collect();
                 turn.answer(Response::UploadedParts(UploadedParts { parts }))
             }
-            Wanted::Finish(finish) => {
+            Wanted::Finish(mut finish) => {
                 // Parts may be stored in any order, so their numbers need not be their positions.
                 let good = BTreeSet::from_iter(self.good.values());
                 let has = |(_, part): &(u32, &Part)| good.contains(part);
@@ -160,6 +161,9 @@ impl FindParts {
                 if finish.parts.iter().any(|part| !self.full.contains(&part.id)) {
                     turn.doubt(self.upload, None);
                 }
+                // The engine gets only the time that the surveys have left.
+                let left_ms = self.deadline_ns.saturating_sub(turn.now.mono_ns) / NS_PER_MS;
+                finish.options.deadline_ms = u32::try_from(left_ms).unwrap_or(u32::MAX).max(1);
                 turn.outcome = Some(Outcome::Pass(Request::FinishUpload(finish)));
                 Progress::Done
             }

@@ -121,6 +121,16 @@ fn an_upload_ends_while_a_holder_is_down_only_if_that_is_known_to_have_sealed() 
 }
 
 #[test]
+fn a_finish_that_has_waited_for_a_holder_keeps_its_deadline() {
+    let mut nodes = Nodes::new(6);
+    let part = nodes.store(0, &value(PIECE)).unwrap();
+    nodes.nodes[5].is_silent = true;
+    nodes.finish(0, &[part]).unwrap();
+    let left_ms = nodes.passed[0].options().unwrap().deadline_ms;
+    assert!((1_000..request_options().deadline_ms).contains(&left_ms), "{left_ms}");
+}
+
+#[test]
 fn a_wiped_node_is_ready_only_when_every_value_has_its_full_redundancy_again() {
     for count in [2, 3, 6] {
         let mut nodes = Nodes::new(count);
