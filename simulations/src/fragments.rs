@@ -64,9 +64,13 @@ pub struct Fragments {
     checked_disks: BTreeSet<u16>,
     /// The wiped nodes that have not been ready since.
     replaced_disks: BTreeSet<u16>,
+    /// For each upload, how often a node has gained one of its fragments.
+    gains: BTreeMap<u64, u64>,
     promises: BTreeMap<PartName, Promise>,
     /// For each part, the number of fragments needed to decode it.
     needed: BTreeMap<u64, usize>,
+    /// For each part, the number of fragments in its coding.
+    coded: BTreeMap<u64, usize>,
 }
 
 impl Fragments {
@@ -77,16 +81,23 @@ impl Fragments {
             self.rotten.remove(&(node, fragment));
             self.missed.remove(&fragment);
         }
+        *self.gains.entry(fragment.upload).or_default() += 1;
         self.needed.insert(fragment.part, needed.into());
     }
 
     /// Records that a node shares an existing fragment file with another upload.
     pub fn share(&mut self, node: u16, fragment: Fragment) {
         self.held.entry(node).or_default().insert(fragment);
+        *self.gains.entry(fragment.upload).or_default() += 1;
         let same = |(holder, other): &(u16, Fragment)| *holder == node && other.is_file(&fragment);
         if self.rotten.iter().any(same) {
             self.rotten.insert((node, fragment));
         }
+    }
+
+    /// A counter that changes whenever a node gains a fragment of this upload.
+    pub(crate) fn gains(&self, upload: u64) -> u64 {
+        self.gains.get(&upload).copied().unwrap_or(0)
     }
 
     fn is_sound(&self, node: u16, fragment: &Fragment) -> bool {
@@ -207,6 +218,15 @@ impl Fragments {
         self.held.values().any(|held| held.contains(&fragment)) || self.missed.contains(&fragment)
     }
 
+    pub(crate) fn note_coding(&mut self, part: u64, fragments: usize) {
+        self.coded.insert(part, fragments);
+    }
+
+    /// The number of fragments in a part's coding.
+    pub(crate) fn coded(&self, part: u64) -> usize {
+        self.coded.get(&part).copied().unwrap_or(0)
+    }
+
     /// The number of fragments needed to decode a part.
     pub fn needed(&self, part: u64) -> usize {
         self.needed.get(&part).copied().unwrap_or(0)
@@ -227,6 +247,7 @@ impl Fragments {
     pub fn check_kept(&mut self, node: u16, found: BTreeSet<Fragment>) -> Result<(), Violation> {
         // Extra fragments are allowed: removals are not synced, so a power cut can undo them.
         let held = self.held.insert(node, found.clone()).unwrap_or_default();
+        found.difference(&held).for_each(|one| *self.gains.entry(one.upload).or_default() += 1);
         let lost = held.difference(&found).next().copied();
         p17_fragment_gc::check_kept(node, lost)
     }

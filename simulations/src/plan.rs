@@ -155,7 +155,8 @@ pub enum Rule {
     Set,
     /// Last write wins. Puts and deletes replace the latest value.
     LossyLww,
-    /// Contexts stand for conditions, and `Nothing` for "if absent". Uploads have no fragments, and a `Read` also looks up their states.
+    /// Contexts stand for conditions, and `Nothing` for "if absent". Without `large`, uploads have no fragments, and each operation looks up
+    /// their states.
     Consensus,
     /// Puts and deletes each change a counter, a set and a register in the key's map.
     Map,
@@ -299,6 +300,38 @@ pub enum Action {
     Ambush(Trigger),
     /// An operator runs `kv repair`.
     Repair(ManualRepair),
+    /// An operator runs a command for large values.
+    Inspect(Inspection),
+}
+
+/// An operator's command for large values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inspection {
+    /// The node that is asked.
+    pub node: u16,
+    /// The key, if the command is about one.
+    pub key: u16,
+    /// The command.
+    pub kind: InspectionKind,
+}
+
+/// The kinds of [`Inspection`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum InspectionKind {
+    /// `kv repair key`, including the key's large values.
+    RepairValues,
+    /// `kv repair ls` on one node.
+    ListAtRisk,
+    /// `kv uploads ls`. The answer must be exact, so the cluster must be quiet.
+    ListUploads,
+    /// Discards the parts of the key's last abandoned upload, and tries the same with its values.
+    DiscardParts,
+    /// The node searches for abandoned uploads. The clocks must be right.
+    AbortOldUploads {
+        /// The age from which an upload counts as abandoned.
+        age_ms: u64,
+    },
 }
 
 /// A manual repair.
@@ -574,6 +607,7 @@ impl Plan {
                 }
                 Action::Ambush(_) => true,
                 Action::Repair(repair) => repair.key < topology.keys,
+                Action::Inspect(it) => it.node < topology.nodes && it.key < topology.keys,
             };
             if !fits {
                 return Err(PlanError::Event(index));

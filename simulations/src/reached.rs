@@ -241,6 +241,16 @@ rare_states! {
     DiskReplacedByStatus: 200,
     /// An operator replaced a disk because all nodes were ready.
     DiskReplacedByReadiness: 150,
+    /// A client began to read the fragments of a value in a `consensus` bucket.
+    ConsensusValueRead: 200,
+    /// A manual repair found a value that lacks fragments.
+    RepairFoundGap: 150,
+    /// A node listed a value as below full redundancy.
+    ValueAtRiskListed: 200,
+    /// The parts of an abandoned upload were discarded.
+    PartsDiscarded: 400,
+    /// The open uploads were listed after a search for abandoned ones.
+    OldUploadsAborted: 300,
     /// A disk had no room for fragments.
     FragmentRefused: 1_000,
     /// Holders accepted all fragments of a piece directly from the client.

@@ -5,7 +5,8 @@
 //! run without one event is otherwise the same run.
 
 use crate::plan::{
-    Action, Fault, ManualRepair, Move, NetworkPlan, OperationKind, Plan, PlanEvent, Step,
+    Action, Fault, Inspection, ManualRepair, Move, NetworkPlan, OperationKind, Plan, PlanEvent,
+    Step,
 };
 use crate::violation::Property;
 
@@ -177,13 +178,15 @@ fn keep_within(action: &mut Action, nodes: u16) -> bool {
         }
         Action::Ambush(trigger) => keep_within(&mut trigger.action, nodes),
         Action::Repair(_) => true,
+        Action::Inspect(inspection) => inspection.node < nodes,
     }
 }
 
 /// Maps the keys of an event onto the first `keys` keys.
 pub(crate) fn merge_event_keys(event: &mut PlanEvent, keys: u16) {
     if let Action::Fault(Fault::OwnersAway { key, .. } | Fault::Rot { key, .. })
-    | Action::Repair(ManualRepair { key, .. }) = event.action.bare_mut()
+    | Action::Repair(ManualRepair { key, .. })
+    | Action::Inspect(Inspection { key, .. }) = event.action.bare_mut()
     {
         *key %= keys;
     }

@@ -20,6 +20,7 @@ use crate::bulk::message::{BulkMessage, Refusal, UploadName};
 use crate::bulk::request::location_cache::LocationCache;
 use crate::bulk::tolerance::Policy;
 use crate::bulk::{BulkOptions, Draws};
+use crate::engine::planted::Planted;
 use crate::engine::{ClusterView, Verdict};
 use crate::limits;
 
@@ -122,7 +123,8 @@ impl Turn<'_> {
     pub(crate) fn read_values(&mut self, key: &RecordKey, options: RequestOptions) {
         let options = RequestOptions { strict: true, ..options };
         let get = Get::new(key.bucket.clone(), key.key.clone(), options);
-        let has_history = self.view.is_consensus(&key.bucket);
+        let has_history = self.view.is_consensus(&key.bucket)
+            && !Planted::RepairSkipsOldVersions.is_armed(self.options.planted);
         self.to_engine = Some(match has_history {
             true => Request::GetStored(Get { about_only: true, ..get }),
             false => Request::Get(get),

@@ -293,6 +293,16 @@ planted_bugs! {
     WaitingCountsAsDone = "222-waiting-counts-as-done",
     /// Bug 223: a node is ready while its records are being rebuilt.
     ReadyWhileRebuilding = "223-ready-while-rebuilding",
+    /// Bug 224: aborting an upload in a `consensus` bucket deletes the key's value.
+    AbortDeletesValue = "224-abort-deletes-the-value",
+    /// Bug 225: reads and repairs of fragments know only the current value of a key, and not its older versions.
+    RepairSkipsOldVersions = "225-repair-skips-old-versions",
+    /// Bug 226: the list of values at risk omits those that wait for a node.
+    ListOmitsWaiting = "226-list-omits-waiting",
+    /// Bug 227: the parts of an upload are discarded even if it is finished.
+    DiscardsValue = "227-discards-a-value",
+    /// Bug 228: the search for abandoned uploads aborts young ones too.
+    SearchIgnoresAge = "228-search-ignores-age",
     /// Bug 240: an owner answers a prepare message before its promise is on disk.
     PromiseBeforeSync = "240-promise-before-sync",
     /// Bug 241: a member votes for keys although the epoch lists no store for it.
@@ -435,6 +445,11 @@ impl Edge {
             }
             (Some(Planted::UploadUnversioned), Some(write)) if write.change.end_dot().is_some() => {
                 write.versioning = kvorum_protocol::Versioning::Off
+            }
+            (Some(Planted::AbortDeletesValue), Some(write))
+                if matches!(write.change, kvorum_protocol::Change::Abort { .. }) =>
+            {
+                write.change = kvorum_protocol::Change::Delete
             }
             (Some(Planted::RefusalForgotten), Some(write)) => write.is_retry = false,
             (Some(Planted::NoHorizon), Some(write)) => {

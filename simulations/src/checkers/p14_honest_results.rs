@@ -3,6 +3,8 @@
 //! A write that was reported as not applied may appear in no reply and on no replica, then or later. If a coordinator
 //! is not certain, it reports an unknown outcome.
 
+pub mod large_values;
+
 use crate::bits::Bits;
 use crate::oracle::{KeyOracle, Seen, WriteId};
 use crate::violation::{Property, Violation};

@@ -105,6 +105,11 @@ impl Votes {
         })
     }
 
+    /// Whether any store has applied a state that `fits`, by count and contents. It need not be chosen.
+    pub fn has_applied(&self, fits: impl Fn(u64, &State) -> bool) -> bool {
+        self.states.iter().any(|(rank, state)| fits(rank.1, state))
+    }
+
     /// Checks that an answer is based on a chosen state. `fits` selects the states, by count and contents, that justify it.
     pub fn answer(
         &mut self,

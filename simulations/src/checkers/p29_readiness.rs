@@ -45,3 +45,13 @@ pub fn check_order(requests: &BTreeMap<u16, CheckRequests>) -> Result<(), Violat
     );
     Err(Violation::new(Property::P29, what))
 }
+
+/// Checks a member that reports no unchecked value. `unvisited` is an upload for which no visit has begun since the request arrived.
+///
+/// The second check usually finds what such a report hides, so the rule is checked instead of the loss.
+pub fn check_visited(unvisited: Option<u64>) -> Result<(), Violation> {
+    let Some(upload) = unvisited else { return Ok(()) };
+    let what =
+        format!("upload {upload:x} counts as checked, but its visit began before the request");
+    Err(Violation::new(Property::P29, what))
+}

@@ -1,6 +1,6 @@
 //! Turns a plan into one for a `consensus` bucket, with few keys and with faults that make coordinators compete.
 
-use super::{Switch, add_fault, changes, tombstone_gc_amid_faults};
+use super::{Switch, add_fault, changes, large, tombstone_gc_amid_faults};
 use crate::plan::{
     Action, ContextChoice, Fault, Operation, OperationKind, Plan, PlanEvent, ReclaimPlan, Rule,
     UploadEnd,
@@ -51,9 +51,10 @@ pub(super) fn convert(plan: &mut Plan) {
         }
     }
     plan.events.sort_by_key(|event| event.at_us);
+    let has_fragments = large::store_in_register(plan);
     changes::operate(plan);
     (plan.rule, plan.over_budget, plan.explain_at_us) = (Rule::Consensus, false, Vec::new());
-    if plan.spares == 0 && own.below(10) < 2 {
+    if !has_fragments && plan.spares == 0 && own.below(10) < 2 {
         fail_over_slowly(&mut own, plan);
     }
 }

@@ -6,8 +6,8 @@
 mod episodes;
 
 use crate::plan::{
-    Action, Fault, LargePlan, Operation, OperationKind, Plan, PlanEvent, ReclaimPlan, Rule,
-    UploadEnd,
+    Action, Fault, Inspection, InspectionKind, LargePlan, Operation, OperationKind, Plan,
+    PlanEvent, ReclaimPlan, Rule, UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
 
@@ -65,8 +65,67 @@ pub(super) fn store(plan: &mut Plan) -> bool {
         widen(&mut own, plan);
         interrupt(&mut own, plan);
         replace_disks(&mut own, plan);
+        inspect(plan);
     }
     is_episode
+}
+
+/// Gives the uploads of one in six `consensus` plans their fragments. Their clients also abort and abandon uploads.
+pub(super) fn store_in_register(plan: &mut Plan) -> bool {
+    let mut own = Stream::new(plan.seed, Purpose::Topology, 221);
+    if own.below(6) > 0 {
+        return false;
+    }
+    let large = LargePlan {
+        piece_bytes: own.pick(&[40, 100]),
+        part_pieces: 1,
+        round_ms: own.pick(&[200, 1_000]),
+        away_ms: own.pick(&[100, 1_000, 5_000]),
+        zones: 0,
+    };
+    (plan.large, plan.index_loss) = (Some(large), false);
+    let mut operations = 0;
+    plan.events.retain(|event| {
+        let is_operation = matches!(event.action, Action::Operation(_));
+        operations += usize::from(is_operation);
+        !is_operation || operations <= MOST
+    });
+    for event in &mut plan.events {
+        let Action::Operation(operation) = &mut event.action else { continue };
+        operation.kind = match operation.kind {
+            OperationKind::Put { key, replaces, .. }
+            | OperationKind::Upload { key, replaces, .. }
+                if own.below(4) > 0 =>
+            {
+                operation.timeout_us = operation.timeout_us.max(1_000_000);
+                let (size, direct) = (size(&mut own, large), own.below(2) == 0);
+                let end = if own.below(4) == 0 { UploadEnd::Aborted(1) } else { end(&mut own) };
+                let (resumes, doubled) = (false, false);
+                OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct }
+            }
+            OperationKind::Get { key } => OperationKind::Read { key, range: None, direct: false },
+            _ => continue,
+        };
+    }
+    damage_fragments(&mut own, plan);
+    inspect(plan);
+    true
+}
+
+/// In half of the plans, an operator repairs keys and lists the values at risk, and clients discard the parts of abandoned uploads.
+fn inspect(plan: &mut Plan) {
+    use InspectionKind::{DiscardParts, ListAtRisk, RepairValues};
+    let mut own = Stream::new(plan.seed, Purpose::Topology, 222);
+    for _ in 0..own.pick(&[0, 8]) {
+        let inspection = Inspection {
+            node: own.below(plan.topology.nodes.into()) as u16,
+            key: own.below(plan.topology.keys.into()) as u16,
+            kind: own.pick(&[RepairValues, RepairValues, ListAtRisk, DiscardParts]),
+        };
+        let at_us = own.below(plan.heal_at_us);
+        plan.events.push(PlanEvent { at_us, action: Action::Inspect(inspection) });
+    }
+    plan.events.sort_by_key(|event| event.at_us);
 }
 
 /// Grows some clusters to four, five or six nodes. Some clusters of five or more get a replication factor of five.

@@ -156,7 +156,7 @@ impl Action {
                 | Fault::SlowDisk { node, .. }
                 | Fault::Unreadable { node, .. },
             ) => *node = target,
-            Self::Fault(_) | Self::Ambush(_) | Self::Repair(_) => {}
+            Self::Fault(_) | Self::Ambush(_) | Self::Repair(_) | Self::Inspect(_) => {}
         }
     }
 }

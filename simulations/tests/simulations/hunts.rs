@@ -37,7 +37,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("82-owners-first", 34),
     ("83-restarts-ignored", 301),
     ("84-memory-counts", 342),
-    ("85-mended-unasked", 95),
+    ("85-mended-unasked", 248),
     ("86-second-dot", 386),
     ("87-abort-covers-finish", 128),
     ("88-finish-blind", 195),
@@ -66,8 +66,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("114-advance-onto-lost", 559),
     ("117-bookmark-outlives-its-change", 33),
     ("130-lost-holder-counts", 106),
-    ("131-confirms-planned-holders", 420),
-    ("132-stale-check-clears-mark", 466),
+    ("131-confirms-planned-holders", 1468),
+    ("132-stale-check-clears-mark", 34),
     ("133-drops-spares-in-outage", 974),
     ("134-offer-not-withdrawn", 392),
     ("135-stricter-policy-unchecked", 57),
@@ -102,15 +102,15 @@ const SEEDS: &[(&str, u64)] = &[
     ("190-no-horizon", 1135),
     ("191-early-answer", 1511),
     ("192-rebuilding-votes", 1891),
-    ("193-own-vote-skipped", 1051),
-    ("194-old-owners-only", 1051),
+    ("193-own-vote-skipped", 1106),
+    ("194-old-owners-only", 1015),
     ("195-new-owners-only", 1023),
     ("196-ballot-restarts", 1067),
     ("197-count-restarts", 1067),
     ("198-floor-not-copied", 1235),
     ("199-expiry-unwritten", 1307),
     ("200-judged-by-majority", 1391),
-    ("201-upload-unversioned", 1607),
+    ("201-upload-unversioned", 1615),
     ("202-old-versions-collected", 1607),
     ("203-watch-hears-one-owner", 446),
     ("204-watch-scans-first", 48),
@@ -124,7 +124,12 @@ const SEEDS: &[(&str, u64)] = &[
     ("220-ready-after-a-sample", 35),
     ("221-one-check", 14),
     ("222-waiting-counts-as-done", 35),
-    ("223-ready-while-rebuilding", 57),
+    ("223-ready-while-rebuilding", 3),
+    ("224-abort-deletes-the-value", 1191),
+    ("225-repair-skips-old-versions", 1871),
+    ("226-list-omits-waiting", 94),
+    ("227-discards-a-value", 72),
+    ("228-search-ignores-age", 94),
     ("240-promise-before-sync", 1003),
     ("241-unlisted-votes", 1038),
     ("242-watch-trusts-running-reads", 1015),
@@ -198,7 +203,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 165, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 170, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -9,6 +9,7 @@ use kvorum_ring::NodeId;
 use crate::bulk::maintenance::backlog::Risk;
 use crate::bulk::message::{BulkMessage, Refusal, UploadName};
 use crate::bulk::task::{Progress, Task, Turn};
+use crate::engine::planted::Planted;
 use crate::limits;
 
 pub(crate) struct ListValues {
@@ -29,7 +30,9 @@ impl ListValues {
 
     fn next(&mut self, turn: &mut Turn<'_>) -> Progress {
         let mut entries = turn.holder.unsettled().after(self.last);
-        let next = entries.find(|(_, entry)| entry.risk != Risk::None && entry.is_counted);
+        let omits_waiting = Planted::ListOmitsWaiting.is_armed(turn.options.planted);
+        let least = if omits_waiting { Risk::Repairing } else { Risk::Waiting };
+        let next = entries.find(|(_, entry)| entry.risk >= least && entry.is_counted);
         let next = next.map(|(upload, _)| *upload);
         drop(entries);
         match next {

@@ -10,6 +10,7 @@ use kvorum_ring::NodeId;
 use crate::bulk::message::{BulkMessage, UploadName};
 use crate::bulk::task::{Progress, Task, Turn};
 use crate::engine::Verdict;
+use crate::engine::planted::Planted;
 
 pub(crate) struct Discard {
     pub(crate) key: RecordKey,
@@ -22,7 +23,7 @@ impl Task for Discard {
     }
 
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
-        if verdict != Verdict::Open {
+        if verdict != Verdict::Open && !Planted::DiscardsValue.is_armed(turn.options.planted) {
             return turn.fail(RequestError::NoSuchUpload);
         }
         let upload = UploadName { key: self.key.key_hash(), upload: self.upload };

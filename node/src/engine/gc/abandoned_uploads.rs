@@ -16,6 +16,7 @@ use kvorum_store::{Now, Token};
 use crate::engine::Engine;
 use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn};
 use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
 use crate::limits;
 
 /// Schedules the searches for abandoned uploads.
@@ -50,12 +51,23 @@ impl Engine {
         }
         self.abandoned.next_ns = Some(now.after_ms(every_ms));
         let is_lowest = self.peers.all_up().iter().all(|peer| *peer > self.me);
-        // The previous search may still exist, because this kind of work can be paused.
-        let is_searching = self.abandoned.search.is_some_and(|search| self.machines.has(search));
-        if is_lowest && !is_searching {
-            let search = Search::new(self.view.buckets.keys().rev());
-            self.abandoned.search = Some(self.start(now, Box::new(search), None, Kind::Background));
+        if is_lowest {
+            self.begin_search(now, limits::UPLOAD_AGE_MS);
         }
+    }
+
+    /// Starts a search now, for the uploads that are at least `age_ms` old. The simulator uses this, because its runs last only seconds.
+    pub fn abort_old_uploads(&mut self, now: Now, age_ms: u64) {
+        self.begin_search(self.time(now), age_ms);
+    }
+
+    fn begin_search(&mut self, now: Now, age_ms: u64) {
+        // The previous search may still exist, because this kind of work can be paused.
+        if self.abandoned.search.is_some_and(|search| self.machines.has(search)) {
+            return;
+        }
+        let search = Search::new(self.view.buckets.keys().rev(), age_ms);
+        self.abandoned.search = Some(self.start(now, Box::new(search), None, Kind::Background));
     }
 }
 
@@ -66,15 +78,17 @@ struct Search {
     requests: Vec<Request>,
     /// The listing request in flight.
     asked: Option<List>,
+    /// Uploads of at least this age are aborted.
+    age_ms: u64,
 }
 
 impl Search {
-    fn new<'a>(buckets: impl Iterator<Item = &'a BucketName>) -> Search {
+    fn new<'a>(buckets: impl Iterator<Item = &'a BucketName>, age_ms: u64) -> Search {
         let page = |bucket: &BucketName| {
             let list = List::new(bucket.clone(), RequestOptions::new(OperationId(0)));
             Request::Uploads(List { partial: true, ..list })
         };
-        Search { requests: buckets.map(page).collect(), asked: None }
+        Search { requests: buckets.map(page).collect(), asked: None, age_ms }
     }
 
     fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -98,7 +112,9 @@ impl Search {
 
     /// Queues the aborts for a page's old uploads, ahead of the request for the next page.
     fn take(&mut self, turn: &Turn<'_>, list: List, page: Uploads) {
-        let old_ms = turn.now.wall_ms.saturating_sub(limits::UPLOAD_AGE_MS);
+        let ignores_age = turn.has_planted(Planted::SearchIgnoresAge);
+        let old_ms =
+            if ignores_age { u64::MAX } else { turn.now.wall_ms.saturating_sub(self.age_ms) };
         let bucket = list.bucket.clone();
         if let Some(after) = page.next {
             self.requests.push(Request::Uploads(List { after: Some(after), ..list }));

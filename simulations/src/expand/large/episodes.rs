@@ -2,8 +2,8 @@
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, ContextChoice, Fault, LargePlan, Move, Operation, OperationKind, Operator, Plan,
-    PlanEvent, ReclaimPlan, Step, UploadEnd,
+    Action, ContextChoice, Fault, Inspection, InspectionKind, LargePlan, Move, Operation,
+    OperationKind, Operator, Plan, PlanEvent, ReclaimPlan, Step, UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
 use crate::world::nodes_by_preference;
@@ -31,11 +31,11 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
     Fault::Degrade { from, to, loss_ppm: 1_000_000, duplicate_ppm: 0, reorder_ppm: 0, for_us }
 }
 
-/// Replaces almost half of the plans with large values by an episode, and returns whether it did.
+/// Replaces half of the plans with large values by an episode, and returns whether it did.
 pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
-    if other.is_some_and(|other| other > 4) {
+    if other.is_some_and(|other| other > 5) {
         return false;
     }
     calm(plan);
@@ -47,6 +47,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
         _ if other == Some(0) => script.moves_by_two_layouts(),
         _ if other == Some(1) => script.outlives_outages(),
         _ if other == Some(4) => script.replaces_a_disk_during_an_outage(),
+        _ if other == Some(5) => script.cleans_up_and_inspects(),
         _ if other.is_some() => script.fails_before_the_end(),
         None => script.loses_an_owner_that_has_answered(),
         Some(0 | 1) => script.ends_too_late(),
@@ -189,6 +190,38 @@ impl Episode<'_> {
         let (nodes, for_us) = (vec![next], 15_000_000);
         self.fault(10, Fault::ReplaceDisksWhenReady { nodes, down_us: 1_000, for_us });
         self.ask(15_000, away, READ);
+    }
+
+    fn inspect(&mut self, ms: u64, node: u16, key: u16, kind: InspectionKind) {
+        self.after(ms, Action::Inspect(Inspection { node, key, kind }));
+    }
+
+    /// A node aborts the old ones of several abandoned uploads, and a client discards the parts of another. Then a node goes down, and an
+    /// operator lists and repairs the values at risk.
+    fn cleans_up_and_inspects(&mut self) {
+        let nodes = self.own.between(3, 6) as u16;
+        (self.plan.topology.nodes, self.plan.topology.keys) = (nodes, 3);
+        self.plan.large = Some(LargePlan { round_ms: 200, ..LARGE });
+        for pause_ms in [200, 1_000] {
+            self.at_us += pause_ms * 1_000;
+            for key in 0..3 {
+                let end = self.own.pick(&[UploadEnd::Finished, UploadEnd::Broken(SEALED)]);
+                let (replaces, size) = (LATEST, 40);
+                let (resumes, doubled, direct) = (false, false, false);
+                let kind =
+                    OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct };
+                self.ask(10, key, kind);
+            }
+        }
+        let node = self.own.below(nodes.into()) as u16;
+        self.inspect(200, node, KEY, InspectionKind::AbortOldUploads { age_ms: 700 });
+        self.inspect(1_500, node, KEY, InspectionKind::ListUploads);
+        self.inspect(50, node, KEY, InspectionKind::DiscardParts);
+        self.fault(100, Fault::restart((node + 1) % nodes, 1_500_000));
+        self.at_us += 800_000;
+        (0..nodes).for_each(|node| self.inspect(10, node, KEY, InspectionKind::ListAtRisk));
+        (0..3).for_each(|key| self.inspect(10, node, key, InspectionKind::RepairValues));
+        self.ask(1_000, node, READ);
     }
 
     /// A finish request has verified its parts, and waits for an unrelated node. Meanwhile the upload is aborted, or finished elsewhere and

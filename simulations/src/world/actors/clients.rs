@@ -11,7 +11,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use kvorum_node::engine::{ClientId, Input};
+use kvorum_node::engine::ClientId;
 use kvorum_protocol::message::{
     BatchGet, BatchPut, Delete, Get, GetOutcome, List, Put, PutItem, PutOutcome, Request,
     RequestOptions, Response, Update,
@@ -445,7 +445,7 @@ impl World {
         let client = ClientId(running.operation.client.into());
         let request_id = attempt.request_id();
         self.note_arrival(number, attempt);
-        self.feed(number, Input::Client { client, request_id, request });
+        self.ask_node(number, client, request_id, request);
         self.arriving = None;
     }
 

@@ -19,7 +19,7 @@ use crate::oracle::WriteId;
 use crate::plan::{ContextChoice, Operation, OperationKind, Rule};
 use crate::world::{Attempt, World};
 
-/// The manifest of every upload. The engine does not look at fragments.
+/// The manifest of every upload in a plan without fragments. The engine does not look at them.
 const PART: Part = Part {
     id: PartId(1),
     partition: PartitionId(0),
@@ -39,6 +39,8 @@ pub(crate) struct Registers {
     pub(crate) known: BTreeMap<WriteId, u64>,
     /// The uploads that were begun, each with its key.
     pub(crate) uploads: BTreeMap<WriteId, (u16, Dot)>,
+    /// The stored parts of the uploads, in a plan with fragments.
+    pub(crate) parts: BTreeMap<WriteId, Vec<Part>>,
     /// The deadline of the latest lookup of an upload.
     pub(crate) lookup_deadline_ns: u64,
     /// For each operation: when it began, and the oldest epoch that a running node was in.
@@ -110,7 +112,9 @@ impl World {
         for (key, id) in operation.keys().iter().zip(operation.id..) {
             let known = self.registers.told.get(key).and_then(|told| told.iter().max());
             self.registers.known.insert(id, known.copied().unwrap_or(0));
-            self.look_up_uploads(operation.node, *key);
+            if self.plan.large.is_none() {
+                self.look_up_uploads(operation.node, *key);
+            }
         }
         let (replaces, deletes, expires) = match operation.kind {
             OperationKind::Put { replaces, ttl_ms, .. } => (replaces, false, ttl_ms.is_some()),
@@ -183,7 +187,7 @@ impl World {
                     bucket,
                     key,
                     upload: begun.actor,
-                    parts: vec![PART],
+                    parts: self.registers.parts.get(&operation.id).cloned().unwrap_or(vec![PART]),
                     replaces,
                     options,
                     expires_at_ms: None,
@@ -233,13 +237,7 @@ impl World {
             Response::Put(done)
                 if operation.is_large() && !self.registers.uploads.contains_key(&operation.id) =>
             {
-                self.registers.uploads.insert(operation.id, (operation.keys()[0], done.dot));
-                if self.schedule.now_ns() >= running.deadline_ns {
-                    return self.end(attempt.slot, Outcome::Failed);
-                }
-                (running.attempt, running.overtaken, running.arrived_ns) =
-                    (running.attempt + 1, Vec::new(), None);
-                return self.send_attempt(attempt.slot, 0);
+                return self.continue_upload(attempt.slot, done.dot);
             }
             Response::Versions(done) => {
                 let (key, read) = (
@@ -286,6 +284,25 @@ impl World {
             }
         }
         self.end(attempt.slot, Outcome::Ok);
+        if let (Response::Get(done), Some(_)) = (response, self.plan.large) {
+            self.begin_ranges(operation, done);
+        }
+    }
+
+    /// Continues an operation whose upload has begun: stores its parts if the plan has fragments, and finishes it.
+    fn continue_upload(&mut self, slot: u32, begun: Dot) {
+        let running = &mut self.running[slot as usize];
+        let operation = running.operation.clone();
+        self.registers.uploads.insert(operation.id, (operation.keys()[0], begun));
+        if self.schedule.now_ns() >= running.deadline_ns {
+            return self.end(slot, Outcome::Failed);
+        }
+        (running.attempt, running.overtaken, running.arrived_ns) =
+            (running.attempt + 1, Vec::new(), None);
+        match self.plan.large {
+            Some(_) => self.begin_parts(slot, operation, begun),
+            None => self.send_attempt(slot, 0),
+        }
     }
 
     fn note_listing(&mut self, operation: &Operation, done: &ListDone) {

@@ -6,8 +6,12 @@
 //!
 //! A plan can make a client send every request to two nodes, disappear midway, abort its upload, race with another client's abort, or
 //! resume an interrupted upload. Some clients talk to the fragment holders directly (see `direct`).
+//!
+//! In a `consensus` bucket, a transfer moves only the bytes (see `consensus`). The operator's commands for large values are in `inspector`.
 
+mod consensus;
 mod direct;
+mod inspector;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +30,7 @@ use crate::checkers::p13_integrity::{about_of, value_of};
 use crate::checkers::p15_large_values;
 use crate::history::Outcome;
 use crate::oracle::WriteId;
-use crate::plan::{ContextChoice, LargePlan, Operation, OperationKind, UploadEnd};
+use crate::plan::{ContextChoice, LargePlan, Operation, OperationKind, Rule, UploadEnd};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
@@ -96,6 +100,10 @@ pub(crate) struct Transfer {
     /// The ranges still to read, in reverse order.
     ranges: Vec<Range>,
     route: Route,
+    /// In a `consensus` bucket: the slot of the operation that has begun the upload, and that finishes it.
+    call: Option<u32>,
+    /// The operation time that a register has demanded, after it refused an earlier one.
+    demanded_us: Option<u64>,
 }
 
 impl Transfer {
@@ -115,6 +123,8 @@ impl Transfer {
             parts: Vec::new(),
             ranges: Vec::new(),
             route: Route::default(),
+            call: None,
+            demanded_us: None,
         }
     }
 
@@ -150,10 +160,16 @@ pub(crate) struct Known {
     pub(crate) is_acknowledged: bool,
     /// Whether any client has asked to abort it.
     pub(crate) is_aborted: bool,
+    /// Whether its client has asked to discard its parts.
+    pub(crate) is_discarded: bool,
     /// The parts of its value. If it was finished twice with different parts, their intersection.
     pub(crate) parts: Option<BTreeSet<PartId>>,
     /// The nodes that durably hold the record of the open upload.
     pub(crate) copies: BTreeSet<u16>,
+    /// The latest wall-clock time on any node when a store first began it.
+    begun_ms: u64,
+    /// In a `consensus` bucket: its write.
+    pub(crate) write: Option<WriteId>,
 }
 
 /// The client-side state of all transfers.
@@ -165,6 +181,7 @@ pub(crate) struct Transfers {
     pub(crate) known: BTreeMap<Actor, Known>,
     /// For each key, the latest interrupted upload and its write.
     broken: BTreeMap<u16, (Actor, WriteId)>,
+    inspections: Vec<inspector::Asked>,
 }
 
 /// Splits a value into parts.
@@ -245,6 +262,9 @@ impl World {
             _ => {}
         }
         let is_finish = matches!(step, Step::Finish);
+        if is_finish && self.transfer(slot).call.is_some() {
+            return self.hand_back(slot, end == UploadEnd::Contested);
+        }
         self.transfer(slot).step = step;
         if let Some(legs) = self.legs_of(slot) {
             return legs.into_iter().for_each(|leg| self.send_leg(slot, leg, wait_ns));
@@ -301,7 +321,10 @@ impl World {
         let transfer = &self.transfers.all[slot as usize];
         let (id, number) = (transfer.operation.id, transfer.operation.keys()[0]);
         let (bucket, key) = (self.bucket.clone(), self.keys[usize::from(number)].clone());
-        let options = transfer.options();
+        let mut options = transfer.options();
+        if self.plan.rule == Rule::Consensus {
+            options = self.in_consensus_bucket(options, transfer.demanded_us);
+        }
         let upload = transfer.upload.unwrap_or(Actor(0));
         let (expires_at_ms, ttl_ms, replaces) = (None, None, transfer.replaces.clone());
         match transfer.step.clone() {
@@ -386,6 +409,9 @@ impl World {
     /// A node answers a request of a transfer.
     pub(crate) fn answer_transfer(&mut self, number: u16, request_id: u64, response: Response) {
         let (slot, is_write) = ((request_id >> 32) as u32, request_id & 1 == 1);
+        if slot == inspector::SLOT {
+            return self.check_inspection(request_id as u32, &response);
+        }
         match &response {
             Response::Put(done) if is_write => {
                 let id = self.transfer(slot).operation.id;
@@ -536,6 +562,9 @@ impl World {
                 let first = numbers.first().copied().unwrap_or(0);
                 transfer.parts.truncate(first as usize);
             }
+            (Step::Abort, RequestError::StaleOperation { time_us }) => {
+                transfer.demanded_us = Some(*time_us);
+            }
             (Step::Finish, error) => transfer.uncertain |= !error.is_not_applied(),
             (Step::Range(range), error) => {
                 let range = *range;
@@ -579,7 +608,8 @@ impl World {
 
     /// Records that a store has begun or aborted an upload.
     pub(crate) fn note_upload(&mut self, key: u16, upload: Actor) {
-        self.transfers.known.entry(upload).or_insert(Known { key, ..Known::default() });
+        let begun_ms = self.wall_clocks().1;
+        self.transfers.known.entry(upload).or_insert(Known { key, begun_ms, ..Known::default() });
     }
 
     /// Records the parts with which a store has finished an upload.
@@ -609,6 +639,9 @@ impl World {
     fn end_transfer(&mut self, slot: u32, outcome: Outcome) {
         let id = self.transfer(slot).operation.id;
         self.transfer(slot).step = Step::Over;
+        if let Some(call) = self.transfer(slot).call {
+            return self.end(call, outcome);
+        }
         self.end_row(id, outcome);
         self.watch_transfer(id, outcome);
     }
@@ -642,7 +675,11 @@ impl World {
         let mut ranges = Vec::new();
         for value in &done.values {
             let Some(manifest) = &value.large else { continue };
-            let Ok(write) = self.check_large(key, value.dot, Some(manifest)) else { continue };
+            let write = match self.transfers.known.get(&value.dot.actor).and_then(|it| it.write) {
+                Some(write) => Ok(write),
+                None => self.check_large(key, value.dot, Some(manifest)),
+            };
+            let Ok(write) = write else { continue };
             let size = manifest.size();
             let (from, to) = range.unwrap_or((0, 1_000));
             let (from, to) = (size * u64::from(from) / 1_000, size * u64::from(to) / 1_000);
@@ -687,8 +724,8 @@ impl World {
     fn check_refused_range(&mut self, key: u16, range: Range, error: &RequestError) {
         let oracle = &self.oracle[usize::from(key)];
         let version = oracle.versions_of(range.write).first().copied();
-        let is_replaced = version
-            .is_some_and(|version| oracle.is_replaced(version) || !oracle.is_undeleted(version));
+        let is_replaced = self.has_left_register(range.upload)
+            || version.is_some_and(|it| oracle.is_replaced(it) || !oracle.is_undeleted(it));
         match error {
             RequestError::Replaced => {
                 self.reached.mark(Rare::ReplacedWhileRead);

@@ -11,6 +11,7 @@ impl World {
             Action::Operator(operator) => self.begin_operator_task(operator),
             Action::Ambush(trigger) => self.triggers.push(trigger),
             Action::Repair(order) => self.begin_repair(order),
+            Action::Inspect(inspection) => self.inspect(inspection),
         }
     }
 

@@ -74,6 +74,7 @@ impl World {
             FragmentDone::Sealed(fragment) => {
                 let name = plain(&fragment.head.name());
                 self.fragments.note_seal(number, name);
+                self.fragments.note_coding(name.part, fragment.head.coding.fragments());
                 self.fragments.hold(number, name, fragment.head.coding.data);
                 if self.is_written_off(number) {
                     // A node that does not know of the loss yet counts this fragment. It is lost with the holder's others.
@@ -134,8 +135,11 @@ impl World {
     /// Why a part is still needed, if it is.
     pub(crate) fn need_of_part(&self, (upload, part): PartName) -> Need {
         let Some(known) = self.transfers.known.get(&Actor(upload)) else { return Need::Nobody };
+        if known.write.is_some() {
+            return self.need_in_register((upload, part));
+        }
         let Some((key, version)) = self.value_of_upload(upload) else {
-            let is_open = known.is_acknowledged && !known.is_aborted;
+            let is_open = known.is_acknowledged && !known.is_aborted && !known.is_discarded;
             return if is_open { Need::Upload } else { Need::Nobody };
         };
         if !known.parts.as_ref().is_some_and(|parts| parts.contains(&PartId(part))) {

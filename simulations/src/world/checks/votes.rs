@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_node::engine::Verdict;
 use kvorum_node::epoch::Epoch;
-use kvorum_protocol::VersionSet;
 use kvorum_protocol::message::Response;
 use kvorum_protocol::version::{Ballot, Decision};
+use kvorum_protocol::{Dot, VersionSet};
 use kvorum_store::{StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::checkers::p26_linearizability::Answer;
@@ -87,6 +87,13 @@ impl Acceptors {
         self.votes.get(&key).is_some_and(|votes| votes.has_promised(node, ballot))
     }
 
+    /// Whether a store has applied a state that follows the begin of an upload, and has neither the upload nor its value.
+    pub(crate) fn has_dropped(&self, key: u16, begun: Dot) -> bool {
+        self.votes
+            .get(&key)
+            .is_some_and(|votes| votes.has_applied(|count, it| lacks(begun, count, it)))
+    }
+
     fn sync(&mut self, node: u16, step: Step) {
         let Some(at) = step.applied else { return };
         let abstains = self.has_lost(node, step.key);
@@ -116,6 +123,11 @@ fn state_of(set: &VersionSet) -> State {
             .collect(),
         operations: operations.map(|(id, _)| (id.0 >> 96) as u32).collect(),
     }
+}
+
+/// Whether a state follows the begin of an upload, and has neither the upload nor its value.
+fn lacks(begun: Dot, count: u64, state: &State) -> bool {
+    count > begun.counter && !state.actors.contains(&begun.actor.0)
 }
 
 impl World {
@@ -275,9 +287,7 @@ impl World {
         let (key, begun) = self.registers.uploads[&(task as u32)];
         let is_collected = self.acceptors.votes[&key].has_removed(begun.counter);
         if matches!(verdict, Verdict::Replaced | Verdict::Unknown) && !is_collected {
-            self.check_state(key, 0, |count, it| {
-                count > begun.counter && !it.actors.contains(&begun.actor.0)
-            });
+            self.check_state(key, 0, |count, it| lacks(begun, count, it));
         }
     }
 

@@ -24,9 +24,9 @@ use kvorum_store::{
 };
 
 use crate::checkers::p17_fragment_gc;
-use crate::checkers::p29_readiness::CheckRequests;
+use crate::checkers::p29_readiness::{self, CheckRequests};
 use crate::network::Arrival;
-use crate::plan::{LargePlan, Plan};
+use crate::plan::{LargePlan, Plan, Rule};
 use crate::streams::Purpose;
 use crate::violation::{Property, Violation};
 use crate::world::checks::fragments::Unable;
@@ -57,6 +57,12 @@ pub(crate) struct BulkProcess {
     pub(crate) was_safe: bool,
     /// For each peer, when it received the requests of this machine's startup check.
     pub(crate) check_requests: BTreeMap<u16, CheckRequests>,
+    /// Counts the changes of the machine's status and its failed disk jobs.
+    pub(crate) disturbances: u64,
+    /// The last startup check that each peer has requested.
+    requested: BTreeMap<NodeId, u64>,
+    /// The uploads that were held at the last new request, and for which no visit has begun since.
+    unvisited: BTreeSet<u64>,
     /// The task numbers of this machine's startup checks.
     checks: BTreeSet<u64>,
     /// The machine's current cluster view.
@@ -110,6 +116,21 @@ const fn worker_of(job: &FragmentJob) -> usize {
     match job {
         FragmentJob::Write { .. } | FragmentJob::Seal { .. } | FragmentJob::Remove { .. } => 0,
         _ => 1,
+    }
+}
+
+/// Removes the uploads that a job is about. A visit begins by describing the fragments, and a removal may leave none to visit.
+fn forget_visited(unvisited: &mut BTreeSet<u64>, job: &FragmentJob) {
+    if let FragmentJob::Describe { names } | FragmentJob::Remove { names } = job {
+        unvisited.retain(|upload| names.iter().all(|name| name.upload.0 != *upload));
+    }
+}
+
+/// Whether a job has failed, at least for one of its files.
+fn is_failure(done: &FragmentDone) -> bool {
+    match done {
+        FragmentDone::Described(files) => files.iter().any(|(_, found)| found.is_err()),
+        done => matches!(done, FragmentDone::Failed(_)),
     }
 }
 
@@ -180,6 +201,9 @@ impl World {
             is_stale: false,
             was_safe: false,
             check_requests: BTreeMap::new(),
+            disturbances: 0,
+            requested: BTreeMap::new(),
+            unvisited: BTreeSet::new(),
             checks: BTreeSet::new(),
             view,
             ending: BTreeMap::new(),
@@ -222,6 +246,7 @@ impl World {
     /// Gives a bulk machine one input, and leaves the effects to the caller's `pump`.
     pub(crate) fn give_bulk_input(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
+        self.note_check(number, &input);
         let Some(bulk) = self.bulk(number) else { return };
         let earlier = match &input {
             BulkInput::View(_) if bulk.is_stale => return,
@@ -240,7 +265,10 @@ impl World {
             }
             _ => None,
         };
+        let before = bulk.machine.status();
+        let has_failed = matches!(&input, BulkInput::Disk { done, .. } if is_failure(done));
         bulk.machine.handle(now, input);
+        bulk.disturbances += u64::from(has_failed || bulk.machine.status() != before);
         let offers = p17_fragment_gc::check_offers_end(bulk.machine.has_abandoned_offer());
         if let Some(earlier) = earlier {
             let (view, status) = (Arc::clone(&bulk.view), bulk.machine.status());
@@ -249,6 +277,22 @@ impl World {
             }
         }
         self.report(offers, Some(number), None);
+    }
+
+    /// Records the uploads that a machine has to visit, if this input is a new request for a check.
+    fn note_check(&mut self, number: u16, input: &BulkInput) {
+        let BulkInput::Peer { from, frame: BulkFrame { task, message: BulkMessage::Check, .. } } =
+            input
+        else {
+            return;
+        };
+        let mut held: BTreeSet<u64> = self.fragments.of(number).map(|it| it.upload).collect();
+        let Some(bulk) = self.bulk(number) else { return };
+        let is_heard = bulk.up.contains(from) && !bulk.view.epoch.gone.contains(from);
+        if is_heard && bulk.requested.insert(*from, *task) != Some(*task) {
+            bulk.jobs.values().for_each(|job| forget_visited(&mut held, job));
+            bulk.unvisited = held;
+        }
     }
 
     /// Withholds new epochs from a bulk machine until `until_ns`, as if its thread lagged behind the engine's.
@@ -275,6 +319,10 @@ impl World {
         self.log(Some(number), None, || format!("task {task:x} receives {verdict:?}"));
         let asked = self.bulk(number).and_then(|bulk| bulk.asked.remove(&task));
         match (asked, &verdict) {
+            (Some((upload, _)), _) if self.plan.rule == Rule::Consensus => {
+                let write = self.transfers.known.get(&upload).and_then(|known| known.write);
+                write.into_iter().for_each(|write| self.check_lookup(write.into(), &verdict));
+            }
             (Some((upload, _)), Verdict::Replaced) => self.check_replaced(number, upload.0),
             (Some((upload, then)), Verdict::Unknown | Verdict::Value { is_agreed: true, .. }) => {
                 self.check_unanimous(number, upload, &then);
@@ -292,7 +340,7 @@ impl World {
         request_id: u64,
         request: Request,
     ) {
-        match Bulk::takes(&request) {
+        match Bulk::takes(&request) && self.plan.large.is_some() {
             true => self.feed_bulk(number, BulkInput::Client { client, request_id, request }),
             false => self.feed(number, Input::Client { client, request_id, request }),
         }
@@ -331,22 +379,7 @@ impl World {
             }
             BulkEffect::Fragments(count) => self.give_input(number, count.into()),
             BulkEffect::Send { to, frame } => {
-                if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
-                    self.check_confirmation(number, (upload.upload.0, part.0), holders);
-                }
-                if frame.message == BulkMessage::Check {
-                    self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));
-                }
-                if let BulkMessage::Vouch { name, .. } = &frame.message {
-                    let me = self.nodes[usize::from(number)].id;
-                    let absent = self.bulk(number).and_then(|bulk| bulk.absent(me, name));
-                    let absent = absent.map(|node| self.number_of(node));
-                    self.report(
-                        p17_fragment_gc::check_offer(name.part.0, absent),
-                        Some(number),
-                        None,
-                    );
-                }
+                self.check_bulk_frame(number, &frame);
                 let to = self.number_of(to);
                 self.log(Some(number), None, || {
                     format!("sends to node {to}: {:.200}", format!("{:?}", frame.message))
@@ -356,6 +389,26 @@ impl World {
             BulkEffect::Disk { job, what } => self.begin_fragment_job(number, job, what),
         }
         true
+    }
+
+    /// Checks a message that a bulk machine sends.
+    fn check_bulk_frame(&mut self, number: u16, frame: &BulkFrame) {
+        if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
+            self.check_confirmation(number, (upload.upload.0, part.0), holders);
+        }
+        if frame.message == BulkMessage::Check {
+            self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));
+        }
+        if matches!(&frame.message, BulkMessage::Checked(backlog) if backlog.unchecked == 0) {
+            let unvisited = self.bulk(number).and_then(|bulk| bulk.unvisited.first().copied());
+            self.report(p29_readiness::check_visited(unvisited), Some(number), None);
+        }
+        if let BulkMessage::Vouch { name, .. } = &frame.message {
+            let me = self.nodes[usize::from(number)].id;
+            let absent = self.bulk(number).and_then(|bulk| bulk.absent(me, name));
+            let absent = absent.map(|node| self.number_of(node));
+            self.report(p17_fragment_gc::check_offer(name.part.0, absent), Some(number), None);
+        }
     }
 
     fn send_fragment(&mut self, from: u16, to: u16, frame: &BulkFrame) {
@@ -424,6 +477,7 @@ impl World {
         let free_ns = &mut bulk.free_ns[worker_of(&what)];
         *free_ns = (*free_ns).max(now_ns) + took_ns;
         let done_ns = *free_ns;
+        forget_visited(&mut bulk.unvisited, &what);
         bulk.jobs.insert(job, what);
         self.after(done_ns - now_ns, Event::FragmentJob { node: number, run, job });
     }

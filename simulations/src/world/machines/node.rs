@@ -35,7 +35,7 @@ use crate::holders::Shelf;
 use crate::limits;
 use crate::network::Arrival;
 use crate::oracle::WriteId;
-use crate::plan::{ClockPlan, IndexDamage, Plan, Rule};
+use crate::plan::{ClockPlan, IndexDamage, Plan};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
@@ -594,7 +594,8 @@ impl World {
                 self.note_forward(&frame);
                 self.send(number, self.number_of(to), frame);
             }
-            Effect::Judged { number: task, verdict } if self.plan.rule == Rule::Consensus => {
+            // Without fragments, the simulator has made the lookup itself.
+            Effect::Judged { number: task, verdict } if self.plan.large.is_none() => {
                 self.check_lookup(task, &verdict)
             }
             Effect::Judged { number: task, verdict } => self.handle_verdict(number, task, verdict),

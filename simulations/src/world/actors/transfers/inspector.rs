@@ -1,0 +1,235 @@
+//! An operator's commands for large values, and the checks of their answers.
+//!
+//! Each command goes straight to one node, and is not retried. What its answer has to contain is recorded when it is sent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_node::engine::Input;
+use kvorum_protocol::message::{
+    AtRiskPage, List, ListAtRisk, Repair, RepairTarget, RepairedValue, Request, RequestOptions,
+    Response, UploadRequest,
+};
+use kvorum_protocol::{Actor, OperationId};
+
+use super::TRANSFERS;
+use crate::checkers::p14_honest_results::large_values::{self, PartCount};
+use crate::checkers::p17_fragment_gc::Need;
+use crate::fragments::Count;
+use crate::plan::{Inspection, InspectionKind};
+use crate::reached::Rare;
+use crate::world::World;
+
+/// The slot in the request ids of inspections. No transfer has it.
+pub(super) const SLOT: u32 = u32::MAX;
+
+/// An inspection that was sent.
+#[derive(Clone, Debug)]
+pub(super) enum Asked {
+    Repair {
+        /// The values that the repair must report, unless they are replaced meanwhile.
+        owed: Vec<Actor>,
+        /// For each upload of the key: its count of gained fragments, and its least complete part.
+        stored: BTreeMap<Actor, (u64, PartCount)>,
+    },
+    AtRisk {
+        node: u16,
+        disturbances: u64,
+    },
+    Uploads,
+    Discard {
+        is_value: bool,
+    },
+}
+
+impl World {
+    pub(crate) fn inspect(&mut self, inspection: Inspection) {
+        let Inspection { node, key, kind } = inspection;
+        if !self.nodes[usize::from(node)].is_awake() || self.plan.large.is_none() {
+            return;
+        }
+        self.log(Some(node), Some(key), || format!("an operator runs {kind:?}"));
+        let (bucket, name) = (self.bucket.clone(), self.keys[usize::from(key)].clone());
+        let options = RequestOptions::new(OperationId(0));
+        match kind {
+            InspectionKind::RepairValues => {
+                let target = RepairTarget::Key { bucket, key: name };
+                let asked = self.before_repair(key);
+                self.send_inspection(node, Request::Repair(Repair { target, options }), asked);
+            }
+            InspectionKind::ListAtRisk => {
+                let bulk = self.process(node).and_then(|process| process.bulk.as_ref());
+                let disturbances = bulk.map_or(0, |bulk| bulk.disturbances);
+                let request = Request::AtRisk(ListAtRisk { after: None, options });
+                self.send_inspection(node, request, Asked::AtRisk { node, disturbances });
+            }
+            InspectionKind::ListUploads => {
+                let request = Request::Uploads(List::new(bucket, options));
+                self.send_inspection(node, request, Asked::Uploads);
+            }
+            InspectionKind::DiscardParts => {
+                for (upload, is_value) in self.discardable(key) {
+                    let (bucket, key, options) = (bucket.clone(), name.clone(), options.clone());
+                    let request =
+                        Request::DiscardParts(UploadRequest { bucket, key, upload, options });
+                    self.send_inspection(node, request, Asked::Discard { is_value });
+                }
+            }
+            InspectionKind::AbortOldUploads { age_ms } => self.search_uploads(node, age_ms),
+        }
+    }
+
+    fn send_inspection(&mut self, node: u16, request: Request, asked: Asked) {
+        let request_id = u64::from(SLOT) << 32 | self.transfers.inspections.len() as u64;
+        self.transfers.inspections.push(asked);
+        self.ask_node(node, TRANSFERS, request_id, request);
+    }
+
+    fn uploads_of(&self, key: u16) -> Vec<Actor> {
+        self.transfers.known.iter().filter(|(_, it)| it.key == key).map(|(it, _)| *it).collect()
+    }
+
+    /// Whether an upload is a live value, sibling or older version.
+    fn is_live_value(&self, upload: Actor) -> bool {
+        let parts = self.transfers.known.get(&upload).and_then(|known| known.parts.as_ref());
+        let first = parts.and_then(|parts| parts.first());
+        first.is_some_and(|part| self.need_of_part((upload.0, part.0)) == Need::Value)
+    }
+
+    /// The part of a value that lacks the most fragments.
+    fn fewest_fragments(&self, upload: Actor, count: Count) -> Option<PartCount> {
+        let parts = self.transfers.known.get(&upload)?.parts.as_ref()?;
+        let counts = parts.iter().map(|part| {
+            let held = self.fragments.holdings((upload.0, part.0), count);
+            let stored = held.into_values().flatten().collect::<BTreeSet<u8>>().len();
+            PartCount { stored, coded: self.fragments.coded(part.0) }
+        });
+        counts.max_by_key(|count| count.coded.saturating_sub(count.stored))
+    }
+
+    fn before_repair(&self, key: u16) -> Asked {
+        let is_owed = |upload: &Actor| match self.value_of_upload(upload.0) {
+            Some((_, version)) => {
+                let write = self.oracle[usize::from(key)].versions()[version].write;
+                self.acked_by_owners[usize::from(key)].contains(write as usize)
+            }
+            // In a `consensus` bucket, an upload counts as a value only once it is acknowledged.
+            None => self.is_live_value(*upload),
+        };
+        let stored = |upload: Actor| {
+            let count = self.fewest_fragments(upload, Count::Believed)?;
+            Some((upload, (self.fragments.gains(upload.0), count)))
+        };
+        Asked::Repair {
+            owed: self.uploads_of(key).into_iter().filter(is_owed).collect(),
+            stored: self.uploads_of(key).into_iter().filter_map(stored).collect(),
+        }
+    }
+
+    /// The uploads of a key whose parts a client may try to discard, each with whether it is a value. These are the last upload that its
+    /// client has abandoned before finishing it, and the values that all owners have.
+    fn discardable(&mut self, key: u16) -> Vec<(Actor, bool)> {
+        let is_everywhere = |upload: &Actor| {
+            let Some((_, version)) = self.value_of_upload(upload.0) else { return false };
+            let mut owners = self.owners[usize::from(key)].iter();
+            owners.all(|owner| self.holders.now(*owner, key).contains(version))
+        };
+        let values = self.uploads_of(key).into_iter().filter(is_everywhere);
+        let mut uploads: Vec<(Actor, bool)> = values.map(|upload| (upload, true)).collect();
+        if let Some((upload, _)) = self.transfers.broken.remove(&key) {
+            let is_its = |it: &&super::Transfer| it.upload == Some(upload);
+            let may_finish = self.transfers.all.iter().filter(is_its).any(|it| it.uncertain);
+            if let Some(known) = self.transfers.known.get_mut(&upload).filter(|_| !may_finish) {
+                known.is_discarded = true;
+                uploads.push((upload, false));
+            }
+        }
+        uploads
+    }
+
+    /// Lets a node search for abandoned uploads. The plan's clocks must be right, and no upload may be close to this age.
+    fn search_uploads(&mut self, number: u16, age_ms: u64) {
+        let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
+        for known in self.transfers.known.values_mut() {
+            known.is_aborted |= known.begun_ms + age_ms <= now.wall_ms;
+        }
+        if let Some(process) = self.process(number) {
+            process.engine.abort_old_uploads(now, age_ms);
+        }
+        self.feed(number, Input::Tick);
+    }
+
+    /// Checks the answer to an inspection. An error claims nothing.
+    pub(super) fn check_inspection(&mut self, number: u32, response: &Response) {
+        self.log(None, None, || format!("an operator receives {response:?}"));
+        match (self.transfers.inspections[number as usize].clone(), response) {
+            (Asked::Repair { owed, stored }, Response::Repair(done)) => {
+                done.large
+                    .iter()
+                    .for_each(|values| self.check_repaired_values(values, &owed, &stored));
+            }
+            (Asked::AtRisk { node, disturbances }, Response::AtRisk(page)) => {
+                self.check_at_risk(node, disturbances, page);
+            }
+            (Asked::Uploads, Response::Uploads(page)) => {
+                let listed = page.uploads.iter().map(|open| open.upload.0).collect();
+                let is_open = |(upload, known): &(&Actor, &super::Known)| {
+                    !known.is_aborted && self.value_of_upload(upload.0).is_none()
+                };
+                let open = self.transfers.known.iter().filter(is_open).map(|it| it.0.0).collect();
+                self.reached.mark(Rare::OldUploadsAborted);
+                let checked = large_values::check_open_uploads(&listed, &open, page.next.is_none());
+                self.report(checked, None, None);
+            }
+            (Asked::Discard { is_value }, Response::Done(_)) => {
+                self.reached.mark(Rare::PartsDiscarded);
+                self.report(large_values::check_discarded(is_value), None, None);
+            }
+            _ => {}
+        }
+    }
+
+    fn check_repaired_values(
+        &mut self,
+        values: &[RepairedValue],
+        owed: &[Actor],
+        stored: &BTreeMap<Actor, (u64, PartCount)>,
+    ) {
+        for upload in owed.iter().filter(|it| self.is_live_value(**it)).collect::<Vec<_>>() {
+            let is_reported = values.iter().any(|value| value.dot.actor == *upload);
+            self.report(large_values::check_repaired(upload.0, is_reported), None, None);
+        }
+        for RepairedValue { dot, lacking, unreadable, silent, .. } in values {
+            let upload = dot.actor;
+            if *lacking > 0 {
+                self.reached.mark(Rare::RepairFoundGap);
+            }
+            let is_lost = *unreadable > 0 && silent.is_empty();
+            let checked = large_values::check_lost(upload.0, is_lost, self.is_live_value(upload));
+            self.report(checked, None, None);
+            if let Some((gains, count)) = stored.get(&upload)
+                && *gains == self.fragments.gains(upload.0)
+                && *lacking == 0
+            {
+                self.report(large_values::check_complete(upload.0, *count), None, None);
+            }
+        }
+    }
+
+    fn check_at_risk(&mut self, node: u16, disturbances: u64, page: &AtRiskPage) {
+        for value in &page.values {
+            self.reached.mark(Rare::ValueAtRiskListed);
+            let key = self.transfers.known.get(&value.upload).map(|known| known.key);
+            let has_key = key.is_some_and(|key| self.keys[usize::from(key)] == value.key);
+            self.report(large_values::check_listed(value.upload.0, has_key), Some(node), None);
+        }
+        let Some(bulk) = self.process(node).and_then(|process| process.bulk.as_ref()) else {
+            return;
+        };
+        let status = bulk.machine.status();
+        if bulk.disturbances == disturbances && status.unchecked == 0 && page.next.is_none() {
+            let counted = status.at_risk.counted + status.lost.counted;
+            let checked = large_values::check_all_listed(page.values.len() as u64, counted);
+            self.report(checked, Some(node), None);
+        }
+    }
+}
