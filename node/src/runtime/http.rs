@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn a_node_is_ready_while_it_reaches_quorums_for_most_partitions() {
-        let told = |below_quorum, refilling, is_stopping| {
+        let told = |below_quorum: u32, refilling, is_stopping| {
             let mut snapshot = Snapshot::sample();
             snapshot.quorums = Quorums { reached: 64 - below_quorum, partitions: 64 };
             (snapshot.node.refilling, snapshot.is_stopping) = (refilling, is_stopping);

@@ -250,10 +250,8 @@ impl World {
             in_session,
         });
         self.send_attempt(slot, 0);
-        self.after(
-            deadline_ns + GRACE_NS - now_ns,
-            Event::GiveUp { attempt: Attempt { slot, number: 0 } },
-        );
+        let give_up = Event::GiveUp { attempt: Attempt { slot, number: 0 } };
+        self.after(deadline_ns + GRACE_NS - now_ns, give_up);
     }
 
     /// Chooses the context of a write that begins now.
