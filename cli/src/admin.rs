@@ -10,3 +10,5 @@ pub(crate) mod machine;
 pub(crate) mod node;
 pub(crate) mod rebalance;
 pub(crate) mod s3;
+mod stale;
+pub(crate) mod upgrade;

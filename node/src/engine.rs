@@ -14,12 +14,14 @@
 //! | `sync` | read repair, hinted handoff, anti-entropy, rebuild, rebalancing and repair |
 //! | `gc` | garbage collection of tombstones and uploads |
 //! | `epochs` | agrees on layout changes by Paxos |
+//! | `catalog` | changes buckets and tokens by the same Paxos |
 //! | `cluster` | preference lists, quorums, and the health and clocks of peers |
 //! | `kernel` | runs the machines and throttles background work |
 //!
-//! Failure detection, storage and cluster metadata are outside the engine. The runtime reports which peers are up, the store decides how a
-//! write changes a record, and new members or buckets arrive as a [`ClusterView`].
+//! Failure detection, storage and the list of members are outside the engine. The runtime reports which peers are up, the store decides how a
+//! write changes a record, and new members arrive as a [`ClusterView`].
 
+mod catalog;
 mod cluster;
 mod effect;
 mod epochs;
@@ -40,6 +42,7 @@ use kvorum_ring::NodeId;
 pub use kvorum_store::{Now, Token};
 use kvorum_store::{StoreEvent, StoreRefusal, Upkeep};
 
+pub use catalog::takes as is_for_catalog;
 pub use cluster::view::{ClusterView, MemberView};
 pub use effect::Effect;
 pub use gc::upload_state::{Judged, Verdict};
@@ -49,6 +52,8 @@ pub use kernel::pace::{PaceOptions, Reading, TaskFigures};
 pub use kernel::stats::{EngineStats, PeerStats};
 pub use options::{EngineOptions, Shrink};
 
+use crate::catalog::intent::bucket_closed;
+use crate::engine::catalog::CatalogWork;
 use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::epochs::Epochs;
@@ -102,6 +107,7 @@ pub struct Engine {
     anti_entropy: AntiEntropy,
     damaged: DamagedRecords,
     epochs: Epochs,
+    catalog: CatalogWork,
     rebuild: Rebuild,
     rebalancing: Rebalancing,
     tombstone_gc: TombstoneGc,
@@ -128,6 +134,7 @@ impl Engine {
             deadlines: Deadlines::default(),
             options,
             epochs: Epochs::new(Kept::new(0, view.epoch.clone())),
+            catalog: CatalogWork::default(),
             rebalancing: Rebalancing::default(),
             view,
             peers: Peers::new(random_number(seed, "breakers"), options.read_all_every_ms),
@@ -171,7 +178,10 @@ impl Engine {
             Input::ClientGone { .. } | Input::Tick => {}
             Input::Peer { from, frame } => self.handle_peer(now, from, frame),
             Input::PeerUp { node } => self.on_peer_up(now, node),
-            Input::PeerDown { node } => self.on_peer_down(now, node),
+            Input::PeerDown { node } => {
+                self.catalog.conflicts.remove(&node);
+                self.on_peer_down(now, node);
+            }
             Input::Store(event) => {
                 if let Some((token, index)) = event.token().and_then(|it| self.machines.item(it)) {
                     self.turn(now, token, |machine, turn| machine.on_item(turn, index, event));
@@ -203,6 +213,11 @@ impl Engine {
         while let Some(token) = self.deadlines.take_due(now.mono_ns) {
             self.fire_timer(now, token);
         }
+        self.start_due_work(now);
+    }
+
+    /// Starts the work that the last input has made possible or that is due, and persists what has changed.
+    fn start_due_work(&mut self, now: Now) {
         self.notify_parents(now);
         for (to, token) in self.clocks.take_due(now) {
             self.send(to, token, PeerMessage::AskClock);
@@ -215,6 +230,10 @@ impl Engine {
             self.start_upload_cleanup(now);
             self.start_rebalancing(now);
             self.start_change_check(now);
+        }
+        self.notify_parents(now);
+        while self.advance_catalog_work(now) {
+            self.notify_parents(now);
         }
         self.keep(now);
         self.notify_parents(now);
@@ -234,9 +253,10 @@ impl Engine {
 
     fn on_peer_up(&mut self, now: Now, node: NodeId) {
         self.greet(node);
-        if self.view.epoch.gone.contains(&node) {
+        if self.view.epoch.gone.contains(&node) || self.catalog.conflicts.contains(&node) {
             return;
         }
+        self.catalog.schedule_check(now);
         self.peers.on_peer_up(node);
         self.clocks.on_peer_up(now, node);
         self.events.on_peer_up(now, node);
@@ -271,7 +291,7 @@ impl Engine {
         let upkeep_ns = self.scheduler.upkeep_until_ns(self.upkeep);
         let own = [self.anti_entropy.next_ns(), self.damaged.next_ns(), self.rebuild.next_ns()];
         let rare = [self.tombstone_gc.next_ns(), self.abandoned.next_ns(), upkeep_ns];
-        let changing = [self.epochs.next_ns(), self.rebalancing.next_ns()];
+        let changing = [self.epochs.next_ns(), self.rebalancing.next_ns(), self.catalog.next_ns()];
         let own = own.into_iter().chain(rare).chain(changing).flatten();
         own.filter(|_| !self.stopped).chain(self.deadlines.next_ns()).min()
     }
@@ -287,8 +307,18 @@ impl Engine {
         let may_be_outdated = view.epoch.number == 0 && self.rebuild.awaits_first_answer();
         let planted = self.options.planted;
         let was_full = self.anti_entropy.is_behind_any();
-        let context =
-            RequestContext { now, me, view, peers, clocks, may_be_outdated, was_full, planted };
+        let is_from_client = matches!(origin, Origin::Client { .. });
+        let context = RequestContext {
+            now,
+            me,
+            view,
+            peers,
+            clocks,
+            may_be_outdated,
+            was_full,
+            is_from_client,
+            planted,
+        };
         match self.request_room().and_then(|()| context.admit(arrival)) {
             Ok(machine) => {
                 self.start_measured(now, machine, Some(origin), (Kind::Request, foreground));
@@ -440,6 +470,7 @@ impl Engine {
             view: &self.view,
             epoch: running.epoch,
             epochs: Guarded::new(&mut self.epochs),
+            catalog: Guarded::new(&mut self.catalog),
             rebalancing: Guarded::new(&mut self.rebalancing),
             clocks: &self.clocks,
             peers: Guarded::new(&mut self.peers),
@@ -484,17 +515,21 @@ impl Engine {
 
     /// Sends to a peer. `token` identifies the requesting machine, on whichever node it runs.
     fn send(&mut self, to: NodeId, token: u64, message: PeerMessage) {
-        let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
+        let frame = self.frame(token, message);
         self.effects.push_back(Effect::Send { to, frame });
+    }
+
+    /// A frame with this node's epoch and position.
+    pub fn frame(&self, token: u64, message: PeerMessage) -> PeerFrame {
+        PeerFrame { token, epoch: self.view.epoch.number, catalog: self.view.position(), message }
     }
 }
 
 /// Messages from peers and events from the store.
 impl Engine {
     fn handle_peer(&mut self, now: Now, from: NodeId, frame: PeerFrame) {
-        let Some(PeerFrame { token, message, .. }) = self.check_epoch(now, from, frame) else {
-            return;
-        };
+        let Some(frame) = self.check_frame(now, from, frame) else { return };
+        let (token, revision, message) = (frame.token, frame.catalog.revision, frame.message);
         self.note_peer(now, from, &message);
         match message {
             PeerMessage::Forward { request, stamp, .. } if !self.stamps.admits(&request, stamp) => {
@@ -503,8 +538,8 @@ impl Engine {
             PeerMessage::Forward { .. } if !self.heard.first_time(from, token) => {}
             PeerMessage::Forward { hops, request, deadline_ms, .. } => {
                 let (request, deadline_ns) = (*request, Some(now.after_ms(deadline_ms.into())));
-                let origin = Origin::Peer { node: from, token };
-                self.begin(now, origin, Arrival { request, hops, deadline_ns });
+                let arrival = Arrival { request, hops, deadline_ns };
+                self.begin_forwarded(now, (from, token), revision, arrival);
             }
             PeerMessage::Replicate { .. }
             | PeerMessage::Hold { .. }
@@ -512,7 +547,10 @@ impl Engine {
             | PeerMessage::Deliver { .. }
             | PeerMessage::Fetch { .. }
             | PeerMessage::Scan { .. }
-            | PeerMessage::ScanDeleted { .. } => self.serve(now, (from, token), message),
+            | PeerMessage::ScanDeleted { .. } => self.serve(now, (from, token), revision, message),
+            PeerMessage::Confirm { bucket } => self.confirm((from, token), &bucket, revision),
+            PeerMessage::AskPosition => self.report_position(now, (from, token)),
+            PeerMessage::AskFloor { bucket } => self.report_floor(now, (from, token), &bucket),
             PeerMessage::Ask { number, question } => {
                 self.answer_question(now, from, (token, number), *question);
             }
@@ -523,6 +561,7 @@ impl Engine {
             }
             PeerMessage::Hello
             | PeerMessage::Epoch { .. }
+            | PeerMessage::Edits { .. }
             | PeerMessage::Propose { .. }
             | PeerMessage::AskDuty => self.handle_epoch_message(now, (from, token), message),
             PeerMessage::Prune { key } => self.tombstone_gc.prune(key),
@@ -545,10 +584,32 @@ impl Engine {
             | PeerMessage::Voted { .. }
             | PeerMessage::Duty { .. }
             | PeerMessage::Lacking { .. }
+            | PeerMessage::Position { .. }
+            | PeerMessage::Confirmed { .. }
+            | PeerMessage::Floor { .. }
             | PeerMessage::Scanned { .. } => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, from, message));
             }
         }
+    }
+
+    /// Starts a request that a peer has forwarded at this revision of its catalog.
+    fn begin_forwarded(
+        &mut self,
+        now: Now,
+        (node, token): (NodeId, u64),
+        revision: u64,
+        arrival: Arrival,
+    ) {
+        let origin = Origin::Peer { node, token };
+        // A peer that knows the bucket as closed forwards only the reads of the deletion itself.
+        let is_late =
+            |bucket| self.view.has_changed_since(bucket, revision) && self.view.is_ending(bucket);
+        if arrival.request.bucket().is_some_and(is_late) {
+            let error = arrival.request.refused(bucket_closed(self.me));
+            return self.reply(origin, Response::Error { error });
+        }
+        self.begin(now, origin, arrival);
     }
 
     /// Updates the sender's state in [`Peers`], whichever machine the message is for.
@@ -571,17 +632,24 @@ impl Engine {
         }
     }
 
-    /// Serves a coordinator's request as a replica.
-    fn serve(&mut self, now: Now, (from, token): (NodeId, u64), message: PeerMessage) {
+    /// Serves a coordinator's request as a replica. `revision` is that of the coordinator's catalog.
+    fn serve(
+        &mut self,
+        now: Now,
+        (from, token): (NodeId, u64),
+        revision: u64,
+        message: PeerMessage,
+    ) {
         let room = match self.is_fenced_off(from, token, &message) {
             true => Err(ReplicaRefusal::Late),
+            false if self.is_outdated(&message, revision) => Err(ReplicaRefusal::Outdated),
             false => self.replica_room(),
         };
         let foreground = Foreground::of_message(&message);
         let is_delivery = matches!(message, PeerMessage::Deliver { .. });
         let credit = if is_delivery { self.credit(now, true) } else { 0 };
         let here = (self.me, &*self.view);
-        match Replica::admit(here, (from, token), message, room, credit) {
+        match Replica::admit(here, (from, token, revision), message, room, credit) {
             Ok(replica) => {
                 self.start_measured(now, replica, None, (Kind::Replica, foreground));
             }

@@ -11,7 +11,7 @@
 //! members, and no node serves a request from an earlier epoch than its own.
 //!
 //! Some steps wait for no member and do not reset migration progress: recording that a member is lost or has left, recording a member's new
-//! store, adding a replication factor to the layout, and allowing `consensus` buckets.
+//! store, adding a replication factor to the layout, allowing `consensus` buckets, and starting the catalog.
 //!
 //! This module defines the values. The engine chooses epochs and acts on them (`engine/epochs/`).
 
@@ -25,7 +25,7 @@ use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::ChangePhase;
 use kvorum_ring::{Layout, NodeId};
 
-pub use kept::{Accepted, Ballot, Kept, Vote, Walked};
+pub use kept::{Accepted, Ballot, Decree, Kept, Vote, Walked};
 
 /// The low bits of an epoch's number count within its generation (lineage).
 const GENERATION_SHIFT: u32 = 32;
@@ -51,6 +51,21 @@ pub struct Epoch {
     pub stores: BTreeMap<NodeId, u128>,
     /// Set once `consensus` buckets are allowed: how often since then half or more of some replica set was declared lost.
     pub consensus: Option<u32>,
+    /// Whether the cluster has a [catalog](crate::catalog).
+    pub catalog: CatalogPhase,
+}
+
+kvorum_protocol::wire_enum! {
+    /// How far a cluster has come towards its catalog. Releases without one cannot be members after the first step.
+    #[derive(Copy)]
+    pub enum CatalogPhase {
+        /// The cluster is new, or keeps buckets and tokens in gossip.
+        0 = Absent,
+        /// The gossiped buckets and tokens can no longer be changed. They are imported once all members have the same.
+        1 = Frozen,
+        /// Every node in this epoch has the catalog, with all edits that were chosen before the epoch.
+        2 = Active,
+    }
 }
 
 /// The phase of a layout change.
@@ -83,6 +98,7 @@ impl Epoch {
             leaving: BTreeSet::new(),
             stores: BTreeMap::new(),
             consensus: None,
+            catalog: CatalogPhase::Absent,
         }
     }
 
@@ -146,6 +162,11 @@ impl Epoch {
     pub fn voters(&self) -> BTreeSet<NodeId> {
         let members: BTreeSet<NodeId> = self.present(&self.layout).collect();
         if members.is_empty() { self.people() } else { members }
+    }
+
+    /// Whether this epoch names `store` as a node's store. If not, the node may have forgotten its votes.
+    pub fn names_store(&self, node: NodeId, store: u128) -> bool {
+        self.stores.get(&node) == Some(&store)
     }
 
     /// Whether a node owns any partition, or will when the copying has ended.
@@ -263,6 +284,7 @@ kvorum_protocol::wire_struct! {
         leaving: Vec<NodeId>,
         stores: Vec<(NodeId, u128)>,
         consensus: Option<u32> = None,
+        catalog: CatalogPhase = CatalogPhase::Absent,
     }
 }
 
@@ -279,6 +301,7 @@ impl Wire for Epoch {
             leaving: self.leaving.iter().copied().collect(),
             stores: self.stores.iter().map(|(node, store)| (*node, *store)).collect(),
             consensus: self.consensus,
+            catalog: self.catalog,
         };
         encoded.write(writer);
     }
@@ -312,6 +335,7 @@ impl Wire for Epoch {
             leaving: encoded.leaving.into_iter().collect(),
             stores: encoded.stores.into_iter().collect(),
             consensus: encoded.consensus,
+            catalog: encoded.catalog,
         })
     }
 }

@@ -4,10 +4,11 @@
 //! - [`bulk`] is a second pure state machine, which stores and reads erasure-coded large values.
 //! - [`readiness`] decides from the state of both whether the node is ready.
 //! - [`runtime`] owns the clock, sockets and threads, and carries out the effects of the machines.
-//! - [`peer_message`] defines the messages between engines, and [`epoch`] the agreed layout.
+//! - [`peer_message`] defines the messages between engines, [`epoch`] the agreed layout, and [`catalog`] the agreed buckets and tokens.
 //! - [`config`], [`identity`], [`invitation`] and [`provision`] cover settings, certificates and the creation of node directories.
 
 pub mod bulk;
+pub mod catalog;
 pub mod config;
 pub mod engine;
 pub mod epoch;

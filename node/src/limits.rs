@@ -449,6 +449,33 @@ pub const STEWARD_MEMBER_MS: u64 = 2;
 /// Milliseconds between greetings of the change coordinator during a change. They only compensate for lost messages.
 pub const GREET_STEWARD_MS: u64 = 1_000;
 
+/// Edits of the catalog that a node keeps for peers that lag. A peer that lacks more gets the whole catalog.
+pub const RECENT_EDITS: usize = 128;
+
+/// Revocations that one edit records in the catalog.
+pub const TOKENS_RETIRED_AT_ONCE: usize = 64;
+
+/// Timeout of a read barrier, in milliseconds. It covers the completion of an edit whose proposer has died.
+pub const BARRIER_MS: u64 = 2_000;
+
+/// How long a voter leaves an accepted proposal to its proposer while a read barrier waits for the outcome, in milliseconds.
+pub const BARRIER_PATIENCE_MS: u64 = 250;
+
+/// Timeout of a change of buckets or tokens, in milliseconds: shorter than a client's first attempt, so that it learns why one has failed.
+pub const CATALOG_CHANGE_MS: u64 = 4_000;
+
+/// Timeout of a bucket's deletion, in milliseconds. It may have to scan many tombstones.
+pub const BUCKET_DELETION_MS: u64 = 55_000;
+
+/// How long a change of a bucket waits for responsive members beyond those that it needs, in milliseconds.
+pub const FENCE_PATIENCE_MS: u64 = 250;
+
+/// Milliseconds between checks while the catalog has unfinished work. A bucket that is closed at two checks has its deletion taken over.
+pub const CATALOG_UPKEEP_MS: u64 = 1_000;
+
+/// Records of a closed or removed bucket that are read or dropped at once.
+pub const BUCKET_WALK_KEYS: usize = 256;
+
 /// Milliseconds between checkpoints of copy progress. A crash loses at most this much work.
 pub const BOOKMARK_MS: u64 = 2_000;
 

@@ -5,7 +5,7 @@
 //! because two releases talk to each other during every upgrade.
 //!
 //! After epoch 0, frames carry the sender's epoch (`engine/epochs/`). A release without epochs cannot decode them, and so cannot take part
-//! in a cluster whose layout has changed.
+//! in a cluster whose layout has changed. Frames also carry the position of the sender's catalog, if it has one (`engine/catalog/`).
 //!
 //! `deadline_ms` is the request's remaining time when the message is sent. A replica does not start an expired request.
 
@@ -24,21 +24,32 @@ use kvorum_protocol::{
 };
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 
+use crate::catalog::{Position, Update};
 use crate::epoch::{Ballot, Epoch, Vote};
 use crate::limits::DELIVERY_CREDIT;
 
 /// The tag of a frame that carries an epoch. No message uses this tag.
 const STAMPED: u32 = 100;
 
-/// A message on the wire: `[tag, token, field, ...]` in epoch 0, and later `[100, token, epoch, [tag, field, ...]]`.
+/// A message on the wire: `[tag, token, field, ...]` in epoch 0, and later `[100, token, epoch, [tag, field, ...]]`. A catalog's id and
+/// revision follow as two more fields.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerFrame {
     /// Identifies the state machine that sent the request.
     pub token: u64,
     /// The number of its sender's epoch.
     pub epoch: u64,
+    /// The position of its sender's catalog.
+    pub catalog: Position,
     /// The request or reply.
     pub message: PeerMessage,
+}
+
+impl PeerFrame {
+    /// A frame from a node without a catalog.
+    pub fn new(token: u64, epoch: u64, message: PeerMessage) -> PeerFrame {
+        PeerFrame { token, epoch, catalog: Position::default(), message }
+    }
 }
 
 impl Wire for PeerFrame {
@@ -46,21 +57,33 @@ impl Wire for PeerFrame {
         if self.epoch == 0 {
             return self.message.write_tagged(Some(self.token), writer);
         }
-        writer.array(4);
+        let has_catalog = self.catalog != Position::default();
+        writer.array(if has_catalog { 6 } else { 4 });
         [STAMPED.into(), self.token, self.epoch].into_iter().for_each(|number| writer.uint(number));
         self.message.write(writer);
+        if has_catalog {
+            self.catalog.id.write(writer);
+            self.catalog.revision.write(writer);
+        }
     }
 
     fn read(reader: &mut Reader) -> Result<PeerFrame, DecodeError> {
         let mut fields = reader.open()?;
         let tag = reader.field(&mut fields)?;
         let token = reader.field(&mut fields)?;
-        let (epoch, message) = match tag {
-            STAMPED => (reader.field(&mut fields)?, reader.field(&mut fields)?),
-            tag => (0, PeerMessage::read_tagged(tag, reader, &mut fields)?),
+        let frame = if tag == STAMPED {
+            let (epoch, message) = (reader.field(&mut fields)?, reader.field(&mut fields)?);
+            let id = reader.field_or(&mut fields, || 0)?;
+            let revision = reader.field_or(&mut fields, || 0)?;
+            if epoch == 0 && (id, revision) != (0, 0) {
+                return Err(DecodeError::OutOfRange);
+            }
+            PeerFrame { token, epoch, catalog: Position { id, revision }, message }
+        } else {
+            PeerFrame::new(token, 0, PeerMessage::read_tagged(tag, reader, &mut fields)?)
         };
         reader.close(fields)?;
-        Ok(PeerFrame { token, epoch, message })
+        Ok(frame)
     }
 }
 
@@ -136,11 +159,12 @@ wire_enum! {
             /// Milliseconds left.
             deadline_ms: u32,
         },
-        /// Looks for any record of a deleted bucket, on any member. The answer's `scan` is the number of the space.
+        /// Looks for any record of a deleted bucket. Only releases without the catalog send this. It is always refused, so the bucket's name
+        /// stays in use until the upgrade is finished.
         15 = ScanDeleted {
             /// The bucket.
             bucket: BucketName,
-            /// Whether to scan hints or owned records.
+            /// Whether to scan hints or owned records. The answer's `scan` is the number of this space.
             space: kvorum_protocol::Space,
             /// Milliseconds that remain.
             deadline_ms: u32,
@@ -238,19 +262,23 @@ wire_enum! {
             /// The record, in the owner's space.
             key: RecordKey,
         },
-        /// Carries only the frame's epoch. Answered only if the receiver's epoch differs.
+        /// Carries only the frame's epoch and position. Answered only if the receiver's differ.
         60 = Hello,
         /// This epoch was chosen. Not answered.
         61 = Epoch {
             /// The epoch.
             epoch: Arc<Epoch>,
+            /// The edits that precede it, and any that were chosen in it. Required if the epoch has a catalog.
+            catalog: Option<Box<Update>> = None,
         },
-        /// Paxos: vote on the successor of the frame's epoch. Answered by [`PeerMessage::Voted`].
+        /// Paxos: vote on the decree that follows the frame's epoch and position. Answered by [`PeerMessage::Voted`].
         62 = Propose {
             /// The proposer's ballot.
             ballot: Box<Ballot>,
-            /// The value to accept. `None` is the prepare phase: promise to accept no lower ballot.
+            /// The epoch of the decree to accept. Without a decree, this is the prepare phase: promise to accept no lower ballot.
             epoch: Option<Arc<Epoch>>,
+            /// The decree's change of the catalog.
+            catalog: Option<Box<Update>> = None,
         },
         /// A vote, sent once it is durable.
         63 = Voted {
@@ -306,6 +334,55 @@ wire_enum! {
             /// The merged record, if it differs from the one that was sent.
             held: Option<EncodedSet>,
         },
+        /// These edits of the catalog were chosen in the frame's epoch or before it. Not answered.
+        80 = Edits {
+            /// The edits.
+            catalog: Box<Update>,
+        },
+        /// Adopt the frame's position, and then report yours. Answered by [`PeerMessage::Position`].
+        81 = AskPosition,
+        /// The answer to [`PeerMessage::AskPosition`].
+        82 = Position {
+            /// The report.
+            report: Box<PositionReport>,
+        },
+        /// Confirm that a `consensus` bucket has not changed since the frame's position. Answered by [`PeerMessage::Confirmed`].
+        83 = Confirm {
+            /// The bucket.
+            bucket: BucketName,
+        },
+        /// The answer to [`PeerMessage::Confirm`].
+        84 = Confirmed {
+            /// Why the node does not confirm it.
+            refusal: Option<ReplicaRefusal>,
+        },
+        /// Adopt the frame's position, and then report the highest revision of a closed bucket's keys. Answered by [`PeerMessage::Floor`].
+        85 = AskFloor {
+            /// The bucket.
+            bucket: BucketName,
+        },
+        /// The answer to [`PeerMessage::AskFloor`].
+        86 = Floor {
+            /// The revision; `None` if the node has lost records or cannot read them.
+            count: Option<u64>,
+        },
+    }
+}
+
+wire_struct! {
+    /// A node's position in the sequence of decrees.
+    #[derive(Copy)]
+    pub struct PositionReport {
+        /// As in [`PeerMessage::Voted`].
+        pub store: u128,
+        /// The revision that it has synced and adopted.
+        pub revision: u64,
+        /// It has accepted or learned a decree that follows that revision.
+        pub is_deciding: bool,
+        /// It has no catalog, and an earlier release has run in its cluster.
+        pub is_gossiped: bool,
+        /// A digest of its gossiped buckets and tokens, once it has stopped changing them.
+        pub frozen: Option<[u8; 32]>,
     }
 }
 
@@ -436,6 +513,7 @@ impl PeerMessage {
             | PeerMessage::Deliver { .. }
             | PeerMessage::Ask { .. }
             | PeerMessage::AskClock
+            | PeerMessage::Confirm { .. }
             | PeerMessage::Explain { .. } => true,
             PeerMessage::Prune { .. } => false,
             PeerMessage::Replicated { .. }
@@ -459,6 +537,12 @@ impl PeerMessage {
             | PeerMessage::AskDuty
             | PeerMessage::Duty { .. }
             | PeerMessage::Lacking { .. } => false,
+            PeerMessage::Edits { .. }
+            | PeerMessage::AskPosition
+            | PeerMessage::Position { .. }
+            | PeerMessage::Confirmed { .. }
+            | PeerMessage::AskFloor { .. }
+            | PeerMessage::Floor { .. } => false,
         }
     }
 
@@ -649,6 +733,8 @@ wire_enum! {
         9 = Unordered,
         /// Its space for hints is used up.
         10 = HintsFull,
+        /// The bucket has changed since the position of the sender's catalog.
+        11 = Outdated,
     } else {
         /// A reason that a later version added.
         Other

@@ -1,10 +1,12 @@
 //! Buckets, keys, and the record that a store keeps for one key.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
+use kvorum_ring::hash::GENERATION_MARK;
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionCount, PartitionId};
 
 use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
@@ -13,6 +15,9 @@ use crate::version::{EncodedSet, Mark};
 
 /// A bucket's name: 1 to [`limits::BUCKET_NAME_BYTES`] of `a-z 0-9 . _ -`, the first a letter or a digit. Needs no quoting in a shell or
 /// a path. Cheap to clone.
+///
+/// A name can have a *generation* as a suffix, as in `photos#17`. It then means that one bucket, and no earlier or later one of the same
+/// name. Records are stored under such names, so a new bucket inherits nothing from a deleted one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BucketName(Bytes);
 
@@ -28,6 +33,41 @@ impl BucketName {
             Ok(BucketName(bytes))
         } else {
             Err(Invalid::BucketName)
+        }
+    }
+
+    /// Like [`BucketName::from_bytes`], but also accepts a generation.
+    fn from_stored(bytes: Bytes) -> Result<BucketName, Invalid> {
+        let stored = BucketName(bytes);
+        let Some(mark) = stored.mark() else { return BucketName::from_bytes(stored.0) };
+        let digits = &stored.0[mark + 1..];
+        let is_padded = digits.len() > 1 && digits[0] == b'0';
+        if is_padded || !digits.iter().all(u8::is_ascii_digit) || stored.generation().is_none() {
+            return Err(Invalid::BucketName);
+        }
+        BucketName::from_bytes(stored.0.slice(..mark))?;
+        Ok(stored)
+    }
+
+    fn mark(&self) -> Option<usize> {
+        self.0.iter().position(|byte| *byte == GENERATION_MARK)
+    }
+
+    /// This name for one generation of the bucket.
+    pub fn with_generation(&self, generation: u64) -> BucketName {
+        BucketName(format!("{}{}{generation}", self.plain(), char::from(GENERATION_MARK)).into())
+    }
+
+    /// The generation, if the name has one.
+    pub fn generation(&self) -> Option<u64> {
+        std::str::from_utf8(&self.0[self.mark()? + 1..]).ok()?.parse().ok()
+    }
+
+    /// The name without its generation.
+    pub fn plain(&self) -> Cow<'_, BucketName> {
+        match self.mark() {
+            Some(mark) => Cow::Owned(BucketName(self.0.slice(..mark))),
+            None => Cow::Borrowed(self),
         }
     }
 
@@ -73,7 +113,7 @@ impl Wire for BucketName {
     }
 
     fn read(reader: &mut Reader) -> Result<BucketName, DecodeError> {
-        Ok(BucketName::from_bytes(reader.bytes()?)?)
+        Ok(BucketName::from_stored(reader.bytes()?)?)
     }
 }
 
@@ -266,7 +306,7 @@ impl RecordKey {
             space: Space::from_tag(space)?,
             class: ClassId(class),
             partition: PartitionId(u32::from_be_bytes([p0, p1, p2, p3])),
-            bucket: BucketName::from_bytes(bytes.slice(INDEX_HEAD..bucket_end))?,
+            bucket: BucketName::from_stored(bytes.slice(INDEX_HEAD..bucket_end))?,
             key: Key::new(bytes.slice(bucket_end..))?,
         })
     }

@@ -6,6 +6,9 @@ pub const KEY_BYTES: usize = 4 * 1024;
 /// Longest bucket name in bytes: short enough to precede every key of the index, long enough for a descriptive name.
 pub const BUCKET_NAME_BYTES: usize = 64;
 
+/// Longest bucket name with a generation: the name, the mark and the digits of a 64-bit number.
+pub const STORED_BUCKET_NAME_BYTES: usize = BUCKET_NAME_BYTES + 1 + 20;
+
 /// Largest value stored inside its record, which every replica holds in memory and logs as a whole. Larger values are erasure-coded.
 pub const INLINE_VALUE_BYTES: usize = 1024 * 1024;
 
@@ -135,8 +138,8 @@ pub const WHY_EVENTS: usize = 128;
 /// Longest string in a message, sized for a section of a diagnostic report. Names and addresses are far shorter.
 pub const TEXT_BYTES: usize = 4 * 1024 * 1024;
 
-/// Buckets per cluster. Each is an entry of the cluster metadata, which every node keeps in memory and gossips.
-pub const BUCKETS: usize = 4_096;
+/// Buckets per cluster. Every node keeps them in memory, and every client fetches their list.
+pub const BUCKETS: usize = 16_384;
 
 /// The highest replication factor. Each factor needs a layout table, and five copies keep a majority after losing two machines.
 pub const COPIES: u8 = 5;
@@ -150,9 +153,17 @@ pub const TOKEN_NAME_BYTES: usize = 64;
 /// Grants per access token. Even with the longest names, its metadata entry is small enough to send to all peers at once.
 pub const TOKEN_GRANTS: usize = 32;
 
-/// Access tokens per cluster, including revoked ones, which are never removed because a revocation must not be forgotten. They fit in the
-/// cluster metadata together with their revocations and the maximum number of buckets and members.
-pub const TOKENS: usize = 2_048;
+/// Valid access tokens per cluster. Revoked and expired ones do not count.
+pub const TOKENS: usize = 4_096;
+
+/// Revoked or expired tokens that a cluster remembers, so that their bearers learn why they are refused. The oldest are forgotten.
+pub const RETIRED_TOKENS: usize = 2_048;
+
+/// The encoded size of all tokens together, so that their list fits in one frame. Only very long prefixes reach it.
+pub const TOKENS_BYTES: usize = 8 * 1024 * 1024;
+
+/// How far a new token's creation time may be ahead of cluster time. Once the token is forgotten, earlier creation times are refused.
+pub const TOKEN_AHEAD_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Length of a client's first frame, which is read before the client is authenticated: a greeting with an access token, and room for fields
 /// of later versions.

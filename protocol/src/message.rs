@@ -3,6 +3,7 @@
 //! A connection begins with one [`Greeting`] in each direction. After that every client frame is a [`Request`], and every answer a
 //! [`Response`] with the request's id. Tags are never reused, and fields are only appended.
 
+pub mod catalog;
 pub mod change;
 pub mod cluster;
 pub mod error;
@@ -23,6 +24,7 @@ pub use crate::access::{
     TokenTerms, Tokens,
 };
 pub use crate::certificate::{CertificateErrors, CertificateRevoke, RevocationLists};
+pub use catalog::{BucketRevision, CatalogList, CatalogState, CatalogStatus};
 pub use change::{
     ChangeAsk, ChangePhase, ChangeRefusal, ChangeStep, ClusterAsk, ClusterDone, ClusterMember,
     Duty, FragmentsLeft, MemberState,

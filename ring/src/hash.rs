@@ -18,13 +18,18 @@ pub struct KeyHash(#[serde(with = "crate::sixteen")] pub u128);
 /// Bucket names and keys up to this total length are hashed in one call.
 const GATHERED_BYTES: usize = 192;
 
+/// Separates a bucket's name from its generation, as in `photos#17`. It sorts below every character of a name.
+pub const GENERATION_MARK: u8 = b'#';
+
 impl KeyHash {
     /// Hashes (length of the bucket's name as one byte, bucket, key). The length keeps (`a`, `bc`) and (`ab`, `c`)
-    /// apart.
+    /// apart. A [generation](GENERATION_MARK) is not hashed, so clients can route a key without knowing it.
     ///
     /// # Panics
     /// When the bucket's name is longer than 255 bytes, which the name's own type rules out.
     pub fn of(bucket: &[u8], key: &[u8]) -> KeyHash {
+        let mark = bucket.iter().position(|byte| *byte == GENERATION_MARK);
+        let bucket = &bucket[..mark.unwrap_or(bucket.len())];
         let length = u8::try_from(bucket.len()).expect("a bucket name is at most 255 bytes long");
         let total = 1 + bucket.len() + key.len();
         let hash = if total <= GATHERED_BYTES {

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_node::catalog::Gossiped;
 use kvorum_node::engine::{ClusterView, Input, MemberView};
 use kvorum_node::epoch::Epoch;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
@@ -797,7 +798,10 @@ fn view(topology: &Topology, spares: u16, rule: Rule, plan: Option<&Plan>) -> Op
             consensus: (rule == MergeRule::Consensus).then_some(0),
             ..Epoch::first(layout)
         }),
-        buckets: BTreeMap::from([(bucket(), settings)]),
+        catalog: None,
+        gossiped: Gossiped::Changing,
+        buckets: Arc::new(BTreeMap::from([(bucket(), settings)])),
+        tokens: Default::default(),
         context_keys: ContextKeys { current: [7; 32], previous: None },
     })
 }

@@ -333,6 +333,8 @@ pub struct Proposal {
     pub write: Option<ConditionalWrite>,
     /// The node's floor.
     pub floor: Floor,
+    /// The revision of the bucket's settings. A ballot that began with another one is not used again.
+    pub bucket_revision: u64,
     /// Cluster time, in milliseconds since 1970.
     pub wall_ms: u64,
 }

@@ -29,6 +29,7 @@ const PURE: &[&str] = &[
     "protocol/src/",
     "gossip/src/",
     "antientropy/src/",
+    "node/src/catalog",
     "node/src/engine",
     "node/src/bulk",
 ];

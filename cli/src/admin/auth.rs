@@ -6,9 +6,10 @@ use clap::Subcommand;
 use kvorum_client::{Client, OperationError};
 use kvorum_protocol::access::{PrefixGrant, S3Role, S3Secret};
 use kvorum_protocol::message::{ListedToken, TokenScope, TokenTerms};
-use kvorum_protocol::{AccessToken, Grant, Key, Rights, TokenName};
+use kvorum_protocol::{AccessToken, ErrorClass, Grant, Key, Rights, TokenName};
 use serde_json::{Value, json};
 
+use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
 use crate::terminal::args::{ConnectionArguments, long_duration};
 use crate::terminal::exit_code::ExitCode;
@@ -159,7 +160,10 @@ pub(crate) async fn run(verb: AuthVerb, output: Output) -> Outcome<ExitCode> {
         }
         AuthVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
-            let tokens = list(&client).await?;
+            let listed =
+                current_or_local(client.list_tokens(), client.local_tokens(), output).await;
+            let tokens =
+                listed.map_err(|error| failed(&client, "list the tokens", &error))?.answer.tokens;
             print(&tokens, output)
         }
         AuthVerb::Revoke { token, connection } => {
@@ -214,15 +218,17 @@ async fn create(
     Ok(ExitCode::Success)
 }
 
-async fn list(client: &Client) -> Outcome<Vec<ListedToken>> {
-    let listed = client.list_tokens().await;
-    Ok(listed.map_err(|error| failed(client, "list the tokens", &error))?.answer.tokens)
-}
-
 async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCode> {
     let named =
         |token: &&ListedToken| token.name.as_str() == wanted || token.id.to_string() == wanted;
-    let known = list(client).await?;
+    // A leaked token must be revocable without a majority.
+    let (known, unconfirmed) = match client.list_tokens().await {
+        Err(error) if error.class() == ErrorClass::Unavailable => {
+            (client.local_tokens().await, Some(error))
+        }
+        listed => (listed, None),
+    };
+    let known = known.map_err(|error| failed(client, "list the tokens", &error))?.answer.tokens;
     let mut revoked = Vec::new();
     for token in known.iter().filter(named).filter(|token| {
         // Several tokens may share this name. Skip those that are already revoked, unless one was given by its id.
@@ -234,6 +240,13 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         let done = client.revoke_token(token.id, units::now_ms()).await;
         let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
         revoked.extend(done.answer.tokens);
+    }
+    match unconfirmed {
+        Some(error) if revoked.is_empty() => return Err(failed(client, "find the token", &error)),
+        Some(_) if revoked.iter().all(|token| token.id.to_string() != wanted) => output.warn(&format!(
+            "no majority of the members confirms the list of tokens, so a newer token named {wanted} may still be valid. Repeat the command when they are back."
+        )),
+        _ => {}
     }
     if revoked.is_empty() {
         let message = format!("there is no token {wanted} that could be revoked");

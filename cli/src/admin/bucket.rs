@@ -6,9 +6,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, MergeRule, RequestError, Versioning, limits};
+use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, Versioning, limits};
 use serde_json::{Value, json};
 
+use crate::admin::stale::{current_or_local, warn_stale};
 use crate::connect::{connect, explain};
 use crate::keys::transfer::KeyProgress;
 use crate::terminal::args::{self, ConnectionArguments};
@@ -155,17 +156,28 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
         )),
         BucketVerb::Show { name, connection } => {
             let client = connect(&connection, output).await?;
-            let shown = client.show_bucket(name.clone()).await;
-            let shown =
-                shown.map_err(|error| failed(&client, &format!("show bucket {name}"), &error))?;
-            one(&client, &shown.buckets, output)
+            let doing = format!("show bucket {name}");
+            let shown = match client.show_bucket(name.clone()).await {
+                Err(error) if error.class() == ErrorClass::Unavailable => {
+                    // Only a majority could say that there is no such bucket.
+                    let local =
+                        client.local_buckets().await.map_or(Vec::new(), |it| it.answer.buckets);
+                    let found = local.into_iter().find(|bucket| bucket.name == name);
+                    let found = found.ok_or_else(|| failed(&client, &doing, &error))?;
+                    warn_stale(output);
+                    vec![found]
+                }
+                shown => shown.map_err(|error| failed(&client, &doing, &error))?.answer.buckets,
+            };
+            one(&client, &shown, output)
         }
         BucketVerb::Delete { name, force, connection } => {
             delete(&connect(&connection, output).await?, name, force, output).await
         }
         BucketVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
-            let list = client.list_buckets().await;
+            let list =
+                current_or_local(client.list_buckets(), client.local_buckets(), output).await;
             let list = list.map_err(|error| failed(&client, "list the buckets", &error))?;
             all(&client.topology(), &list.buckets, output)
         }
@@ -275,12 +287,11 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     };
     check_ttl(known.settings.rule, options)?;
     known.settings.n().map_or(Ok(()), |n| check_quorums(n, options))?;
-    let settings = changed(known.settings.clone(), options);
-    if settings == known.settings && !output.is_json() {
+    if changed(known.settings.clone(), options) == known.settings && !output.is_json() {
         output
             .remark(&format!("kv: nothing to change: {} already has these settings", options.name));
     }
-    let changed = client.set_bucket(options.name.clone(), settings).await;
+    let changed = client.update_bucket(options.name.clone(), |held| changed(held, options)).await;
     let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
     if options.versioning.is_some() {
         client.await_bucket(&options.name, changed.buckets.first().map(|it| &it.settings)).await;

@@ -16,6 +16,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::admin::rebalance::plan::Changes;
+use crate::admin::upgrade::{self, UpgradeVerb};
 use crate::connect::{connect, explain};
 use crate::state::refusal::{FORCED_RECOVERY, Refusal};
 use crate::state::survey::Survey;
@@ -144,6 +145,9 @@ pub(crate) enum ChangeVerb {
         #[command(flatten)]
         consent: ConsentArguments,
     },
+    /// Finish an upgrade from a release without the catalog
+    #[command(subcommand, after_help = upgrade::FINISH_EXAMPLES)]
+    Upgrade(UpgradeVerb),
 }
 
 const STATUS_EXAMPLES: &str = "\
@@ -309,6 +313,7 @@ pub(crate) async fn run(verb: ChangeVerb, output: Output) -> Outcome<ExitCode> {
             let consent = ConsentArguments { yes: false, wait: false, connection };
             return commit::show(&Operator::new(consent, output).await?, &changes.into()).await;
         }
+        ChangeVerb::Upgrade(verb) => return upgrade::run(verb, output).await,
         ChangeVerb::Cancel { consent } => {
             return cancel::run(&Operator::new(consent, output).await?).await;
         }

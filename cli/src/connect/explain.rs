@@ -218,7 +218,7 @@ fn advice(error: &OperationError) -> Option<&'static str> {
             Some("Add --force to delete its keys and all their versions too.")
         }
         RequestError::BucketBeingRemoved { .. } => Some(
-            "Create it with that rule and n, or wait a few minutes while all nodes are up. If a write raced with the deletion, the name stays in use: create the bucket as it was, and delete it with --force.",
+            "Create it with that rule and n, or first free the name with kv cluster upgrade finish.",
         ),
         RequestError::TooManyVersions | RequestError::NoSuchVersion => {
             Some("kv versions ls KEY lists the versions.")

@@ -51,15 +51,21 @@ pub(super) async fn update(
     found: &mut Bucket,
     wanted: &BucketSettings,
 ) -> Outcome<()> {
-    let mut settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..found.settings.clone() };
-    if wanted.versioning() != Versioning::Off {
-        settings = settings.with_versioning(wanted.versioning());
-    }
-    if settings != found.settings {
-        let set = target.set_bucket(found.name.clone(), settings.clone()).await;
-        set.map_err(|error| failed(&format!("change bucket {}", found.name), &error, target))?;
-        target.await_bucket(&found.name, Some(&settings)).await;
-        found.settings = settings;
+    let change = |held: BucketSettings| {
+        let settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..held };
+        match wanted.versioning() {
+            Versioning::Off => settings,
+            versioning => settings.with_versioning(versioning),
+        }
+    };
+    if change(found.settings.clone()) != found.settings {
+        let set = target.update_bucket(found.name.clone(), change).await;
+        let set =
+            set.map_err(|error| failed(&format!("change bucket {}", found.name), &error, target))?;
+        if let Some(changed) = set.buckets.first() {
+            found.settings = changed.settings.clone();
+        }
+        target.await_bucket(&found.name, Some(&found.settings)).await;
     }
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kvorum_client::{ConnectError, ErrorKind, OperationError, Topology};
+use kvorum_protocol::message::CatalogState;
 use kvorum_protocol::message::{DiskRoom, PeerStatus, TaskKind, TaskStatus};
 use kvorum_ring::{Layout, NodeId};
 use serde_json::{Value, json};
@@ -68,6 +69,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
     }
+    if let Some(notice) = health.catalog_state().and_then(catalog_notice) {
+        output.line(notice)?;
+    }
     if let count @ 1.. = health.partitions.without_read_quorum {
         output.line(&format!(
             "no read quorum for {} until the rebuild ends: strict gets, gets of missing keys and quorum listings can fail",
@@ -93,7 +97,31 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
         "change": health.progress.as_ref().map(Progress::phase),
         "large_values": health.large_values(), "large_value_tolerance": survival(topology, health),
         "machine_tolerance": machine_tolerance(topology, health),
+        "catalog": health.catalog_state().map(catalog_name),
     })
+}
+
+/// The stable name of the catalog's state.
+fn catalog_name(state: CatalogState) -> &'static str {
+    match state {
+        CatalogState::Active => "active",
+        CatalogState::Missing => "missing",
+        CatalogState::Gossiped => "upgrade_unfinished",
+        CatalogState::Importing => "importing",
+        CatalogState::Other(_) => "other",
+    }
+}
+
+fn catalog_notice(state: CatalogState) -> Option<&'static str> {
+    match state {
+        CatalogState::Gossiped => Some(
+            "the upgrade is not finished, so changes of buckets can overwrite each other. When you no longer need to downgrade, run: kv cluster upgrade finish",
+        ),
+        CatalogState::Importing => Some(
+            "buckets and tokens cannot be changed until they are imported into the catalog, which needs every member",
+        ),
+        CatalogState::Missing | CatalogState::Active | CatalogState::Other(_) => None,
+    }
 }
 
 fn is_lost(health: &Health, node: NodeId) -> bool {
@@ -393,6 +421,7 @@ mod tests {
             below_quorum: 0,
             degraded: 0,
             large: None,
+            catalog: None,
         };
         NodeHealth {
             id: NodeId(id),

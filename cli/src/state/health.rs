@@ -11,7 +11,7 @@ use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ConnectError, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{
-    DiskFault, DiskRoom, LargeValueStatus, NodeStatus, PeerStatus, StatusDone,
+    CatalogState, DiskFault, DiskRoom, LargeValueStatus, NodeStatus, PeerStatus, StatusDone,
 };
 use kvorum_ring::{Layout, NodeId};
 use serde::Serialize;
@@ -242,6 +242,10 @@ impl Health {
                 large.into_iter().flat_map(|it| Trouble::of_large_values(it, has_fragments)),
             );
             troubles.extend(is_unlisted(node).then_some(Trouble::UnlistedVoter));
+            let catalog = answers[node].as_ref().ok().and_then(|status| status.catalog.as_ref());
+            if let Some(catalog) = catalog.filter(|catalog| !catalog.conflicts.is_empty()) {
+                troubles.push(Trouble::OtherCatalog { than: names(catalog.conflicts.clone()) });
+            }
             (*node, (doubted_by, troubles))
         });
         let mut told: BTreeMap<NodeId, (Vec<String>, Vec<Trouble>)> = told.collect();
@@ -282,6 +286,22 @@ impl Health {
         self.code() == ExitCode::Degraded
             && self.partitions.code() == ExitCode::Success
             && troubles.filter(|trouble| trouble.degrades()).all(is_check)
+    }
+
+    /// Where the nodes that answered keep buckets and tokens: the earliest step of an upgrade that any of them is at. `None` if one runs a
+    /// release without the catalog, or if none answered.
+    pub(crate) fn catalog_state(&self) -> Option<CatalogState> {
+        let answers = self.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+        let states: Option<Vec<CatalogState>> =
+            answers.map(|it| Some(it.catalog.as_ref()?.state)).collect();
+        let states = states?;
+        let steps = [
+            CatalogState::Gossiped,
+            CatalogState::Importing,
+            CatalogState::Missing,
+            CatalogState::Active,
+        ];
+        steps.into_iter().find(|step| states.contains(step))
     }
 
     /// The exit code of `kv status`. A node in trouble degrades the cluster even if every partition has all its owners.
@@ -400,6 +420,8 @@ pub(crate) enum Trouble {
     NoAnswer { reached_by: Vec<String> },
     /// It answers this client, but not these nodes.
     CutOff { from: Vec<String> },
+    /// Its buckets and tokens are from another catalog than those of these nodes, so it treats them as down.
+    OtherCatalog { than: Vec<String> },
     /// It lost records and is being rebuilt from the other replicas.
     Refilling,
     /// The epoch does not list its store, so it does not count towards the majority that a change needs.
@@ -541,6 +563,7 @@ impl Trouble {
             Trouble::Lost => "lost",
             Trouble::NoAnswer { .. } => "no_answer",
             Trouble::CutOff { .. } => "cut_off",
+            Trouble::OtherCatalog { .. } => "other_catalog",
             Trouble::Refilling => "refilling",
             Trouble::UnlistedVoter => "unlisted_voter",
             Trouble::CatchingUp { .. } => "catching_up",
@@ -570,6 +593,7 @@ impl Trouble {
             Trouble::Lost => "lost",
             Trouble::NoAnswer { .. } => "unreachable from this client",
             Trouble::CutOff { .. } => "cut off from others",
+            Trouble::OtherCatalog { .. } => "conflicting catalogs",
             Trouble::Refilling => "rebuilding",
             Trouble::UnlistedVoter => "no vote on changes",
             Trouble::CatchingUp { .. } => "catching up",
@@ -605,6 +629,10 @@ impl Trouble {
                 format!("unreachable from this client, but reached by {}", reached_by.join(", "))
             }
             Trouble::CutOff { from } => format!("believed down by {}", from.join(", ")),
+            Trouble::OtherCatalog { than } => format!(
+                "has other buckets and tokens than {}: empty the directories of the side that is newer",
+                than.join(", ")
+            ),
             Trouble::Refilling => "rebuilding".to_owned(),
             Trouble::UnlistedVoter => "no vote on changes: its store is not listed yet".to_owned(),
             Trouble::CatchingUp { with } => {
@@ -738,7 +766,15 @@ pub(crate) mod tests {
             let node = node_status(id, &format!("n{id}"));
             (
                 NodeId(id),
-                Ok(StatusDone { node, peers, tasks, below_quorum: 0, degraded: 0, large: None }),
+                Ok(StatusDone {
+                    node,
+                    peers,
+                    tasks,
+                    below_quorum: 0,
+                    degraded: 0,
+                    large: None,
+                    catalog: None,
+                }),
             )
         };
         (1..=3).map(answer).collect()

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
-    AtRiskPage, CertificateRevoke, ChangeAsk, ChangePhase, ChangeStep, ClusterAsk, ClusterDone,
-    ClusterMember, Diag, Diagnosis, HintsAsk, HintsDone, ListAtRisk, Nothing, Repair, RepairDone,
-    RepairTarget, Request, RequestOptions, Response, RevocationLists, StatusDone, TasksAsk,
-    TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms, Tokens, TombstonesDone, Why,
-    WhyDone,
+    AtRiskPage, CatalogList, CertificateRevoke, ChangeAsk, ChangePhase, ChangeStep, ClusterAsk,
+    ClusterDone, ClusterMember, Diag, Diagnosis, HintsAsk, HintsDone, ListAtRisk, Nothing, Repair,
+    RepairDone, RepairTarget, Request, RequestError, RequestOptions, Response, RevocationLists,
+    StatusDone, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms, Tokens,
+    TombstonesDone, Why, WhyDone,
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -260,7 +260,42 @@ impl Client {
         self.tokens(Request::GatewayTokens(Nothing {}), false).await
     }
 
-    /// All access tokens, including revoked and expired ones, without their secrets. Operator only.
+    /// Like [`Client::gateway_tokens`], from one node's copy. It needs no majority, and may be stale.
+    ///
+    /// # Errors
+    /// As for [`Client::create_token`].
+    pub async fn local_gateway_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
+        self.local_list(CatalogList::GatewayTokens, only!(Response::Tokens)).await
+    }
+
+    /// Like [`Client::list_tokens`], from one node's copy. It needs no majority, and may be stale.
+    ///
+    /// # Errors
+    /// As for [`Client::create_token`].
+    pub async fn local_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
+        self.local_list(CatalogList::Tokens, only!(Response::Tokens)).await
+    }
+
+    pub(crate) async fn local_list<T>(
+        &self,
+        list: CatalogList,
+        accept: impl Fn(Response) -> Option<T>,
+    ) -> Result<Reply<T>, OperationError> {
+        match self.ask_any(Request::LocalList { list }, false, &accept).await {
+            // A release without the catalog answers every list from its own copy.
+            Err(error) if matches!(error.refusal(), Some(RequestError::OldNode { .. })) => {
+                let request = match list {
+                    CatalogList::Buckets => Request::BucketList(Nothing {}),
+                    CatalogList::Tokens => Request::TokenList(Nothing {}),
+                    CatalogList::GatewayTokens => Request::GatewayTokens(Nothing {}),
+                };
+                self.ask_any(request, false, accept).await
+            }
+            listed => listed,
+        }
+    }
+
+    /// All access tokens without their secrets, including the latest revoked and expired ones. Needs a majority. Operator only.
     ///
     /// # Errors
     /// As for [`Client::create_token`].

@@ -1,16 +1,18 @@
 //! Creates, changes, empties and deletes buckets.
+//!
+//! A majority of the members decides every change, and confirms every list. Only [`Client::local_buckets`] works without one.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
-    Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, KeyVersions,
-    Nothing, Request, Response,
+    Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, CatalogList,
+    KeyVersions, Nothing, Request, Response,
 };
-use kvorum_protocol::{BucketName, ErrorClass, MergeRule, VersionEdit, Versioning};
+use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, VersionEdit, Versioning};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::{Bucket, ListRequest};
 use crate::call::{Call, Reply, only};
@@ -34,10 +36,11 @@ impl Client {
         self.buckets(Request::BucketCreate(BucketSet { bucket }), true).await
     }
 
-    /// Changes a bucket's settings, except the number of copies and the merge rule.
+    /// Replaces a bucket's settings, except the number of copies and the merge rule. Settings that were read from the cluster name their
+    /// revision, and apply only if the bucket has not changed since. [`Client::update_bucket`] handles that.
     ///
     /// # Errors
-    /// [`OperationError`].
+    /// [`OperationError`]; [`BucketChanged`](RequestError::BucketChanged) if another change came first.
     pub async fn set_bucket(
         &self,
         name: BucketName,
@@ -45,6 +48,28 @@ impl Client {
     ) -> Result<Reply<Buckets>, OperationError> {
         let bucket = BucketDescription { name, settings };
         self.buckets(Request::BucketSet(BucketSet { bucket }), true).await
+    }
+
+    /// Reads a bucket's settings, and replaces them with the result of `change`. If another change comes first, it starts over, so neither
+    /// is lost. In a `consensus` bucket, every write that starts afterwards uses the new settings.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn update_bucket(
+        &self,
+        name: BucketName,
+        mut change: impl FnMut(BucketSettings) -> BucketSettings,
+    ) -> Result<Reply<Buckets>, OperationError> {
+        let end = Instant::now() + self.shared.deadline;
+        loop {
+            let settings = change(self.settings_of(&name).await?);
+            match self.set_bucket(name.clone(), settings).await {
+                Err(error)
+                    if error.refusal() == Some(&RequestError::BucketChanged)
+                        && Instant::now() < end => {}
+                result => return result,
+            }
+        }
     }
 
     /// A bucket's settings.
@@ -63,7 +88,15 @@ impl Client {
         self.buckets(Request::BucketList(Nothing {}), false).await
     }
 
-    /// Enables or suspends [versioning](crate::versions), and waits briefly until the reachable nodes know that.
+    /// All buckets in one node's copy. It needs no majority, and may be stale.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn local_buckets(&self) -> Result<Reply<Buckets>, OperationError> {
+        self.local_list(CatalogList::Buckets, only!(Response::Buckets)).await
+    }
+
+    /// Enables or suspends [versioning](crate::versions) for all later writes.
     ///
     /// # Errors
     /// [`OperationError`].
@@ -72,14 +105,13 @@ impl Client {
         name: BucketName,
         versioning: Versioning,
     ) -> Result<Reply<Buckets>, OperationError> {
-        let settings = self.settings_of(&name).await?.with_versioning(versioning);
-        let reply = self.set_bucket(name.clone(), settings).await?;
+        let reply = self.update_bucket(name.clone(), |it| it.with_versioning(versioning)).await?;
         self.await_bucket(&name, reply.buckets.first().map(|it| &it.settings)).await;
         Ok(reply)
     }
 
-    /// Deletes an empty bucket, and aborts its uploads. [`Bucket::clear`] empties one. The name is free at once for the same rule and
-    /// replication factor, and for others once all members have removed the bucket's tombstones.
+    /// Deletes an empty bucket, and aborts its uploads. [`Bucket::clear`] empties one. The name is free at once, and a new bucket
+    /// of that name inherits nothing.
     ///
     /// # Errors
     /// [`OperationError`]; [`BucketNotEmpty`](kvorum_protocol::RequestError::BucketNotEmpty) if it has keys or versions.
@@ -97,12 +129,17 @@ impl Client {
     }
 
     /// Waits until every reachable node has these settings for a bucket, or with `None` has no such bucket. Gives up after
-    /// [`limits::BUCKET_SPREAD_PATIENCE`].
+    /// [`limits::BUCKET_SPREAD_PATIENCE`]. In a cluster with a catalog the change itself has waited, so this only refreshes the topology.
     pub async fn await_bucket(&self, name: &BucketName, wanted: Option<&BucketSettings>) {
         let _ = timeout(limits::BUCKET_SPREAD_PATIENCE, async {
-            for node in self.topology().nodes.iter().filter(|node| node.up) {
+            let topology = self.topology();
+            let uses_gossip = topology.buckets.values().all(|settings| settings.revision.is_none());
+            for node in topology.nodes.iter().filter(|node| node.up && uses_gossip) {
                 let show = || Request::BucketShow(BucketRequest { name: name.clone() });
                 while match self.ask_node(node.id, show(), only!(Response::Buckets)).await {
+                    Ok(shown) if shown.buckets.iter().any(|it| it.settings.revision.is_some()) => {
+                        false
+                    }
                     Ok(shown) => shown.buckets.first().map(|it| &it.settings) != wanted,
                     Err(error) => error.class() == ErrorClass::NotFound && wanted.is_some(),
                 } {

@@ -522,10 +522,10 @@ fn is_known(request: &Request, topology: &Topology) -> bool {
         Request::BucketSet(it) => Some(&it.bucket.name),
         _ => request.bucket(),
     };
-    bucket.is_none_or(|bucket| topology.buckets.contains_key(bucket))
+    bucket.is_none_or(|bucket| topology.buckets.contains_key(&bucket.plain()))
 }
 
-/// Whether the node does not know the bucket. If the topology lists it, the bucket's metadata has not reached that node yet.
+/// Whether the node does not know the bucket. If the topology lists it, a node without the catalog may not have heard of it yet.
 fn lacks_bucket(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Answered(_, error) if *error.of_attempt() == RequestError::NoSuchBucket)
 }

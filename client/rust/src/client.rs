@@ -11,8 +11,8 @@ use std::time::Duration;
 use kvorum_protocol::codec::Invalid;
 use kvorum_protocol::limits::DEADLINE_DEFAULT_MS;
 use kvorum_protocol::message::{
-    Bucket as BucketDescription, BucketSettings, Nothing, Request, RequestError, Response,
-    TopologyDone, TopologyNode,
+    Bucket as BucketDescription, BucketSettings, CatalogList, Features, Nothing, Request,
+    RequestError, Response, TopologyDone, TopologyNode,
 };
 use kvorum_protocol::{AccessToken, Actor, BucketName, Key, OperationId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
@@ -502,11 +502,15 @@ async fn fetch(
         Ok(Response::Topology(told)) => told,
         other => return Err(not_fetched(other)),
     };
-    let buckets: Vec<BucketDescription> =
-        match connection.ask(&Request::BucketList(Nothing {}), patience).await {
-            Ok(Response::Buckets(list)) => list.buckets,
-            other => return Err(not_fetched(other)),
-        };
+    // Routing needs no majority, because a stale list costs only a hop.
+    let list = match connection.knows(Features::CATALOG) {
+        true => Request::LocalList { list: CatalogList::Buckets },
+        false => Request::BucketList(Nothing {}),
+    };
+    let buckets: Vec<BucketDescription> = match connection.ask(&list, patience).await {
+        Ok(Response::Buckets(list)) => list.buckets,
+        other => return Err(not_fetched(other)),
+    };
     let transport = match connection.transport() {
         Transport::Plain => Some(Transport::Plain),
         _ => seed.transport,
@@ -598,12 +602,14 @@ impl Topology {
 
     /// Whether a bucket has the rule `consensus`, so that its values have revisions.
     pub fn is_consensus(&self, bucket: &BucketName) -> bool {
-        self.buckets.get(bucket).is_some_and(|it| it.rule == kvorum_protocol::MergeRule::Consensus)
+        self.buckets
+            .get(&bucket.plain())
+            .is_some_and(|it| it.rule == kvorum_protocol::MergeRule::Consensus)
     }
 
     /// Where a key of a bucket is stored; `None` when the bucket is unknown.
     pub fn place_of(&self, bucket: &BucketName, key: &Key) -> Option<Place> {
-        let class = self.buckets.get(bucket)?.class;
+        let class = self.buckets.get(&bucket.plain())?.class;
         let hash = KeyHash::of(bucket.as_bytes(), key.as_bytes());
         let preference = self.layout.preference_of(class, hash)?;
         Some(Place {

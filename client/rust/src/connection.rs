@@ -126,13 +126,18 @@ impl Connection {
         !self.pending.is_closed()
     }
 
+    /// Whether the node supports these features.
+    pub(crate) fn knows(&self, features: Features) -> bool {
+        self.features.contains(features)
+    }
+
     /// Sends a request and waits up to `patience` in total. Does not send it if the node lacks a feature that it needs.
     pub(crate) async fn ask(
         &self,
         request: &Request,
         patience: Duration,
     ) -> Result<Response, NoAnswer> {
-        if !self.features.contains(request.needs()) {
+        if !self.knows(request.needs()) {
             let error = RequestError::OldNode { node: self.node.to_string() };
             return Ok(Response::Error { error });
         }

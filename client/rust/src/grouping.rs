@@ -59,7 +59,7 @@ impl Grouping {
         {
             return None;
         }
-        let bucket = topology.buckets.get(&get.bucket)?;
+        let bucket = topology.buckets.get(&get.bucket.plain())?;
         let place = topology.place_of(&get.bucket, &get.key)?;
         let owners = place.fallbacks.is_empty().then_some(place.owners)?;
         let quorum = |named: Option<u8>| named.map_or(owners.len() / 2 + 1, usize::from);

@@ -37,7 +37,7 @@ pub(crate) struct Call {
     pub(crate) trailers: Option<TrailingHeaders>,
     pub(crate) tracked: Tracked,
     pub(crate) token: Option<Arc<ListedToken>>,
-    known: Arc<Known>,
+    pub(crate) known: Arc<Known>,
 }
 
 impl Call {

@@ -14,6 +14,8 @@ mod read;
 mod tagging;
 mod write;
 
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
@@ -32,7 +34,11 @@ macro_rules! calls {
         impl S3 for Hooks {
             $(async fn $call(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 let (call, input) = Call::of(&self.0, request)?;
-                $module::$call(call, input).await.map(S3Response::new)
+                let known = Arc::clone(&call.known);
+                match $module::$call(call, input).await {
+                    Ok(output) => Ok(S3Response::new(output)),
+                    Err(error) => Err(Box::pin(self.0.catalog.correct(&known, error)).await),
+                }
             })*
 
             $(async fn $getter(&self, request: S3Request<dto::$asked>) -> S3Result<S3Response<dto::$empty>> {

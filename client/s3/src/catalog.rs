@@ -1,17 +1,23 @@
-//! Caches the cluster's S3 keys and buckets, and each bucket's S3 configuration. All are read again every second, and on a miss.
+//! Caches the cluster's S3 keys and buckets, and each bucket's S3 configuration.
+//!
+//! Every second, the gateway compares its keys and buckets with one node's copy. That needs no majority, and applies revocations. Anything
+//! else that differs, and every miss, is read again with a majority's confirmation. So a stale node never brings back a key or a bucket, and
+//! a gateway without a majority keeps serving those that it knows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, OperationError};
 use kvorum_protocol::access::S3Role;
-use kvorum_protocol::message::ListedToken;
-use kvorum_protocol::{BucketName, BucketSettings, MergeRule, RequestError, Rights, codec};
+use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken};
+use kvorum_protocol::{
+    BucketName, BucketSettings, MergeRule, RequestError, Rights, TokenId, codec,
+};
 use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, CORSRule, LifecycleRule, Tag, Tagging,
 };
-use s3s::{S3Result, s3_error, xml};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{StartError, require, translate};
@@ -28,10 +34,20 @@ pub(crate) struct Catalog {
     configurations: Mutex<BTreeMap<BucketName, (Instant, Arc<Configuration>)>>,
 }
 
+/// The keys and buckets as the cluster has listed them.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct Lists {
+    tokens: Vec<ListedToken>,
+    buckets: Vec<BucketDescription>,
+}
+
 /// The result of one refresh.
 #[derive(Default)]
 pub(crate) struct Known {
+    /// When the last answered request began, and the last one that a majority has confirmed.
     began: Option<Instant>,
+    confirmed: Option<Instant>,
+    lists: Lists,
     /// By access key.
     pub(crate) tokens: BTreeMap<String, Arc<ListedToken>>,
     pub(crate) anonymous: Vec<Arc<ListedToken>>,
@@ -42,6 +58,8 @@ pub(crate) struct Known {
 /// A bucket with its settings.
 #[derive(Clone)]
 pub(crate) struct S3Bucket {
+    pub(crate) name: BucketName,
+    /// The handle names the bucket's generation. So a call that was authorised for this bucket never reaches a later one of the same name.
     pub(crate) keys: Bucket,
     pub(crate) settings: BucketSettings,
 }
@@ -65,7 +83,7 @@ impl S3Bucket {
     }
 
     pub(crate) fn state_key(&self) -> String {
-        configuration_key(self.keys.name(), &self.settings)
+        configuration_key(&self.name, &self.settings)
     }
 }
 
@@ -101,8 +119,12 @@ impl Catalog {
         let state = client.bucket(STATE_BUCKET).expect("a bucket name");
         let (known, refreshing, configurations) = Default::default();
         let catalog = Catalog { client, state, known, refreshing, configurations };
-        catalog.refresh().await?;
-        match catalog.create(catalog.state.name()).await {
+        catalog.poll().await?;
+        let created = match catalog.client.topology().is_consensus(catalog.state.name()) {
+            true => Ok(()),
+            false => catalog.create(catalog.state.name()).await,
+        };
+        match created {
             Err(error) if error.refusal() != Some(&RequestError::BucketExists) => Err(error.into()),
             _ => match catalog.client.topology().buckets.get(catalog.state.name()) {
                 Some(settings) if settings.rule != MergeRule::Consensus => {
@@ -124,46 +146,92 @@ impl Catalog {
     pub(crate) async fn follow(&self) {
         loop {
             sleep(limits::REFRESH).await;
-            if let Err(error) = self.refresh().await {
+            if let Err(error) = self.poll().await {
                 tracing::warn!(%error, "cannot read the S3 keys and buckets from the cluster");
             }
         }
     }
 
-    /// Reads the keys and buckets. Concurrent callers share one read, so a flood of misses costs the nodes little.
+    /// Compares the keys and buckets with one node's copy.
+    async fn poll(&self) -> Result<(), OperationError> {
+        let began = Some(Instant::now());
+        let (tokens, buckets) =
+            tokio::try_join!(self.client.local_gateway_tokens(), self.client.local_buckets())?;
+        let local = Lists { tokens: tokens.answer.tokens, buckets: buckets.answer.buckets };
+        let is_confirmed = {
+            let mut known = lock(&self.known);
+            let lists = if known.began.is_some() { &known.lists } else { &local };
+            let lists =
+                Lists { tokens: with_revocations(&lists.tokens, &local.tokens), ..lists.clone() };
+            *known = Arc::new(self.index(lists, began.max(known.began), known.confirmed));
+            known.confirmed.is_some() && known.lists == local
+        };
+        if !is_confirmed && let Err(error) = self.refresh().await {
+            tracing::debug!(%error, "no majority confirms the S3 keys and buckets");
+        }
+        Ok(())
+    }
+
+    /// Reads the keys and buckets as a majority confirms them. Concurrent callers share one read, so a flood of misses costs the nodes little.
     pub(crate) async fn refresh(&self) -> Result<(), OperationError> {
         let asked = Some(Instant::now());
         let _alone = self.refreshing.lock().await;
-        let (before, began) = (Arc::clone(&lock(&self.known)), Some(Instant::now()));
-        if before.began > asked {
+        let began = Some(Instant::now());
+        if lock(&self.known).confirmed > asked {
             return Ok(());
         }
-        let (listed, buckets) =
+        let (tokens, buckets) =
             tokio::try_join!(self.client.gateway_tokens(), self.client.list_buckets())?;
-        // Tokens are never removed, and a node that lags must not undo a revocation.
-        let mut tokens = before.tokens.clone();
-        for token in listed.answer.tokens {
-            if tokens.get(&token.id.to_string()).is_none_or(|it| it.revoked_at_ms.is_none()) {
-                tokens.insert(token.id.to_string(), token.into());
-            }
+        let (mut tokens, buckets) = (tokens.answer.tokens, buckets.answer.buckets);
+        let mut known = lock(&self.known);
+        // Without a catalog, tokens are never removed, and a node that does not list one merely lags.
+        if buckets.iter().all(|bucket| bucket.settings.revision.is_none()) {
+            let listed: BTreeSet<TokenId> = tokens.iter().map(|token| token.id).collect();
+            tokens.extend(known.lists.tokens.iter().filter(|it| !listed.contains(&it.id)).cloned());
+            tokens.sort_by_key(|token| token.id);
         }
+        let lists = Lists { tokens: with_revocations(&tokens, &known.lists.tokens), buckets };
+        *known = Arc::new(self.index(lists, began.max(known.began), began));
+        lock(&self.configurations).retain(|name, _| known.buckets.contains_key(name.as_str()));
+        Ok(())
+    }
+
+    fn index(&self, lists: Lists, began: Option<Instant>, confirmed: Option<Instant>) -> Known {
+        let tokens: BTreeMap<String, Arc<ListedToken>> = lists
+            .tokens
+            .iter()
+            .map(|token| (token.id.to_string(), Arc::new(token.clone())))
+            .collect();
         let anonymous =
             tokens.values().filter(|it| it.scope.s3 == Some(S3Role::Anonymous)).cloned().collect();
-        let usable = buckets.answer.buckets.into_iter().filter(|it| {
-            it.settings.rule.is_plain() && s3s::path::check_bucket_name(it.name.as_str())
-        });
-        let buckets = BTreeMap::from_iter(usable.map(|it| {
-            (
-                it.name.to_string(),
-                S3Bucket {
-                    keys: self.client.bucket_named(it.name.detached()),
-                    settings: it.settings,
-                },
-            )
-        }));
-        lock(&self.configurations).retain(|name, _| buckets.contains_key(name.as_str()));
-        *lock(&self.known) = Arc::new(Known { began, tokens, anonymous, buckets });
-        Ok(())
+        let mut buckets = BTreeMap::new();
+        for BucketDescription { name, settings } in lists.buckets.iter().cloned() {
+            if !settings.rule.is_plain() || !s3s::path::check_bucket_name(name.as_str()) {
+                continue;
+            }
+            let keys = self.client.bucket_named(match settings.revision {
+                Some(revision) => name.with_generation(revision.generation),
+                None => name.clone(),
+            });
+            buckets.insert(name.to_string(), S3Bucket { name, keys, settings });
+        }
+        Known { began, confirmed, lists, tokens, anonymous, buckets }
+    }
+
+    /// Corrects the error of a call that began with `before`. If its bucket is gone because another one has the name now, the client must
+    /// retry, and not conclude that there is none.
+    pub(crate) async fn correct(&self, before: &Known, error: S3Error) -> S3Error {
+        if *error.code() != S3ErrorCode::NoSuchBucket || self.refresh().await.is_err() {
+            return error;
+        }
+        let now = Arc::clone(&lock(&self.known));
+        let is_replaced = |(name, old): (&String, &S3Bucket)| {
+            now.buckets.get(name).is_some_and(|new| new.keys.name() != old.keys.name())
+        };
+        match before.buckets.iter().any(is_replaced) {
+            true => s3_error!(ServiceUnavailable, "The bucket has just been created again."),
+            false => error,
+        }
     }
 
     pub(crate) fn known(&self) -> S3Result<Arc<Known>> {
@@ -210,7 +278,7 @@ impl Catalog {
     }
 
     fn cached(&self, bucket: &S3Bucket) -> Option<(Instant, Arc<Configuration>)> {
-        let cached = lock(&self.configurations).get(bucket.keys.name()).cloned();
+        let cached = lock(&self.configurations).get(&bucket.name).cloned();
         cached.filter(|(_, it)| it.created_ms == bucket.created_ms())
     }
 
@@ -230,8 +298,8 @@ impl Catalog {
             tags: from_xml(&stored.tagging).map_or(Vec::new(), |it: Tagging| it.tag_set),
         });
         let mut cached = lock(&self.configurations);
-        if cached.get(bucket.keys.name()).is_none_or(|(at, _)| *at < began) {
-            cached.insert(bucket.keys.name().clone(), (began, Arc::clone(&configuration)));
+        if cached.get(&bucket.name).is_none_or(|(at, _)| *at < began) {
+            cached.insert(bucket.name.clone(), (began, Arc::clone(&configuration)));
         }
         Ok(configuration)
     }
@@ -257,6 +325,17 @@ impl Catalog {
         self.state.update_with(bucket.state_key(), changed).await.map_err(translate)?;
         self.read_configuration(bucket).await.map(drop)
     }
+}
+
+/// Copies the revocations that `others` know of. One node acknowledges a revocation, so even a current list may lack it.
+fn with_revocations(tokens: &[ListedToken], others: &[ListedToken]) -> Vec<ListedToken> {
+    let revoked: BTreeMap<TokenId, u64> =
+        others.iter().filter_map(|token| Some((token.id, token.revoked_at_ms?))).collect();
+    let merged = tokens.iter().map(|token| ListedToken {
+        revoked_at_ms: revoked.get(&token.id).copied().or(token.revoked_at_ms),
+        ..token.clone()
+    });
+    merged.collect()
 }
 
 fn decode(stored: Option<&[u8]>) -> Stored {

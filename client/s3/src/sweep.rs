@@ -75,7 +75,8 @@ impl Sweep<'_> {
     /// The current rules. A sweep can take hours, in which they may change, or another bucket may get the name.
     async fn rules(&self) -> S3Result<Vec<LifecycleRule>> {
         let known = self.gateway.catalog.known()?;
-        let Some(bucket) = known.buckets.get(self.bucket.keys.name().as_str()) else {
+        let bucket = known.buckets.get(self.bucket.name.as_str());
+        let Some(bucket) = bucket.filter(|it| it.keys.name() == self.bucket.keys.name()) else {
             return Ok(Vec::new());
         };
         let configuration = self.gateway.catalog.configuration(bucket).await?;

@@ -23,8 +23,8 @@ impl FactKind {
     pub const CURRENT_LAYOUT: FactKind = FactKind(4);
     /// An access token; the name is its id in 8 bytes, the body its terms as `protocol` encodes them. Written once.
     pub const TOKEN: FactKind = FactKind(5);
-    /// The revocation of an access token, under the token's name. It is a separate fact and is never removed, so no earlier or later write
-    /// to the token can undo it.
+    /// The revocation of an access token, under the token's name. It is a separate fact, so no write to the token can undo it. It is
+    /// removed only once the catalog has recorded it.
     pub const REVOCATION: FactKind = FactKind(6);
     /// A member's current or former store. The name is the member's node id and the store's number, 16 bytes each. The body lists the
     /// numbers of the stores that this one replaced.
@@ -41,6 +41,8 @@ impl FactKind {
     pub const DROPPED: FactKind = FactKind(11);
     /// Whether a member is rebuilding its records. The name is its node id in 16 bytes. The body is empty if it is not.
     pub const REBUILDING: FactKind = FactKind(12);
+    /// Records that a release without the catalog has run in the cluster, so that its buckets and tokens are facts. Name and body are empty.
+    pub const GOSSIPED: FactKind = FactKind(13);
 }
 
 /// The name of a fact.
@@ -80,6 +82,11 @@ impl FactKey {
     /// The one fact of the kind [`FactKind::DROPPED`].
     pub fn dropped() -> FactKey {
         FactKey { kind: FactKind::DROPPED, name: Bytes::new() }
+    }
+
+    /// The one fact of the kind [`FactKind::GOSSIPED`].
+    pub fn gossiped() -> FactKey {
+        FactKey { kind: FactKind::GOSSIPED, name: Bytes::new() }
     }
 
     /// The fact that an access token is revoked.

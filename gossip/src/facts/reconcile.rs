@@ -93,6 +93,11 @@ impl Facts {
         self.take(Fact::new(key, FactVersion::DERIVED, body));
     }
 
+    /// Removes the facts that `keeps` rejects, and returns whether there were any. The caller must also keep them out of later messages.
+    pub fn retain(&mut self, keeps: impl Fn(&Fact) -> bool) -> bool {
+        self.set.retain(keeps)
+    }
+
     /// A peer became reachable: begins an exchange with it.
     pub fn peer_up(&mut self, peer: NodeId) {
         if self.peers.insert(peer) {

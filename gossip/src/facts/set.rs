@@ -58,6 +58,13 @@ impl FactSet {
         Merged::Changed
     }
 
+    /// Removes the facts that `keeps` rejects, and returns whether there were any.
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&Fact) -> bool) -> bool {
+        let before = self.facts.len();
+        self.facts.retain(|_, held| keeps(&held.fact));
+        self.facts.len() < before
+    }
+
     /// The version for the next write of this node: newer than all that it has seen.
     pub fn next_version(&self, writer: NodeId) -> FactVersion {
         FactVersion { lamport: self.lamport + 1, node: writer }

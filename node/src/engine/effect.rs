@@ -9,6 +9,7 @@ use kvorum_protocol::message::Response;
 use kvorum_ring::NodeId;
 use kvorum_store::{StoreRequest, Upkeep};
 
+use crate::catalog::Catalog;
 use crate::engine::gc::upload_state::Verdict;
 use crate::engine::input::ClientId;
 use crate::epoch::{Epoch, Kept};
@@ -50,4 +51,6 @@ pub enum Effect {
     Keep(Arc<Kept>),
     /// The engine has switched to this epoch.
     Adopted(Arc<Epoch>),
+    /// The engine has switched to this catalog.
+    Catalog(Arc<Catalog>),
 }

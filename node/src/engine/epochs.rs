@@ -6,12 +6,15 @@
 //! frame from an older epoch is dropped, and its sender is sent the current epoch. A frame from a newer epoch waits until this node has
 //! adopted that epoch. The proposer broadcasts a chosen epoch, and a node that misses the broadcast catches up on its next message.
 //!
+//! **The catalog** is persisted and adopted in the same way. Its edits do not change the epoch (`engine/catalog.rs`).
+//!
 //! **Machines.** A machine belongs to the epoch in which it started, and cannot talk to peers after that epoch ends. Client requests
 //! restart in the new epoch, writes as retries, so clients do not notice the change.
 //!
 //! `epochs/paxos.rs` chooses the next epoch, on an operator's command (`epochs/steps.rs`) or when a phase is complete
 //! (`epochs/coordinator.rs`). Each phase gives a node migration work, whose progress is reported as a [`Duty`]: see `sync/rebalance.rs`.
 
+mod catch_up;
 mod coordinator;
 pub(crate) mod paxos;
 pub(crate) mod status;
@@ -21,18 +24,20 @@ pub(crate) mod survey;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use kvorum_protocol::BucketName;
 use kvorum_protocol::message::{Duty, FragmentsLeft};
 use kvorum_protocol::version::Floor;
-use kvorum_ring::NodeId;
+use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreRequest, Token};
 
+use crate::catalog::{BucketTable, Catalog};
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClusterView;
 use crate::engine::effect::Effect;
 use crate::engine::kernel::machine::Progress;
 use crate::engine::planted::Planted;
-use crate::epoch::{Epoch, Kept, Vote, Walked};
+use crate::epoch::{CatalogPhase, Decree, Epoch, Kept, Vote, Walked};
 use crate::limits;
 use crate::peer_message::{PeerFrame, PeerMessage};
 
@@ -58,7 +63,7 @@ pub(crate) struct Epochs {
     /// The snapshot that is being written, with its number of changes.
     keeping: Option<(u64, Arc<Kept>)>,
     owed: Vec<Owed>,
-    /// Requests from a newer epoch, which wait until it is adopted.
+    /// Requests from a newer epoch or catalog, which wait until it is adopted.
     parked: VecDeque<(NodeId, PeerFrame)>,
     /// When each peer may next be notified of an epoch mismatch, in monotonic nanoseconds.
     told: BTreeMap<NodeId, u64>,
@@ -99,11 +104,43 @@ impl Epochs {
         &mut self.kept
     }
 
-    /// Records a chosen epoch, unless it or a later one is already known. The epoch is adopted once it is on disk.
-    pub(crate) fn learn(&mut self, me: NodeId, epoch: Arc<Epoch>, planted: Option<Planted>) {
-        if epoch.number <= self.kept.epoch.number {
-            return;
+    /// Records a chosen decree, unless it or a later one is already known. It is adopted once it is on disk. Returns false if earlier edits
+    /// are missing. `gossiped` are the buckets that a first catalog replaces.
+    pub(crate) fn learn(
+        &mut self,
+        me: NodeId,
+        decree: Decree,
+        gossiped: &BucketTable,
+        planted: Option<Planted>,
+    ) -> bool {
+        let known = &self.kept.epoch;
+        if decree.epoch.as_ref().is_some_and(|epoch| epoch.number < known.number) {
+            return true;
         }
+        let epoch = decree.epoch.filter(|epoch| epoch.number > known.number);
+        let catalog = decree.catalog.and_then(|it| it.applied_to(self.kept.catalog.as_ref()));
+        let needs_catalog = epoch.as_ref().unwrap_or(known).catalog == CatalogPhase::Active;
+        if catalog.is_some() != needs_catalog || self.kept.catalog.is_some() && !needs_catalog {
+            return false;
+        }
+        if let Some(catalog) = catalog.filter(|it| it.position != self.kept.position()) {
+            self.learn_catalog(catalog, gossiped);
+        }
+        if let Some(epoch) = epoch {
+            self.learn_epoch(me, epoch, planted);
+        }
+        true
+    }
+
+    fn learn_catalog(&mut self, catalog: Arc<Catalog>, gossiped: &BucketTable) {
+        let before = self.kept.catalog.as_ref().map_or(gossiped, |held| &held.buckets);
+        let removed = catalog.removed_from(before);
+        let kept = self.change();
+        kept.dropping.extend(removed);
+        (kept.catalog, kept.vote) = (Some(catalog), Vote::default());
+    }
+
+    fn learn_epoch(&mut self, me: NodeId, epoch: Arc<Epoch>, planted: Option<Planted>) {
         let is_ready =
             self.kept.is_ready_for(&epoch) || Planted::DoneSurvivesWipe.is_armed(planted);
         let kept = self.change();
@@ -116,6 +153,53 @@ impl Epochs {
             kept.walked.clear();
         }
         (kept.epoch, kept.vote) = (epoch, Vote::default());
+    }
+
+    /// Remembers that records of a removed bucket have yet to be dropped.
+    pub(crate) fn start_dropping(&mut self, bucket: (BucketName, ClassId)) {
+        if !self.kept.dropping.contains(&bucket) {
+            self.change().dropping.push(bucket);
+        }
+    }
+
+    pub(crate) fn end_dropping(&mut self, bucket: &BucketName) {
+        self.change().dropping.retain(|(name, _)| name != bucket);
+    }
+
+    /// Whether this node's votes for keys count in an epoch, provided that its store is complete.
+    pub(crate) fn may_vote(&self, me: NodeId, epoch: &Epoch, planted: Option<Planted>) -> bool {
+        let is_joining = epoch.layout.member(me).is_none();
+        let is_trusted = match epoch.catalog {
+            // A member that the epoch lists no store for could not tell that its directory was replaced.
+            CatalogPhase::Absent => {
+                let is_listed = epoch.number == 0 || epoch.stores.contains_key(&me);
+                is_listed || is_joining || Planted::UnlistedVotes.is_armed(planted)
+            }
+            // An earlier store may have confirmed a change of settings. The epoch that names this store includes that change.
+            CatalogPhase::Frozen | CatalogPhase::Active => {
+                epoch.names_store(me, self.kept.store)
+                    || Planted::UnnamedStoreVotes.is_armed(planted)
+                    || is_joining && Planted::JoinerVotesUnnamed.is_armed(planted)
+            }
+        };
+        epoch.consensus.is_some() && is_trusted
+    }
+
+    /// Whether this node has accepted or learned a decree that follows the adopted ones.
+    pub(crate) fn is_deciding(&self, view: &ClusterView) -> bool {
+        self.kept.vote.accepted.is_some() || self.is_ahead_of(view)
+    }
+
+    /// Whether a decree is known to be chosen, and is being written.
+    fn is_ahead_of(&self, view: &ClusterView) -> bool {
+        self.kept.epoch.number > view.epoch.number || self.kept.position() != view.position()
+    }
+
+    /// A read barrier waits for the outcome of the accepted proposal, so this node completes it soon if its proposer does not.
+    pub(crate) fn hurry(&mut self, now: Now) {
+        if self.kept.vote.accepted.is_some() {
+            self.coordinator.hurry(now);
+        }
     }
 
     /// Marks this node's migration work as done, for the phase that began at epoch `since`.
@@ -154,7 +238,8 @@ impl Epochs {
     pub(crate) fn floor(&self) -> Floor {
         let losses = u64::from(self.kept.epoch.consensus.unwrap_or(0));
         let count = losses.saturating_mul(limits::REVISIONS_SKIPPED);
-        self.kept.floor.join(Floor { count, ..Floor::default() })
+        let removed = self.kept.catalog.as_ref().map_or(0, |catalog| catalog.floor);
+        self.kept.floor.join(Floor { count: count.max(removed), ..Floor::default() })
     }
 
     pub(crate) fn raise_floor(&mut self, to: Floor) {
@@ -203,7 +288,8 @@ impl Engine {
     /// Restores the state that an earlier process saved. Call this before the first input.
     pub fn resume(mut self, kept: Kept) -> Engine {
         if kept.epoch.number > 0 {
-            self.view = Arc::new(self.view.with_epoch(kept.epoch.clone()));
+            let view = self.view.with_epoch(kept.epoch.clone());
+            self.view = Arc::new(view.with_catalog(kept.catalog.clone()));
         }
         self.epochs = Epochs::new(kept);
         self
@@ -212,6 +298,11 @@ impl Engine {
     /// The epoch that this node has adopted.
     pub fn epoch(&self) -> &Arc<Epoch> {
         &self.view.epoch
+    }
+
+    /// The cluster as the engine sees it, with the epoch and the catalog that it has adopted.
+    pub fn view(&self) -> &Arc<ClusterView> {
+        &self.view
     }
 
     /// This node's migration progress in the current phase.
@@ -232,13 +323,16 @@ impl Engine {
         }
     }
 
-    /// Installs a new view. Its epoch is ignored once an epoch has been chosen by Paxos.
+    /// Installs a new view. Its epoch and its catalog are ignored once an epoch has been chosen by Paxos.
     pub(super) fn set_view(&mut self, now: Now, view: Arc<ClusterView>) {
         let epoch = &self.view.epoch;
         self.view = match epoch.number == 0 && view.epoch.number == 0 {
             true => view,
-            false => Arc::new(view.with_epoch(epoch.clone())),
+            false => {
+                Arc::new(view.with_epoch(epoch.clone()).with_catalog(self.view.catalog.clone()))
+            }
         };
+        self.catalog.schedule_check(now);
         self.follow_view(now);
     }
 
@@ -265,6 +359,7 @@ impl Engine {
             self.rebalancing.schedule(now);
         }
         self.rebuild_if_lacking();
+        self.catalog.schedule_check(now);
     }
 
     fn rebuild_if_lacking(&mut self) {
@@ -279,7 +374,7 @@ impl Engine {
     /// Persists pending changes, one write at a time.
     pub(super) fn keep(&mut self, now: Now) {
         if Planted::ActsBeforeKeeping.is_armed(self.options.planted) {
-            self.adopt(now, self.epochs.kept.epoch.clone());
+            self.adopt(now, &self.epochs.kept.clone());
         }
         let epochs = &mut self.epochs;
         if epochs.changes > epochs.durable && epochs.keeping.is_none() {
@@ -289,11 +384,11 @@ impl Engine {
         }
     }
 
-    /// Called when the last [`Effect::Keep`] is on disk. Adopts its epoch, and sends the votes that were held back.
+    /// Called when the last [`Effect::Keep`] is on disk. Adopts its epoch and its catalog, and sends the votes that were held back.
     pub(super) fn handle_persisted(&mut self, now: Now) {
         let Some((durable, kept)) = self.epochs.keeping.take() else { return };
         self.epochs.durable = durable;
-        self.adopt(now, kept.epoch.clone());
+        self.adopt(now, &kept);
         let owed = self.epochs.owed.extract_if(.., |owed| owed.change <= durable);
         for Owed { to, frame, .. } in owed.collect::<Vec<_>>() {
             self.give(now, to, frame);
@@ -307,7 +402,7 @@ impl Engine {
         (to, token): (NodeId, u64),
         message: PeerMessage,
     ) {
-        let frame = PeerFrame { token, epoch: self.view.epoch.number, message };
+        let frame = self.frame(token, message);
         let early = u64::from(Planted::VoteToldBeforeKept.is_armed(self.options.planted));
         match self.epochs.changes {
             change if change > self.epochs.durable + early => {
@@ -318,15 +413,40 @@ impl Engine {
     }
 
     fn give(&mut self, now: Now, to: NodeId, frame: PeerFrame) {
-        if frame.epoch == self.view.epoch.number {
+        if frame.epoch == self.view.epoch.number && frame.catalog == self.view.position() {
             self.send_to_any(now, to, frame.token, frame.message);
         }
     }
 
-    fn adopt(&mut self, now: Now, epoch: Arc<Epoch>) {
-        if epoch.number <= self.view.epoch.number {
+    /// Switches to the epoch and the catalog that are on disk, both at once.
+    fn adopt(&mut self, now: Now, kept: &Kept) {
+        let is_new_epoch = kept.epoch.number > self.view.epoch.number;
+        let is_new_catalog = kept.position().revision > self.view.position().revision;
+        let catalog = kept.catalog.clone().filter(|_| is_new_catalog);
+        if !is_new_epoch && catalog.is_none() {
             return;
         }
+        self.epochs.told.clear();
+        self.epochs.coordinator.restart(is_new_epoch);
+        self.catalog.schedule_check(now);
+        if catalog.is_some() {
+            self.view = Arc::new(ClusterView::clone(&self.view).with_catalog(catalog.clone()));
+        }
+        // The runtime must learn of a new class before it learns of a bucket in that class, and of a bucket before a reply reveals it.
+        if is_new_epoch {
+            self.effects.push_back(Effect::Adopted(kept.epoch.clone()));
+        }
+        self.effects.extend(catalog.map(Effect::Catalog));
+        match is_new_epoch {
+            true => self.enter_epoch(now, &kept.epoch),
+            false => self.turn_all(now, |machine, turn| machine.on_catalog(turn)),
+        }
+        for (from, frame) in std::mem::take(&mut self.epochs.parked) {
+            self.handle_peer(now, from, frame);
+        }
+    }
+
+    fn enter_epoch(&mut self, now: Now, epoch: &Arc<Epoch>) {
         if epoch.since != self.view.epoch.since {
             self.epochs.moved = (0, 0);
         }
@@ -337,11 +457,8 @@ impl Engine {
             left.to_move = left.held;
         }
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
-        self.effects.push_back(Effect::Adopted(epoch.clone()));
         self.stats.epochs += 1;
-        self.epochs.told.clear();
         self.epochs.adopted_ns = Some(now.mono_ns);
-        self.epochs.coordinator = coordinator::ChangeCoordinator::default();
         if !Planted::ReclaimsAcross.is_armed(self.options.planted) {
             self.tombstone_gc.promises.forget_watches();
         }
@@ -360,47 +477,6 @@ impl Engine {
         }
         self.damaged.on_peer_up(now);
         self.rebalancing.schedule(now);
-        for (from, frame) in std::mem::take(&mut self.epochs.parked) {
-            self.handle_peer(now, from, frame);
-        }
-    }
-
-    /// Sends this node's epoch number to a peer, so that the node with the older epoch catches up.
-    pub(super) fn greet(&mut self, node: NodeId) {
-        if self.view.epoch.number > 0 {
-            self.send(node, 0, PeerMessage::Hello);
-        }
-    }
-
-    /// Returns the frame if it may be handled now. If the epochs differ, also makes the older node catch up.
-    pub(super) fn check_epoch(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        frame: PeerFrame,
-    ) -> Option<PeerFrame> {
-        let epoch = &self.view.epoch;
-        let is_gone = epoch.gone.contains(&from);
-        if frame.epoch == epoch.number && !is_gone {
-            return Some(frame);
-        }
-        let is_telling = matches!(frame.message, PeerMessage::Epoch { .. });
-        let is_ahead = frame.epoch > epoch.number && !is_gone;
-        let is_news = !is_ahead || frame.epoch > self.epochs.kept.epoch.number;
-        if is_news && !is_telling && self.epochs.may_tell(now, from) {
-            let epoch = self.view.epoch.clone();
-            let message = if is_ahead { PeerMessage::Hello } else { PeerMessage::Epoch { epoch } };
-            self.send(from, 0, message);
-        }
-        if is_ahead && frame.message.awaits_epoch() {
-            if self.epochs.parked.len() < self.options.shrink.size(limits::PARKED_FRAMES) {
-                self.epochs.parked.push_back((from, frame));
-            }
-            return None;
-        }
-        let is_heard = !frame.message.is_of_epoch()
-            || !is_ahead && Planted::ReadsOldEpoch.is_armed(self.options.planted);
-        (is_heard && !is_gone).then_some(frame)
     }
 
     /// Handles an epoch message from a peer or a local machine.
@@ -410,13 +486,21 @@ impl Engine {
         asker: (NodeId, u64),
         message: PeerMessage,
     ) {
+        let decree =
+            |epoch, catalog: Option<Box<_>>| Decree { epoch, catalog: catalog.map(|it| *it) };
         match message {
-            PeerMessage::Epoch { epoch } => self.epochs.learn(self.me, epoch, self.options.planted),
+            PeerMessage::Epoch { epoch, catalog } => {
+                self.learn(now, asker.0, decree(Some(epoch), catalog));
+            }
+            PeerMessage::Edits { catalog } => self.learn(now, asker.0, decree(None, Some(catalog))),
             PeerMessage::AskDuty => {
                 let (store, duty) = (self.epochs.kept.store, Box::new(self.duty()));
                 self.send_to_any(now, asker.0, asker.1, PeerMessage::Duty { store, duty });
             }
-            PeerMessage::Propose { ballot, epoch } => self.vote(now, asker, *ballot, epoch),
+            PeerMessage::Propose { ballot, epoch, catalog } => {
+                let is_prepare = epoch.is_none() && catalog.is_none();
+                self.vote(now, asker, *ballot, (!is_prepare).then(|| decree(epoch, catalog)));
+            }
             _ => {}
         }
     }

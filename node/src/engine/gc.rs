@@ -1,6 +1,5 @@
 //! Garbage collection: removes tombstones, aborts abandoned uploads, and decides which fragments are no longer needed.
 
 pub(super) mod abandoned_uploads;
-pub(super) mod deleted_buckets;
 pub(super) mod tombstones;
 pub(super) mod upload_state;

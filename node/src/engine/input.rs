@@ -18,8 +18,11 @@ impl ClientId {
     /// The internal client id of `bulk`, which handles large values.
     pub const BULK: ClientId = ClientId(u64::MAX);
 
-    /// The internal client id under which the runtime requests replication classes for buckets.
+    /// The internal client id under which the runtime asks for epochs, listings and read barriers.
     pub const CLUSTER: ClientId = ClientId(u64::MAX - 1);
+
+    /// The internal client id under which a greeting with an unknown token waits for a read barrier.
+    pub const GREETING: ClientId = ClientId(u64::MAX - 2);
 }
 
 /// An event. The engine has no other source of information.
@@ -31,7 +34,7 @@ pub enum Input {
         client: ClientId,
         /// The request's id within that connection.
         request_id: u64,
-        /// The request.
+        /// The request, after [`ClusterView::resolve`].
         request: Request,
     },
     /// A client has disconnected. Its requests continue, because a partly replicated write is better finished.
@@ -75,7 +78,7 @@ pub enum Input {
     ExchangeEvery(u64),
     /// A query for the state of an upload. Answered by [`Effect::Judged`](crate::engine::Effect::Judged).
     Judge(Judged),
-    /// Members or buckets have changed. The view's epoch is ignored once an epoch has been chosen by Paxos.
+    /// Members or buckets have changed. The view's epoch and catalog are ignored once an epoch has been chosen by Paxos.
     View(Arc<ClusterView>),
     /// The last [`Effect::Keep`](crate::engine::Effect::Keep) is on disk.
     Kept,

@@ -329,6 +329,52 @@ planted_bugs! {
     LostOwnersHintDropped = "270-lost-owners-hint-dropped",
     /// Bug 271: a strict delete without a context does not read the key first.
     StrictDeleteUnread = "271-strict-delete-unread",
+    /// Bug 300: a change of settings ignores the revision that the client has read.
+    BlindSet = "300-blind-set",
+    /// Bug 301: an owner votes for a coordinator whose settings are outdated.
+    NoAcceptorCheck = "301-no-acceptor-check",
+    /// Bug 302: a coordinator applies a write before a majority has confirmed its settings.
+    NoConfirmation = "302-no-confirmation",
+    /// Bug 303: a request keeps its settings when its node adopts newer ones.
+    NoRestart = "303-no-restart",
+    /// Bug 304: a get returns a record from earlier settings without a ballot.
+    GetIgnoresRevision = "304-get-ignores-revision",
+    /// Bug 305: a get trusts the owners' equal records while former owners still hand over theirs.
+    GetTrustsHandover = "305-get-trusts-handover",
+    /// Bug 306: a change of a bucket is acknowledged before the owners have it.
+    NoFence = "306-no-fence",
+    /// Bug 307: a change of a bucket waits for a majority of the voters, and not of each partition's owners.
+    FenceByVoters = "307-fence-by-voters",
+    /// Bug 308: while copying, a change of a bucket waits for the new owners only.
+    FenceByTarget = "308-fence-by-target",
+    /// Bug 309: a change that finds its settings in place is acknowledged at once.
+    RetrySkipsFence = "309-retry-skips-fence",
+    /// Bug 310: an owner votes for keys although the epoch names another store.
+    UnnamedStoreVotes = "310-unnamed-store-votes",
+    /// Bug 311: a joining owner votes for keys before the epoch names its store.
+    JoinerVotesUnnamed = "311-joiner-votes-unnamed",
+    /// Bug 312: a node answers from its own copy of the catalog.
+    NoBarrier = "312-no-barrier",
+    /// Bug 313: a read barrier counts a voter that has lost its disk.
+    BarrierCountsWiped = "313-barrier-counts-wiped",
+    /// Bug 314: a read barrier does not wait for accepted proposals.
+    BarrierIgnoresAccepted = "314-barrier-ignores-accepted",
+    /// Bug 315: a read barrier keeps its replies when the epoch changes.
+    BarrierKeepsVoters = "315-barrier-keeps-voters",
+    /// Bug 316: a new bucket's records are stored under the same name as a deleted one's.
+    NoGeneration = "316-no-generation",
+    /// Bug 317: a closed bucket accepts writes.
+    NoClosing = "317-no-closing",
+    /// Bug 318: a deletion removes a bucket that was reopened meanwhile.
+    BlindDelete = "318-blind-delete",
+    /// Bug 319: a node drops the revocation of a token that it does not know yet.
+    RevocationDroppedEarly = "319-revocation-dropped-early",
+    /// Bug 320: a late retry creates a forgotten token again.
+    NoTokenHorizon = "320-no-token-horizon",
+    /// Bug 321: the keys of a new bucket repeat the revisions of a deleted one.
+    FloorNotRaised = "321-floor-not-raised",
+    /// Bug 322: a forced recovery drops an edit that a survivor has accepted.
+    RecoveryDropsAccepted = "322-recovery-drops-accepted",
 }
 
 impl Planted {

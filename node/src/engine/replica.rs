@@ -7,7 +7,7 @@
 //! the record here. Hints are stored apart from owned records, and delivered by hinted handoff.
 
 use kvorum_protocol::message::{Happened, OwnerCause, Way};
-use kvorum_protocol::{EncodedSet, RecordKey, Space};
+use kvorum_protocol::{BucketName, EncodedSet, RecordKey, Space};
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{
     Hint, ReadError, ScanPage, ScanRange, ScannedKey, StoreEvent, StoreRefusal, StoreRequest,
@@ -15,7 +15,6 @@ use kvorum_store::{
 };
 
 use crate::engine::cluster::view::ClusterView;
-use crate::engine::gc::deleted_buckets::leftovers;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::AntiEntropy;
@@ -114,6 +113,8 @@ pub(crate) struct Replica {
     voted: Option<EncodedSet>,
     /// Whether all records read are durable.
     synced: bool,
+    /// For a vote or a digest in a `consensus` bucket: the bucket, and the revision of the coordinator's catalog.
+    fenced: Option<(BucketName, u64)>,
 }
 
 /// The reply to a refused request, and the event to log.
@@ -127,7 +128,7 @@ impl Replica {
     /// of concurrent deliveries to grant the peer.
     pub(crate) fn admit(
         (me, view): (NodeId, &ClusterView),
-        (from, token): (NodeId, u64),
+        (from, token, revision): (NodeId, u64, u64),
         message: PeerMessage,
         room: Result<(), ReplicaRefusal>,
         credit: u32,
@@ -143,6 +144,7 @@ impl Replica {
             let noted = note_refused(from, reply, key, reason);
             return Err(Box::new(Refused { reply: reply.refused(reason), noted }));
         }
+        let fenced = voted_bucket(view, &message).map(|bucket| (bucket.clone(), revision));
         let (message, targets) = (Some(message), Vec::new());
         Ok(Box::new(Replica {
             from,
@@ -155,7 +157,15 @@ impl Replica {
             hinted: None,
             voted: None,
             synced: true,
+            fenced,
         }))
+    }
+
+    /// Whether the bucket has changed while the store worked. The change may have been acknowledged, so the reply must not count.
+    fn is_outdated(&self, turn: &Turn<'_>) -> bool {
+        let Some((bucket, revision)) = &self.fenced else { return false };
+        turn.view.has_changed_since(bucket, *revision)
+            && !turn.has_planted(Planted::NoAcceptorCheck)
     }
 
     /// Merges a read with the previous one. Returns `None` if it has started a second read.
@@ -222,6 +232,21 @@ fn key_of(message: &PeerMessage) -> Option<(KeyHash, Way)> {
     }
 }
 
+/// The bucket, if the reply to this message counts towards a majority in a `consensus` bucket.
+pub(crate) fn voted_bucket<'a>(
+    view: &ClusterView,
+    message: &'a PeerMessage,
+) -> Option<&'a BucketName> {
+    match message {
+        _ if view.catalog.is_none() => None,
+        PeerMessage::Accept { key, .. } => Some(&key.bucket),
+        PeerMessage::Fetch { key, digest_only: true, .. } if view.is_consensus(&key.bucket) => {
+            Some(&key.bucket)
+        }
+        _ => None,
+    }
+}
+
 /// The event to log for a refusal. Only refused writes are logged.
 fn note_refused(
     from: NodeId,
@@ -260,9 +285,7 @@ fn refusal(
         PeerMessage::Fetch { key, deadline_ms, .. } => {
             (deadline_ms, misplaced(me, view, (key, hash), &[Space::Owned, Space::Hinted]))
         }
-        PeerMessage::ScanDeleted { bucket, deadline_ms, .. } => {
-            (deadline_ms, (!view.is_deleted(bucket)).then_some(ReplicaRefusal::NotAnOwner))
-        }
+        PeerMessage::ScanDeleted { .. } => return Some(ReplicaRefusal::NotAnOwner),
         PeerMessage::Scan { range, deadline_ms, .. } => (deadline_ms, wrong_range(me, view, range)),
         _ => unreachable!("nothing else is asked of a replica"),
     };
@@ -350,10 +373,6 @@ impl Machine for Replica {
                 self.misplaced = has_owned.then(|| key.clone().in_space(Space::Owned));
                 StoreRequest::Read { token, key }
             }
-            PeerMessage::ScanDeleted { bucket, space, .. } => {
-                let range = leftovers(turn.view, &bucket, space).expect("it was not refused");
-                StoreRequest::Scan { token, range }
-            }
             PeerMessage::Scan { range, .. } => {
                 StoreRequest::Scan { token, range: store_range(*range) }
             }
@@ -366,6 +385,11 @@ impl Machine for Replica {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         self.note(turn, &event);
         let answer = match (self.reply, event) {
+            (reply, StoreEvent::Durable { .. } | StoreEvent::Digest { .. })
+                if self.is_outdated(turn) =>
+            {
+                reply.refused(ReplicaRefusal::Outdated)
+            }
             (reply, StoreEvent::Voted { abstains, .. })
                 if (abstains || !turn.may_vote())
                     && !turn.has_planted(Planted::RebuildingVotes) =>
@@ -414,6 +438,7 @@ impl Machine for Replica {
                     Ok(None) => FetchOutcome::Absent,
                     Err(_) => FetchOutcome::Damaged,
                 };
+                let refilling = refilling || self.fenced.is_some() && !turn.may_vote();
                 PeerMessage::Fetched { outcome, refilling, handovers: 0, synced, transient }
             }
             (Reply::Scanned { scan }, StoreEvent::Scanned { result, refilling, .. }) => {
@@ -514,9 +539,10 @@ pub(crate) fn cause_of(refusal: ReplicaRefusal) -> OwnerCause {
     match refusal {
         ReplicaRefusal::Overloaded { .. } | ReplicaRefusal::HintsFull => OwnerCause::Overloaded,
         ReplicaRefusal::DiskFull => OwnerCause::DiskFull,
-        ReplicaRefusal::NotAnOwner | ReplicaRefusal::Misplaced | ReplicaRefusal::Unordered => {
-            OwnerCause::WrongLayout
-        }
+        ReplicaRefusal::NotAnOwner
+        | ReplicaRefusal::Misplaced
+        | ReplicaRefusal::Unordered
+        | ReplicaRefusal::Outdated => OwnerCause::WrongLayout,
         ReplicaRefusal::Late => OwnerCause::TimedOut,
         ReplicaRefusal::Stopping => OwnerCause::Stopping,
         ReplicaRefusal::Refilling => OwnerCause::Refilling,

@@ -1,11 +1,12 @@
-//! A node's durable epoch state: its newest epoch, its vote for the next one, and its migration progress.
+//! A node's durable epoch state: its newest epoch and catalog, its vote for what follows them, and its migration progress.
 
 use std::sync::Arc;
 
 use kvorum_protocol::version::Floor;
-use kvorum_protocol::wire_struct;
-use kvorum_ring::NodeId;
+use kvorum_protocol::{BucketName, wire_struct};
+use kvorum_ring::{ClassId, NodeId};
 
+use crate::catalog::{Catalog, Position, Update};
 use crate::epoch::Epoch;
 
 wire_struct! {
@@ -15,7 +16,7 @@ wire_struct! {
         pub store: u128,
         /// The newest epoch that the node knows.
         pub epoch: Arc<Epoch>,
-        /// Its vote on the next epoch.
+        /// Its vote on the next decree.
         pub vote: Vote,
         /// The [`since`](Epoch::since) of the last phase whose migration it finished, unless it has lost records afterwards.
         pub done: Option<u64>,
@@ -25,6 +26,25 @@ wire_struct! {
         pub walked: Vec<Walked> = Vec::new(),
         /// Stands for the tombstones of `consensus` buckets that this node, or a node that it has copied from, may have removed.
         pub floor: Floor = Floor::default(),
+        /// The newest catalog that the node knows. Present exactly if the epoch says that there is one.
+        pub catalog: Option<Arc<Catalog>> = None,
+        /// Removed buckets of which the node may still have records.
+        pub dropping: Vec<(BucketName, ClassId)> = Vec::new(),
+    }
+}
+
+/// What one instance of Paxos chooses: the next epoch, the next edit of the catalog, or both.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Decree {
+    /// The next epoch, unless it stays the same.
+    pub epoch: Option<Arc<Epoch>>,
+    /// The change of the catalog, if any.
+    pub catalog: Option<Update>,
+}
+
+impl From<Epoch> for Decree {
+    fn from(epoch: Epoch) -> Decree {
+        Decree { epoch: Some(Arc::new(epoch)), catalog: None }
     }
 }
 
@@ -57,13 +77,22 @@ wire_struct! {
     pub struct Accepted {
         /// The ballot in which it was accepted.
         pub ballot: Ballot,
-        /// The proposed epoch.
-        pub epoch: Arc<Epoch>,
+        /// As in [`Decree::epoch`].
+        pub epoch: Option<Arc<Epoch>>,
+        /// As in [`Decree::catalog`].
+        pub catalog: Option<Update> = None,
+    }
+}
+
+impl Accepted {
+    /// The proposed decree.
+    pub fn decree(&self) -> Decree {
+        Decree { epoch: self.epoch.clone(), catalog: self.catalog.clone() }
     }
 }
 
 wire_struct! {
-    /// A Paxos ballot number. It orders the attempts to choose one epoch, and is unique to each attempt.
+    /// A Paxos ballot number. It orders the attempts to choose one decree, and is unique to each attempt.
     #[derive(Copy, PartialOrd, Ord)]
     pub struct Ballot {
         /// Higher than every round that the proposer has seen.
@@ -86,7 +115,14 @@ impl Kept {
             lacks: false,
             walked: Vec::new(),
             floor: Floor::default(),
+            catalog: None,
+            dropping: Vec::new(),
         }
+    }
+
+    /// The position of its catalog.
+    pub fn position(&self) -> Position {
+        self.catalog.as_ref().map(|catalog| catalog.position).unwrap_or_default()
     }
 
     /// Whether the node has finished its migration for this phase. True before the first change.

@@ -24,7 +24,7 @@ use crate::epoch::{Accepted, Ballot, Epoch, Kept, Vote, Walked, decode_layout, e
 use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
 
 fn frame(token: u64, message: PeerMessage) -> PeerFrame {
-    PeerFrame { token, epoch: 0, message }
+    PeerFrame::new(token, 0, message)
 }
 
 fn record_key() -> RecordKey {
@@ -136,7 +136,10 @@ fn epoch() -> Arc<Epoch> {
 
 fn vote() -> Vote {
     let ballot = Ballot { round: 2, node: NodeId(1), token: 13 };
-    Vote { promised: Some(ballot), accepted: Some(Accepted { ballot, epoch: epoch() }) }
+    Vote {
+        promised: Some(ballot),
+        accepted: Some(Accepted { ballot, epoch: Some(epoch()), catalog: None }),
+    }
 }
 
 /// The messages about epochs and handover.
@@ -156,8 +159,8 @@ fn changing() -> Vec<PeerFrame> {
     });
     let messages = [
         PeerMessage::Hello,
-        PeerMessage::Epoch { epoch: epoch() },
-        PeerMessage::Propose { ballot, epoch: None },
+        PeerMessage::Epoch { epoch: epoch(), catalog: None },
+        PeerMessage::Propose { ballot, epoch: None, catalog: None },
         PeerMessage::Voted { store: 5, vote: Box::new(vote()), has_taken: false },
         PeerMessage::AskDuty,
         PeerMessage::Duty { store: 5, duty },

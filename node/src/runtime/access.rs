@@ -4,21 +4,16 @@
 //! connections immediately.
 //!
 //! **Invariants.** An unknown, expired or revoked token allows nothing. The required rights come from an exhaustive match, so a new request
-//! type does not compile without them. A revocation applies even if its body or its token cannot be decoded.
+//! type does not compile without them.
 //!
-//! This module is pure. **Not here:** creating and distributing tokens, which `cluster` does.
+//! This module is pure. **Not here:** creating and distributing tokens, which the catalog does.
 
-use std::collections::BTreeMap;
-
-use kvorum_gossip::{FactKey, FactKind, FactSet};
-use kvorum_protocol::access::S3Role;
-use kvorum_protocol::codec;
 use kvorum_protocol::message::{
-    AccessRefusal, BatchGet, BatchGetState, ListVersions, ListedToken, Needed, Repair,
-    RepairTarget, Revocation, TokenScope, TokenTerms,
+    AccessRefusal, BatchGet, BatchGetState, CatalogList, ListVersions, Needed, Repair, RepairTarget,
 };
 use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, TokenId};
 
+use crate::catalog::{TokenEntry, TokenTable};
 use crate::runtime::admission::TenantLimits;
 
 /// The credential that a client presented to the transport.
@@ -45,18 +40,9 @@ pub(crate) enum Caller {
     Token(TokenId),
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct KnownToken {
-    terms: TokenTerms,
-    scope: TokenScope,
-    revoked: Option<Revocation>,
-}
-
 /// All access tokens that a node knows.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct AccessTokens {
-    tokens: BTreeMap<TokenId, KnownToken>,
-}
+pub(crate) struct AccessTokens(pub(crate) TokenTable);
 
 /// The rights that a request requires.
 enum Need<'a> {
@@ -73,23 +59,9 @@ enum Need<'a> {
 }
 
 impl AccessTokens {
-    /// Reads the tokens from the cluster metadata. A token with unreadable terms is unknown, but an unreadable revocation still applies.
-    pub(crate) fn of(facts: &FactSet) -> AccessTokens {
-        let token = |name: &[u8]| name.try_into().ok().map(u64::from_be_bytes);
-        let known = facts.of_kind(FactKind::TOKEN).filter_map(|fact| {
-            let id = token(&fact.key.name)?;
-            let terms = codec::decode::<TokenTerms>(fact.body.clone());
-            let terms = terms
-                .inspect_err(|error| tracing::warn!(%error, "an access token cannot be read"))
-                .ok()?;
-            let revoked = facts
-                .body(&FactKey::revocation(id))
-                .map(|body| codec::decode(body.clone()).unwrap_or(Revocation { revoked_at_ms: 0 }));
-            let scope =
-                facts.body(&FactKey::token_scope(id)).and_then(|it| codec::decode(it.clone()).ok());
-            Some((TokenId(id), KnownToken { terms, scope: scope.unwrap_or_default(), revoked }))
-        });
-        AccessTokens { tokens: known.collect() }
+    /// Whether a client has shown a well-formed token whose id this node does not know. The token may be newer than this node's catalog.
+    pub(crate) fn is_unknown(&self, token: &ShownToken) -> bool {
+        token.token().is_ok_and(|token| !self.0.entries.contains_key(&token.id()))
     }
 
     /// Authenticates a client. A token takes precedence over a certificate, so the client gets only the token's rights.
@@ -112,9 +84,9 @@ impl AccessTokens {
         let token = token.token().map_err(|_| AccessRefusal::Wrong)?;
         // Verify the secret before revealing anything about the token.
         let digest = token.digest();
-        match self.tokens.get(&token.id()) {
+        match self.0.entries.get(&token.id()) {
             Some(known) if known.terms.digest == digest => {
-                known.check(now_ms)?;
+                self.check_valid(token.id(), known, now_ms)?;
                 Ok(Caller::Token(token.id()))
             }
             _ => Err(AccessRefusal::Wrong),
@@ -139,22 +111,23 @@ impl AccessTokens {
             Caller::Token(id) => id,
         };
         let unauthenticated = |reason| RequestError::Unauthenticated { reason };
-        let known = self.tokens.get(&id).ok_or(unauthenticated(AccessRefusal::Wrong))?;
-        known.check(now_ms).map_err(unauthenticated)?;
+        let known = self.0.entries.get(&id).ok_or(unauthenticated(AccessRefusal::Wrong))?;
+        self.check_valid(id, known, now_ms).map_err(unauthenticated)?;
         let (grants, scope) = (&known.terms.grants, &known.scope);
         let (allowed, bucket, needed) = match need(request) {
             Need::Validity => return Ok(()),
             Need::Operator | Need::Gateway => return forbidden,
-            Need::Any(bucket) => (scope.sees(grants, bucket), bucket, Rights::READ),
+            Need::Any(bucket) => (scope.sees(grants, &bucket.plain()), bucket, Rights::READ),
             Need::Rights(bucket, needed) => {
-                let allows = |key: &[u8]| scope.rights_at(grants, bucket, key).contains(needed);
+                let plain = bucket.plain();
+                let allows = |key: &[u8]| scope.rights_at(grants, &plain, key).contains(needed);
                 (allows(b"") || all_keys(request, allows), bucket, needed)
             }
         };
         if allowed {
             return Ok(());
         }
-        let needed = Needed::Rights { bucket: bucket.detached(), rights: needed };
+        let needed = Needed::Rights { bucket: bucket.plain().detached(), rights: needed };
         Err(RequestError::Forbidden { needed })
     }
 
@@ -163,7 +136,8 @@ impl AccessTokens {
         match caller {
             Caller::Operator | Caller::Gateway => true,
             Caller::Token(id) => self
-                .tokens
+                .0
+                .entries
                 .get(&id)
                 .is_some_and(|known| known.scope.sees(&known.terms.grants, bucket)),
         }
@@ -173,71 +147,25 @@ impl AccessTokens {
     pub(crate) fn limits(&self, caller: Caller) -> TenantLimits {
         match caller {
             Caller::Operator | Caller::Gateway => TenantLimits::default(),
-            Caller::Token(id) => self.terms(id).map_or_else(TenantLimits::default, |terms| {
-                TenantLimits { in_flight: terms.in_flight, rate: terms.rate }
-            }),
+            Caller::Token(id) => {
+                self.0.entries.get(&id).map_or_else(TenantLimits::default, |known| TenantLimits {
+                    in_flight: known.terms.in_flight,
+                    rate: known.terms.rate,
+                })
+            }
         }
     }
 
-    /// The number of tokens, including revoked and expired ones.
-    pub(crate) fn len(&self) -> usize {
-        self.tokens.len()
-    }
-
-    /// The terms of a token, revoked or not.
-    pub(crate) fn terms(&self, id: TokenId) -> Option<&TokenTerms> {
-        self.tokens.get(&id).map(|known| &known.terms)
-    }
-
-    /// A token's entry for listings.
-    pub(crate) fn listed(&self, id: TokenId) -> Option<ListedToken> {
-        self.tokens.get(&id).map(|known| known.listed(id))
-    }
-
-    /// The tokens that S3 gateways honour, with their secrets.
-    pub(crate) fn for_gateways(&self) -> Vec<ListedToken> {
-        let tokens = self.tokens.iter().filter(|(_, known)| known.scope.s3.is_some());
-        tokens
-            .map(|(id, known)| ListedToken { scope: known.scope.clone(), ..known.listed(*id) })
-            .collect()
-    }
-
-    /// The listing of all tokens, sorted by id.
-    pub(crate) fn list(&self) -> Vec<ListedToken> {
-        self.tokens.iter().map(|(id, known)| known.listed(*id)).collect()
-    }
-}
-
-impl KnownToken {
-    fn check(&self, now_ms: u64) -> Result<(), AccessRefusal> {
-        if self.revoked.is_some() {
+    fn check_valid(
+        &self,
+        id: TokenId,
+        known: &TokenEntry,
+        now_ms: u64,
+    ) -> Result<(), AccessRefusal> {
+        if self.0.revoked_at_ms(id, known).is_some() {
             return Err(AccessRefusal::Revoked);
         }
-        match self.terms.expires_at_ms {
-            Some(expires_at_ms) if expires_at_ms <= now_ms => Err(AccessRefusal::Expired),
-            _ => Ok(()),
-        }
-    }
-
-    fn listed(&self, id: TokenId) -> ListedToken {
-        let TokenTerms { name, grants, created_at_ms, expires_at_ms, in_flight, rate, .. } =
-            self.terms.clone();
-        let revoked_at_ms = self.revoked.map(|revoked| revoked.revoked_at_ms);
-        let mut scope = self.scope.clone();
-        if let Some(S3Role::Key { secret }) = &mut scope.s3 {
-            *secret = None;
-        }
-        ListedToken {
-            id,
-            scope,
-            name,
-            grants,
-            created_at_ms,
-            expires_at_ms,
-            revoked_at_ms,
-            in_flight,
-            rate,
-        }
+        if known.has_expired(now_ms) { Err(AccessRefusal::Expired) } else { Ok(()) }
     }
 }
 
@@ -301,6 +229,9 @@ fn need(request: &Request) -> Need<'_> {
         Request::EditVersion(edit) => Need::Rights(&edit.bucket, Rights::WRITE),
         Request::BucketDelete(it) => Need::Rights(&it.name, Rights::ADMIN),
         Request::GatewayTokens(_) => Need::Gateway,
+        Request::LocalList { list: CatalogList::Buckets } => Need::Validity,
+        Request::LocalList { list: CatalogList::Tokens } => Need::Operator,
+        Request::LocalList { list: CatalogList::GatewayTokens } => Need::Gateway,
         Request::BucketShow(show) => Need::Any(&show.name),
         // Bucket listings are filtered by `sees`.
         Request::BucketList(_) | Request::Topology(_) | Request::Status(_) => Need::Validity,

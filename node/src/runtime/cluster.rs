@@ -1,7 +1,8 @@
 //! Cluster metadata on this node: persisted, synchronised by gossip, and converted into the engine's view.
 //!
-//! A *fact* is one metadata entry. [`Facts`] merges and exchanges entries, and this module interprets them. Members and buckets become a
-//! [`ClusterView`]. Requests about buckets and access tokens write entries, and are answered once those are durable here.
+//! A *fact* is one metadata entry. [`Facts`] merges and exchanges entries, and this module interprets them. They become a [`ClusterView`],
+//! together with the engine's epoch and catalog. Until an upgraded cluster has a catalog, its buckets and tokens are entries too (`buckets`,
+//! `tokens`). A request that writes an entry is answered once that is durable here.
 //!
 //! The initial members and the bucket `default` are derived from the settings at every start, so corrected addresses take effect. Layout 1
 //! is derived only once (`initial_layout`), and the epoch selects the layout in force (`epochs`). Any member can admit a new one (`join`).
@@ -10,8 +11,8 @@
 //! This module is pure: the driver carries out the [`ClusterOutput`]s.
 
 mod admin;
-mod bucket_removal;
 mod buckets;
+mod catalog;
 mod config_check;
 mod epochs;
 mod initial_layout;
@@ -19,6 +20,7 @@ mod join;
 mod revocations;
 mod stats;
 mod stores;
+mod tokens;
 mod view;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +31,7 @@ use kvorum_gossip::{FactSet, Facts, FactsMessage, FactsOutput};
 use kvorum_protocol::{ContextKeys, Request, Response};
 use kvorum_ring::{LayoutName, NodeId};
 
+use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::engine::ClusterView;
 use crate::epoch::Epoch;
@@ -38,6 +41,9 @@ use crate::runtime::listener::ClientNumber;
 
 pub(crate) use initial_layout::{DeriveError, Marks, saved_layout};
 pub(crate) use stats::{Detection, PartitionCounts, PeerState, Snapshot, Traffic};
+pub(crate) use tokens::barrier_request;
+#[cfg(test)]
+pub(crate) use tokens::gossiped_tokens;
 pub(crate) use view::own_member;
 
 /// An action for the driver.
@@ -88,6 +94,8 @@ pub(crate) struct Cluster {
     lacking_features: BTreeMap<NodeId, u64>,
     /// This node has written its own member entry since the last periodic exchange.
     has_corrected: bool,
+    /// The catalog that the engine has adopted.
+    catalog: Option<Arc<Catalog>>,
     view: Arc<ClusterView>,
     access: Arc<AccessTokens>,
     /// Counts changes to the cluster metadata.
@@ -98,8 +106,7 @@ pub(crate) struct Cluster {
     saving: Option<u64>,
     waiting: Vec<Waiting>,
     /// The requests to the engine that are in flight, by their numbers.
-    pending: BTreeMap<u64, buckets::Pending>,
-    removal: bucket_removal::Removal,
+    pending: BTreeMap<u64, (buckets::Asker, buckets::Pending)>,
     outputs: VecDeque<ClusterOutput>,
 }
 
@@ -124,7 +131,6 @@ impl Cluster {
         view::write_own_member(config, &mut facts);
         let epoch = epoch.unwrap_or_else(|| Arc::new(Epoch::first(layout)));
         let view = Arc::new(view::build(&config.cluster.name, facts.set(), &context_keys, &epoch));
-        let access = Arc::new(AccessTokens::of(facts.set()));
         let mut cluster = Cluster {
             me,
             config: config.clone(),
@@ -136,16 +142,19 @@ impl Cluster {
             config_check,
             lacking_features: BTreeMap::new(),
             has_corrected: false,
+            catalog: None,
+            access: Arc::new(AccessTokens(view.tokens.clone())),
             view,
-            access,
             generation: 0,
             saved: 0,
             saving: None,
             waiting: Vec::new(),
             pending: BTreeMap::new(),
-            removal: bucket_removal::Removal::default(),
             outputs: VecDeque::new(),
         };
+        if catalog::is_from_earlier_release(&saved, me) {
+            cluster.note_earlier_release();
+        }
         cluster.settle();
         Ok(cluster)
     }
@@ -192,6 +201,7 @@ impl Cluster {
     pub(crate) fn message(&mut self, from: NodeId, message: FactsMessage) {
         self.judge(from, &message);
         if let Some(message) = self.config_check.filter(from, message) {
+            let message = self.without_obsolete(message);
             self.facts.handle(from, message);
         }
         self.settle();
@@ -209,7 +219,6 @@ impl Cluster {
             self.has_corrected = false;
         }
         self.config_check.tick(now_ns);
-        self.start_removal(now_ns);
         self.settle();
     }
 
@@ -274,7 +283,6 @@ impl Cluster {
         }
         if changed {
             self.generation += 1;
-            self.access = Arc::new(AccessTokens::of(self.facts.set()));
             self.show_view(&self.view.epoch.clone());
         }
         self.decide_serving();

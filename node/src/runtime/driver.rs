@@ -12,6 +12,7 @@
 //!
 //! **Shutdown.** New requests are refused, those in flight finish, the index is completed, and connections flush their last replies.
 
+mod catalog;
 mod checks;
 mod clients;
 mod inbox;
@@ -30,9 +31,7 @@ use kvorum_gossip::{FactsMessage, Membership, MembershipOutput, Seed};
 use kvorum_protocol::codec::Wire;
 use kvorum_protocol::frame::write_frame;
 use kvorum_protocol::limits::PEER_FRAME_BYTES;
-use kvorum_protocol::message::{
-    ArgumentKind, BucketState, Features, HintsAsk, MergeRule, TaskKind, TasksAsk,
-};
+use kvorum_protocol::message::{HintsAsk, TaskKind, TasksAsk};
 use kvorum_protocol::{Request, RequestError, Response, codec};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -65,7 +64,6 @@ use crate::runtime::peers::{
     Channel, CloseCode, Dialler, Link, LinkId, Members, PeerEvent, Purpose, close_endpoint,
 };
 use crate::runtime::storage::disk_space::Disks;
-use crate::runtime::storage::epoch_file;
 use crate::runtime::storage::index_memory::MemoryNotice;
 use crate::runtime::storage::saver::Saver;
 use crate::runtime::storage::workers::{WorkerReport, Workers};
@@ -84,9 +82,9 @@ pub(crate) struct Parts {
     pub(crate) memory: MemoryNotice,
     pub(crate) membership: Membership,
     pub(crate) cluster: Cluster,
-    pub(crate) saver: Saver,
+    pub(crate) saver: Saver<Vec<u8>>,
     /// Writes the epoch file.
-    pub(crate) epoch_saver: Saver,
+    pub(crate) epoch_saver: Saver<Arc<Kept>>,
     /// Becomes true when the node may accept clients.
     pub(crate) serves: watch::Sender<bool>,
     pub(crate) dialler: Rc<Dialler>,
@@ -113,6 +111,7 @@ pub(crate) struct Driver {
     dialled: BTreeSet<NodeId>,
     /// What is being written to the epoch file.
     keeping: Option<Arc<Kept>>,
+    greetings: catalog::Greetings,
     losses: Losses,
     wrong_clocks: WrongClocks,
     stopping: Option<Stopping>,
@@ -129,6 +128,7 @@ impl Driver {
             clients,
             dialled: BTreeSet::new(),
             keeping: None,
+            greetings: catalog::Greetings::default(),
             losses: Losses::default(),
             wrong_clocks: WrongClocks::default(),
             stopping: None,
@@ -248,6 +248,7 @@ impl Driver {
             ClientEvent::Opened { client, caller, outgoing, account } => {
                 self.clients.opened(client, caller, outgoing, account)
             }
+            ClientEvent::UnknownToken { current } => self.hold_greeting(now, current),
             ClientEvent::Deaf => self.fail(RunError::Deaf(Listener::ClientsQuic)),
             ClientEvent::Gone { client } => {
                 self.clients.gone(client);
@@ -285,10 +286,11 @@ impl Driver {
         if let Err(error) = self.parts.cluster.access().check(caller, &request, wall_ms) {
             return self.refuse(now, (client, request_id), &request, error);
         }
-        if let Err(error) = self.check_bucket(client, &mut request, wall_ms) {
-            return self.refuse(now, (client, request_id), &request, error);
-        }
-        if Bulk::takes(&request) {
+        let knows_bucket = match self.resolve_bucket(client, &mut request) {
+            Ok(knows_bucket) => knows_bucket,
+            Err(error) => return self.refuse(now, (client, request_id), &request, error),
+        };
+        if Bulk::takes(&request) && knows_bucket {
             let retry_after_ms = RETRY_AFTER_MS;
             let input = BulkInput::Client { client: ClientId(client.0), request_id, request };
             if !self.parts.bulk.try_send(input) {
@@ -296,7 +298,7 @@ impl Driver {
                     Response::Error { error: RequestError::Overloaded { retry_after_ms } };
                 self.clients.answer(now, client, request_id, &response);
             }
-        } else if request.options().is_some() {
+        } else if request.options().is_some() || self.needs_majority(client, &request) {
             self.parts.bulk.count_small_request();
             self.parts
                 .engine
@@ -318,37 +320,7 @@ impl Driver {
                 self.parts.engine.handle(now, Input::TaskPaused { kind, paused });
             }
             let snapshot = self.snapshot(now);
-            self.parts.cluster.request((client, caller), request_id, request, &snapshot);
-        }
-    }
-
-    /// Refuses a request for a bucket that this client cannot use, and sets the state of a new bucket.
-    fn check_bucket(
-        &self,
-        client: ClientNumber,
-        request: &mut Request,
-        wall_ms: u64,
-    ) -> Result<(), RequestError> {
-        if let Request::BucketCreate(set) = request {
-            let settings = &mut set.bucket.settings;
-            let state = BucketState {
-                versioning: settings.versioning(),
-                created_ms: wall_ms,
-                is_deleted: false,
-            };
-            settings.state = (settings.state.is_some() || settings.rule == MergeRule::Consensus)
-                .then_some(state);
-        }
-        match request.bucket().and_then(|name| self.parts.cluster.view().buckets.get(name)) {
-            Some(settings) if settings.is_deleted() => Err(RequestError::NoSuchBucket),
-            Some(settings)
-                if settings.rule == MergeRule::Consensus
-                    && request.is_write()
-                    && self.clients.lacks(client, Features::CONSENSUS) =>
-            {
-                Err(RequestError::InvalidArgument { argument: ArgumentKind::Rule })
-            }
-            _ => Ok(()),
+            self.parts.cluster.request((client, request_id), request, wall_ms, &snapshot);
         }
     }
 
@@ -604,10 +576,13 @@ impl Driver {
             Effect::Reply { client: ClientId::CLUSTER, request_id, response } => {
                 self.parts.cluster.answered(request_id, response);
             }
+            Effect::Reply { client: ClientId::GREETING, request_id, response } => {
+                self.greetings.release(request_id, response);
+            }
             // A removed node sends no errors: the client retries on another node when the connection closes.
             Effect::Reply { response: Response::Error { .. }, .. } if self.is_gone() => {}
             Effect::Reply { client, request_id, response } => {
-                self.clients.answer(now, ClientNumber(client.0), request_id, &response);
+                self.answer(now, (ClientNumber(client.0), request_id), response);
             }
             Effect::Judged { number, verdict } => {
                 self.parts.bulk.reply(BulkInput::Judged { task: number, verdict });
@@ -618,10 +593,11 @@ impl Driver {
                 workers.submit(shard, engine.time(now), request);
             }
             Effect::Keep(kept) => {
-                self.parts.epoch_saver.save(epoch_file::encode(self.parts.shard.store_id(), &kept));
+                self.parts.epoch_saver.save(kept.clone());
                 self.keeping = Some(kept);
             }
             Effect::Adopted(epoch) => self.adopted(&epoch),
+            Effect::Catalog(catalog) => self.adopted_catalog(catalog),
             Effect::KeepUp(upkeep) => self.parts.shard.keep_up(self.parts.engine.time(now), upkeep),
         }
     }
@@ -722,7 +698,7 @@ impl Driver {
             ClusterOutput::Outvoted if self.failed.is_some() => {}
             ClusterOutput::Outvoted => self.fail(RunError::OtherFounders),
             ClusterOutput::Reply { client, request_id, response } => {
-                self.clients.answer(now, client, request_id, &response);
+                self.answer(now, (client, request_id), response);
             }
         }
     }

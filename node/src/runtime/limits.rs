@@ -133,11 +133,13 @@ pub const RECONNECT_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two attempts to connect.
 pub const RECONNECT_MAX: Duration = Duration::from_secs(1);
 
-/// The pause between two checks of the deleted buckets. It is longer than any request.
-pub const BUCKET_REMOVAL_PAUSE_NS: u64 =
-    (kvorum_protocol::limits::DEADLINE_MAX_MS as u64 + 5_000) * 1_000_000;
+/// Buckets while they are kept in gossip. Deleted ones may take as many entries again.
+pub const GOSSIPED_BUCKETS: usize = 4_096;
 
-/// Bucket creations that wait for an epoch, and deletions that wait for a listing.
+/// Tokens while they are kept in gossip, including revoked ones. They fit in the cluster metadata beside the buckets and the members.
+pub const GOSSIPED_TOKENS: usize = 2_048;
+
+/// Administrative requests of the runtime that wait for the engine: for an epoch, a listing or a read barrier.
 pub const BUCKETS_AWAITING_CLASS: usize = 64;
 
 /// Timeout for adding a class, in milliseconds: shorter than a client's first attempt, so that the client learns the reason for a failure.

@@ -1,8 +1,8 @@
-//! Loads the cluster metadata and the epoch at startup: from disk, or from a member if this node is joining.
+//! Loads the cluster metadata, the epoch and the catalog at startup: from disk, or from a member if this node is joining.
 //!
 //! The epoch file is always written before the facts file that refers to it, so a crash between the two loses nothing.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use kvorum_gossip::FactSet;
@@ -10,6 +10,7 @@ use kvorum_gossip::facts::decode_file;
 use kvorum_protocol::{ContextKeys, text};
 use quinn::Endpoint;
 
+use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::epoch::{Epoch, Kept};
 use crate::identity::{parse_context_keys, write_private};
@@ -17,7 +18,7 @@ use crate::runtime::cluster::{Cluster, Marks, own_member, saved_layout};
 use crate::runtime::error::{JoinError, RunError};
 use crate::runtime::peers::{Welcome, ask_to_join};
 use crate::runtime::storage::directory::{self, Directory};
-use crate::runtime::storage::epoch_file::{self, Found};
+use crate::runtime::storage::epoch_file::{self, EpochFile, Found};
 use crate::runtime::tls::Current;
 
 /// The state that is loaded before the store opens.
@@ -28,6 +29,8 @@ pub(crate) struct Known {
     found: Found,
     /// The epoch received by joining at this start, if it is above 0.
     given: Option<Arc<Epoch>>,
+    /// The catalog received with that epoch.
+    given_catalog: Option<Arc<Catalog>>,
 }
 
 impl Known {
@@ -48,9 +51,9 @@ impl Known {
             return Err(RunError::Gone { name: config.node.name.clone() });
         }
         let keys = directory.path(&config.paths.context_keys);
-        let mut given = None;
+        let (mut given, mut given_catalog) = (None, None);
         if config.cluster.joined && (saved_layout(&facts).is_none() || !keys.exists()) {
-            let Welcome { context_keys, facts: theirs, epoch } =
+            let Welcome { context_keys, facts: theirs, epoch, catalog } =
                 ask_to_join(config, own_member(config), way_out).await?;
             let theirs = decode_file(&theirs).ok().filter(|facts| saved_layout(facts).is_some());
             for fact in theirs.ok_or(JoinError::Unreadable)?.iter() {
@@ -61,8 +64,10 @@ impl Known {
             }
             tracing::info!(epoch = epoch.number, "a member has accepted the join request");
             given = Some(epoch).filter(|epoch| epoch.number > 0);
+            given_catalog = catalog;
         }
-        Ok(Known { context_keys: load_context_keys(&keys)?, facts, marks, found, given })
+        let context_keys = load_context_keys(&keys)?;
+        Ok(Known { context_keys, facts, marks, found, given, given_catalog })
     }
 
     /// Builds the cluster metadata and the engine's epoch state for this store.
@@ -75,7 +80,7 @@ impl Known {
         config: &Config,
         store: u128,
     ) -> Result<(Cluster, Kept), RunError> {
-        let Known { context_keys, facts, marks: saved_marks, found, given } = self;
+        let Known { context_keys, facts, marks: saved_marks, found, given, given_catalog } = self;
         let has_forgotten = matches!(found, Found::Lost);
         let epoch = found.epoch().or(given.as_ref()).cloned();
         let marks = match &epoch {
@@ -84,16 +89,18 @@ impl Known {
         };
         let is_unsaved = matches!(found, Found::Nothing) && given.is_some();
         let cluster = Cluster::resume(config, (facts, marks), context_keys, epoch);
-        let cluster = cluster.map_err(RunError::derive)?;
-        let kept = found.resume(store, cluster.view().epoch.clone());
-        let save = |path: PathBuf, content: Vec<u8>| {
-            directory::replace(&path, &content).map_err(RunError::file(&path))
-        };
+        let mut cluster = cluster.map_err(RunError::derive)?;
+        let kept = found.resume(store, cluster.view().epoch.clone(), given_catalog);
         if is_unsaved {
-            save(directory.epoch_path(), epoch_file::encode(store, &kept))?;
+            let path = directory.epoch_path();
+            EpochFile::new(path.clone(), store).save(&kept).map_err(RunError::file(&path))?;
+        }
+        if let Some(catalog) = &kept.catalog {
+            cluster.adopt_catalog(catalog.clone());
         }
         if marks != saved_marks {
-            save(directory.metadata_path(), cluster.file())?;
+            let path = directory.metadata_path();
+            directory::replace(&path, &cluster.file()).map_err(RunError::file(&path))?;
         }
         Ok((cluster, kept))
     }

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -26,6 +26,7 @@ use tokio::task::{JoinHandle, spawn_local};
 use crate::bulk::BulkOptions;
 use crate::config::{Config, StoreConfig};
 use crate::engine::{ClusterView, Engine, EngineOptions, PaceOptions};
+use crate::epoch::Kept;
 use crate::limits::{
     ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, MISSED_KEYS_BYTES,
     READ_ALL_EVERY_MS, RECLAIM_EVERY_MS, STEP_BYTES, STREAM_AFTER_RECORDS,
@@ -48,8 +49,9 @@ use crate::runtime::peers::{
     close_endpoint, system_lookup,
 };
 use crate::runtime::resume::Known;
-use crate::runtime::storage::directory::Directory;
+use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::disk_space::{DiskSpace, Disks};
+use crate::runtime::storage::epoch_file::EpochFile;
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::saver::Saver;
@@ -133,8 +135,8 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let (client_events, clients) = mpsc::channel(limits::CLIENT_EVENTS);
     let (driver_questions, questions) = mpsc::channel(limits::ADMIN_QUESTIONS);
     let (reports, workers) = mpsc::channel(limits::DONE_JOBS);
-    let (saver, saved) = start_saver("kv-facts", directory.metadata_path())?;
-    let (epoch_saver, kept) = start_saver("kv-epoch", directory.epoch_path())?;
+    let (saver, saved) = start_metadata_saver(directory)?;
+    let (epoch_saver, kept) = start_epoch_saver(directory, shard.store_id())?;
     let (serves, admitted) = watch::channel(false);
     let (members, known_members) = watch::channel(Members::new());
 
@@ -191,12 +193,20 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     ended
 }
 
-fn start_saver(
-    name: &str,
-    path: PathBuf,
-) -> Result<(Saver, mpsc::Receiver<io::Result<()>>), RunError> {
-    let (sender, saved) = mpsc::channel(1);
-    Ok((Saver::start(name, path, sender).map_err(RunError::Runtime)?, saved))
+/// A saver, and the results of its writes.
+type Saving<T> = Result<(Saver<T>, mpsc::Receiver<io::Result<()>>), RunError>;
+
+fn start_metadata_saver(directory: &Directory) -> Saving<Vec<u8>> {
+    let (path, (sender, saved)) = (directory.metadata_path(), mpsc::channel(1));
+    let save = move |content: &Vec<u8>| directory::replace(&path, content);
+    Ok((Saver::start("kv-facts", save, sender).map_err(RunError::Runtime)?, saved))
+}
+
+fn start_epoch_saver(directory: &Directory, store: u128) -> Saving<Arc<Kept>> {
+    let (mut file, (sender, saved)) =
+        (EpochFile::new(directory.epoch_path(), store), mpsc::channel(1));
+    let save = move |kept: &Arc<Kept>| file.save(kept);
+    Ok((Saver::start("kv-epoch", save, sender).map_err(RunError::Runtime)?, saved))
 }
 
 /// Forwards the stop signal to the driver.

@@ -1,5 +1,6 @@
 //! The node's directory and the threads that use it, with the checks of disk space, index memory and a hung index.
 
+mod catalog_file;
 pub(super) mod directory;
 pub(super) mod disk_space;
 pub(super) mod epoch_file;

@@ -77,6 +77,13 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         PeerMessage::Propose { ballot, .. } => tracing::debug_span!("propose", %peer, ?ballot),
         PeerMessage::Hello
         | PeerMessage::Epoch { .. }
+        | PeerMessage::Edits { .. }
+        | PeerMessage::AskPosition
+        | PeerMessage::Position { .. }
+        | PeerMessage::Confirm { .. }
+        | PeerMessage::Confirmed { .. }
+        | PeerMessage::AskFloor { .. }
+        | PeerMessage::Floor { .. }
         | PeerMessage::Voted { .. }
         | PeerMessage::AskDuty
         | PeerMessage::Duty { .. }
@@ -168,6 +175,7 @@ fn kind(request: &Request) -> &'static str {
         Request::GatewayTokens(_) => "gateway tokens",
         Request::BucketShow(_) => "bucket show",
         Request::BucketList(_) => "bucket list",
+        Request::LocalList { .. } => "local list",
         Request::TokenCreate(_) => "token create",
         Request::TokenList(_) => "token list",
         Request::TokenRevoke(_) => "token revoke",

@@ -111,7 +111,8 @@ impl World {
         };
         let mut view = view_of(NODES as usize, 8);
         let rule = RULES[seed as usize % RULES.len()];
-        view.buckets.insert(bucket(), BucketSettings { rule, ..BucketSettings::default() });
+        Arc::make_mut(&mut view.buckets)
+            .insert(bucket(), BucketSettings { rule, ..BucketSettings::default() });
         let engine = Engine::new(node_id(0), options, dice.next(), Arc::new(view));
         World {
             dice,
@@ -143,7 +144,9 @@ impl World {
                 }
                 Effect::Store(request) => self.store.push_back(request),
                 Effect::KeepUp(_) | Effect::Judged { .. } => {}
-                Effect::Keep(_) | Effect::Adopted(_) => unreachable!("nobody speaks of epochs"),
+                Effect::Keep(_) | Effect::Adopted(_) | Effect::Catalog(_) => {
+                    unreachable!("nobody speaks of epochs")
+                }
             }
         }
     }
@@ -414,10 +417,8 @@ impl World {
         let token = self.dice.pick(&tokens);
         match self.message(token) {
             // Use a fresh token, because duplicates of a forwarded request are ignored.
-            message @ PeerMessage::Forward { .. } => {
-                PeerFrame { token: self.dice.next(), epoch: 0, message }
-            }
-            message => PeerFrame { token, epoch: 0, message },
+            message @ PeerMessage::Forward { .. } => PeerFrame::new(self.dice.next(), 0, message),
+            message => PeerFrame::new(token, 0, message),
         }
     }
 

@@ -460,8 +460,8 @@ fn a_late_message_of_a_lower_ballot_is_not_answered_as_if_it_were_of_the_promise
     let epoch = Arc::new(Epoch { number: 1, ..Epoch::clone(&cluster.epoch(1)) });
     let mut vote = |round, epoch: Option<&Arc<Epoch>>| {
         let ballot = Box::new(Ballot { round, node: node_id(0), token: 7 });
-        let message = PeerMessage::Propose { ballot, epoch: epoch.cloned() };
-        let frame = PeerFrame { token: 7, epoch: 0, message };
+        let message = PeerMessage::Propose { ballot, epoch: epoch.cloned(), catalog: None };
+        let frame = PeerFrame::new(7, 0, message);
         cluster.tell(1, Input::Peer { from: node_id(0), frame });
         cluster.sync(1);
         match cluster.in_flight.pop().map(|flight| flight.message) {

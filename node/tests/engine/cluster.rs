@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvorum_node::catalog::Gossiped;
 use kvorum_node::engine::{
     ClientId, ClusterView, Effect, Engine, EngineOptions, Input, MemberView, Now, PaceOptions,
     Verdict,
@@ -143,7 +144,10 @@ fn view_with(
             stores,
             ..Epoch::first(Arc::new(Layout::plan(input, None).unwrap()))
         }),
-        buckets: [(bucket(), BucketSettings::default())].into(),
+        catalog: None,
+        gossiped: Gossiped::Changing,
+        buckets: Arc::new([(bucket(), BucketSettings::default())].into()),
+        tokens: Default::default(),
         context_keys: ContextKeys { current: [7; 32], previous: None },
     }
 }
@@ -158,7 +162,8 @@ impl Cluster {
         let Settings { rule, ttl_ms, owners, .. } = settings;
         let class = ReplicationClass::new(ClassId::default(), owners).unwrap();
         let mut view = view_with((nodes, settings.doors), settings.partitions, class);
-        view.buckets.insert(bucket(), BucketSettings { rule, ttl_ms, ..Default::default() });
+        let bucket_settings = BucketSettings { rule, ttl_ms, ..Default::default() };
+        view.buckets = Arc::new([(bucket(), bucket_settings)].into());
         let view = Arc::new(view);
         let mut cluster = Cluster {
             now: Now { mono_ns: 1_000_000_000, wall_ms: 1_700_000_000_000 },
@@ -270,7 +275,7 @@ impl Cluster {
                         let earlier = self.replies.insert(request_id, response);
                         assert!(earlier.is_none(), "a request is answered once");
                     }
-                    Effect::Send { to, frame: PeerFrame { token, epoch, message } } => {
+                    Effect::Send { to, frame: PeerFrame { token, epoch, message, .. } } => {
                         let to = self.index_of(to);
                         self.in_flight.push(Flight { from: index, to, token, epoch, message });
                     }
@@ -283,6 +288,7 @@ impl Cluster {
                         let (since, held) = (epoch.since, node.fragments);
                         node.engine.handle(now, Input::Fragments { since, to_move: held, held });
                     }
+                    Effect::Catalog(_) => unreachable!("the buckets come from the view"),
                     Effect::KeepUp(upkeep) => node.disk.keep_up(node.engine.time(now), upkeep),
                 }
                 continue;
@@ -316,7 +322,7 @@ impl Cluster {
         let Flight { from, to, token, epoch, message } = self.in_flight.remove(index);
         if self.nodes[to].up && !self.cuts.contains(&(from, to)) {
             let from = self.nodes[from].id;
-            self.tell(to, Input::Peer { from, frame: PeerFrame { token, epoch, message } });
+            self.tell(to, Input::Peer { from, frame: PeerFrame::new(token, epoch, message) });
         }
     }
 

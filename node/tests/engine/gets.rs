@@ -313,7 +313,7 @@ fn a_value_lives_as_long_as_its_put_says_and_else_as_long_as_its_bucket_does() {
 fn an_r_above_the_number_of_owners_is_unavailable_and_not_damage() {
     let mut cluster = Cluster::new(2);
     let mut view = view_of(2, 8);
-    view.buckets.get_mut(&bucket()).unwrap().r = Some(3);
+    Arc::make_mut(&mut view.buckets).get_mut(&bucket()).unwrap().r = Some(3);
     cluster.tell(0, Input::View(Arc::new(view)));
     let get = cluster.get_request(&key("k"));
     let answer = error(cluster.call(0, Request::Get(get)));

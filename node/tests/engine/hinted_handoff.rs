@@ -384,8 +384,7 @@ fn what_a_fallback_coordinates_is_seen_off_to_owners_that_were_never_away() {
         stamp: 0,
     };
     let from = node_id(fallbacks[1]);
-    cluster
-        .tell(fallbacks[0], Input::Peer { from, frame: PeerFrame { token: 1, epoch: 0, message } });
+    cluster.tell(fallbacks[0], Input::Peer { from, frame: PeerFrame::new(1, 0, message) });
     cluster.settle();
     for owner in &owners {
         assert!(held_by(&mut cluster, &key, *owner));
@@ -469,10 +468,7 @@ fn bug_02_an_actor_is_not_continued_from_what_fallbacks_hand_back() {
     };
     cluster.tell(
         owners[0],
-        Input::Peer {
-            from: node_id(fallbacks[0]),
-            frame: PeerFrame { token: 1, epoch: 0, message: merge },
-        },
+        Input::Peer { from: node_id(fallbacks[0]), frame: PeerFrame::new(1, 0, merge) },
     );
     cluster.settle();
     let fourth = cluster.put(owners[0], &key, "4", Replaces::Latest);
@@ -506,10 +502,7 @@ fn what_is_for_nobody_or_for_another_place_is_not_held() {
         let message = PeerMessage::Hold { held: Box::new(held), deadline_ms: 1_000 };
         cluster.tell(
             to,
-            Input::Peer {
-                from: node_id(fallbacks[1]),
-                frame: PeerFrame { token: 1, epoch: 0, message },
-            },
+            Input::Peer { from: node_id(fallbacks[1]), frame: PeerFrame::new(1, 0, message) },
         );
         let answer = cluster.in_flight.pop().expect("refused at once").message;
         let PeerMessage::Replicated { outcome: ReplicateOutcome::Refused { .. }, .. } = answer

@@ -11,7 +11,6 @@ mod changes;
 mod clocks;
 mod cluster;
 mod corruption_repair;
-mod deleted_buckets;
 mod digests;
 mod disk;
 mod forwarding;

@@ -244,11 +244,11 @@ impl Orders {
 
     fn keep_flight(&mut self, flight: Flight) -> usize {
         let mut content = vec![flight.from as u8, flight.to as u8];
-        content.extend_from_slice(&encode(&PeerFrame {
-            token: flight.token,
-            epoch: flight.epoch,
-            message: flight.message.clone(),
-        }));
+        content.extend_from_slice(&encode(&PeerFrame::new(
+            flight.token,
+            flight.epoch,
+            flight.message.clone(),
+        )));
         let number = self.number("flight", &content, self.flights.len());
         if number == self.flights.len() {
             self.flights.push(flight);
@@ -384,7 +384,7 @@ impl Orders {
                     let own = names.iter().find(|(_, name)| **name == token);
                     token = own.map_or(token, |(own, _)| *own);
                 }
-                let frame = PeerFrame { token, epoch: 0, message };
+                let frame = PeerFrame::new(token, 0, message);
                 self.bench.tell(node, Input::Peer { from: node_id(from), frame });
             }
             Act::Sync { for_good } => {

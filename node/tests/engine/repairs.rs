@@ -325,10 +325,7 @@ fn an_owner_that_is_busy_with_the_partition_is_asked_again() {
     let leaves = bytes::Bytes::from(vec![0; 256]);
     let question = Box::new(Question::Leaves { class: CLASS, partition, scope, leaves });
     let message = PeerMessage::Ask { number: 1, question };
-    cluster.tell(
-        1,
-        Input::Peer { from: node_id(2), frame: PeerFrame { token: 1, epoch: 0, message } },
-    );
+    cluster.tell(1, Input::Peer { from: node_id(2), frame: PeerFrame::new(1, 0, message) });
     let mut request = step(&mut cluster, partition, KeyHash(0));
     request.options_mut().unwrap().deadline_ms = 30_000;
     let request = cluster.ask(0, request);

@@ -132,8 +132,8 @@ fn choose(cluster: &mut Cluster, epoch: Epoch) {
     let epoch = Arc::new(Epoch { number: epoch.number + 1, ..epoch });
     let up: Vec<usize> = (0..cluster.nodes.len()).filter(|node| cluster.nodes[*node].up).collect();
     for (node, from) in up.iter().zip(up.iter().cycle().skip(1)) {
-        let message = PeerMessage::Epoch { epoch: Arc::clone(&epoch) };
-        let frame = PeerFrame { token: 0, epoch: epoch.number, message };
+        let message = PeerMessage::Epoch { epoch: Arc::clone(&epoch), catalog: None };
+        let frame = PeerFrame::new(0, epoch.number, message);
         cluster.tell(*node, Input::Peer { from: node_id(*from), frame });
     }
     cluster.sync_all();

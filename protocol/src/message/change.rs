@@ -49,6 +49,8 @@ crate::wire_enum! {
         },
         /// Allows `consensus` buckets. Releases without them can no longer be members.
         5 = AllowConsensus,
+        /// Starts the catalog of buckets and tokens, which finishes an upgrade. Releases without it can no longer be members.
+        6 = StartCatalog,
     }
 }
 

@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
+use super::catalog::CatalogStatus;
 use super::error::OwnerCause;
 use super::redundancy::LargeValueStatus;
 use super::request::RequestOptions;
@@ -225,6 +226,8 @@ crate::wire_struct! {
         pub degraded: u32 = 0,
         /// The redundancy of its large values; `None` from a release that does not report it.
         pub large: Option<LargeValueStatus> = None,
+        /// Its copy of the catalog; `None` from a release without one.
+        pub catalog: Option<CatalogStatus> = None,
     }
 }
 

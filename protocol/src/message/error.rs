@@ -220,6 +220,9 @@ crate::wire_enum! {
         /// The key's record has no room for another inline version. Nothing was applied. Store the value by an upload.
         #[error("the key's versions fill its record: store this value with a single put, or by an upload")]
         39 = NeedsUpload,
+        /// The bucket's settings have changed since they were read. Nothing was applied. Read them again, and repeat the change.
+        #[error("the bucket's settings have changed since they were read")]
+        45 = BucketChanged,
     } else {
         /// An error that a later version added.
         #[error("error {0} of a later version")]
@@ -297,6 +300,7 @@ impl RequestError {
             RequestError::ChangeRefused { .. } => ErrorClass::Conflict,
             RequestError::BadContext { .. } | RequestError::BucketExists => ErrorClass::Conflict,
             RequestError::BucketNotEmpty
+            | RequestError::BucketChanged
             | RequestError::BucketBeingRemoved { .. }
             | RequestError::TooManyVersions
             | RequestError::NeedsUpload
@@ -457,6 +461,9 @@ crate::wire_enum! {
         /// Its disk failed to write a fragment.
         #[error("disk error")]
         12 = DiskError,
+        /// The bucket is closed while a deletion checks that it is empty.
+        #[error("the bucket is being deleted")]
+        15 = BucketClosed,
     } else {
         /// A cause that a later version added.
         #[error("cause {0}")]
@@ -563,6 +570,9 @@ crate::wire_enum! {
         /// An attempt to delete the bucket `default`.
         #[error("the bucket `default` cannot be deleted")]
         28 = DefaultBucket,
+        /// A token whose creation time is far ahead, or not after that of every token that the cluster has forgotten.
+        #[error("the token's creation time is too old or too far ahead: check this machine's clock, and create a new token")]
+        35 = TokenTime,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]
@@ -589,7 +599,7 @@ crate::wire_enum! {
         /// The buckets of the cluster.
         #[error("buckets")]
         5 = Buckets,
-        /// The access tokens of the cluster, revoked ones included.
+        /// The valid access tokens of the cluster.
         #[error("access tokens")]
         6 = Tokens,
         /// The grants of one access token.
@@ -607,6 +617,9 @@ crate::wire_enum! {
         /// The parts of a large value.
         #[error("parts of a value")]
         11 = Parts,
+        /// The encoded size of all access tokens.
+        #[error("bytes of access tokens")]
+        15 = TokenBytes,
     } else {
         /// A kind that a later version added.
         #[error("of kind {0}")]

@@ -54,9 +54,11 @@ impl Features {
     pub const OBJECTS: Features = Features(128);
     /// The node supports digests and recently changed keys, on which watches, backups and mirrors rely.
     pub const WATCH: Features = Features(256);
+    /// The node can keep buckets and tokens in the catalog. The client knows which lists need a majority, and that tokens are forgotten.
+    pub const CATALOG: Features = Features(2048);
 
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, ReplicationClass};
 
-use super::change::{ChangeAsk, ClusterAsk};
+use super::catalog::{BucketRevision, CatalogList};
+use super::change::{ChangeAsk, ChangeStep, ClusterAsk};
 use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
 use super::error::RequestError;
 use super::hello::Features;
@@ -373,6 +374,12 @@ crate::wire_enum! {
         43 = CertificateRevoke(revoke: CertificateRevoke),
         /// The tokens that an S3 gateway honours, with their S3 secrets. Answered by `Tokens`. Operator and gateways only.
         44 = GatewayTokens(nothing: Nothing),
+        /// A list from the responding node's copy of the catalog, which needs no majority and may be stale. Answered by `Buckets` or
+        /// `Tokens`.
+        45 = LocalList {
+            /// The list. It needs the same rights as the usual request for it.
+            list: CatalogList,
+        },
         /// Start the upload of a large value. Answered by `Put`; the actor of its dot is the upload id.
         50 = BeginUpload(begin: BeginUpload),
         /// Ask where to store a part. Answered by `Placed`.
@@ -468,7 +475,7 @@ impl Request {
             Request::Hints(_) | Request::Tasks(_) | Request::TasksFloor { .. } => None,
             Request::Tombstones(_) | Request::CertificateRevoke(_) => None,
             Request::BucketCreate(_) | Request::BucketSet(_) => None,
-            Request::BucketShow(_) | Request::BucketList(_) => None,
+            Request::BucketShow(_) | Request::BucketList(_) | Request::LocalList { .. } => None,
             Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => None,
         }
     }
@@ -562,6 +569,10 @@ impl Request {
             | Request::BatchGetState(_)
             | Request::RecentKeys(_) => return Features::WATCH,
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
+            Request::LocalList { .. }
+            | Request::Change(ChangeAsk { step: ChangeStep::StartCatalog, .. }) => {
+                return Features::CATALOG;
+            }
             Request::Cluster(_) | Request::Change(_) => return Features::EPOCHS,
             Request::AtRisk(_) | Request::DiscardParts(_) => return Features::REDUNDANCY,
             Request::List(list) if !list.is_plain() => return Features::LISTINGS,
@@ -601,6 +612,45 @@ impl Request {
             Request::BatchPut(batch) => Some(&batch.bucket),
             Request::BatchGet(batch) => Some(&batch.bucket),
             other => other.key().map(|(bucket, _)| bucket),
+        }
+    }
+
+    /// Mutable access to [`Request::bucket`], to add the bucket's generation.
+    pub fn bucket_mut(&mut self) -> Option<&mut BucketName> {
+        match self {
+            Request::InSession { request, .. } => request.bucket_mut(),
+            Request::List(list)
+            | Request::Uploads(list)
+            | Request::Conflicts(list)
+            | Request::ListDigests(list)
+            | Request::ListVersions(ListVersions { list, .. }) => Some(&mut list.bucket),
+            Request::Put(Put { bucket, .. })
+            | Request::Get(Get { bucket, .. })
+            | Request::GetStored(Get { bucket, .. })
+            | Request::Delete(Delete { bucket, .. })
+            | Request::Update(Update { bucket, .. })
+            | Request::BatchPut(BatchPut { bucket, .. })
+            | Request::BatchGet(BatchGet { bucket, .. })
+            | Request::BatchGetState(BatchGetState { bucket, .. })
+            | Request::RecentKeys(RecentKeys { bucket, .. })
+            | Request::Repair(Repair { target: RepairTarget::Key { bucket, .. }, .. })
+            | Request::Why(Why { bucket, .. })
+            | Request::GetVersions(GetVersions { bucket, .. })
+            | Request::GetState(GetState { bucket, .. })
+            | Request::EditVersion(EditVersion { bucket, .. })
+            | Request::BeginUpload(BeginUpload { bucket, .. })
+            | Request::PlacePart(PlacePart { bucket, .. })
+            | Request::PutPiece(PutPiece { bucket, .. })
+            | Request::SealPart(SealPart { bucket, .. })
+            | Request::UploadedParts(UploadRequest { bucket, .. })
+            | Request::AbortUpload(UploadRequest { bucket, .. })
+            | Request::DiscardParts(UploadRequest { bucket, .. })
+            | Request::FinishUpload(FinishUpload { bucket, .. })
+            | Request::GetRange(GetRange { bucket, .. })
+            | Request::TakeParts(TakeParts { bucket, .. })
+            | Request::PutFragment(PutFragment { bucket, .. })
+            | Request::LocatePart(LocatePart { bucket, .. }) => Some(bucket),
+            _ => None,
         }
     }
 
@@ -732,6 +782,8 @@ pub struct BucketSettings {
     pub ttl_ms: Option<u64>,
     /// Versioning, and what the nodes record about the bucket. In a change of settings, `None` keeps it as it is.
     pub state: Option<BucketState>,
+    /// The revision of these settings, if they come from a catalog. A change that names one applies only if it is still the newest.
+    pub revision: Option<BucketRevision>,
     /// Settings of a later version.
     pub surplus: Surplus,
 }
@@ -806,15 +858,19 @@ impl BucketSettings {
 
 impl Wire for BucketSettings {
     fn write(&self, writer: &mut Writer<'_>) {
-        let is_longer = self.state.is_some() || !self.surplus.is_empty();
-        writer.array(5 + u32::from(is_longer) + self.surplus.count());
+        let names_revision = self.revision.is_some() || !self.surplus.is_empty();
+        let names_state = self.state.is_some() || names_revision;
+        writer.array(5 + u32::from(names_state) + u32::from(names_revision) + self.surplus.count());
         self.class.write(writer);
         self.rule.write(writer);
         self.r.write(writer);
         self.w.write(writer);
         self.ttl_ms.write(writer);
-        if is_longer {
+        if names_state {
             self.state.write(writer);
+        }
+        if names_revision {
+            self.revision.write(writer);
         }
         writer.encoded(self.surplus.encoded());
     }
@@ -827,8 +883,9 @@ impl Wire for BucketSettings {
         let w = reader.field(&mut fields)?;
         let ttl_ms = reader.field(&mut fields)?;
         let state = reader.field_or(&mut fields, || None)?;
+        let revision = reader.field_or(&mut fields, || None)?;
         let surplus = reader.close_keeping(fields)?;
-        Ok(BucketSettings { class, rule, r, w, ttl_ms, state, surplus })
+        Ok(BucketSettings { class, rule, r, w, ttl_ms, state, revision, surplus })
     }
 }
 

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use super::clock::Actor;
 use super::history::HistoryEntry;
 use super::set::VersionSet;
+use crate::codec::{DecodeError, Reader, Wire, Writer};
 use crate::limits;
 
 crate::wire_struct! {
@@ -25,22 +26,53 @@ crate::wire_struct! {
     }
 }
 
-crate::wire_struct! {
-    /// The Paxos state of a record.
-    #[derive(PartialOrd, Ord, Default)]
-    pub struct Agreement {
-        /// The owner votes for no lower ballot.
-        pub promised: Ballot,
-        /// The ballot under which the record's state was proposed.
-        pub accepted: Ballot,
-        /// Increases with every change of the state.
-        pub count: u64,
-        /// The highest [time](super::OperationId::time_us) among the operations that the state has forgotten.
-        pub horizon_us: u64,
-        /// The latest operations and their outcomes, packed so that decoding a record allocates nothing for them.
-        pub(super) recent: Bytes,
-        /// The roles of the versions, ascending by revision. Empty in a bucket without versioning.
-        pub(super) history: Vec<HistoryEntry> = Vec::new(),
+/// The Paxos state of a record.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Agreement {
+    /// The owner votes for no lower ballot.
+    pub promised: Ballot,
+    /// The ballot under which the record's state was proposed.
+    pub accepted: Ballot,
+    /// Increases with every change of the state.
+    pub count: u64,
+    /// The highest [time](super::OperationId::time_us) among the operations that the state has forgotten.
+    pub horizon_us: u64,
+    /// The latest operations and their outcomes, packed so that decoding a record allocates nothing for them.
+    pub(super) recent: Bytes,
+    /// The roles of the versions, ascending by revision. Empty in a bucket without versioning.
+    pub(super) history: Vec<HistoryEntry>,
+    /// The revision of the bucket's settings with which the accepted ballot began.
+    pub(super) bucket_revision: u64,
+}
+
+/// A bucket revision of 0 is omitted, so that releases without the catalog compute the same digest for the record.
+impl Wire for Agreement {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.array(6 + u32::from(self.bucket_revision > 0));
+        self.promised.write(writer);
+        self.accepted.write(writer);
+        self.count.write(writer);
+        self.horizon_us.write(writer);
+        self.recent.write(writer);
+        self.history.write(writer);
+        if self.bucket_revision > 0 {
+            self.bucket_revision.write(writer);
+        }
+    }
+
+    fn read(reader: &mut Reader) -> Result<Agreement, DecodeError> {
+        let mut fields = reader.open()?;
+        let agreement = Agreement {
+            promised: reader.field(&mut fields)?,
+            accepted: reader.field(&mut fields)?,
+            count: reader.field(&mut fields)?,
+            horizon_us: reader.field(&mut fields)?,
+            recent: reader.field(&mut fields)?,
+            history: reader.field_or(&mut fields, Vec::new)?,
+            bucket_revision: reader.field_or(&mut fields, || 0)?,
+        };
+        reader.close(fields)?;
+        Ok(agreement)
     }
 }
 
@@ -101,6 +133,16 @@ impl VersionSet {
     /// The accepted ballot and the count. Of two states, the one with the higher rank is newer.
     pub fn rank(&self) -> (Ballot, u64) {
         self.agreement().map_or((Ballot::default(), 0), |it| (it.accepted, it.count))
+    }
+
+    /// The revision of the bucket's settings with which the state was proposed.
+    pub fn bucket_revision(&self) -> u64 {
+        self.agreement().map_or(0, |it| it.bucket_revision)
+    }
+
+    /// Records the revision of the bucket's settings in a state that was just [adopted](VersionSet::adopted).
+    pub fn set_bucket_revision(&mut self, revision: u64) {
+        self.agreement.get_or_insert_default().bucket_revision = revision;
     }
 
     /// The lowest floor that allows removing this record.

@@ -774,7 +774,7 @@ fn size_estimate(set: &VersionSet) -> usize {
     });
     let deletions = set.deletions().iter().map(|(_, deletion)| 16 * deletion.superseded.len());
     let heads = 56 * (set.versions().len() + set.deletions().len()) + 18 * set.clock().len() + 16;
-    let agreement = set.agreement().map_or(0, |it| 64 + it.recent.len() + 12 * it.history.len());
+    let agreement = set.agreement().map_or(0, |it| 73 + it.recent.len() + 12 * it.history.len());
     versions.sum::<usize>() + deletions.sum::<usize>() + heads + agreement
 }
 

@@ -13,18 +13,19 @@ use kvorum_protocol::mergeable::{
 };
 use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
-    BeginUpload, Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, CertificateErrors,
-    CertificateRevoke, ChangeRefusal, Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom,
-    Features, FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello,
-    HintsAsk, HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone,
-    ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload,
-    OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone,
-    PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding,
-    RepairTarget, RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response,
-    RevocationLists, SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind,
-    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
-    TombstonesDone, TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart,
-    UploadedParts, Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
+    BeginUpload, Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, CatalogState,
+    CatalogStatus, CertificateErrors, CertificateRevoke, ChangeRefusal, Delete, Diag, DiagSection,
+    Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange,
+    GetValue, Greeting, Hello, HintsAsk, HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List,
+    ListAtRisk, ListDone, ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus,
+    Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart,
+    Placed, Put, PutDone, PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair,
+    RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
+    RequestOptions, Response, RevocationLists, SealPart, Sealed, StatusDone, TakeParts,
+    TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate,
+    TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode, Update,
+    UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk, ValueCount,
+    WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -635,7 +636,10 @@ pub(crate) fn status() -> StatusDone {
         lost: ValueCount { known: 1, counted: 0 },
     };
     let (peers, tasks) = (vec![peer], vec![task]);
-    StatusDone { node, peers, tasks, below_quorum: 1, degraded: 70_000, large: Some(large) }
+    let catalog =
+        CatalogStatus { state: CatalogState::Active, revision: 17, conflicts: vec![NODE] };
+    let (large, catalog) = (Some(large), Some(catalog));
+    StatusDone { node, peers, tasks, below_quorum: 1, degraded: 70_000, large, catalog }
 }
 
 fn repair_done() -> RepairDone {

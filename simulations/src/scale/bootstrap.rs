@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_gossip::facts::NodeAddresses;
 use kvorum_gossip::{Fact, FactKey, FactSet, FactVersion, MemberFact, Seed};
+use kvorum_node::catalog::{Gossiped, TokenTable};
 use kvorum_node::engine::{ClusterView, MemberView};
 use kvorum_node::epoch::{Epoch, encode_layout};
 use kvorum_protocol::message::Features;
@@ -49,12 +50,16 @@ impl Bootstrap {
         let layout = Arc::new(plan(initial_members, None));
         let grown = encode_layout(&plan(&seeds, Some(&layout)));
         let stores = initial_members.iter().map(|seed| (seed.node, store_of(seed.node))).collect();
+        let bucket = (BUCKET.parse().expect("a name"), BucketSettings::default());
         let view = ClusterView {
             cluster_name: "simulated".to_owned(),
             members: seeds.iter().map(member).map(member_view).collect(),
             gone: Vec::new(),
             epoch: Arc::new(Epoch { stores, ..Epoch::first(layout) }),
-            buckets: BTreeMap::from([(BUCKET.parse().expect("a name"), BucketSettings::default())]),
+            catalog: None,
+            gossiped: Gossiped::Changing,
+            buckets: Arc::new(BTreeMap::from([bucket])),
+            tokens: TokenTable::default(),
             context_keys: ContextKeys { current: [7; 32], previous: None },
         };
         Bootstrap { facts: facts(&seeds), seeds, view: Arc::new(view), grown }

@@ -14,7 +14,8 @@ use super::{
 };
 
 /// An upper bound for the offset at which a record's key ends in its frame.
-const KEY_END: usize = FRAME_HEADER_BYTES + 32 + limits::BUCKET_NAME_BYTES + limits::KEY_BYTES;
+const KEY_END: usize =
+    FRAME_HEADER_BYTES + 32 + limits::STORED_BUCKET_NAME_BYTES + limits::KEY_BYTES;
 
 /// A record that fails its checksum. Its key and sequence may be wrong if several bits are.
 #[derive(Clone, Debug)]

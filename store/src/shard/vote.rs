@@ -67,13 +67,14 @@ impl Shard {
         mark: &mut Option<Mark>,
         proposal: Proposal,
     ) -> Option<Decision> {
-        let Proposal { won, write, floor, wall_ms } = proposal;
+        let Proposal { won, write, floor, bucket_revision, wall_ms } = proposal;
         let (promised, run) = (set.promised(), self.run);
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::ActorContinued) {
             *mark = mark.map(|mark| Mark { run, ..mark });
         }
-        if *mark != Some(Mark { actor: Actor(promised.actor), run }) {
+        let is_outdated = set.rank().0 == promised && set.bucket_revision() != bucket_revision;
+        if *mark != Some(Mark { actor: Actor(promised.actor), run }) || is_outdated {
             let actor = Actor(self.actors.next_u64());
             (*set, *mark) = (set.prepared(actor, floor), Some(Mark { actor, run }));
             return None;
@@ -81,6 +82,7 @@ impl Shard {
         if set.rank().0 != promised {
             won.filter(|won| *won == promised)?;
             *set = set.adopted(floor);
+            set.set_bucket_revision(bucket_revision);
         }
         set.delete_expired(wall_ms);
         write.map(|write| set.decide(write, floor, wall_ms))

@@ -61,7 +61,7 @@ pub(super) struct Open {
 }
 
 pub(crate) fn open_prefix(bucket: &S3Bucket) -> String {
-    format!("open/{}/{}/", bucket.keys.name(), bucket.created_ms())
+    format!("open/{}/{}/", bucket.name, bucket.created_ms())
 }
 
 /// The key, upload id and time of a listed `open` record.

@@ -75,7 +75,7 @@ impl Task for ListValues {
             && let Some(RecordKey { bucket, key, .. }) = key.or(entry.key.as_deref().cloned())
         {
             self.values.push(ValueAtRisk {
-                bucket,
+                bucket: bucket.plain().into_owned(),
                 key,
                 upload,
                 is_lost: entry.risk == Risk::Lost,

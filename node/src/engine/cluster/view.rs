@@ -1,8 +1,7 @@
-//! An immutable snapshot of the cluster: members, epoch and buckets. A change creates a new view.
+//! An immutable snapshot of the cluster: members, epoch, buckets and tokens. A change creates a new view.
 //!
 //! This is the only place that derives a partition's owners and fallbacks from the preference lists and the phase of the epoch.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(crate) use kvorum_antientropy::walk::ClassPartition;
@@ -10,9 +9,10 @@ use kvorum_protocol::message::{BucketSettings, Features, MergeRule, Request, Req
 use kvorum_protocol::{BucketName, ContextKeys, Key, RecordKey};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Weight, Zone};
 
+use crate::catalog::{self, BucketTable, Catalog, Gossiped, Position, TokenTable};
 use crate::engine::cluster::quorum::{Owners, Quorum, ReplicaSets};
 use crate::engine::planted::Planted;
-use crate::epoch::Epoch;
+use crate::epoch::{CatalogPhase, Epoch};
 
 /// A member of the cluster as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -46,8 +46,14 @@ pub struct ClusterView {
     pub gone: Vec<MemberView>,
     /// The layout, and the phase of any layout change.
     pub epoch: Arc<Epoch>,
-    /// The buckets with their settings. Deleted ones stay until GC has removed their records.
-    pub buckets: BTreeMap<BucketName, BucketSettings>,
+    /// The catalog, if this node has one.
+    pub catalog: Option<Arc<Catalog>>,
+    /// Without a catalog: whether the buckets and tokens come from gossip.
+    pub gossiped: Gossiped,
+    /// The buckets, from the catalog or else from gossip. Gossip also keeps deleted ones.
+    pub buckets: Arc<BucketTable>,
+    /// The access tokens.
+    pub tokens: TokenTable,
     /// The keys that seal and open clients' contexts.
     pub context_keys: ContextKeys,
 }
@@ -128,6 +134,46 @@ impl ClusterView {
         ClusterView { members, gone, epoch, ..self.clone() }
     }
 
+    /// Takes the buckets and tokens from a catalog, if there is one.
+    pub fn with_catalog(mut self, catalog: Option<Arc<Catalog>>) -> ClusterView {
+        if let Some(catalog) = &catalog {
+            self.buckets = catalog.buckets.clone();
+            self.tokens.entries = catalog.tokens.clone();
+        }
+        ClusterView { catalog, ..self }
+    }
+
+    /// The position of the catalog.
+    pub fn position(&self) -> Position {
+        self.catalog.as_ref().map(|catalog| catalog.position).unwrap_or_default()
+    }
+
+    /// Whether buckets and tokens are changed by gossip, as in earlier releases. Nobody can then confirm that this view is current.
+    pub fn uses_gossip(&self) -> bool {
+        self.epoch.catalog == CatalogPhase::Absent && self.gossiped != Gossiped::No
+    }
+
+    /// Gives a client's request the name under which its bucket's records are stored, and returns the bucket's settings. From then on the
+    /// request stays with that generation. A name that is unknown here is left to the engine, which asks a majority.
+    ///
+    /// # Errors
+    /// [`RequestError::NoSuchBucket`] if the request names a generation that has been removed.
+    pub fn resolve(&self, request: &mut Request) -> Result<Option<&BucketSettings>, RequestError> {
+        let Some(name) = request.bucket_mut() else { return Ok(None) };
+        match catalog::find_bucket(&self.buckets, name) {
+            Some((stored, settings)) => {
+                if name != stored {
+                    *name = stored.clone();
+                }
+                Ok(Some(settings))
+            }
+            None if name.generation().is_some() && self.is_removed(name) => {
+                Err(RequestError::NoSuchBucket)
+            }
+            None => Ok(None),
+        }
+    }
+
     /// Looks up a current member.
     pub fn member(&self, node: NodeId) -> Option<&MemberView> {
         let place = self.members.binary_search_by_key(&node, |member| member.id);
@@ -150,9 +196,25 @@ impl ClusterView {
         self.buckets.get(name).is_some_and(|settings| settings.rule == MergeRule::Consensus)
     }
 
-    /// Whether a bucket is deleted, and not yet removed.
-    pub(crate) fn is_deleted(&self, name: &BucketName) -> bool {
-        self.buckets.get(name).is_some_and(BucketSettings::is_deleted)
+    /// Whether the catalog has removed a bucket, so that its records are dropped.
+    pub(crate) fn is_removed(&self, name: &BucketName) -> bool {
+        self.catalog.as_ref().is_some_and(|catalog| catalog.has_removed(name))
+    }
+
+    /// Whether a bucket accepts no more writes: it is closed or removed.
+    pub(crate) fn is_ending(&self, name: &BucketName) -> bool {
+        self.buckets.get(name).map_or_else(|| self.is_removed(name), catalog::is_closed)
+    }
+
+    /// The revision of a bucket's settings, if the bucket is known.
+    pub(crate) fn revision_of(&self, name: &BucketName) -> Option<u64> {
+        self.buckets.get(name).map(catalog::revision_of)
+    }
+
+    /// Whether a bucket was changed or removed after this revision of the catalog.
+    pub(crate) fn has_changed_since(&self, name: &BucketName, revision: u64) -> bool {
+        self.position().revision > revision
+            && self.revision_of(name).map_or_else(|| self.is_removed(name), |own| own > revision)
     }
 
     /// The buckets that clients can use.

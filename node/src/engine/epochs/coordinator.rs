@@ -4,12 +4,11 @@
 //!   phase when all are done. There is no election, because two coordinators only slow each other down. The other nodes send it their epoch
 //!   numbers periodically, so that neither side stays in an old epoch.
 //! - A voter that accepted a proposal and learns no outcome proposes it again. It may have been chosen without any node knowing.
-//! - A voter with a new store proposes an epoch that records the store's id, so that its vote counts again.
+//! - A voter or a joining owner with a new store proposes an epoch that records the store's id, so that its votes count.
 //!
 //! If none of these cases applies, no messages are sent.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use kvorum_ring::NodeId;
 use kvorum_store::{Now, Token};
@@ -20,7 +19,7 @@ use crate::engine::epochs::survey::Survey;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
-use crate::epoch::Epoch;
+use crate::epoch::{CatalogPhase, Decree, Epoch};
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -40,6 +39,20 @@ pub(super) struct ChangeCoordinator {
 impl ChangeCoordinator {
     pub(super) fn next_ns(&self) -> Option<u64> {
         self.next_ns
+    }
+
+    /// Starts over after a decree. The survey or proposal for an epoch outlasts an edit, or constant edits would starve it.
+    pub(super) fn restart(&mut self, is_new_epoch: bool) {
+        *self = match is_new_epoch {
+            true => ChangeCoordinator::default(),
+            false => ChangeCoordinator { quiet_ns: 0, ..self.clone() },
+        };
+    }
+
+    /// Shortens the time for which this node leaves its accepted proposal to the proposer.
+    pub(super) fn hurry(&mut self, now: Now) {
+        self.quiet_ns = self.quiet_ns.min(now.after_ms(limits::BARRIER_PATIENCE_MS));
+        self.next_ns = Some(self.next_ns.map_or(self.quiet_ns, |at_ns| at_ns.min(self.quiet_ns)));
     }
 
     /// Records that this node has promised a ballot or accepted a proposal.
@@ -70,16 +83,19 @@ impl Engine {
     fn check_change(&mut self, now: Now) -> Option<u64> {
         let (epoch, kept) = (self.view.epoch.clone(), &self.epochs.kept);
         let is_changing = !epoch.is_resting() || !epoch.leaving.is_empty();
-        let taken = kept.vote.accepted.as_ref().map(|taken| taken.epoch.clone());
+        let taken = kept.vote.accepted.as_ref().map(|taken| taken.decree());
         if epoch.gone.contains(&self.me) || epoch.number == 0 && taken.is_none() {
             return None;
         }
         let voters = epoch.voters();
-        let named = epoch.stores.get(&self.me) == Some(&kept.store);
-        let renamed = (voters.contains(&self.me) && !named).then(|| {
+        let needs_name = match epoch.catalog {
+            CatalogPhase::Absent => voters.contains(&self.me),
+            CatalogPhase::Frozen | CatalogPhase::Active => epoch.people().contains(&self.me),
+        };
+        let renamed = (needs_name && !epoch.names_store(self.me, kept.store)).then(|| {
             let mut next = epoch.next();
             next.stores.insert(self.me, kept.store);
-            Arc::new(next)
+            Decree::from(next)
         });
         let wanted = taken.or(renamed);
         if let Some(wanted) = &wanted
@@ -95,7 +111,7 @@ impl Engine {
         if !is_changing {
             return wanted.map(|_| limits::GREET_STEWARD_MS);
         }
-        match voters.iter().copied().find(|node| *node == self.me || self.peers.is_up(*node)) {
+        match self.change_coordinator() {
             Some(node) if node == self.me => {
                 self.start_for_coordinator(now, Advance { survey: Survey::default() });
                 return Some(limits::STEWARD_MS + limits::STEWARD_MEMBER_MS * voters.len() as u64);
@@ -104,6 +120,12 @@ impl Engine {
             None => {}
         }
         Some(limits::GREET_STEWARD_MS)
+    }
+
+    /// The reachable voter with the lowest id.
+    pub(in crate::engine) fn change_coordinator(&self) -> Option<NodeId> {
+        let mut voters = self.view.epoch.voters().into_iter();
+        voters.find(|node| *node == self.me || self.peers.is_up(*node))
     }
 
     fn start_for_coordinator(&mut self, now: Now, machine: impl Machine + 'static) {
@@ -148,7 +170,7 @@ impl Advance {
         }
         let Some(wanted) = self.due(turn) else { return Progress::Done };
         let deadline_ns = turn.now.after_ms(limits::PROPOSAL_MS);
-        let proposal = Proposal::new(&turn.view.epoch, Arc::new(wanted), None, deadline_ns);
+        let proposal = Proposal::new(&turn.view.epoch, wanted.into(), None, deadline_ns);
         turn.replace_with(Box::new(proposal))
     }
 }

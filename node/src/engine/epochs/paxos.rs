@@ -1,13 +1,15 @@
-//! Chooses the next epoch by single-decree Paxos among the current epoch's voters (Lamport, "Paxos Made Simple", 2001).
+//! Chooses the next decree by single-decree Paxos among the current epoch's voters (Lamport, "Paxos Made Simple", 2001). A decree is an
+//! epoch, an edit of the catalog, or both.
 //!
 //! Any node may propose. In the prepare phase, a quorum promises to reject lower ballots and reports what it has accepted. In the accept
 //! phase, the proposer sends the reported proposal with the highest ballot, or its own if there is none. It then broadcasts the chosen
-//! epoch. The epoch number on each frame ensures that proposer and voters decide on the successor of the same epoch.
+//! decree. The epoch number and the position on each frame ensure that proposer and voters decide on the successor of the same decree.
 //!
 //! **A quorum** is a majority of the voters. A voter counts only if its store id matches the one in the epoch, because a wiped node has
 //! forgotten its promises. All voters together are a quorum regardless of their store ids, so a two-node cluster survives one wipe.
 //!
-//! **Forced recovery** starts a new generation (`lineage`). It needs every remaining node, and ignores proposals of the old generation.
+//! **Forced recovery** starts a new generation (`lineage`). It needs every remaining node, and ignores the epochs that were
+//! proposed in the old generation. It keeps an accepted edit, which may have been acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,10 +21,11 @@ use kvorum_protocol::message::{
 use kvorum_ring::NodeId;
 use kvorum_store::Now;
 
+use crate::catalog::Update;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
 use crate::engine::planted::Planted;
 use crate::engine::{Engine, random_number};
-use crate::epoch::{Accepted, Ballot, Epoch, Vote};
+use crate::epoch::{Accepted, Ballot, CatalogPhase, Decree, Epoch, Vote};
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -33,11 +36,10 @@ impl Engine {
         now: Now,
         proposer: (NodeId, u64),
         ballot: Ballot,
-        proposed: Option<Arc<Epoch>>,
+        proposed: Option<Decree>,
     ) {
         let kept = &self.epochs.kept;
-        let is_chosen = kept.epoch.number > self.view.epoch.number;
-        if is_chosen
+        if self.epochs.is_ahead_of(&self.view)
             || self.stopped
             || self.epochs.owed.len() >= self.options.shrink.size(limits::OWED_VOTES)
         {
@@ -46,7 +48,9 @@ impl Engine {
         let (store, mut vote) = (kept.store, kept.vote.clone());
         if vote.promised <= Some(ballot) {
             vote.promised = Some(ballot);
-            vote.accepted = proposed.map(|epoch| Accepted { ballot, epoch }).or(vote.accepted);
+            if let Some(Decree { epoch, catalog }) = proposed {
+                vote.accepted = Some(Accepted { ballot, epoch, catalog });
+            }
         }
         if vote != kept.vote {
             self.epochs.change().vote = vote.clone();
@@ -61,7 +65,7 @@ impl Engine {
     }
 }
 
-/// The nodes that vote on an epoch.
+/// The nodes that vote on a decree.
 #[derive(Clone)]
 struct Voters {
     all: BTreeSet<NodeId>,
@@ -70,10 +74,10 @@ struct Voters {
 }
 
 impl Voters {
-    fn of(present: &Epoch, wanted: &Epoch) -> Voters {
-        match wanted.lineage() > present.lineage() {
-            true => Voters { all: wanted.people(), are_all_needed: true },
-            false => Voters { all: present.voters(), are_all_needed: false },
+    fn of(present: &Epoch, wanted: &Decree) -> Voters {
+        match wanted.epoch.as_ref().filter(|wanted| wanted.lineage() > present.lineage()) {
+            Some(wanted) => Voters { all: wanted.people(), are_all_needed: true },
+            None => Voters { all: present.voters(), are_all_needed: false },
         }
     }
 
@@ -88,14 +92,14 @@ enum Stage {
     Proposing,
     /// A higher ballot has preempted this one. The next ballot starts when the timer fires.
     Yielding,
-    /// The epoch is chosen, and is being adopted here.
+    /// The decree is chosen, and is being adopted here.
     Chosen,
 }
 
-/// The proposer: runs ballots until an epoch is chosen or the deadline passes.
+/// The proposer: runs ballots until a decree is chosen or the deadline passes.
 #[derive(Clone)]
 pub(crate) struct Proposal {
-    wanted: Arc<Epoch>,
+    wanted: Decree,
     voters: Voters,
     /// The operator's request. It restarts in the next epoch, where it is either complete or proposed again.
     order: Option<ChangeAsk>,
@@ -106,6 +110,8 @@ pub(crate) struct Proposal {
     agreed: BTreeMap<NodeId, u128>,
     /// The accepted proposal with the highest ballot that they have reported.
     found: Option<Accepted>,
+    /// In a forced recovery: the one with the highest ballot among those of the old generation.
+    outranked: Option<Accepted>,
     /// A voter may have accepted `wanted`.
     is_out: bool,
 }
@@ -114,7 +120,7 @@ impl Proposal {
     /// Proposes a successor of the `present` epoch.
     pub(crate) fn new(
         present: &Epoch,
-        wanted: Arc<Epoch>,
+        wanted: Decree,
         order: Option<ChangeAsk>,
         deadline_ns: u64,
     ) -> Proposal {
@@ -127,24 +133,51 @@ impl Proposal {
             stage: Stage::Preparing,
             agreed: BTreeMap::new(),
             found: None,
+            outranked: None,
             is_out: false,
         }
+    }
+
+    /// Starts above this round. A proposer that has lost earlier instances thereby wins against newer proposers.
+    pub(crate) fn after_round(self, round: u64) -> Proposal {
+        Proposal { round, ..self }
+    }
+
+    pub(crate) fn round(&self) -> u64 {
+        self.round
+    }
+
+    /// Whether a voter may have accepted the wanted decree.
+    pub(crate) fn is_out(&self) -> bool {
+        self.is_out
     }
 
     fn ballot(&self, turn: &Turn<'_>) -> Ballot {
         Ballot { round: self.round, node: turn.me, token: turn.token.0 }
     }
 
-    /// The epoch that this ballot proposes.
-    fn proposed(&self) -> &Arc<Epoch> {
-        self.found.as_ref().map_or(&self.wanted, |found| &found.epoch)
+    /// The decree that this ballot proposes.
+    fn proposed(&self) -> Decree {
+        self.found.as_ref().map_or_else(|| self.wanted.clone(), Accepted::decree)
+    }
+
+    /// Adds the surviving catalog to a forced recovery.
+    fn recover_catalog(&mut self, turn: &Turn<'_>) {
+        let held = turn.view.catalog.as_ref();
+        let accepted = self.outranked.as_ref().and_then(|accepted| accepted.catalog.as_ref());
+        let accepted = accepted.filter(|_| !turn.has_planted(Planted::RecoveryDropsAccepted));
+        let newest = accepted.and_then(|update| update.applied_to(held)).or(held.cloned());
+        if let (Some(catalog), Some(epoch)) = (newest, &mut self.wanted.epoch) {
+            Arc::make_mut(epoch).catalog = CatalogPhase::Active;
+            self.wanted.catalog = Some(Update::Snapshot { catalog: Arc::new(catalog.recovered()) });
+        }
     }
 
     fn enter(&mut self, turn: &mut Turn<'_>, stage: Stage) -> Progress {
         if stage == Stage::Preparing {
-            (self.round, self.found) = (self.round + 1, None);
+            (self.round, self.found, self.outranked) = (self.round + 1, None, None);
         }
-        self.is_out |= stage == Stage::Proposing && **self.proposed() == *self.wanted;
+        self.is_out |= stage == Stage::Proposing && self.proposed() == self.wanted;
         self.stage = stage;
         self.agreed.clear();
         self.ask(turn)
@@ -152,11 +185,15 @@ impl Proposal {
 
     /// Asks the voters that have not agreed yet.
     fn ask(&self, turn: &mut Turn<'_>) -> Progress {
-        let epoch = (self.stage == Stage::Proposing).then(|| self.proposed().clone());
+        let Decree { epoch, catalog } = match self.stage {
+            Stage::Proposing => self.proposed(),
+            _ => Decree { epoch: None, catalog: None },
+        };
+        let ballot = Box::new(self.ballot(turn));
+        let message = PeerMessage::Propose { ballot, epoch, catalog: catalog.map(Box::new) };
         for node in &self.voters.all {
             if turn.reaches(*node) && !self.agreed.contains_key(node) {
-                let (ballot, epoch) = (Box::new(self.ballot(turn)), epoch.clone());
-                turn.send_to_any(*node, turn.token.0, PeerMessage::Propose { ballot, epoch });
+                turn.send_to_any(*node, turn.token.0, message.clone());
             }
         }
         turn.wake_at(
@@ -168,7 +205,7 @@ impl Proposal {
     /// The number of voters that have agreed and cannot have forgotten a promise.
     fn counted(&self, turn: &Turn<'_>) -> usize {
         let is_named = |(node, store): &(&NodeId, &u128)| {
-            turn.view.epoch.stores.get(node) == Some(store)
+            turn.view.epoch.names_store(**node, **store)
                 || self.voters.are_all_needed
                 || turn.has_planted(Planted::WipedVotes)
         };
@@ -181,10 +218,18 @@ impl Proposal {
         (node, store): (NodeId, u128),
         vote: Vote,
     ) -> Progress {
-        let anew = self.voters.are_all_needed;
-        let lineage = turn.view.epoch.lineage();
-        let taken = vote.accepted.filter(|taken| !anew || taken.epoch.lineage() > lineage);
+        let is_forced = self.voters.are_all_needed;
+        let is_recovery = |taken: &Accepted| {
+            taken.epoch.as_ref().is_some_and(|epoch| epoch.lineage() > turn.view.epoch.lineage())
+        };
+        let (taken, outranked) = match vote.accepted {
+            Some(taken) if is_forced && !is_recovery(&taken) => (None, Some(taken)),
+            taken => (taken, None),
+        };
         let ballot = |taken: &Option<Accepted>| taken.as_ref().map(|taken| taken.ballot);
+        if self.stage == Stage::Preparing && ballot(&outranked) > ballot(&self.outranked) {
+            self.outranked = outranked;
+        }
         let keeps_first = self.found.is_some() && turn.has_planted(Planted::AdoptsFirstAccepted);
         if self.stage == Stage::Preparing && ballot(&taken) > ballot(&self.found) && !keeps_first {
             self.found = taken;
@@ -194,13 +239,16 @@ impl Proposal {
             return Progress::Waiting;
         }
         if self.stage == Stage::Preparing {
-            turn.stats.proposals_found += u64::from(**self.proposed() != *self.wanted);
+            if is_forced {
+                self.recover_catalog(turn);
+            }
+            turn.stats.proposals_found += u64::from(self.proposed() != self.wanted);
             return self.enter(turn, Stage::Proposing);
         }
         self.stage = Stage::Chosen;
-        let epoch = self.proposed().clone();
+        let message = announcement(turn, self.proposed());
         for node in turn.peers.all_up().into_iter().chain([turn.me]) {
-            turn.send_to_any(node, 0, PeerMessage::Epoch { epoch: epoch.clone() });
+            turn.send_to_any(node, 0, message.clone());
         }
         turn.wake_at(self.deadline_ns);
         Progress::Waiting
@@ -231,13 +279,24 @@ impl Proposal {
     }
 }
 
+/// The message that tells a node of a chosen decree. An epoch also names the revision that it follows, so that no node skips an edit.
+fn announcement(turn: &Turn<'_>, decree: Decree) -> PeerMessage {
+    let unchanged = turn.view.catalog.as_ref().map(|held| held.update_from(held.position));
+    match (decree.epoch, decree.catalog.or(unchanged).map(Box::new)) {
+        (Some(epoch), catalog) => PeerMessage::Epoch { epoch, catalog },
+        (None, Some(catalog)) => PeerMessage::Edits { catalog },
+        (None, None) => PeerMessage::Hello,
+    }
+}
+
 impl Machine for Proposal {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         let reached = self.voters.all.iter().filter(|node| turn.reaches(**node)).count();
         if reached < self.voters.needed() {
             return self.give_up(turn, reached);
         }
-        self.round = turn.epochs.kept().vote.promised.map_or(0, |promised| promised.round);
+        let promised = turn.epochs.kept().vote.promised;
+        self.round = self.round.max(promised.map_or(0, |promised| promised.round));
         self.enter(turn, Stage::Preparing)
     }
 
@@ -265,6 +324,15 @@ impl Machine for Proposal {
         match self.order.take() {
             Some(order) => turn.restart(Request::Change(order), self.deadline_ns),
             None => Progress::Done,
+        }
+    }
+
+    /// An edit was chosen instead. An epoch is still valid after it, but an edit is not.
+    fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
+        match self.wanted.epoch.is_some() && (self.wanted.catalog.is_none() || self.order.is_some())
+        {
+            true => self.enter(turn, Stage::Preparing),
+            false => Progress::Done,
         }
     }
 

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, ChangeStep, Features, RequestError};
 use kvorum_ring::{Layout, Member, NodeId, ReplicationClass};
 
+use crate::engine::catalog::start::StartCatalog;
 use crate::engine::epochs::paxos::{CarriedOut, Proposal};
 use crate::engine::kernel::machine::Machine;
 use crate::engine::planted::Planted;
 use crate::engine::request::route::RequestContext;
-use crate::epoch::{Epoch, Phase, decode_layout};
+use crate::epoch::{CatalogPhase, Decree, Epoch, Phase, decode_layout};
 
 /// The epoch that a command asks for. `None` if the current epoch already satisfies it.
 type Asked = Result<Option<Epoch>, ChangeRefusal>;
@@ -28,6 +29,10 @@ impl RequestContext<'_> {
             ChangeStep::Cancel => self.cancelling(),
             ChangeStep::Lose { nodes, anew } => self.losing(nodes, *anew),
             ChangeStep::AddClass { n } => self.adding(*n),
+            ChangeStep::StartCatalog if self.view.epoch.catalog == CatalogPhase::Absent => {
+                return Ok(Box::new(StartCatalog::new(Some(order), deadline_ns)));
+            }
+            ChangeStep::StartCatalog => Ok(None),
             ChangeStep::AllowConsensus => {
                 let epoch = &self.view.epoch;
                 Ok(epoch.consensus.is_none().then(|| Epoch { consensus: Some(0), ..epoch.next() }))
@@ -38,6 +43,7 @@ impl RequestContext<'_> {
         let machines = if wanted.has_machines() { Features::MACHINES } else { Features::NONE };
         let consensus = wanted.consensus.map_or(Features::NONE, |_| Features::CONSENSUS);
         self.view.with_epoch(wanted.clone()).knows(Features::EPOCHS | machines | consensus)?;
+        let wanted = Decree { epoch: Some(wanted), catalog: None };
         Ok(Box::new(Proposal::new(&self.view.epoch, wanted, Some(order), deadline_ns)))
     }
 
@@ -88,7 +94,10 @@ impl RequestContext<'_> {
         for (bucket, settings) in self.view.live_buckets() {
             let needed = settings.r.max(settings.w).unwrap_or(1);
             if shrinks && usize::from(needed) > members {
-                return Err(ChangeRefusal::TooFewOwners { bucket: bucket.to_string(), needed });
+                return Err(ChangeRefusal::TooFewOwners {
+                    bucket: bucket.plain().to_string(),
+                    needed,
+                });
             }
         }
         Ok(())

@@ -231,6 +231,9 @@ impl UploadLookup {
             }
             turn.charge(kind, bytes);
         }
+        if turn.view.is_removed(&self.judged.key.bucket) {
+            return self.end(turn, Verdict::Replaced);
+        }
         turn.wake_at(turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into()));
         match turn.view.is_consensus(&self.judged.key.bucket)
             && !turn.has_planted(Planted::JudgedByMajority)

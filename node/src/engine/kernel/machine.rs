@@ -18,10 +18,11 @@ use kvorum_protocol::message::{
     Happened, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
 };
 use kvorum_protocol::version::Floor;
-use kvorum_protocol::{EncodedSet, RecordKey};
+use kvorum_protocol::{EncodedSet, RecordKey, Space};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
 
+use crate::engine::catalog::CatalogWork;
 use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::view::ClusterView;
@@ -63,6 +64,8 @@ pub(crate) enum ChildOutcome {
     Unavailable { retry_after_ms: u32 },
     /// The replicas of a key were merged. `lacking` is the first owner that is not known to have the result durably.
     Repaired { merged: RepairHolding, lacking: Option<NodeId>, floor: Floor },
+    /// Enough owners have synced a change of a bucket. `floor` is the highest revision of its keys, if that was asked for.
+    Fenced { floor: u64 },
 }
 
 /// The state machine of one request or background job. Any event may be late, duplicated, or meant for an earlier phase.
@@ -131,6 +134,12 @@ pub(crate) trait Machine: Fork + Send {
             true => Progress::Done,
             false => Progress::Waiting,
         }
+    }
+
+    /// The node has adopted a newer catalog in the same epoch.
+    fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let _ = turn;
+        Progress::Waiting
     }
 
     /// Whether the machine may hold a record in memory and write it later. Tombstone GC waits for all such machines, so a long-lived
@@ -205,6 +214,7 @@ pub(crate) struct Turn<'a> {
     /// The number of the epoch that the machine belongs to.
     pub(crate) epoch: u64,
     pub(crate) epochs: Guarded<'a, Epochs>,
+    pub(crate) catalog: Guarded<'a, CatalogWork>,
     pub(crate) rebalancing: Guarded<'a, Rebalancing>,
     pub(crate) clocks: &'a Clocks,
     pub(crate) peers: Guarded<'a, Peers>,
@@ -267,14 +277,15 @@ impl Turn<'_> {
             && !self.peers.is_silent(node, now_ns)
     }
 
-    /// Whether this node's votes for keys count, provided that its store is complete. A member that the epoch lists no store for could
-    /// not tell that its directory was replaced.
+    /// Whether this node's votes for keys count, provided that its store is complete.
     pub(crate) fn may_vote(&self) -> bool {
-        let epoch = &self.view.epoch;
-        let is_listed = epoch.number == 0
-            || epoch.stores.contains_key(&self.me)
-            || self.has_planted(Planted::UnlistedVotes);
-        epoch.consensus.is_some() && (is_listed || epoch.layout.member(self.me).is_none())
+        self.epochs.may_vote(self.me, &self.view.epoch, self.planted)
+    }
+
+    /// Waits for the next read barrier, which answers through [`Machine::on_response`]. Once it has passed, the view has every edit of the
+    /// catalog that was chosen before this call.
+    pub(crate) fn await_barrier(&mut self) {
+        self.catalog.0.await_barrier(self.token);
     }
 
     /// Whether this planted bug is armed.
@@ -321,7 +332,7 @@ impl Turn<'_> {
         if message.is_question() {
             self.peers.0.question(to, self.now.mono_ns);
         }
-        let frame = PeerFrame { token, epoch: self.epoch, message };
+        let frame = PeerFrame { token, epoch: self.epoch, catalog: self.view.position(), message };
         self.effects.0.push_back(Effect::Send { to, frame });
     }
 
@@ -331,6 +342,13 @@ impl Turn<'_> {
             && !self.has_planted(Planted::GivenUnseen)
         {
             self.tombstone_gc.0.promises.given(key);
+        }
+        // A record of a removed bucket has come from a node that lags, or was overlooked when the bucket's records were dropped.
+        if let StoreRequest::Write { key, .. } | StoreRequest::Read { key, .. } = &request
+            && self.view.is_removed(&key.bucket)
+            && key.space == Space::Owned
+        {
+            self.catalog.0.note_leftover(key);
         }
         self.effects.0.push_back(Effect::Store(request));
     }

@@ -359,6 +359,7 @@ impl Writes<AntiEntropy> for Consensus {}
 
 impl Machine for Consensus {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.paxos.revision = turn.view.revision_of(&self.paxos.place.key.bucket).unwrap_or(0);
         self.untried.retain(|node| !self.is_forwarded || *node == turn.me);
         if self.paxos.write.is_some() || !self.untried.contains(&turn.me) {
             return self.try_next(turn);
@@ -415,6 +416,14 @@ impl Machine for Consensus {
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.is_in_doubt |= self.asked.is_some() && self.paxos.write.is_some();
         turn.restart(self.repeated(), self.paxos.deadline_ns)
+    }
+
+    fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let revision = turn.view.revision_of(&self.paxos.place.key.bucket);
+        match revision == Some(self.paxos.revision) || turn.has_planted(Planted::NoRestart) {
+            true => Progress::Waiting,
+            false => self.on_epoch(turn),
+        }
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -1,6 +1,8 @@
 //! Validates a request, and routes it to the machine that coordinates or forwards it.
 //!
-//! Validation rejects unknown buckets, requests that do not fit the bucket's merge rule, quorums out of range, oversized values, and
+//! A request for an unknown bucket first waits for a read barrier (`catalog/lookup.rs`).
+//!
+//! Validation rejects requests that do not fit the bucket's merge rule, quorums out of range, oversized values, and
 //! contexts that this cluster did not seal for this key. A request that is refused here has changed nothing and sent no message. For a
 //! retried write, that holds for this attempt only.
 
@@ -19,12 +21,12 @@ use kvorum_protocol::{
 use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{Now, Wanted};
 
+use crate::engine::catalog;
 use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClusterView, Place};
 use crate::engine::epochs::status::Status;
-use crate::engine::gc::deleted_buckets::Vacancy;
 use crate::engine::kernel::machine::{Machine, small};
 use crate::engine::planted::Planted;
 use crate::engine::request::batch::Batch;
@@ -60,6 +62,8 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) may_be_outdated: bool,
     /// This node may lack a write that its full disk has refused.
     pub(crate) was_full: bool,
+    /// The request comes from a client, and not from a peer or another machine.
+    pub(crate) is_from_client: bool,
     pub(crate) planted: Option<Planted>,
 }
 
@@ -82,8 +86,14 @@ impl RequestContext<'_> {
 
     /// Validates a request, and creates the machine that coordinates or forwards it.
     pub(crate) fn admit(&self, arrival: Arrival) -> Result<Box<dyn Machine>, RequestError> {
+        if catalog::takes(&arrival.request) {
+            return self.admit_to_catalog(arrival.request);
+        }
         let deadline_ns = self.deadline_ns(&arrival)?;
         let Arrival { request, hops, .. } = arrival;
+        if !self.knows_bucket(&request)? {
+            return self.await_bucket(request, hops, deadline_ns);
+        }
         let task = match request {
             Request::Put(ref put) => Task::Write(self.check_put(put)?),
             Request::Delete(ref delete) => Task::Write(self.check_delete(delete)?),
@@ -112,9 +122,6 @@ impl RequestContext<'_> {
                 return Ok(Box::new(Consensus::new(place, Relay { request, hops }, deadline_ns)));
             }
             Request::ListVersions(list) => return self.list_versions(list, deadline_ns),
-            Request::BucketVacancy { name, options } => {
-                return Ok(Box::new(Vacancy::new(name, options, deadline_ns)));
-            }
             Request::InSession { session, request } => {
                 return self.in_session(session, *request, hops, deadline_ns);
             }
@@ -137,7 +144,7 @@ impl RequestContext<'_> {
             }
             Request::Cluster(ask) => return Ok(Box::new(Status::new(ask, deadline_ns))),
             Request::Change(order) => return self.order(order, deadline_ns),
-            // The runtime handles requests for cluster metadata.
+            // The runtime handles the other administrative requests.
             _ => return Err(invalid(ArgumentKind::UnknownRequest)),
         };
         self.route(task, request, hops, deadline_ns)

@@ -49,7 +49,7 @@ fn known(facts: &[Fact]) -> AccessTokens {
     facts.iter().for_each(|fact| {
         set.merge(fact.clone());
     });
-    AccessTokens::of(&set)
+    AccessTokens(crate::runtime::cluster::gossiped_tokens(&set))
 }
 
 fn admit(tokens: &AccessTokens, token: &AccessToken, now_ms: u64) -> Result<Caller, AccessRefusal> {
@@ -225,7 +225,7 @@ fn nothing_undoes_a_revocation_in_whatever_order_it_comes() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let tokens = known(&order.map(|index| facts[index].clone()));
         assert_eq!(admit(&tokens, &token(1), NOW_MS), Err(AccessRefusal::Revoked), "{order:?}");
-        assert_eq!(tokens.listed(TokenId(1)).unwrap().revoked_at_ms, Some(NOW_MS));
+        assert_eq!(tokens.0.list()[0].revoked_at_ms, Some(NOW_MS));
         let refused = tokens.check(Caller::Token(TokenId(1)), &requests("shop")[0], NOW_MS);
         let reason = AccessRefusal::Revoked;
         assert_eq!(refused, Err(RequestError::Unauthenticated { reason }));

@@ -1,25 +1,17 @@
-//! Administrative requests, which the receiving node answers itself: buckets, status, background tasks and access tokens.
-//!
-//! A token's metadata entry is immutable. Its revocation is a separate entry, so no late write of the token can undo it. Both replies wait
-//! until the entry is durable on this node.
+//! Administrative requests that the receiving node answers itself: topology, status, background tasks, and its own copy of the catalog.
 
 use std::fmt::Write;
 
-use kvorum_gossip::FactKey;
 use kvorum_protocol::message::{
-    ArgumentKind, Bucket, Buckets, DiagSection, Diagnosis, Features, HintsDone, LayoutHash,
-    LayoutLabel, LimitKind, NodeStatus, PeerStatus, Revocation, StatusDone, TargetHints, Task,
-    TaskKind, TaskState, TaskStatus, TasksDone, TokenCreate, TokenRevoke, TokenScope, TokenTerms,
-    Tokens, TopologyDone, TopologyNode,
+    ArgumentKind, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel, NodeStatus,
+    PeerStatus, StatusDone, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksDone,
+    TopologyDone, TopologyNode,
 };
-use kvorum_protocol::{
-    BucketName, BucketSettings, Request, RequestError, Response, Rights, TokenId, codec, limits,
-};
+use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
 use kvorum_store::ShardStats;
 
 use crate::engine::{Reading, TaskFigures};
-use crate::runtime::access::Caller;
 use crate::runtime::cluster::Cluster;
 use crate::runtime::cluster::stats::{PartitionCounts, Snapshot};
 use crate::runtime::listener::ClientNumber;
@@ -27,11 +19,12 @@ use crate::runtime::{metrics, recent};
 
 impl Cluster {
     /// Handles an authorised administrative request. The reply is an output, emitted at once or when the change is durable.
+    /// `wall_ms` is cluster time.
     pub(crate) fn request(
         &mut self,
-        (client, caller): (ClientNumber, Caller),
-        request_id: u64,
+        asker: (ClientNumber, u64),
         request: Request,
+        wall_ms: u64,
         snapshot: &Snapshot,
     ) {
         let answer = match request {
@@ -41,40 +34,18 @@ impl Cluster {
             Request::Hints(_) => Ok(self.hints(snapshot)),
             Request::Tasks(ask) => Ok(self.tasks(&ask.kinds, snapshot)),
             Request::TasksFloor { .. } => Ok(self.tasks(&[], snapshot)),
-            Request::BucketList(_) => Ok(self.buckets(caller)),
-            Request::BucketShow(asked) => self.show(asked.name),
-            Request::BucketCreate(set) => {
-                return self.create_bucket((client, request_id), set.bucket);
-            }
-            Request::BucketSet(set) => return self.set_bucket((client, request_id), set.bucket),
-            Request::BucketDelete(asked) => {
-                return self.delete_bucket((client, request_id), asked.name, None);
-            }
-            Request::GatewayTokens(_) => {
-                Ok(Response::Tokens(Tokens { tokens: self.access.for_gateways() }))
-            }
-            Request::TokenList(_) => Ok(self.tokens()),
-            Request::TokenCreate(create) => return self.create_token(client, request_id, create),
-            Request::TokenRevoke(revoke) => return self.revoke_token(client, request_id, revoke),
-            // Not reached for data requests, which the driver passes to the engine.
-            _ => Err(RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest }),
+            Request::BucketCreate(set) => return self.create_bucket(asker, &set.bucket, wall_ms),
+            Request::BucketSet(set) => return self.set_bucket(asker, &set.bucket),
+            Request::BucketDelete(asked) => return self.delete_bucket(asker, &asked.name, None),
+            Request::TokenCreate(create) => return self.create_token(asker, &create),
+            Request::TokenRevoke(revoke) => return self.revoke_token(asker, revoke, false),
+            // The driver passes data requests to the engine.
+            request => self
+                .view
+                .look_up(&request)
+                .ok_or(RequestError::InvalidArgument { argument: ArgumentKind::UnknownRequest }),
         };
-        self.reply(client, request_id, answer.unwrap_or_else(|error| Response::Error { error }));
-    }
-
-    /// All buckets that are visible to the caller.
-    fn buckets(&self, caller: Caller) -> Response {
-        let bucket = |(name, settings): (&BucketName, &BucketSettings)| Bucket {
-            name: name.clone(),
-            settings: settings.clone(),
-        };
-        let seen = self.view.live_buckets().filter(|(name, _)| self.access.sees(caller, name));
-        Response::Buckets(Buckets { buckets: seen.map(bucket).collect() })
-    }
-
-    fn show(&self, name: BucketName) -> Result<Response, RequestError> {
-        let settings = self.settings_of(&name)?.clone();
-        Ok(Response::Buckets(Buckets { buckets: vec![Bucket { name, settings }] }))
+        self.reply(asker.0, asker.1, answer.unwrap_or_else(|error| Response::Error { error }));
     }
 
     fn topology(&self, snapshot: &Snapshot) -> Result<Response, RequestError> {
@@ -133,6 +104,7 @@ impl Cluster {
             below_quorum,
             degraded,
             large: Some(snapshot.large().status),
+            catalog: Some(snapshot.catalog.clone()),
         };
         Response::Status(done)
     }
@@ -223,17 +195,18 @@ impl Cluster {
         let facts = self.facts.set();
         let layout = self.view.layout();
         format!(
-            "facts {}\ndigest {:?}\nsaved {} of {} changes\nepoch {}\nlayout {}\npartitions {}\nmembers {}\nbuckets {}\naccess tokens {}\n",
+            "facts {}\ndigest {:?}\nsaved {} of {} changes\nepoch {}\ncatalog revision {}\nlayout {}\npartitions {}\nmembers {}\nbuckets {}\naccess tokens {}\n",
             facts.len(),
             facts.digest(),
             self.saved,
             self.generation,
             self.view.epoch.number,
+            self.view.position().revision,
             layout.name(),
             layout.partitions().get(),
             self.view.members.len(),
             self.view.buckets.len(),
-            self.access.len(),
+            self.view.tokens.entries.len(),
         )
     }
 }
@@ -337,109 +310,4 @@ fn whole(task: &TaskFigures, snapshot: &Snapshot) -> Reading {
         }
         _ => task.reading,
     }
-}
-
-impl Cluster {
-    pub(super) fn tokens(&self) -> Response {
-        Response::Tokens(Tokens { tokens: self.access.list() })
-    }
-
-    pub(super) fn create_token(
-        &mut self,
-        client: ClientNumber,
-        request_id: u64,
-        create: TokenCreate,
-    ) {
-        let TokenCreate { id, terms, scope } = create;
-        let written = match self.check_token(id, &terms, &scope) {
-            Err(error) => Err(error),
-            Ok(IsNew(false)) => Ok(()),
-            Ok(IsNew(true)) => {
-                if scope != TokenScope::default() {
-                    self.facts.write(FactKey::token_scope(id.0), codec::encode(&scope));
-                }
-                let written = self.facts.write(FactKey::token(id.0), codec::encode(&terms));
-                tracing::info!(token = %id, name = %terms.name, "access token created");
-                written.map(|_| ()).ok_or_else(|| too_many_tokens(self.access.len()))
-            }
-        };
-        self.answer_token(client, request_id, id, written);
-    }
-
-    pub(super) fn revoke_token(
-        &mut self,
-        client: ClientNumber,
-        request_id: u64,
-        revoke: TokenRevoke,
-    ) {
-        let TokenRevoke { id, revoked_at_ms } = revoke;
-        let revoked = match self.access.listed(id) {
-            None => Err(RequestError::NoSuchToken),
-            Some(listed) if listed.revoked_at_ms.is_some() => Ok(()),
-            Some(listed) => {
-                let body = codec::encode(&Revocation { revoked_at_ms });
-                tracing::info!(token = %id, name = %listed.name, "access token revoked");
-                let written = self.facts.write(FactKey::revocation(id.0), body);
-                written.map(|_| ()).ok_or_else(|| too_many_tokens(self.access.len()))
-            }
-        };
-        self.answer_token(client, request_id, id, revoked);
-    }
-
-    fn answer_token(
-        &mut self,
-        client: ClientNumber,
-        request_id: u64,
-        id: TokenId,
-        done: Result<(), RequestError>,
-    ) {
-        if let Err(error) = done {
-            return self.reply(client, request_id, Response::Error { error });
-        }
-        self.settle();
-        let tokens = self.access.listed(id).into_iter().collect();
-        self.reply_when_saved(client, request_id, Response::Tokens(Tokens { tokens }));
-    }
-
-    /// Validates a new token. Creating an identical token again succeeds, and returns `IsNew(false)`.
-    fn check_token(
-        &self,
-        id: TokenId,
-        terms: &TokenTerms,
-        scope: &TokenScope,
-    ) -> Result<IsNew, RequestError> {
-        if *scope != TokenScope::default() {
-            self.view.knows(Features::OBJECTS)?;
-        }
-        let invalid = |argument| RequestError::InvalidArgument { argument };
-        let (size, limit) =
-            ((terms.grants.len() + scope.prefixes.len()) as u64, limits::TOKEN_GRANTS as u64);
-        if size > limit {
-            return Err(RequestError::TooLarge { what: LimitKind::Grants, size, limit });
-        }
-        let is_for_keys = |rights: Rights| rights.is_known() && !rights.contains(Rights::ADMIN);
-        if size == 0
-            || !terms.grants.iter().all(|it| it.rights.is_known())
-            || !scope.prefixes.iter().all(|it| is_for_keys(it.rights))
-        {
-            return Err(invalid(ArgumentKind::Rights));
-        }
-        if terms.in_flight == Some(0) || terms.rate == Some(0) {
-            return Err(invalid(ArgumentKind::TokenLimit));
-        }
-        match self.access.terms(id) {
-            Some(held) if held == terms => Ok(IsNew(false)),
-            Some(_) => Err(invalid(ArgumentKind::Token)),
-            None if self.access.len() >= limits::TOKENS => Err(too_many_tokens(self.access.len())),
-            None => Ok(IsNew(true)),
-        }
-    }
-}
-
-/// Whether a token has to be written.
-struct IsNew(bool);
-
-fn too_many_tokens(held: usize) -> RequestError {
-    let limit = limits::TOKENS as u64;
-    RequestError::TooLarge { what: LimitKind::Tokens, size: held as u64 + 1, limit }
 }

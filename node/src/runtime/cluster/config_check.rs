@@ -16,6 +16,7 @@ use kvorum_gossip::{Fact, FactKind, FactVersion, FactsMessage};
 use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 
+use crate::epoch::CatalogPhase;
 use crate::runtime::cluster::initial_layout::current_layout_key;
 use crate::runtime::cluster::{Cluster, ClusterOutput};
 use crate::runtime::limits;
@@ -98,15 +99,14 @@ impl ConfigCheck {
 }
 
 impl Cluster {
-    /// Whether a peer's settings give a different layout 1, or its release would corrupt the records of `consensus` buckets.
+    /// Whether a peer's settings give a different layout 1, or its release would corrupt the records of `consensus` buckets or ignore the
+    /// catalog.
     pub(crate) fn has_config_mismatch(&self, peer: NodeId) -> bool {
-        let is_old = || {
-            self.lacking_features
-                .get(&peer)
-                .is_some_and(|it| Features(*it).contains(Features::CONSENSUS))
-        };
+        let (epoch, lacking) = (&self.view.epoch, self.lacking_features.get(&peer));
+        let lacks = |features| lacking.is_some_and(|it| Features(*it).contains(features));
         self.config_check.peers.get(&peer) == Some(&false)
-            || self.view.epoch.consensus.is_some() && is_old()
+            || epoch.consensus.is_some() && lacks(Features::CONSENSUS)
+            || epoch.catalog != CatalogPhase::Absent && lacks(Features::CATALOG)
     }
 
     /// Records the epoch of a peer's message.

@@ -6,7 +6,8 @@ use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 
 use crate::engine::MemberView;
-use crate::epoch::Epoch;
+use crate::epoch::{CatalogPhase, Epoch};
+use crate::runtime::access::AccessTokens;
 use crate::runtime::cluster::{Cluster, ClusterOutput, view};
 
 impl Cluster {
@@ -35,14 +36,22 @@ impl Cluster {
             | Features::REDUNDANCY
             | Features::MACHINES
             | Features::CONSENSUS
-            | Features::OBJECTS)
+            | Features::OBJECTS
+            | Features::CATALOG)
             .0
             & !features.0;
         if self.lacking_features.insert(peer, lacking).unwrap_or(0) != lacking {
             if self.view.epoch.consensus.is_some() && !features.contains(Features::CONSENSUS) {
                 tracing::error!(%peer, "treating this peer as down: the cluster has consensus buckets, which its release lacks. Upgrade it");
             }
+            if !features.contains(Features::CATALOG) {
+                if self.view.epoch.catalog != CatalogPhase::Absent {
+                    tracing::error!(%peer, "treating this peer as down: the cluster has a catalog, which its release lacks. Upgrade it");
+                }
+                self.note_earlier_release();
+            }
             self.show_view(&self.view.epoch.clone());
+            self.settle();
         }
     }
 
@@ -53,7 +62,8 @@ impl Cluster {
         for member in &mut view.members {
             member.features.0 &= !self.lacking_features.get(&member.id).unwrap_or(&0);
         }
-        self.view = Arc::new(view);
+        self.view = Arc::new(view.with_catalog(self.catalog.clone()));
+        self.access = Arc::new(AccessTokens(self.view.tokens.clone()));
         self.outputs.push_back(ClusterOutput::View(self.view.clone()));
     }
 

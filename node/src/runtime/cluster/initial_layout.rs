@@ -15,12 +15,10 @@ use kvorum_gossip::{Fact, FactKey, FactKind, FactSet, FactVersion, Facts};
 use kvorum_protocol::BucketSettings;
 use kvorum_ring::{Layout, LayoutError, LayoutInput, LayoutName, Member, ReplicationClass};
 
+use crate::catalog::DEFAULT_BUCKET;
 use crate::config::Config;
 use crate::epoch::Epoch;
 use crate::runtime::cluster::view::member_metadata;
-
-/// The bucket that every cluster begins with.
-const DEFAULT_BUCKET: &str = "default";
 
 /// The version of layout 1, and the one that stands for "some later layout" in the file.
 const FIRST: u64 = 1;

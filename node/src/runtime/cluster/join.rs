@@ -4,6 +4,7 @@ use kvorum_gossip::facts::encode_file;
 use kvorum_gossip::{FactKey, MemberFact};
 use kvorum_protocol::message::Features;
 
+use crate::epoch::CatalogPhase;
 use crate::identity::render_context_keys;
 use crate::runtime::cluster::Cluster;
 use crate::runtime::peers::{Answer, Welcome};
@@ -21,7 +22,10 @@ impl Cluster {
             // An older member would refuse the new node's connections, and could not take part in a layout change.
             let members = &self.view.members;
             let machines = guest.zone.machine().map_or(Features::NONE, |_| Features::MACHINES);
-            if self.view.epoch.has_machines() && !guest.features.contains(Features::MACHINES) {
+            let lacks = |features| !guest.features.contains(features);
+            if self.view.epoch.has_machines() && lacks(Features::MACHINES)
+                || self.view.epoch.catalog != CatalogPhase::Absent && lacks(Features::CATALOG)
+            {
                 return Answer::OldMember { name: guest.name.clone() };
             }
             if let Some(old) =
@@ -45,6 +49,7 @@ impl Cluster {
                 context_keys: render_context_keys(&self.context_keys),
                 facts: encode_file(self.facts.set()).into(),
                 epoch: self.view.epoch.clone(),
+                catalog: self.catalog.clone(),
             },
         }
     }

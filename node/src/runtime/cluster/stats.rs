@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use kvorum_protocol::message::{NodeStatus, TaskKind};
+use kvorum_protocol::message::{CatalogStatus, NodeStatus, TaskKind};
 use kvorum_ring::NodeId;
 use kvorum_store::{ShardStats, TargetHints};
 
@@ -69,6 +69,7 @@ pub(crate) struct Snapshot {
     /// Ascending by id, without this node.
     pub(crate) peers: Vec<PeerState>,
     pub(crate) engine: EngineStats,
+    pub(crate) catalog: CatalogStatus,
     pub(crate) store: ShardStats,
     /// Space on the disks of the log and the index.
     pub(crate) disks: Measured,
@@ -169,6 +170,11 @@ impl Snapshot {
             detection: Detection::default(),
             partitions: PartitionCounts { all: 64, ..PartitionCounts::default() },
             quorums: Quorums { reached: 64, partitions: 64 },
+            catalog: CatalogStatus {
+                state: kvorum_protocol::message::CatalogState::Active,
+                revision: 1,
+                conflicts: Vec::new(),
+            },
             is_serving: true,
             is_stopping: false,
         }

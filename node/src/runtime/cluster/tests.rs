@@ -13,12 +13,12 @@ use crate::config::{
     ClusterConfig, Config, ListenConfig, LogConfig, MemberConfig, NodeConfig, PathsConfig,
     StoreConfig,
 };
-use crate::runtime::access::Caller;
 use crate::runtime::cluster::{Cluster, ClusterOutput, DeriveError, Marks, Snapshot, own_member};
 use crate::runtime::listener::ClientNumber;
 use crate::runtime::peers::Answer;
 
 const CLIENT: ClientNumber = ClientNumber(1);
+const NOW_MS: u64 = 1_750_000_000_000;
 
 /// The new address of a node that has moved.
 const MOVED: &str = "10.9.9.9:1";
@@ -57,6 +57,13 @@ fn cluster(me: u128, saved: FactSet) -> Cluster {
     cluster
 }
 
+/// A node of an upgraded cluster that keeps its buckets in the metadata, because it has no catalog yet.
+fn upgraded(me: u128) -> Cluster {
+    let mut saved = Facts::new(NodeId(me), FactSet::default());
+    saved.write(FactKey::gossiped(), Vec::new()).unwrap();
+    cluster(me, saved.set().clone())
+}
+
 /// Completes all requested saves, and returns the last file.
 fn save(cluster: &mut Cluster) -> Option<Vec<u8>> {
     let mut last = None;
@@ -81,7 +88,7 @@ fn named(name: &str) -> BucketName {
 
 /// Sends a request, completes all saves, and returns the response.
 fn ask(cluster: &mut Cluster, request: Request) -> Response {
-    cluster.request((CLIENT, Caller::Operator), 9, request, &snapshot(&[2, 3, 4]));
+    cluster.request((CLIENT, 9), request, NOW_MS, &snapshot(&[2, 3, 4]));
     loop {
         match cluster.poll_output().expect("an answer") {
             ClusterOutput::Reply { client: CLIENT, request_id: 9, response } => return response,
@@ -128,11 +135,11 @@ fn every_node_derives_the_same_layout_members_and_first_bucket() {
 
 #[test]
 fn a_new_bucket_is_answered_only_when_it_is_on_disk() {
-    let mut cluster = cluster(1, FactSet::default());
+    let mut cluster = upgraded(1);
     cluster.request(
-        (CLIENT, Caller::Operator),
-        9,
+        (CLIENT, 9),
         create("photos", quorums(Some(1), Some(3))),
+        NOW_MS,
         &snapshot(&[2, 3, 4]),
     );
     let mut file = None;
@@ -405,7 +412,7 @@ fn a_lost_node_is_listed_while_the_layout_names_it() {
 
 #[test]
 fn a_bucket_is_created_once_and_its_fixed_settings_stay() {
-    let mut cluster = cluster(1, FactSet::default());
+    let mut cluster = upgraded(1);
     assert!(matches!(ask(&mut cluster, create("a", quorums(None, None))), Response::Buckets(_)));
     assert_eq!(
         error(ask(&mut cluster, create("a", quorums(None, None)))),
@@ -432,14 +439,9 @@ fn a_bucket_is_created_once_and_its_fixed_settings_stay() {
 
 #[test]
 fn a_bucket_made_on_one_node_is_known_on_its_peers_in_one_message() {
-    let (mut one, mut two) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
+    let (mut one, mut two) = (upgraded(1), upgraded(2));
     one.peer_up(NodeId(2));
-    one.request(
-        (CLIENT, Caller::Operator),
-        9,
-        create("photos", quorums(None, None)),
-        &snapshot(&[2, 3, 4]),
-    );
+    one.request((CLIENT, 9), create("photos", quorums(None, None)), NOW_MS, &snapshot(&[2, 3, 4]));
     while let Some(output) = one.poll_output() {
         if let ClusterOutput::Send { to: NodeId(2), message } = output {
             two.message(NodeId(1), message);
@@ -491,7 +493,7 @@ fn a_status_says_what_is_known_of_each_peer() {
     snapshot.hinted =
         vec![TargetHints { target: NodeId(4), keys: 7, bytes: 1, bearing: 0, oldest_ms: 900 }];
     snapshot.partitions.below_quorum = 5;
-    cluster.request((CLIENT, Caller::Operator), 9, Request::Status(Nothing {}), &snapshot);
+    cluster.request((CLIENT, 9), Request::Status(Nothing {}), NOW_MS, &snapshot);
     let Some(ClusterOutput::Reply { response: Response::Status(done), .. }) = cluster.poll_output()
     else {
         panic!("a status")
@@ -521,48 +523,4 @@ fn a_diagnosis_has_the_sections_that_were_asked_for() {
         ["node", "peers", "store", "engine", "facts", "settings", "recent errors", "metrics"]
     );
     assert_eq!(sections(&["facts"]), ["facts"]);
-}
-
-/// Lets `seconds` pass, and answers each check of a deleted bucket with "vacant".
-fn pass_vacant(cluster: &mut Cluster, seconds: std::ops::Range<u64>) {
-    for second in seconds {
-        cluster.tick(second * 1_000_000_000);
-        while let Some(output) = cluster.poll_output() {
-            match output {
-                ClusterOutput::Ask { number, .. } => {
-                    cluster.answered(number, Response::Done(Default::default()))
-                }
-                ClusterOutput::Save(_) => cluster.saved(),
-                _ => {}
-            }
-        }
-    }
-}
-
-#[test]
-fn a_deleted_name_is_freed_after_the_longest_request_unless_another_node_has_created_it_again() {
-    let (mut one, mut two) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
-    let mut deleted = BucketSettings::default();
-    deleted.state.get_or_insert_default().is_deleted = true;
-    for name in ["freed", "revived"] {
-        ask(&mut one, create(name, deleted.clone()));
-    }
-    connect(&mut one, &mut two);
-    one.peer_down(NodeId(2));
-    two.peer_down(NodeId(1));
-    ask(&mut two, create("revived", BucketSettings::default()));
-
-    let counter =
-        BucketSettings { rule: kvorum_protocol::MergeRule::Counter, ..BucketSettings::default() };
-    pass_vacant(&mut one, 0..61);
-    assert!(matches!(
-        error(ask(&mut one, create("freed", counter.clone()))),
-        RequestError::BucketBeingRemoved { .. }
-    ));
-    pass_vacant(&mut one, 61..80);
-    connect(&mut one, &mut two);
-    for node in [&one, &two] {
-        assert!(node.view().buckets.keys().eq(&["default", "revived"].map(named)));
-    }
-    assert!(matches!(ask(&mut two, create("freed", counter)), Response::Buckets(_)));
 }

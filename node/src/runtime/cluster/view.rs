@@ -9,7 +9,7 @@ use kvorum_protocol::{BucketName, BucketSettings, ContextKeys};
 use crate::config::{Config, MemberConfig};
 use crate::engine::{ClusterView, MemberView};
 use crate::epoch::Epoch;
-use crate::runtime::cluster::stores;
+use crate::runtime::cluster::{catalog, stores, tokens};
 
 /// This node's member entry. Unlike an entry that a peer derives, it lists the supported features.
 pub(crate) fn own_member(config: &Config) -> MemberFact {
@@ -38,7 +38,7 @@ pub(super) fn write_own_member(config: &Config, facts: &mut Facts) -> bool {
     written
 }
 
-/// Builds the view for an epoch, skipping unreadable entries. Epoch 0 was not voted on, so its stores come from the metadata.
+/// Builds the view for an epoch, without the catalog and skipping unreadable entries. Epoch 0 was not voted on, so its stores come from the metadata.
 pub(super) fn build(
     cluster_name: &str,
     facts: &FactSet,
@@ -59,7 +59,10 @@ pub(super) fn build(
         members,
         gone,
         epoch: if epoch.number == 0 { Arc::new(first()) } else { epoch.clone() },
-        buckets: buckets.collect(),
+        catalog: None,
+        gossiped: catalog::gossiped(facts, epoch),
+        buckets: Arc::new(buckets.collect()),
+        tokens: tokens::gossiped_tokens(facts),
         context_keys: context_keys.clone(),
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use kvorum_protocol::message::{Features, GetDone, GetOutcome, MergeRule};
+use kvorum_protocol::message::{ChangeRefusal, Features, GetDone, GetOutcome, MergeRule};
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::PartitionCount;
 use tracing::Span;
@@ -25,6 +25,8 @@ struct Connected {
     account: Rc<Account>,
     /// Its requests in flight, which the listener limits.
     active: ByRequest<ActiveRequest>,
+    /// It does not know the catalog, and has asked for the topology since it last listed the buckets.
+    has_asked_topology: bool,
 }
 
 /// One client's requests by id. Concurrent requests with the same id count separately, so reusing ids does not bypass admission control.
@@ -98,7 +100,8 @@ impl Clients {
         outgoing: Rc<Outgoing>,
         account: Rc<Account>,
     ) {
-        let connected = Connected { caller, outgoing, account, active: ByRequest(BTreeMap::new()) };
+        let active = ByRequest(BTreeMap::new());
+        let connected = Connected { caller, outgoing, account, active, has_asked_topology: false };
         self.connected.insert(client, connected);
     }
 
@@ -110,6 +113,12 @@ impl Clients {
     /// Whether a connected client did not ask for these features.
     pub(crate) fn lacks(&self, client: ClientNumber, features: Features) -> bool {
         self.connected.get(&client).is_some_and(|connected| !connected.account.knows(features))
+    }
+
+    /// Whether a client's list of buckets is the one with which a client without the catalog follows its request for the topology.
+    pub(crate) fn take_topology_asked(&mut self, client: ClientNumber) -> bool {
+        let connected = self.connected.get_mut(&client);
+        connected.is_some_and(|connected| std::mem::take(&mut connected.has_asked_topology))
     }
 
     pub(crate) fn gone(&mut self, client: ClientNumber) {
@@ -133,6 +142,8 @@ impl Clients {
         partitions: PartitionCount,
     ) {
         if let Some(connected) = self.connected.get_mut(&client) {
+            connected.has_asked_topology |= matches!(request, Request::Topology(_))
+                && !connected.account.knows(Features::CATALOG);
             let operation = Operation::of(request);
             connected.active.insert(id, ActiveRequest { operation, arrival });
         }
@@ -155,9 +166,18 @@ impl Clients {
         self.answered += 1;
         let without = without_large_values(response)
             .filter(|_| self.lacks(client, Features::LARGE_VALUES))
-            .or_else(|| {
-                let Response::Buckets(done) = response else { return None };
-                self.lacks(client, Features::CONSENSUS).then(|| without_consensus(done.clone()))
+            .or_else(|| match response {
+                Response::Buckets(done) if self.lacks(client, Features::CONSENSUS) => {
+                    Some(without_consensus(done.clone()))
+                }
+                // An unknown error would not tell such a client that nothing was applied.
+                Response::Error { error: RequestError::BucketChanged }
+                    if self.lacks(client, Features::CATALOG) =>
+                {
+                    let reason = ChangeRefusal::Outdated;
+                    Some(Response::Error { error: RequestError::ChangeRefused { reason } })
+                }
+                _ => None,
             });
         let response = without.as_ref().unwrap_or(response);
         if let Some(span) = self.spans.remove(&(client, request_id)) {

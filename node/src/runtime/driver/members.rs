@@ -10,7 +10,7 @@ use kvorum_ring::NodeId;
 
 use crate::engine::{MemberView, Now};
 use crate::epoch::Epoch;
-use crate::peer_message::{PeerFrame, PeerMessage};
+use crate::peer_message::PeerMessage;
 use crate::runtime::driver::{Driver, Parts};
 use crate::runtime::error::RunError;
 use crate::runtime::peers::{CloseCode, Members, Purpose};
@@ -74,9 +74,9 @@ impl Driver {
 
     /// Sends the epoch number before any metadata, which could otherwise convince a starting peer that it may serve.
     pub(super) fn show_epoch(&mut self, now: Now, peer: NodeId) {
-        let epoch = self.parts.cluster.view().epoch.number;
-        if epoch > 0 {
-            self.send(now, peer, &PeerFrame { token: 0, epoch, message: PeerMessage::Hello });
+        let frame = self.parts.engine.frame(0, PeerMessage::Hello);
+        if frame.epoch > 0 {
+            self.send(now, peer, &frame);
         }
     }
 

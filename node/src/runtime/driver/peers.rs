@@ -181,7 +181,7 @@ mod tests {
             records: Vec::new(),
             ahead: Vec::new(),
         });
-        PeerFrame { token: 1, epoch: 1, message: PeerMessage::Offer { number: 0, page } }
+        PeerFrame::new(1, 1, PeerMessage::Offer { number: 0, page })
     }
 
     #[test]

@@ -58,6 +58,7 @@ impl Driver {
             node,
             peers: others.map(|peer| self.peers.state(peer, engine.peer_stats(peer))).collect(),
             engine: stats,
+            catalog: engine.catalog_status(),
             store,
             disks,
             hinted: shard.hint_targets(),

@@ -134,8 +134,8 @@ where
     let Arrived::Frame { frame, .. } = intake.next().await? else {
         return Err(ConversationError::Greeting);
     };
-    let place = port.place(source);
-    let (answer, outcome) = match (welcome(port, shown, frame), place) {
+    let welcomed = welcome(port, shown, frame).await;
+    let (answer, outcome) = match (welcomed, port.place(source)) {
         (Ok((caller, welcome)), Some(place)) => {
             let features = welcome.features;
             (Greeting::Welcome(welcome), Ok((place, caller, features)))
@@ -166,7 +166,7 @@ where
 }
 
 /// Negotiates the version and authenticates the client.
-fn welcome(
+async fn welcome(
     port: &ClientPort,
     shown: Shown,
     frame: Bytes,
@@ -177,8 +177,7 @@ fn welcome(
     let (protocol, features) = negotiate(&hello, VERSIONS, Features::KNOWN).map_err(|_| {
         RequestError::UnsupportedVersion { min: *VERSIONS.start(), max: *VERSIONS.end() }
     })?;
-    let caller = port.caller(shown, &hello.auth);
-    let caller = caller.map_err(|reason| RequestError::Unauthenticated { reason })?;
+    let caller = port.caller(shown, &hello.auth).await?;
     let cluster_name = port.cluster.clone();
     Ok((caller, Welcome { protocol, features, node: port.me, cluster_name }))
 }

@@ -10,12 +10,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use kvorum_protocol::message::{AccessRefusal, Features};
-use kvorum_protocol::{Request, ShownToken};
+use kvorum_protocol::message::Features;
+use kvorum_protocol::{Request, RequestError, ShownToken};
 use kvorum_ring::NodeId;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::identity::{NameError, PeerName};
 use crate::runtime::access::{AccessTokens, Caller, Shown};
@@ -60,6 +60,10 @@ pub(crate) enum ClientEvent {
     },
     Gone {
         client: ClientNumber,
+    },
+    /// A client has shown a token that this node does not know. `current` is told whether a read barrier has passed.
+    UnknownToken {
+        current: oneshot::Sender<Result<(), RequestError>>,
     },
     /// The QUIC socket for clients has failed.
     Deaf,
@@ -157,14 +161,27 @@ impl ClientPort {
         Rc::new(Account::new((source, features), self.requests.clone(), self.unread.clone()))
     }
 
-    /// Authenticates a client, checking token expiry against the time that most nodes share.
+    /// Authenticates a client, checking token expiry against the time that most nodes share. An unknown token is refused as wrong only once
+    /// a majority has confirmed that this node has all tokens.
     ///
     /// # Errors
-    /// Why authentication failed.
-    pub(super) fn caller(&self, shown: Shown, token: &ShownToken) -> Result<Caller, AccessRefusal> {
+    /// Why authentication failed, or why it cannot be decided now.
+    pub(super) async fn caller(
+        &self,
+        shown: Shown,
+        token: &ShownToken,
+    ) -> Result<Caller, RequestError> {
+        let is_unknown = self.access.borrow().is_unknown(token);
+        if is_unknown {
+            let (current, barrier) = oneshot::channel();
+            let asked = self.events.send(ClientEvent::UnknownToken { current }).await;
+            asked.map_err(|_| RequestError::Stopping)?;
+            barrier.await.map_err(|_| RequestError::Stopping)??;
+        }
         let off_ms = self.clock_off.get().saturating_neg();
         let now_ms = self.clock.now().wall_ms.saturating_add_signed(off_ms);
-        self.access.borrow().admit(shown, token, now_ms)
+        let admitted = self.access.borrow().admit(shown, token, now_ms);
+        admitted.map_err(|reason| RequestError::Unauthenticated { reason })
     }
 
     /// A client's tenant, whose limits apply across all its connections.

@@ -17,6 +17,7 @@ use quinn::{Connection, ConnectionId, Endpoint, Incoming, RecvStream, SendStream
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::catalog::Catalog;
 use crate::config::{Config, MemberConfig};
 use crate::epoch::Epoch;
 use crate::runtime::error::{JoinError, RunError};
@@ -54,6 +55,8 @@ kvorum_protocol::wire_struct! {
         pub(crate) facts: Bytes,
         /// The member's current epoch.
         pub(crate) epoch: Arc<Epoch>,
+        /// Its catalog, if that epoch has one.
+        pub(crate) catalog: Option<Arc<Catalog>> = None,
     }
 }
 
@@ -243,7 +246,9 @@ mod tests {
         let members = vec![member.placement()];
         let input = LayoutInput { lineage: 0, version: 1, partitions, classes, members };
         let epoch = Arc::new(Epoch::first(Arc::new(Layout::plan(input, None).unwrap())));
-        let welcome = Welcome { context_keys: "keys".to_owned(), facts: "facts".into(), epoch };
+        let catalog = Some(Arc::new(crate::catalog::Catalog::new(7, 1)));
+        let welcome =
+            Welcome { context_keys: "keys".to_owned(), facts: "facts".into(), epoch, catalog };
         let samples = [
             encode(&PeerHello::new("test", 7, Purpose::Bulk)),
             encode(&JoinRequest { cluster: "test".to_owned(), member }),

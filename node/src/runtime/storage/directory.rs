@@ -3,7 +3,7 @@
 //! - `LOCK` is held with an OS lock for the life of the process, so a killed process leaves nothing to clean up.
 //! - `STARTS` counts starts, which numbers the node's incarnations. It also proves that a store existed, so a missing log is known to be
 //!   lost.
-//! - `facts` holds the cluster metadata, and `epoch` the engine's epoch state.
+//! - `facts` holds the cluster metadata, `epoch` the engine's epoch state, and `epoch-catalog-*` the catalog.
 //! - `GONE` marks a node that is no longer a member.
 
 use std::fs::{self, File, OpenOptions};

@@ -1,21 +1,25 @@
 //! The file `epoch`, which holds the engine's epoch state, including its Paxos promises.
 //!
 //! Format: `KVORUMEPOCH`, a format byte, the store's id (16 bytes), the engine's [`Kept`], and a BLAKE3 hash of all that. The file is
-//! replaced atomically. It does not exist before the cluster's first change.
+//! replaced atomically. It does not exist before the cluster's first vote. In format 4 the catalog is taken out of [`Kept`]: the file names
+//! a snapshot (`catalog_file.rs`), and lists the edits since then.
 //!
-//! A voter that has forgotten its promises must not vote under the same store id. If the file is damaged, or missing although the facts
-//! file records one, the node therefore takes a random id and rebuilds, as after a lost disk.
+//! A voter that has forgotten its promises must not vote under the same store id. If the file or its snapshot is damaged, or missing
+//! although the facts file records one, the node therefore takes a random id and rebuilds, as after a lost disk. A sole voter has no peer
+//! that could supply the catalog, so it writes everything twice.
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_protocol::codec;
 
-use crate::epoch::{Epoch, Kept};
+use crate::catalog::{Catalog, Position, Update};
+use crate::epoch::{CatalogPhase, Epoch, Kept};
 use crate::runtime::error::RunError;
+use crate::runtime::storage::{catalog_file, directory};
 
 const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
 const FORMAT: u8 = 1;
@@ -23,6 +27,18 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_MACHINES: u8 = 2;
 /// The same encoding, for an epoch that allows `consensus` buckets. A release that would merge their records by dots refuses to start.
 const FORMAT_WITH_CONSENSUS: u8 = 3;
+/// A [`Content`], from the first accepted step towards the catalog. A release that would ignore the catalog refuses to start.
+const FORMAT_WITH_CATALOG: u8 = 4;
+
+kvorum_protocol::wire_struct! {
+    /// What the file holds.
+    struct Content {
+        /// The state without its catalog.
+        kept: Kept,
+        /// The catalog's snapshot, and the edits since then.
+        catalog: Option<(catalog_file::Hash, Update)>,
+    }
+}
 
 /// The state of the epoch file at startup.
 #[derive(Debug)]
@@ -39,15 +55,82 @@ pub(crate) enum Found {
     },
 }
 
-pub(crate) fn encode(store: u128, kept: &Kept) -> Vec<u8> {
-    let format = match kept.epoch.consensus {
-        Some(_) => FORMAT_WITH_CONSENSUS,
-        None if kept.epoch.has_machines() => FORMAT_WITH_MACHINES,
-        None => FORMAT,
+fn encode(store: u128, content: &Content) -> Vec<u8> {
+    let Kept { epoch, vote, .. } = &content.kept;
+    let accepted = vote.accepted.as_ref().and_then(|accepted| accepted.epoch.as_ref());
+    let mut epochs = accepted.into_iter().chain([epoch]);
+    let (format, body) = if epochs.any(|epoch| epoch.catalog != CatalogPhase::Absent) {
+        (FORMAT_WITH_CATALOG, codec::encode(content))
+    } else if epoch.consensus.is_some() {
+        (FORMAT_WITH_CONSENSUS, codec::encode(&content.kept))
+    } else if epoch.has_machines() {
+        (FORMAT_WITH_MACHINES, codec::encode(&content.kept))
+    } else {
+        (FORMAT, codec::encode(&content.kept))
     };
-    let mut out = [&MAGIC[..], &[format], &store.to_be_bytes(), &codec::encode(kept)].concat();
+    let mut out = [&MAGIC[..], &[format], &store.to_be_bytes(), &body].concat();
     out.extend_from_slice(blake3::hash(&out).as_bytes());
     out
+}
+
+/// Writes the epoch state of one store.
+pub(crate) struct EpochFile {
+    store: u128,
+    main: Writer,
+    /// The second copy of a sole voter.
+    spare: Writer,
+}
+
+impl EpochFile {
+    pub(crate) fn new(path: PathBuf, store: u128) -> EpochFile {
+        let spare = Writer { path: spare_path(&path), snapshot: None };
+        EpochFile { store, main: Writer { path, snapshot: None }, spare }
+    }
+
+    /// Replaces the state durably. The second copy goes first, so it is never older than what the node has acted on.
+    pub(crate) fn save(&mut self, kept: &Kept) -> io::Result<()> {
+        if kept.catalog.is_some() && kept.epoch.voters().len() == 1 {
+            self.spare.save(self.store, kept)?;
+        } else if self.spare.path.exists() {
+            fs::remove_file(&self.spare.path)?;
+            self.spare.snapshot = None;
+            catalog_file::remove_others(&self.spare.path, None)?;
+        }
+        self.main.save(self.store, kept)
+    }
+}
+
+fn spare_path(path: &Path) -> PathBuf {
+    path.with_file_name("epoch-copy")
+}
+
+/// Writes one copy of the state.
+struct Writer {
+    path: PathBuf,
+    /// The snapshot that this process has written last.
+    snapshot: Option<(Position, catalog_file::Hash)>,
+}
+
+impl Writer {
+    fn save(&mut self, store: u128, kept: &Kept) -> io::Result<()> {
+        let mut content = Content { kept: Kept { catalog: None, ..kept.clone() }, catalog: None };
+        let mut written = None;
+        if let Some(catalog) = &kept.catalog {
+            let since = self.snapshot.map(|(position, hash)| (hash, catalog.update_from(position)));
+            content.catalog = since.filter(|(_, update)| matches!(update, Update::Edits { .. }));
+            if content.catalog.is_none() {
+                let hash = catalog_file::save(&self.path, catalog)?;
+                content.catalog = Some((hash, catalog.update_from(catalog.position)));
+                written = Some((catalog.position, hash));
+            }
+        }
+        directory::replace(&self.path, &encode(store, &content))?;
+        if let Some((_, hash)) = written {
+            self.snapshot = written;
+            catalog_file::remove_others(&self.path, Some(hash))?;
+        }
+        Ok(())
+    }
 }
 
 /// Reads the file. `has_been` says whether the facts file records one. A damaged file stays until the next write replaces it.
@@ -55,36 +138,57 @@ pub(crate) fn encode(store: u128, kept: &Kept) -> Vec<u8> {
 /// # Errors
 /// [`RunError::File`] if the file cannot be read, or was written by a later release.
 pub(crate) fn load(path: &Path, has_been: bool) -> Result<Found, RunError> {
-    let trouble = match fs::read(path) {
-        Ok(bytes) => match decode(&bytes).map_err(RunError::file(path))? {
-            Some(found) => return Ok(found),
-            None => "damaged",
-        },
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(RunError::file(path)(error));
-        }
-        Err(_) if has_been => "missing",
-        Err(_) => return Ok(Found::Nothing),
+    let trouble = match load_copy(path).map_err(RunError::file(path))? {
+        Found::Nothing if has_been => "missing",
+        Found::Lost => "damaged",
+        found => return Ok(found),
     };
+    let spare = spare_path(path);
+    if let found @ Found::Kept { .. } = load_copy(&spare).map_err(RunError::file(&spare))? {
+        tracing::warn!(path = %path.display(), "the epoch file is {trouble}: using its second copy");
+        return Ok(found);
+    }
     tracing::error!(
         path = %path.display(),
-        "the epoch file is {trouble}: this node has lost its votes on layout changes. It recovers as after a lost disk: it fetches \
-         the epoch from another member, votes under a new store id, and rebuilds its records"
+        "the epoch file is {trouble}: this node has lost its votes and its catalog. It recovers as after a lost disk: it fetches \
+         the epoch and the catalog from another member, votes under a new store id, and rebuilds its records"
     );
     Ok(Found::Lost)
 }
 
-/// `None` if the file is corrupt.
-fn decode(bytes: &[u8]) -> io::Result<Option<Found>> {
+fn load_copy(path: &Path) -> io::Result<Found> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
+        read => read?,
+    };
+    let Some((store, Content { mut kept, catalog })) = decode(&bytes)? else {
+        return Ok(Found::Lost);
+    };
+    if let Some((hash, edits)) = catalog {
+        let snapshot = catalog_file::load(path, hash)?.map(Arc::new);
+        let Some(catalog) = edits.applied_to(snapshot.as_ref()) else { return Ok(Found::Lost) };
+        kept.catalog = Some(catalog);
+    }
+    Ok(Found::Kept { store, kept: Box::new(kept) })
+}
+
+/// The store id and the content. `None` if the file is corrupt.
+fn decode(bytes: &[u8]) -> io::Result<Option<(u128, Content)>> {
     let whole = bytes.split_last_chunk().filter(|(content, sum)| blake3::hash(content) == **sum);
     let Some(content) = whole.and_then(|(content, _)| content.strip_prefix(MAGIC)) else {
         return Ok(None);
     };
-    let known = (FORMAT..=FORMAT_WITH_CONSENSUS).find_map(|format| content.strip_prefix(&[format]));
-    let read = known.and_then(|content| {
-        let (store, kept) = content.split_first_chunk()?;
-        let kept = Box::new(codec::decode(Bytes::copy_from_slice(kept)).ok()?);
-        Some(Found::Kept { store: u128::from_be_bytes(*store), kept })
+    let read = content.split_first().and_then(|(format, content)| {
+        let (store, body) = content.split_first_chunk()?;
+        let body = Bytes::copy_from_slice(body);
+        let content = match *format {
+            FORMAT..=FORMAT_WITH_CONSENSUS => {
+                Content { kept: codec::decode(body).ok()?, catalog: None }
+            }
+            FORMAT_WITH_CATALOG => codec::decode(body).ok()?,
+            _ => return None,
+        };
+        Some((u128::from_be_bytes(*store), content))
     });
     let later = "written by a later release: start the node with that one";
     read.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, later))
@@ -99,16 +203,22 @@ impl Found {
         }
     }
 
-    /// The engine's initial state for the store `in_use`. It starts from `epoch` unless there is saved state for that store.
-    pub(crate) fn resume(self, in_use: u128, epoch: Arc<Epoch>) -> Kept {
-        match self {
-            Found::Nothing => Kept::new(in_use, epoch),
-            Found::Kept { store, kept } if store == in_use => *kept,
-            // A restored store may have voted before, so its own id is not safe either.
-            Found::Kept { .. } | Found::Lost => {
-                Kept { lacks: true, ..Kept::new(rand::random(), epoch) }
-            }
-        }
+    /// The engine's initial state for the store `in_use`. It starts from `epoch` unless there is saved state for that store. `given` is
+    /// the catalog that a joining node has received.
+    pub(crate) fn resume(
+        self,
+        in_use: u128,
+        epoch: Arc<Epoch>,
+        given: Option<Arc<Catalog>>,
+    ) -> Kept {
+        let catalog = match self {
+            Found::Nothing => return Kept { catalog: given, ..Kept::new(in_use, epoch) },
+            Found::Kept { store, kept } if store == in_use => return *kept,
+            Found::Kept { kept, .. } => kept.catalog,
+            Found::Lost => given,
+        };
+        // A restored store may have voted before, so its own id is not safe either.
+        Kept { lacks: true, catalog, ..Kept::new(rand::random(), epoch) }
     }
 }
 
@@ -119,8 +229,9 @@ mod tests {
 
     use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 
-    use super::{Found, MAGIC, decode, encode, load};
-    use crate::epoch::{Epoch, Kept};
+    use super::{Content, EpochFile, Found, MAGIC, decode, load};
+    use crate::catalog::{Catalog, Change, Edit, Update};
+    use crate::epoch::{CatalogPhase, Epoch, Kept};
     use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target};
 
     fn kept() -> Kept {
@@ -133,12 +244,73 @@ mod tests {
         Kept { done: Some(1), ..Kept::new(5, Arc::new(epoch)) }
     }
 
+    fn encode(store: u128, kept: &Kept) -> Vec<u8> {
+        super::encode(store, &Content { kept: kept.clone(), catalog: None })
+    }
+
+    /// The state of a sole voter after this many edits.
+    fn edited(mut kept: Kept, edits: u64) -> Kept {
+        Arc::make_mut(&mut kept.epoch).catalog = CatalogPhase::Active;
+        for _ in 0..edits {
+            let held = kept.catalog.get_or_insert_with(|| Arc::new(Catalog::new(7, 1)));
+            let after = held.position.revision;
+            let (name, settings) = (format!("b{after}").parse().unwrap(), Default::default());
+            let changes = vec![Change::SetBucket { name, settings }];
+            let edits = vec![Arc::new(Edit { revision: after + 1, proposer: 1, changes })];
+            kept.catalog = Update::Edits { after, edits }.applied_to(Some(held));
+        }
+        kept
+    }
+
+    fn loaded(path: &std::path::Path) -> Option<Kept> {
+        match load(path, true).unwrap() {
+            Found::Kept { kept, .. } => Some(*kept),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn edits_are_saved_without_rewriting_the_catalog_and_old_snapshots_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("epoch");
+        let (mut file, mut kept) = (EpochFile::new(path.clone(), 7), kept());
+        let mut snapshots = std::collections::BTreeSet::new();
+        for _ in 0..8 {
+            kept = edited(kept, 50);
+            file.save(&kept).unwrap();
+            assert_eq!(loaded(&path).as_ref(), Some(&kept));
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 4);
+            snapshots.insert(file.main.snapshot.unwrap().1);
+        }
+        assert_eq!(snapshots.len(), 3);
+    }
+
+    #[test]
+    fn a_sole_voter_keeps_its_catalog_when_any_one_file_is_damaged() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, kept) = (directory.path().join("epoch"), edited(kept(), 3));
+        EpochFile::new(path.clone(), 7).save(&kept).unwrap();
+        let files: Vec<_> =
+            fs::read_dir(directory.path()).unwrap().map(|it| it.unwrap().path()).collect();
+        for file in &files {
+            let whole = fs::read(file).unwrap();
+            fs::write(file, &whole[1..]).unwrap();
+            assert_eq!(loaded(&path).as_ref(), Some(&kept), "{file:?}");
+            fs::write(file, whole).unwrap();
+        }
+        for snapshot in files.iter().filter(|file| file.to_str().unwrap().contains("-catalog-")) {
+            fs::remove_file(snapshot).unwrap();
+        }
+        assert_eq!(loaded(&path), None);
+    }
+
     #[test]
     fn promises_hold_with_the_same_store_and_a_node_that_may_have_lost_any_gets_a_new_id() {
         let directory = tempfile::tempdir().unwrap();
         let (path, kept) = (directory.path().join("epoch"), kept());
-        let resumed =
-            |has_been, store| load(&path, has_been).unwrap().resume(store, kept.epoch.clone());
+        let resumed = |has_been, store| {
+            load(&path, has_been).unwrap().resume(store, kept.epoch.clone(), None)
+        };
         let is_reset = |resumed: Kept| resumed.store > 8 && resumed.lacks && resumed.done.is_none();
         assert_eq!(resumed(false, 7), Kept::new(7, kept.epoch.clone()));
         assert!(is_reset(resumed(true, 7)));
@@ -161,7 +333,7 @@ mod tests {
         let digits: String = include_str!("epoch_file/format-1.txt").split_whitespace().collect();
         let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
         let file: Vec<u8> = (0..digits.len()).step_by(2).map(byte).collect();
-        let Ok(Some(Found::Kept { store, kept })) = decode(&file) else { panic!("read") };
+        let Ok(Some((store, Content { kept, .. }))) = decode(&file) else { panic!("read") };
         assert_eq!((kept.store, kept.epoch.number, kept.epoch.gone.len()), (store, 7, 1));
         assert!(kept.is_done() && kept.epoch.is_resting());
     }
@@ -170,7 +342,7 @@ mod tests {
     fn a_file_of_a_later_release_is_not_taken_for_a_damaged_one() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("epoch");
-        let mut file = [&MAGIC[..], &[4]].concat();
+        let mut file = [&MAGIC[..], &[5]].concat();
         file.extend_from_slice(blake3::hash(&file).as_bytes());
         fs::write(&path, file).unwrap();
         assert!(load(&path, true).unwrap_err().to_string().contains("later release"));
@@ -178,16 +350,18 @@ mod tests {
 
     #[test]
     fn fuzz_epoch_files() {
-        let file = encode(7, &kept());
+        let edited = edited(kept(), 2);
+        let catalog = edited.catalog.as_ref().unwrap();
+        let edits =
+            catalog.update_from(crate::catalog::Position { revision: 1, ..catalog.position });
+        let with_catalog = Content { kept: edited.clone(), catalog: Some(([1; 32], edits)) };
+        let files = [encode(7, &kept()), super::encode(7, &with_catalog)];
         let seal = |body: &[u8]| [body, blake3::hash(body).as_bytes()].concat();
-        let read = |bytes: &[u8]| match decode(bytes) {
-            Ok(Some(Found::Kept { store, kept })) => Some((store, kept)),
-            _ => None,
-        };
-        let body = &file[..file.len() - blake3::OUT_LEN];
-        Target::new([body]).sealed(seal).memory(LAYOUT_MEMORY_BYTES).run(|input| {
-            let (store, kept) = read(input)?;
-            assert_eq!(read(&encode(store, &kept)), Some((store, kept)));
+        let bodies = files.iter().map(|file| &file[..file.len() - blake3::OUT_LEN]);
+        Target::new(bodies).sealed(seal).memory(LAYOUT_MEMORY_BYTES).run(|input| {
+            let (store, content) = decode(input).ok()??;
+            let (again_store, again) = decode(&super::encode(store, &content)).unwrap().unwrap();
+            assert_eq!((again_store, again.kept), (store, content.kept));
             Some(())
         });
     }

@@ -3,7 +3,6 @@
 //! On a full disk it retries until there is space. The request that made the change waits, and the node keeps serving others.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -11,29 +10,28 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::runtime::limits;
-use crate::runtime::storage::directory;
 
-/// The thread that writes one file.
-pub(crate) struct Saver {
-    files: SyncSender<Vec<u8>>,
+/// The thread that saves one kind of state.
+pub(crate) struct Saver<T> {
+    files: SyncSender<T>,
     thread: JoinHandle<()>,
 }
 
-impl Saver {
+impl<T: Send + 'static> Saver<T> {
     /// Starts the thread. The result of each [`Saver::save`] is sent on `saved`.
     ///
     /// # Errors
     /// If a thread cannot be spawned.
     pub(crate) fn start(
         name: &str,
-        path: PathBuf,
+        mut save: impl FnMut(&T) -> io::Result<()> + Send + 'static,
         saved: mpsc::Sender<io::Result<()>>,
-    ) -> io::Result<Saver> {
+    ) -> io::Result<Saver<T>> {
         // The caller has at most one save in flight.
-        let (files, queue) = sync_channel::<Vec<u8>>(1);
+        let (files, queue) = sync_channel::<T>(1);
         let write = move || {
             while let Ok(content) = queue.recv() {
-                let replace = || directory::replace(&path, &content);
+                let replace = || save(&content);
                 let Some(result) = retry_while_full(replace, &queue, limits::METADATA_RETRY) else {
                     return;
                 };
@@ -47,7 +45,7 @@ impl Saver {
     }
 
     /// Queues a durable replacement of the file. Do not call again before its result has arrived.
-    pub(crate) fn save(&self, content: Vec<u8>) {
+    pub(crate) fn save(&self, content: T) {
         // This cannot fail: the thread outlives `self`, and at most one save is in flight.
         let _ = self.files.try_send(content);
     }
@@ -60,9 +58,9 @@ impl Saver {
 }
 
 /// Retries `save` while the disk is full. `None` if the queue is closed meanwhile.
-fn retry_while_full(
+fn retry_while_full<T>(
     mut save: impl FnMut() -> io::Result<()>,
-    queue: &Receiver<Vec<u8>>,
+    queue: &Receiver<T>,
     pause: Duration,
 ) -> Option<io::Result<()>> {
     let mut is_told = false;
@@ -78,7 +76,7 @@ fn retry_while_full(
             }
             result => return Some(result),
         }
-        if queue.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+        if !matches!(queue.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
             return None;
         }
     }
@@ -98,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_save_on_a_full_disk_is_retried_until_it_succeeds_or_the_node_stops() {
-        let (files, queue) = sync_channel(1);
+        let (files, queue) = sync_channel::<()>(1);
         let full = || Err(io::Error::from(io::ErrorKind::StorageFull));
         let pause = Duration::from_millis(1);
         let mut tries = 0;

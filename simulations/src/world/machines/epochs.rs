@@ -232,7 +232,9 @@ impl World {
 
     /// Checks the first outgoing proposal of a ballot. The proposer sends no promise to itself, so that one is assumed.
     pub(crate) fn check_proposal(&mut self, number: u16, frame: &PeerFrame) {
-        let PeerMessage::Propose { ballot, epoch: Some(proposed) } = &frame.message else { return };
+        let PeerMessage::Propose { ballot, epoch: Some(proposed), .. } = &frame.message else {
+            return;
+        };
         let promises = self.epochs.promises.insert((frame.epoch, **ballot), None);
         let present = self.epoch_of(number);
         // A forced recovery has different voters and ignores accepted proposals.
@@ -248,7 +250,8 @@ impl World {
         let is_adopted = highest.is_none_or(|highest| {
             let own = self.epochs.accepted.iter().filter(|(_, voters)| voters.contains(&number));
             let mut allowed = own.map(|it| &it.0).filter(|it| it.ballot > highest.ballot);
-            highest.epoch == *proposed || allowed.any(|it| it.epoch == *proposed)
+            let is_proposed = |it: &Accepted| it.epoch.as_ref() == Some(proposed);
+            is_proposed(highest) || allowed.any(is_proposed)
         });
         let checked = p10_epochs::check_proposal((promised, voters.len()), is_adopted);
         self.report(checked, Some(number), None);
@@ -369,7 +372,11 @@ impl World {
     }
 
     fn check_successor(&self, before: &Epoch, epoch: &Epoch) -> Result<(), Violation> {
-        let ballots = self.epochs.accepted.iter().filter(|(accepted, _)| *accepted.epoch == *epoch);
+        let ballots = self
+            .epochs
+            .accepted
+            .iter()
+            .filter(|(accepted, _)| accepted.epoch.as_deref() == Some(epoch));
         let accepted = ballots.map(|(_, voters)| voters.len()).max().unwrap_or(0);
         p10_epochs::check_majority(epoch.number, accepted, before.voters().len())?;
         let layout = &epoch.layout;

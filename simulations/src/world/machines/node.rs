@@ -615,6 +615,7 @@ impl World {
             }
             Effect::Keep(kept) => self.begin_epoch_write(number, kept),
             Effect::Adopted(epoch) => self.adopt(number, &epoch),
+            Effect::Catalog(_) => {}
             Effect::KeepUp(upkeep) => {
                 let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
                 if let Some(process) = self.process(number) {

@@ -89,9 +89,12 @@ impl Engine {
         match message {
             message if to != self.me => self.send(to, token, message),
             PeerMessage::Reclaim { step } => self.handle_gc_step(now, (to, token), *step),
-            PeerMessage::Epoch { .. } | PeerMessage::Propose { .. } | PeerMessage::AskDuty => {
-                self.handle_epoch_message(now, (to, token), message);
-            }
+            PeerMessage::Epoch { .. }
+            | PeerMessage::Edits { .. }
+            | PeerMessage::Propose { .. }
+            | PeerMessage::AskDuty => self.handle_epoch_message(now, (to, token), message),
+            PeerMessage::AskPosition => self.report_position(now, (to, token)),
+            PeerMessage::AskFloor { bucket } => self.report_floor(now, (to, token), &bucket),
             message => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, to, message));
             }

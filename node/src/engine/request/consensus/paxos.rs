@@ -3,6 +3,8 @@
 //! ```text
 //!   a get: read the local record, compare digests ── a majority has it, synced and clean ──> done
 //!     │
+//!   a write: a majority confirms that the bucket's settings are current
+//!     │
 //!   step: the local store merges the replies so far; for a write, it also proposes  <──┐
 //!     │                                                                                │
 //!   round: all owners merge the record, or only its new promise                        │
@@ -17,6 +19,11 @@
 //! **The coordinator votes first, and every majority includes it.** An owner that votes and then loses its disk rebuilds from all other
 //! owners. It may read the remaining voters before they vote, but the coordinator already has the record. If the coordinator loses the
 //! record as well, by a crash or by corruption, its round ends without a result.
+//!
+//! **Settings.** Owners refuse a coordinator whose settings of the bucket are outdated, and it restarts the request once it has caught up.
+//! That alone would not do: the coordinator applies a write first, and anti-entropy would spread it. Hence the confirmation. A write from
+//! before a change may likewise linger on one owner. So a get that finds a record from other settings takes a ballot, which either
+//! completes that write or outranks it for good. It needs none if all owners have the same record.
 
 use kvorum_protocol::message::{OwnerCause, RequestError};
 use kvorum_protocol::version::{Agreement, Ballot, ConditionalWrite, Decision};
@@ -31,8 +38,9 @@ use crate::engine::planted::Planted;
 use crate::engine::random_number;
 use crate::engine::replica::cause_of;
 use crate::engine::request::put::refusal_of;
+use crate::epoch::CatalogPhase;
 use crate::limits;
-use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
+use crate::peer_message::{FetchOutcome, PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
 /// How long a request waits for an overloaded store. Only new writes are refused, because giving up later would waste their rounds.
 const OVERLOAD_PAUSE_NS: u64 = kvorum_store::limits::RETRY_AFTER_MS as u64 * 1_000_000;
@@ -62,6 +70,8 @@ enum Phase {
     Reading,
     /// A get compares that record with the digests of a bare majority.
     Comparing { own: Option<EncodedSet>, asked: Owners },
+    /// A write waits for a majority to confirm the bucket's settings.
+    Confirming,
     /// The local store takes a step.
     Stepping,
     /// The owners vote on this record.
@@ -74,6 +84,8 @@ enum Phase {
 pub(super) struct Paxos {
     pub(super) place: Place,
     pub(super) deadline_ns: u64,
+    /// The revision of the bucket's settings.
+    pub(super) revision: u64,
     /// `None` for a get.
     pub(super) write: Option<ConditionalWrite>,
     phase: Phase,
@@ -103,6 +115,7 @@ impl Paxos {
             votes: Quorum::new(0, &[], |_| true),
             place,
             deadline_ns,
+            revision: 0,
             write: None,
             phase: Phase::Idle,
             proposes: false,
@@ -137,6 +150,12 @@ impl Paxos {
         if !self.is_possible(turn) && !turn.has_planted(Planted::FallbackVotes) {
             return self.fail();
         }
+        if self.write.is_some()
+            && turn.view.epoch.catalog != CatalogPhase::Absent
+            && !turn.has_planted(Planted::NoConfirmation)
+        {
+            return self.confirm(turn);
+        }
         if proposes {
             return self.step(turn);
         }
@@ -145,9 +164,29 @@ impl Paxos {
         None
     }
 
+    fn confirm(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
+        self.votes.count(turn.me);
+        for node in self.votes.awaited() {
+            turn.send(node, PeerMessage::Confirm { bucket: self.place.key.bucket.clone() });
+        }
+        turn.wake_at(self.deadline_ns);
+        self.phase = Phase::Confirming;
+        self.tally_confirmations(turn)
+    }
+
+    fn tally_confirmations(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
+        let confirmed = self.votes.counted();
+        if self.place.is_majority(turn.planted, |node| confirmed.contains(&node)) {
+            return self.step(turn);
+        }
+        if self.is_possible(turn) { None } else { self.fail() }
+    }
+
     fn step(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
         let (won, floor, wall_ms) = (self.won, turn.epochs.floor(), turn.now.wall_ms);
-        let proposal = || Box::new(Proposal { won, write: self.write.clone(), floor, wall_ms });
+        let (write, bucket_revision) = (&self.write, self.revision);
+        let proposal =
+            || Box::new(Proposal { won, write: write.clone(), floor, bucket_revision, wall_ms });
         let proposal = self.proposes.then(proposal);
         let write = StoreWrite::Vote { set: self.learned.clone(), proposal };
         let (token, key) = (turn.token, self.place.key.clone());
@@ -177,7 +216,7 @@ impl Paxos {
             return self.choose(Some(set), decision);
         }
         // The first round comes before this check, because the local record may merely be stale.
-        if !self.proposes && self.round > 0 && !is_readable(turn, &set) {
+        if !self.proposes && self.round > 0 && !self.is_final(turn, &set) {
             return Some(Ended::NeedsBallot);
         }
         let is_blind = self.write.as_ref().is_some_and(|write| write.condition.is_none());
@@ -246,7 +285,7 @@ impl Paxos {
             return self.step(turn);
         }
         let is_newest = self.learned.is_none() || self.is_current;
-        if self.proposes || is_newest && is_readable(turn, offered) {
+        if self.proposes || is_newest && self.is_final(turn, offered) {
             return self.choose(Some(offered.clone()), *decision);
         }
         if !is_newest && turn.has_planted(Planted::ReadUnconfirmed) {
@@ -272,6 +311,19 @@ impl Paxos {
         turn.wake_at((turn.now.mono_ns + pause_ns).min(self.deadline_ns));
         self.phase = Phase::BackingOff;
         None
+    }
+
+    /// Whether a write with earlier settings may still wait on some owner to replace this record. The first write of a key would have left
+    /// its promise on a majority.
+    fn is_from_other_settings(&self, turn: &Turn<'_>, set: &VersionSet) -> bool {
+        set.rank().0 != Ballot::default()
+            && set.bucket_revision() != self.revision
+            && !turn.has_planted(Planted::GetIgnoresRevision)
+    }
+
+    /// Whether a get may return this record once a majority has voted for it.
+    fn is_final(&self, turn: &Turn<'_>, set: &VersionSet) -> bool {
+        is_readable(turn, set) && !self.is_from_other_settings(turn, set)
     }
 
     fn is_possible(&self, turn: &Turn<'_>) -> bool {
@@ -312,6 +364,7 @@ impl Paxos {
         self.votes.fail(node, cause);
         match &self.phase {
             Phase::Comparing { asked, .. } if asked.contains(&node) => self.step(turn),
+            Phase::Confirming => self.tally_confirmations(turn),
             _ => self.tally(turn),
         }
     }
@@ -319,7 +372,7 @@ impl Paxos {
 
 /// The fast path of a get. If anything differs or is late, a round with all owners follows.
 impl Paxos {
-    /// Asks as few peers as a majority needs for their digests.
+    /// Asks as few peers as a majority needs for their digests, or all owners if the record is from other settings.
     fn compare(&mut self, turn: &mut Turn<'_>, own: Option<EncodedSet>) -> Option<Ended> {
         let (me, epoch, mut asked) = (turn.me, &turn.view.epoch, Owners::new());
         self.votes.count(me);
@@ -329,7 +382,15 @@ impl Paxos {
             .retain(|it| turn.prefers(*it) && (epoch.number == 0 || epoch.stores.contains_key(it)));
         // The same choice for all keys lets many requests share a packet.
         peers.sort_unstable_by(|left, right| right.cmp(left));
-        while !self.place.is_majority(turn.planted, |node| node == me || asked.contains(&node)) {
+        let needs_all = own.as_ref().is_some_and(|own| self.is_from_other_settings(turn, own));
+        // A former owner may still hand over such a write.
+        if needs_all && epoch.former().is_some() && !turn.has_planted(Planted::GetTrustsHandover) {
+            return self.step(turn);
+        }
+        let is_majority = |asked: &Owners| {
+            self.place.is_majority(turn.planted, |node| node == me || asked.contains(&node))
+        };
+        while !is_majority(&asked) || needs_all && asked.len() + 1 < self.place.owners.len() {
             let Some(peer) = peers.pop() else { return self.step(turn) };
             asked.push(peer);
         }
@@ -415,6 +476,19 @@ impl Paxos {
     ) -> Option<Ended> {
         match message {
             _ if !self.votes.awaits(from) => None,
+            // The reply's position has started a catch-up, which restarts the request.
+            PeerMessage::Confirmed { refusal: Some(ReplicaRefusal::Outdated) }
+            | PeerMessage::Accepted {
+                outcome: ReplicateOutcome::Refused { reason: ReplicaRefusal::Outdated },
+                ..
+            } => None,
+            PeerMessage::Confirmed { refusal } if matches!(self.phase, Phase::Confirming) => {
+                match refusal {
+                    None => self.votes.count(from),
+                    Some(reason) => self.votes.fail(from, cause_of(reason)),
+                };
+                self.tally_confirmations(turn)
+            }
             PeerMessage::Fetched { outcome, refilling, synced, .. } => {
                 self.receive_digest(turn, from, &outcome, synced && !refilling)
             }

@@ -1,0 +1,157 @@
+//! Changes and reads the [catalog](crate::catalog) of buckets and tokens.
+//!
+//! | module | job |
+//! |---|---|
+//! | `barrier` | confirms that this node has the newest catalog |
+//! | `lookup` | lists, settings, and requests for a bucket that is unknown here |
+//! | `change` | creates and changes buckets, and creates tokens |
+//! | `deletion` | closes a bucket, checks that it is empty, and removes it |
+//! | `editor` | has one edit chosen |
+//! | `fence` | waits until the owners have a change, and refuses coordinators that lack it |
+//! | `records` | reads the records of a closed bucket, and drops those of a removed one |
+//! | `start` | starts the catalog of a new or upgraded cluster |
+//! | `upkeep` | starts the work that no request asks for |
+//!
+//! A request for a known bucket uses the node's own copy, so it needs no majority. In a `consensus` bucket, a write that starts after a
+//! change was acknowledged uses the new settings. A concurrent write takes effect before every later request for its key, or never.
+
+mod barrier;
+mod change;
+mod deletion;
+mod editor;
+mod fence;
+mod lookup;
+mod records;
+pub(crate) mod start;
+mod upkeep;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use kvorum_protocol::message::{CatalogState, CatalogStatus, Nothing};
+use kvorum_protocol::{BucketName, OperationId, RecordKey, Request, RequestError, Response};
+use kvorum_ring::{ClassId, NodeId};
+use kvorum_store::{Now, Token};
+
+use crate::catalog::intent::Intent;
+use crate::engine::catalog::barrier::Barrier;
+use crate::engine::catalog::change::ChangeRequest;
+use crate::engine::catalog::deletion::Deletion;
+use crate::engine::catalog::lookup::Lookup;
+use crate::engine::catalog::upkeep::Upkeep;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::request::route::RequestContext;
+use crate::engine::{Engine, ToParent};
+use crate::epoch::CatalogPhase;
+use crate::limits;
+
+/// The state that the catalog's machines share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CatalogWork {
+    /// The last read barrier, which may have ended, and the machines that wait for the next one.
+    barrier: Option<Token>,
+    awaiting_barrier: Vec<Token>,
+    /// The results of barriers, for the machines that have waited.
+    results: VecDeque<(Token, Response)>,
+    /// The editor that may propose, which may have ended, and those that wait. Two proposals of one node would only preempt each other.
+    editor: Option<Token>,
+    editors: VecDeque<Token>,
+    /// The last walk that reads a closed bucket for each peer. It may have ended.
+    floor_walks: BTreeMap<NodeId, Token>,
+    /// The last walk that drops a removed bucket. It may have ended.
+    dropping: Option<Token>,
+    /// Removed buckets of which a record was seen since that walk began.
+    leftovers: BTreeSet<(BucketName, ClassId)>,
+    upkeep: Upkeep,
+    /// Connected peers that have another catalog. They count as down.
+    pub(crate) conflicts: BTreeSet<NodeId>,
+}
+
+impl CatalogWork {
+    pub(crate) fn await_barrier(&mut self, machine: Token) {
+        self.awaiting_barrier.push(machine);
+    }
+
+    /// Notes that a record of a removed bucket may be stored here.
+    pub(crate) fn note_leftover(&mut self, key: &RecordKey) {
+        self.leftovers.insert((key.bucket.detached(), key.class));
+    }
+}
+
+impl Engine {
+    /// Starts the catalog's machines that are due, and wakes those that wait. Returns whether that may have made more work due.
+    pub(super) fn advance_catalog_work(&mut self, now: Now) -> bool {
+        let is_running = |token: Option<Token>| token.is_some_and(|it| self.machines.has(it));
+        if let Some((machine, response)) = self.catalog.results.pop_front() {
+            self.child_results.push_back((machine, 0, ToParent::Response(response)));
+            return true;
+        }
+        if !self.catalog.awaiting_barrier.is_empty() && !is_running(self.catalog.barrier) {
+            let barrier = Barrier::new(now, std::mem::take(&mut self.catalog.awaiting_barrier));
+            self.catalog.barrier = Some(self.start(now, Box::new(barrier), None, Kind::Background));
+            return true;
+        }
+        if !is_running(self.catalog.editor)
+            && let Some(editor) = self.catalog.editors.pop_front()
+        {
+            self.catalog.editor = Some(editor);
+            self.catalog.results.push_back((editor, Response::Done(Nothing {})));
+            return true;
+        }
+        !self.stopped && (self.start_catalog_upkeep(now) || self.start_dropping(now))
+    }
+
+    /// The state of this node's catalog, for operators.
+    pub fn catalog_status(&self) -> CatalogStatus {
+        let state = match self.view.epoch.catalog {
+            CatalogPhase::Active => CatalogState::Active,
+            CatalogPhase::Frozen => CatalogState::Importing,
+            CatalogPhase::Absent if self.view.uses_gossip() => CatalogState::Gossiped,
+            CatalogPhase::Absent => CatalogState::Missing,
+        };
+        let conflicts = self.catalog.conflicts.iter().copied().collect();
+        CatalogStatus { state, revision: self.view.position().revision, conflicts }
+    }
+}
+
+/// Whether the catalog's machines answer a request, unless the cluster [uses gossip](crate::engine::ClusterView::uses_gossip).
+pub fn takes(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::BucketCreate(_)
+            | Request::BucketSet(_)
+            | Request::BucketDelete(_)
+            | Request::BucketShow(_)
+            | Request::BucketList(_)
+            | Request::BucketVacancy { .. }
+            | Request::TokenCreate(_)
+            | Request::TokenList(_)
+            | Request::GatewayTokens(_)
+    )
+}
+
+impl RequestContext<'_> {
+    /// Creates the machine for a request that the catalog [`takes`].
+    pub(crate) fn admit_to_catalog(
+        &self,
+        request: Request,
+    ) -> Result<Box<dyn Machine>, RequestError> {
+        let intent = match request {
+            Request::BucketCreate(set) => Intent::CreateBucket(set.bucket),
+            Request::BucketSet(set) => Intent::SetBucket(set.bucket),
+            Request::TokenCreate(create) => Intent::CreateToken(create),
+            Request::BucketDelete(bucket) => return Deletion::admit(self.now, &bucket.name),
+            request => return Ok(Box::new(Lookup(request))),
+        };
+        Ok(Box::new(ChangeRequest::new(intent, self.now.after_ms(limits::CATALOG_CHANGE_MS))))
+    }
+}
+
+/// The error for a change that may have been applied. Changes of the catalog have no operation id, because repeating them is harmless.
+const OUTCOME_UNKNOWN: RequestError = RequestError::OutcomeUnknown { operation: OperationId(0) };
+
+/// Ends a machine with an error.
+fn fail(turn: &mut Turn<'_>, error: RequestError) -> Progress {
+    turn.answer(Response::Error { error });
+    Progress::Done
+}

@@ -1,0 +1,231 @@
+//! Fencing: after a change of a bucket, no coordinator with the earlier settings finds a majority of any partition's owners.
+//!
+//! The change waits until a majority of the owners of every partition has synced it. Each of them then refuses such coordinators. While
+//! data is copied, only the old layout counts: requests need a majority there, and later epochs include the change. Lost owners never count.
+//! If too few remain, all must answer. The fence is never weakened after a timeout; the outcome of the change is then unknown.
+//!
+//! The change also waits briefly for the other responsive members, so that the next request usually meets no stale node.
+
+use std::collections::BTreeSet;
+
+use kvorum_protocol::message::{OwnerCause, OwnerFailure};
+use kvorum_protocol::{BucketName, RequestError};
+use kvorum_ring::{ClassId, NodeId};
+
+use crate::engine::Engine;
+use crate::engine::cluster::quorum::Owners;
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, small};
+use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
+use crate::engine::replica::voted_bucket;
+use crate::limits;
+use crate::peer_message::{PeerMessage, ReplicaRefusal};
+
+/// The owner's side.
+impl Engine {
+    /// Whether to refuse a request from a coordinator at this revision. In `consensus` buckets any change counts, and otherwise only a
+    /// deletion.
+    pub(in crate::engine) fn is_outdated(&self, message: &PeerMessage, revision: u64) -> bool {
+        let view = &self.view;
+        if revision >= view.position().revision
+            || Planted::NoAcceptorCheck.is_armed(self.options.planted)
+        {
+            return false;
+        }
+        let bucket = match message {
+            PeerMessage::Replicate { key, .. } | PeerMessage::Fetch { key, .. }
+                if view.is_ending(&key.bucket) =>
+            {
+                Some(&key.bucket)
+            }
+            PeerMessage::Hold { held, .. } if view.is_ending(&held.key.bucket) => {
+                Some(&held.key.bucket)
+            }
+            message => voted_bucket(view, message),
+        };
+        bucket.is_some_and(|bucket| view.has_changed_since(bucket, revision))
+    }
+
+    /// Answers [`PeerMessage::Confirm`].
+    pub(in crate::engine) fn confirm(
+        &mut self,
+        (to, token): (NodeId, u64),
+        bucket: &BucketName,
+        revision: u64,
+    ) {
+        let planted = self.options.planted;
+        let is_outdated = self.view.has_changed_since(bucket, revision);
+        let refusal = if is_outdated && !Planted::NoAcceptorCheck.is_armed(planted) {
+            Some(ReplicaRefusal::Outdated)
+        } else if !self.epochs.may_vote(self.me, &self.view.epoch, planted) {
+            Some(ReplicaRefusal::Refilling)
+        } else {
+            None
+        };
+        self.send(to, token, PeerMessage::Confirmed { refusal });
+    }
+}
+
+/// The owners of the first partition in which the nodes that `counts` selects are too few for a fence.
+fn unfenced_owners(
+    turn: &Turn<'_>,
+    class: ClassId,
+    counts: impl Fn(NodeId) -> bool,
+) -> Option<Owners> {
+    let epoch = &turn.view.epoch;
+    let is_enough = |owners: &Owners| {
+        let remaining = owners.iter().filter(|node| !epoch.gone.contains(node));
+        let counted = remaining.clone().filter(|node| counts(**node)).count();
+        2 * counted > owners.len() || counted == remaining.count()
+    };
+    if turn.has_planted(Planted::FenceByVoters) {
+        return Some(epoch.voters().into_iter().collect()).filter(|voters| !is_enough(voters));
+    }
+    if turn.has_planted(Planted::NoFence) || epoch.people().into_iter().all(&counts) {
+        return None;
+    }
+    let target = epoch.target().filter(|_| turn.has_planted(Planted::FenceByTarget));
+    let layout = target.unwrap_or(&epoch.layout);
+    let lists = layout.partitions().partitions().filter_map(|it| layout.preference(class, it));
+    lists.map(|list| list.owners().collect()).find(|owners| !is_enough(owners))
+}
+
+/// Fails if too few owners are reachable for a fence. A change that is refused here has not been applied.
+pub(super) fn check_reachable(turn: &Turn<'_>, class: ClassId) -> Result<(), RequestError> {
+    let Some(owners) = unfenced_owners(turn, class, |node| turn.reaches(node)) else {
+        return Ok(());
+    };
+    let unreachable = owners.iter().filter(|node| !turn.reaches(**node));
+    let causes: Vec<OwnerFailure> = unreachable
+        .map(|node| OwnerFailure { node: *node, cause: OwnerCause::Unreachable })
+        .collect();
+    let (needed, got) = (small(owners.len() / 2 + 1), small(owners.len() - causes.len()));
+    Err(RequestError::Unavailable { needed, got, causes })
+}
+
+/// Waits until the members have adopted a revision. It ends with [`ChildOutcome::Fenced`], or else with [`ChildOutcome::Failed`].
+#[derive(Clone)]
+pub(super) struct Fence {
+    revision: u64,
+    /// The class whose owners are needed. With `None`, no node is.
+    class: Option<ClassId>,
+    /// A closed bucket for which the owners also report the highest revision of its keys.
+    floor_of: Option<BucketName>,
+    floor: u64,
+    confirmed: BTreeSet<NodeId>,
+    /// Nodes that could not read that bucket.
+    failed: BTreeSet<NodeId>,
+    /// When to stop waiting for the nodes that are not needed.
+    patience_ns: u64,
+    deadline_ns: u64,
+}
+
+impl Fence {
+    /// This node must have adopted the revision.
+    pub(super) fn new(revision: u64, class: Option<ClassId>, deadline_ns: u64) -> Fence {
+        Fence {
+            revision,
+            class,
+            floor_of: None,
+            floor: 0,
+            confirmed: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            patience_ns: 0,
+            deadline_ns,
+        }
+    }
+
+    /// Also collects the floor of a closed bucket. Every acknowledged revision of a key is on one of the owners that the fence needs.
+    pub(super) fn with_floor_of(self, bucket: BucketName) -> Fence {
+        Fence { floor_of: Some(bucket), ..self }
+    }
+
+    pub(super) fn begin(self, turn: &mut Turn<'_>) {
+        turn.start(0, Kind::Background, Box::new(self));
+    }
+
+    fn is_awaited(&self, turn: &Turn<'_>, node: NodeId) -> bool {
+        turn.reaches(node) && !self.confirmed.contains(&node) && !self.failed.contains(&node)
+    }
+
+    fn ask(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let message = match self.floor_of.clone() {
+            Some(bucket) => PeerMessage::AskFloor { bucket },
+            None => PeerMessage::AskPosition,
+        };
+        for member in &turn.view.members {
+            if self.is_awaited(turn, member.id) {
+                turn.send_to_any(member.id, turn.token.0, message.clone());
+            }
+        }
+        let again_ns = match turn.now.mono_ns < self.patience_ns {
+            true => self.patience_ns,
+            false => turn.now.after_ms(turn.shrink.interval_ms(limits::ASK_AGAIN_MS)),
+        };
+        turn.wake_at(again_ns.min(self.deadline_ns));
+        self.advance(turn)
+    }
+
+    fn advance(&self, turn: &mut Turn<'_>) -> Progress {
+        let mut members = turn.view.members.iter().map(|member| member.id);
+        if turn.now.mono_ns < self.patience_ns
+            && members.any(|node| self.is_awaited(turn, node) && turn.prefers(node))
+        {
+            return Progress::Waiting;
+        }
+        let suffice = |counts: &dyn Fn(NodeId) -> bool| {
+            self.class.is_none_or(|class| unfenced_owners(turn, class, counts).is_none())
+        };
+        if suffice(&|node| self.confirmed.contains(&node)) {
+            return turn.finish(ChildOutcome::Fenced { floor: self.floor });
+        }
+        let can_confirm = |node| self.confirmed.contains(&node) || self.is_awaited(turn, node);
+        match turn.now.mono_ns < self.deadline_ns && suffice(&can_confirm) {
+            true => Progress::Waiting,
+            false => turn.finish(ChildOutcome::Failed),
+        }
+    }
+}
+
+impl Machine for Fence {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let patience_ms = turn.shrink.interval_ms(limits::FENCE_PATIENCE_MS);
+        self.patience_ns = turn.now.after_ms(patience_ms).min(self.deadline_ns);
+        self.ask(turn)
+    }
+
+    fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        match message {
+            PeerMessage::Position { report } if report.revision >= self.revision => {
+                self.confirmed.insert(from);
+            }
+            PeerMessage::Floor { count: Some(count) } => {
+                self.floor = self.floor.max(count);
+                self.confirmed.insert(from);
+            }
+            PeerMessage::Floor { count: None } => _ = self.failed.insert(from),
+            _ => {}
+        }
+        self.advance(turn)
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, _node: NodeId) -> Progress {
+        self.advance(turn)
+    }
+
+    /// A floor covers only what its node had when it answered, which may be less than it owns in the new epoch.
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.enter_current_epoch();
+        self.confirmed.clear();
+        self.failed.clear();
+        self.ask(turn)
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.ask(turn)
+    }
+}
