@@ -6,6 +6,7 @@
 //!
 //! Draw each new setting from its own random stream, so that existing seeds keep their other settings.
 
+mod catalog;
 mod changes;
 mod consensus;
 mod episodes;
@@ -135,6 +136,7 @@ pub fn expand(seed: u64) -> Plan {
         reach,
         large: None,
         lifelike: None,
+        catalog: None,
         events,
     };
     set_one_clock_wrong(&mut plan);
@@ -142,7 +144,7 @@ pub fn expand(seed: u64) -> Plan {
     let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
     let mut plan = Plan { watcher: watcher(seed), stream_after_records, ..plan };
     upkeep::add(&mut plan);
-    plan
+    Plan { catalog: catalog::plan(seed), ..plan }
 }
 
 /// One plan in four has a watcher. In the others, its reads repair nothing.

@@ -21,6 +21,7 @@
 
 pub mod applied;
 pub mod bits;
+mod catalog_run;
 pub mod checkers;
 pub mod consistency;
 pub mod expand;

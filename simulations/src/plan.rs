@@ -5,12 +5,16 @@
 //! random streams of the run (message delays, what a crashed disk keeps), so a plan and the code together determine
 //! every bit of the run.
 
+mod catalog;
 mod changes;
 mod timing;
 
 use kvorum_protocol::limits::SESSION_VERSIONS;
 use serde::{Deserialize, Serialize};
 
+pub use catalog::{
+    CatalogEvent, CatalogKey, CatalogMoment, CatalogPlan, CatalogStep, CatalogTrigger,
+};
 pub use changes::{Moment, Move, Operator, Step, Trigger};
 pub use timing::{Placement, Probe, Timing};
 // Aliases for the names under which these types were released.
@@ -122,6 +126,9 @@ pub struct Plan {
     /// Present in a timed plan, which measures how long things take.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lifelike: Option<Timing>,
+    /// A second run, which tries the catalog of buckets and tokens. It is played if the first violates nothing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<CatalogPlan>,
     /// Operations and faults in the order of their times.
     pub events: Vec<PlanEvent>,
 }
@@ -584,6 +591,7 @@ impl Plan {
             && self.gossip.is_none_or(|gossip| gossip.node < topology.nodes)
             && self.large.is_none_or(|large| large.piece_bytes > 0 && large.part_pieces > 0)
             && probe.is_none_or(|probe| !probe.delays_us.is_empty())
+            && self.catalog.as_ref().is_none_or(CatalogPlan::is_valid)
             && topology.partitions.is_power_of_two();
         if !sound {
             return Err(PlanError::Topology);

@@ -327,6 +327,16 @@ rare_states! {
     ClassAdded: 100,
     /// A node restarted during streaming and resumed from its bookmark.
     CopyingResumed: 1_000,
+    /// A request for a key reached a node whose catalog was outdated.
+    CatalogStaleNodeAsked: 10,
+    /// A change of settings was refused because another had come first.
+    CatalogChangesCollided: 50,
+    /// A bucket was removed.
+    CatalogBucketRemoved: 20,
+    /// A node with a catalog lost its disk.
+    CatalogWiped: 50,
+    /// A cluster with a catalog lost its majority.
+    CatalogRecovered: 100,
 }
 
 impl Rare {

@@ -4,6 +4,7 @@ use std::panic::{self, AssertUnwindSafe};
 
 use serde::Serialize;
 
+use crate::catalog_run;
 use crate::checkers::p22_determinism;
 use crate::expand::expand;
 use crate::plan::{Plan, PlanError};
@@ -173,8 +174,11 @@ pub(crate) fn plan_of(source: &Source, armed: Option<&str>) -> Result<Plan, RunE
 
 /// Plays a plan. A panic of the code under test is reported as a violation.
 pub(crate) fn play(plan: &Plan, text: bool) -> Result<Verdict, PlanError> {
-    let world = AssertUnwindSafe(|| World::new(plan.clone(), text).map(World::play));
-    match panic::catch_unwind(world) {
+    let runs = AssertUnwindSafe(|| {
+        let verdict = World::new(plan.clone(), text)?.play();
+        Ok(catalog_run::play_after(verdict, plan, text))
+    });
+    match panic::catch_unwind(runs) {
         Ok(verdict) => verdict,
         Err(payload) => {
             let message = payload

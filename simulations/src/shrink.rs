@@ -30,7 +30,9 @@ pub fn shrink_with(
     let mut search = Search { best: plan.clone(), property, violates, runs: 0, most_runs: runs };
     loop {
         let before = search.best.clone();
-        search.drop_events();
+        search.accepts(Plan { catalog: None, ..search.best.clone() });
+        search.drop_events(|plan| Some(&mut plan.events));
+        search.drop_events(|plan| Some(&mut plan.catalog.as_mut()?.events));
         search.drop_nodes();
         search.merge_keys();
         search.quieten();
@@ -66,15 +68,16 @@ impl Search<'_> {
         fails
     }
 
-    /// Removes ever smaller groups of consecutive events, from halves down to single ones.
-    fn drop_events(&mut self) {
-        let mut size = self.best.events.len().div_ceil(2);
+    /// Removes ever smaller groups of consecutive events from one list of the plan, from halves down to single ones.
+    fn drop_events<Event>(&mut self, list: fn(&mut Plan) -> Option<&mut Vec<Event>>) {
+        let length = |plan: &mut Plan| list(plan).map_or(0, |events| events.len());
+        let mut size = length(&mut self.best).div_ceil(2);
         while size > 0 {
             let mut start = 0;
-            while start < self.best.events.len() {
+            while start < length(&mut self.best) {
                 let mut candidate = self.best.clone();
-                let end = (start + size).min(candidate.events.len());
-                candidate.events.drain(start..end);
+                let Some(events) = list(&mut candidate) else { return };
+                events.drain(start..(start + size).min(events.len()));
                 if !self.accepts(candidate) {
                     start += size;
                 }

@@ -55,6 +55,10 @@ pub enum Purpose {
     Hardware = 21,
     /// The trials of the model of stale reads.
     Staleness = 22,
+    /// The plan of a catalog run.
+    CatalogPlan = 40,
+    /// The delays and choices of a catalog run.
+    CatalogRun = 41,
 }
 
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -63,6 +63,10 @@ pub enum Property {
     P30,
     /// Cluster metadata only moves forward, and converges.
     P31,
+    /// All nodes agree on each revision of the catalog, its changes and reads are linearizable, and a revoked token stays invalid.
+    P33,
+    /// A write obeys the acknowledged settings of its bucket, survives a deletion of the bucket, and never appears in a later bucket.
+    P34,
     /// The code did not panic.
     Crash,
 }
@@ -131,6 +135,8 @@ impl Property {
             Self::P29 => "a ready node lacks nothing",
             Self::P30 => "a successful repair leaves the owners equal",
             Self::P31 => "cluster metadata converges",
+            Self::P33 => "buckets and tokens are linearizable",
+            Self::P34 => "writes obey the changes of their bucket",
             Self::Crash => "no node crashes by itself",
         }
     }
@@ -164,7 +170,9 @@ impl Property {
             | Self::P28
             | Self::P29
             | Self::P30
-            | Self::P31 => FailureClass::Safety,
+            | Self::P31
+            | Self::P33
+            | Self::P34 => FailureClass::Safety,
         }
     }
 }

@@ -102,6 +102,7 @@ impl Plan {
             reach: Vec::new(),
             large: None,
             lifelike: Some(timing),
+            catalog: None,
             events: Vec::new(),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use kvorum_simulations::expand::expand;
-use kvorum_simulations::plan::Rule;
+use kvorum_simulations::plan::{Plan, Rule};
 use kvorum_simulations::run::{RunOptions, Source, planted_bugs, shrink};
 use kvorum_simulations::swarm::{SwarmOptions, swarm};
 
@@ -143,6 +143,29 @@ const SEEDS: &[(&str, u64)] = &[
     ("250-map-ignores-clear", 1270),
     ("270-lost-owners-hint-dropped", 239),
     ("271-strict-delete-unread", 651),
+    ("300-blind-set", 1),
+    ("301-no-acceptor-check", 121),
+    ("302-no-confirmation", 37),
+    ("303-no-restart", 177),
+    ("304-get-ignores-revision", 13),
+    ("305-get-trusts-handover", 21),
+    ("306-no-fence", 5),
+    ("307-fence-by-voters", 5),
+    ("308-fence-by-target", 29),
+    ("309-retry-skips-fence", 5),
+    ("310-unnamed-store-votes", 37),
+    ("311-joiner-votes-unnamed", 45),
+    ("312-no-barrier", 1),
+    ("313-barrier-counts-wiped", 37),
+    ("314-barrier-ignores-accepted", 73),
+    ("315-barrier-keeps-voters", 53),
+    ("316-no-generation", 9),
+    ("317-no-closing", 73),
+    ("318-blind-delete", 61),
+    ("319-revocation-dropped-early", 81),
+    ("320-no-token-horizon", 121),
+    ("321-floor-not-raised", 65),
+    ("322-recovery-drops-accepted", 77),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -178,6 +201,16 @@ fn hunt(bug: &str) {
     panic!("no readable plan exposed {bug} within {BUDGET} seeds");
 }
 
+/// The number of events in the run that exposes a bug: the main run, or else the catalog run.
+fn events_to_read(plan: &Plan, bug: &str) -> usize {
+    let Some(catalog) = &plan.catalog else { return plan.events.len() };
+    let main_run = Plan { catalog: None, ..plan.clone() };
+    match play(&main_run, Some(bug), false).violation {
+        Some(_) => plan.events.len(),
+        None => catalog.events.len(),
+    }
+}
+
 /// The first of these seeds that exposes the bug, and whether its plan has at most `READABLE` events, after shrinking if necessary.
 fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
     let planted = Some(bug.to_owned());
@@ -186,7 +219,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
         SwarmOptions { start_seed, seeds, planted: planted.clone(), ..SwarmOptions::default() };
     let report = swarm(options, |_| true).unwrap();
     let (seed, violation) = report.violations.first()?;
-    let events = expand(*seed).events.len();
+    let events = events_to_read(&expand(*seed), bug);
     if events <= READABLE {
         // Already readable. Shrinking is slow for plans with hundreds of keys.
         println!("{bug}: seed {seed}, {violation:?}, {events} events as they are");
@@ -194,7 +227,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
     }
     let options = RunOptions { source: Source::Seed(*seed), planted, trace: false };
     let shrunk = shrink(&options, SHRINK_RUNS).unwrap().expect("the seed violates something");
-    let events = shrunk.plan.events.len();
+    let events = events_to_read(&shrunk.plan, bug);
     println!("{bug}: seed {seed}, {violation:?}, {events} events after {} runs", shrunk.runs);
     Some((*seed, events <= READABLE))
 }
@@ -203,7 +236,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 170, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 193, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

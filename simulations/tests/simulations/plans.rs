@@ -50,6 +50,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         reach: Vec::new(),
         large: None,
         lifelike: None,
+        catalog: None,
         events: Vec::new(),
     }
 }

@@ -1,0 +1,293 @@
+//! The requests of a catalog run about buckets, tokens and members, and the checks of their responses.
+
+use std::collections::BTreeMap;
+
+use kvorum_node::catalog::BucketTable;
+use kvorum_protocol::message::{
+    Bucket, BucketRequest, BucketSet, ChangeAsk, ChangeStep, ClusterAsk, ClusterDone, MemberState,
+    MergeRule, Nothing, RequestOptions, TokenCreate, TokenScope, TokenTerms,
+};
+use kvorum_protocol::{
+    AccessToken, BucketName, BucketSettings, OperationId, Request, RequestError, Response, TokenId,
+};
+use kvorum_ring::{Layout, LayoutInput, Member, NodeId};
+
+use super::node::WALL_START_MS;
+use super::{Asked, CatalogRun, Event, OpenRequest};
+use crate::checkers::p33_catalog::{Origin, SettingsId};
+use crate::reached::Rare;
+use crate::violation::Violation;
+
+/// The TTL of some settings is their id times this. It is far longer than a run.
+const TTL_STEP_MS: u64 = 10_000_000;
+
+/// The settings of the bucket from an earlier release.
+pub(super) const IMPORTED_SETTINGS: SettingsId = 1;
+
+/// The delay between a response and the client's next request.
+const CLIENT_US: u64 = 200;
+
+pub(super) const fn is_consensus(bucket: u8) -> bool {
+    bucket < 2
+}
+
+pub(super) fn bucket_name(bucket: u8) -> BucketName {
+    format!("b{bucket}").parse().expect("the name is valid")
+}
+
+pub(super) fn settings_of(bucket: u8, id: SettingsId) -> BucketSettings {
+    let rule = if is_consensus(bucket) { MergeRule::Consensus } else { MergeRule::Siblings };
+    BucketSettings { rule, ttl_ms: Some(u64::from(id) * TTL_STEP_MS), ..BucketSettings::default() }
+}
+
+fn id_of(settings: &BucketSettings) -> SettingsId {
+    (settings.ttl_ms.unwrap_or(0) / TTL_STEP_MS) as SettingsId
+}
+
+/// The settings with which a value was written.
+pub(super) fn settings_of_expiry(expires_at_ms: Option<u64>) -> SettingsId {
+    ((expires_at_ms.expect("every bucket has a TTL") - WALL_START_MS) / TTL_STEP_MS) as SettingsId
+}
+
+/// The plan's number for a bucket; `None` for `default`.
+pub(super) fn bucket_number(name: &BucketName) -> Option<u8> {
+    name.plain().as_str().strip_prefix('b')?.parse().ok()
+}
+
+/// The plan's buckets in a table.
+pub(super) fn settings_in(buckets: &BucketTable) -> BTreeMap<u8, SettingsId> {
+    buckets.iter().filter_map(|(name, it)| Some((bucket_number(name)?, id_of(it)))).collect()
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum AdminRequest {
+    /// A creation or a change.
+    Write {
+        bucket: u8,
+        settings: SettingsId,
+        is_change: bool,
+    },
+    /// The read before a change.
+    Show {
+        bucket: u8,
+        hedge_us: Option<u32>,
+    },
+    DeleteBucket(u8),
+    List,
+    CreateToken(TokenId),
+    /// The read before a layout change.
+    PlanMove {
+        join: Vec<NodeId>,
+        leave: Vec<NodeId>,
+    },
+    /// A request whose response nobody reads.
+    Other,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Admin {
+    /// The number of settings that clients have made up.
+    settings_made: SettingsId,
+    /// For each creation or change that has ended, whether any copy of its request may have been applied.
+    may_be_applied: BTreeMap<SettingsId, bool>,
+    /// For each bucket, the acknowledged changes with their times.
+    changes: BTreeMap<u8, Vec<(i64, Origin)>>,
+    tokens: Vec<TokenCreate>,
+}
+
+impl Admin {
+    const fn new_settings(&mut self) -> SettingsId {
+        self.settings_made += 1;
+        IMPORTED_SETTINGS + self.settings_made
+    }
+
+    pub(super) fn acknowledged_changes(&self, bucket: u8) -> &[(i64, Origin)] {
+        self.changes.get(&bucket).map_or(&[], Vec::as_slice)
+    }
+
+    /// The settings that every response has refused for certain.
+    pub(super) fn refused(&self) -> impl Iterator<Item = SettingsId> {
+        self.may_be_applied.iter().filter(|(_, may)| !**may).map(|(settings, _)| *settings)
+    }
+}
+
+pub(super) fn change_request(step: ChangeStep) -> Request {
+    Request::Change(ChangeAsk { step, options: RequestOptions::new(OperationId(0)) })
+}
+
+impl CatalogRun<'_> {
+    /// Sends a request that only a cluster with a catalog gives to its engine.
+    fn ask_catalog(&mut self, node: u16, request: Request, asked: AdminRequest) {
+        if self.view_of(node).is_some_and(|view| !view.uses_gossip()) {
+            self.ask(node, request, Asked::Admin(asked));
+        }
+    }
+
+    fn ask_later(&mut self, node: u16, delay_us: u64, request: Request, asked: AdminRequest) {
+        let (request, asked) = (Box::new(request), Asked::Admin(asked));
+        self.after_us(delay_us, Event::Request { node, request, asked });
+    }
+
+    pub(super) fn create_bucket(&mut self, node: u16, bucket: u8, copies: u8) {
+        let id = self.admin.new_settings();
+        let Ok(settings) = settings_of(bucket, id).with_n(copies.max(3)) else { return };
+        let set = BucketSet { bucket: Bucket { name: bucket_name(bucket), settings } };
+        let asked = AdminRequest::Write { bucket, settings: id, is_change: false };
+        self.ask_catalog(node, Request::BucketCreate(set), asked);
+    }
+
+    pub(super) fn set_bucket(&mut self, node: u16, bucket: u8, hedge_us: Option<u32>) {
+        let request = Request::BucketShow(BucketRequest { name: bucket_name(bucket) });
+        self.ask_catalog(node, request, AdminRequest::Show { bucket, hedge_us });
+    }
+
+    pub(super) fn delete_bucket(&mut self, node: u16, bucket: u8) {
+        let request = Request::BucketDelete(BucketRequest { name: bucket_name(bucket) });
+        self.ask_catalog(node, request, AdminRequest::DeleteBucket(bucket));
+    }
+
+    pub(super) fn list_buckets(&mut self, node: u16) {
+        self.ask_catalog(node, Request::BucketList(Nothing {}), AdminRequest::List);
+    }
+
+    pub(super) fn create_token(&mut self, node: u16) {
+        let id = TokenId(self.admin.tokens.len() as u64 + 1);
+        let terms = TokenTerms {
+            name: "simulated".parse().expect("the name is valid"),
+            digest: AccessToken::new(id, [7; 32]).digest(),
+            grants: vec!["*:read".parse().expect("the grant is valid")],
+            created_at_ms: self.now().wall_ms,
+            expires_at_ms: None,
+            in_flight: None,
+            rate: None,
+        };
+        let create = TokenCreate { id, terms, scope: TokenScope::default() };
+        self.admin.tokens.push(create.clone());
+        self.ask_catalog(node, Request::TokenCreate(create), AdminRequest::CreateToken(id));
+    }
+
+    pub(super) fn replay_token(&mut self, node: u16) {
+        let place = self.stream(node.into()).below(self.admin.tokens.len() as u64);
+        if let Some(create) = self.admin.tokens.get(place as usize).cloned() {
+            self.ask_catalog(node, Request::TokenCreate(create), AdminRequest::Other);
+        }
+    }
+
+    pub(super) fn finish_upgrade(&mut self, node: u16) {
+        self.ask(node, change_request(ChangeStep::StartCatalog), Asked::Admin(AdminRequest::Other));
+    }
+
+    pub(super) fn move_members(&mut self, node: u16, join: &[u16], leave: &[u16]) {
+        let id = |number: &u16| self.nodes[usize::from(self.wrapped(*number))].id;
+        let (join, leave) = (join.iter().map(id).collect(), leave.iter().map(id).collect());
+        let request = Request::Cluster(ClusterAsk { options: RequestOptions::new(OperationId(0)) });
+        self.ask(node, request, Asked::Admin(AdminRequest::PlanMove { join, leave }));
+    }
+
+    /// Checks the answer "no such bucket".
+    pub(super) fn check_denial(&self, open: &OpenRequest, bucket: u8) -> Result<(), Violation> {
+        let answer = format!("that there is no bucket {bucket}");
+        self.history.check_answer(open.newest, &answer, |it| !it.buckets.contains_key(&bucket))
+    }
+
+    fn check_settings(
+        &self,
+        open: &OpenRequest,
+        bucket: u8,
+        id: SettingsId,
+    ) -> Result<(), Violation> {
+        let answer = format!("that bucket {bucket} has settings {id}");
+        self.history.check_answer(open.newest, &answer, |it| it.buckets.get(&bucket) == Some(&id))
+    }
+
+    pub(super) fn receive_for_admin(
+        &mut self,
+        open: &OpenRequest,
+        asked: &AdminRequest,
+        response: Option<Response>,
+    ) -> Result<(), Violation> {
+        use AdminRequest::{CreateToken, DeleteBucket, List, PlanMove, Show, Write};
+        if let Write { settings, .. } = asked {
+            let is_refused =
+                matches!(&response, Some(Response::Error { error }) if error.is_not_applied());
+            *self.admin.may_be_applied.entry(*settings).or_default() |= !is_refused;
+        }
+        let Some(response) = response else { return Ok(()) };
+        match (asked, response) {
+            (
+                Write { bucket, .. } | Show { bucket, .. } | DeleteBucket(bucket),
+                Response::Error { error: RequestError::NoSuchBucket },
+            )
+            | (DeleteBucket(bucket), Response::Done(_)) => self.check_denial(open, *bucket)?,
+            (&Write { bucket, settings, is_change }, Response::Buckets(_)) => {
+                self.check_settings(open, bucket, settings)?;
+                let change =
+                    (self.now_ns() as i64, self.history.origin(settings).expect("checked"));
+                self.admin.changes.entry(bucket).or_default().extend(is_change.then_some(change));
+            }
+            (Write { .. }, Response::Error { error: RequestError::BucketChanged }) => {
+                self.reached.mark(Rare::CatalogChangesCollided);
+            }
+            (&Show { bucket, hedge_us }, Response::Buckets(mut done)) => {
+                let read = done.buckets.remove(0);
+                self.check_settings(open, bucket, id_of(&read.settings))?;
+                self.change_settings(open.node, (bucket, read), hedge_us);
+            }
+            (List, Response::Buckets(done)) => {
+                let listed = settings_in(
+                    &done.buckets.into_iter().map(|it| (it.name, it.settings)).collect(),
+                );
+                self.history
+                    .check_answer(open.newest, &format!("{listed:?}"), |it| it.buckets == listed)?;
+            }
+            (CreateToken(id), Response::Tokens(_)) => self.revoke(open.node, *id),
+            (PlanMove { join, leave }, Response::Cluster(cluster)) => {
+                if let Some(step) = move_step(&cluster, join, leave) {
+                    self.ask_later(open.node, CLIENT_US, change_request(step), AdminRequest::Other);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Replaces the settings that a client has read.
+    fn change_settings(
+        &mut self,
+        node: u16,
+        (bucket, mut read): (u8, Bucket),
+        hedge_us: Option<u32>,
+    ) {
+        let settings = self.admin.new_settings();
+        self.history.note_change(id_of(&read.settings), settings);
+        read.settings.ttl_ms = settings_of(bucket, settings).ttl_ms;
+        let request = Request::BucketSet(BucketSet { bucket: read });
+        let asked = AdminRequest::Write { bucket, settings, is_change: true };
+        if let Some(hedge_us) = hedge_us {
+            self.ask_later(self.wrapped(node + 1), hedge_us.into(), request.clone(), asked.clone());
+        }
+        self.ask_later(node, CLIENT_US, request, asked);
+    }
+}
+
+/// The step that changes the members; `None` if they would be unchanged, or too few for three copies.
+fn move_step(cluster: &ClusterDone, join: &[NodeId], leave: &[NodeId]) -> Option<ChangeStep> {
+    let present: Layout = rmp_serde::from_slice(&cluster.layout).expect("a layout was sent");
+    let candidates = cluster.members.iter().filter(|member| member.state == MemberState::Member);
+    let is_wanted =
+        |id: &NodeId| (present.member(*id).is_some() || join.contains(id)) && !leave.contains(id);
+    let members: Vec<Member> =
+        candidates.map(|it| it.id).filter(is_wanted).map(Member::new).collect();
+    if members == present.members() || members.len() < present.members().len().min(3) {
+        return None;
+    }
+    let input = LayoutInput {
+        lineage: cluster.lineage,
+        version: cluster.next_version,
+        partitions: present.partitions(),
+        classes: present.classes().collect(),
+        members,
+    };
+    let layout = Layout::plan(input, Some(&present)).ok()?;
+    Some(ChangeStep::Move { layout: rmp_serde::to_vec(&layout).ok()?.into() })
+}

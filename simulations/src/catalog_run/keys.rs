@@ -1,0 +1,208 @@
+//! The puts, gets and deletes of a catalog run, and their histories.
+//!
+//! A value's expiry shows which settings its put has used, because all settings have different TTLs.
+
+use std::collections::BTreeMap;
+
+use kvorum_protocol::message::{Delete, Get, GetDone, Put, RequestOptions};
+use kvorum_protocol::{
+    Dot, Key, OperationId, Replaces, Request, RequestError, Response, VersionSet,
+};
+
+use super::admin::{bucket_name, is_consensus, settings_in, settings_of_expiry};
+use super::node::WALL_START_MS;
+use super::{Asked, CatalogRun, OpenRequest};
+use crate::checkers::p13_integrity;
+use crate::checkers::p26_linearizability::{self, Answer, Call, Write};
+use crate::checkers::p33_catalog::SettingsId;
+use crate::checkers::p34_bucket_changes::{self, EffectivePut};
+use crate::oracle::WriteId;
+use crate::plan::CatalogKey;
+use crate::reached::Rare;
+use crate::violation::{Property, Violation};
+
+const VALUE_BYTES: u32 = 16;
+
+/// The deadline of gets and deletes.
+const DEADLINE_MS: u32 = 1_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum KeyAction {
+    Put { deadline_ms: u16, sloppy: bool },
+    Get,
+    Delete,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeyRequest {
+    id: WriteId,
+    key: CatalogKey,
+    action: KeyAction,
+    /// The bucket's settings at the node when the request arrived.
+    known: Option<SettingsId>,
+}
+
+/// What the clients have learned about one key, in all generations of its bucket.
+#[derive(Debug, Default)]
+struct KeyHistory {
+    calls: Vec<Call>,
+    /// The puts that were acknowledged or read, each with its revision and its settings. In a `siblings` bucket, only strict ones.
+    effective: BTreeMap<WriteId, (u64, SettingsId)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    last_id: WriteId,
+    histories: BTreeMap<CatalogKey, KeyHistory>,
+    /// The settings of every value that any store has held.
+    stored: BTreeMap<(WriteId, Dot), SettingsId>,
+}
+
+pub(super) fn key_name(key: CatalogKey) -> Key {
+    Key::new(format!("k{}", key.number).into_bytes()).expect("the key is short")
+}
+
+impl Keys {
+    /// The keys that were used.
+    pub(super) fn used(&self) -> Vec<CatalogKey> {
+        self.histories.keys().copied().collect()
+    }
+
+    /// Records the values of a stored record. Returns whether any is new.
+    pub(super) fn note_values(&mut self, set: &VersionSet) -> bool {
+        let before = self.stored.len();
+        for (dot, version) in set.values() {
+            let write = p13_integrity::write_of(&version.value).expect("a client wrote it");
+            self.stored.insert((write, *dot), settings_of_expiry(version.expires_at_ms));
+        }
+        self.stored.len() > before
+    }
+
+    /// Records that a bucket is removed now. That counts as a read that finds each of its keys empty.
+    pub(super) fn note_removal(&mut self, bucket: u8, now_ns: u64) {
+        for (_, history) in self.histories.iter_mut().filter(|(key, _)| key.bucket == bucket) {
+            self.last_id += 1;
+            let (began, ended) = (now_ns as i64, now_ns as i64);
+            let answer = Answer::Saw(0);
+            history.calls.push(Call { id: self.last_id, began, ended, write: None, answer });
+        }
+    }
+}
+
+impl CatalogRun<'_> {
+    pub(super) fn ask_for_key(&mut self, node: u16, key: CatalogKey, action: KeyAction) {
+        // The promises begin with the catalog.
+        let Some(view) = self.view_of(node).filter(|view| !view.uses_gossip()) else { return };
+        self.keys.last_id += 1;
+        self.keys.histories.entry(key).or_default();
+        let (id, bucket, name) = (self.keys.last_id, bucket_name(key.bucket), key_name(key));
+        let operation = OperationId(u128::from(id) << 64);
+        let time_us = WALL_START_MS * 1_000 + self.now_ns() / 1_000;
+        let mut options = RequestOptions::new(operation.at(time_us));
+        options.deadline_ms = DEADLINE_MS;
+        let request = match action {
+            KeyAction::Put { deadline_ms, sloppy } => {
+                options.deadline_ms = deadline_ms.max(1).into();
+                if !is_consensus(key.bucket) {
+                    (options.w, options.strict) = (sloppy.then_some(1), !sloppy);
+                }
+                let value = p13_integrity::value_of(id, VALUE_BYTES).into();
+                Request::Put(Put::new(bucket, name, value, Replaces::Latest, options))
+            }
+            KeyAction::Get => Request::Get(Get::new(bucket, name, options)),
+            KeyAction::Delete => {
+                Request::Delete(Delete { bucket, key: name, replaces: Replaces::Latest, options })
+            }
+        };
+        let known = settings_in(&view.buckets).get(&key.bucket).copied();
+        if view.position().revision < self.history.newest() {
+            self.reached.mark(Rare::CatalogStaleNodeAsked);
+        }
+        self.ask(node, request, Asked::Key(KeyRequest { id, key, action, known }));
+    }
+
+    pub(super) fn receive_for_key(
+        &mut self,
+        open: &OpenRequest,
+        request: KeyRequest,
+        response: Option<&Response>,
+    ) -> Result<(), Violation> {
+        let KeyRequest { id, key, action, .. } = request;
+        let answer = match response.map(Response::bare) {
+            Some(Response::Get(done)) => self.receive_values(request, done)?,
+            Some(Response::Put(done)) => {
+                let is_sloppy = matches!(action, KeyAction::Put { sloppy: true, .. });
+                let settings = self.keys.stored.get(&(id, done.dot)).copied();
+                if let Some(settings) = settings.filter(|_| is_consensus(key.bucket) || !is_sloppy)
+                {
+                    self.history_of(key).effective.insert(id, (done.revision(), settings));
+                }
+                Answer::Applied(done.revision())
+            }
+            Some(Response::Error { error: RequestError::NoSuchBucket }) => {
+                return self.check_denial(open, key.bucket);
+            }
+            Some(&Response::Error { error: RequestError::ConditionFailed { revision } }) => {
+                Answer::Saw(revision)
+            }
+            Some(Response::Error { error: error @ RequestError::InvalidArgument { .. } })
+                if action != KeyAction::Delete =>
+            {
+                return Err(Violation::new(
+                    Property::P14,
+                    format!("{request:?} is refused: {error}"),
+                ));
+            }
+            Some(Response::Error { error }) if error.is_not_applied() => return Ok(()),
+            _ if action == KeyAction::Get => return Ok(()),
+            _ => Answer::Unknown,
+        };
+        let deletes = action == KeyAction::Delete;
+        let write = (action != KeyAction::Get).then(|| Write { deletes, ..Write::default() });
+        let (began, ended) = (open.began_ns as i64, self.now_ns() as i64);
+        self.history_of(key).calls.push(Call { id, began, ended, write, answer });
+        Ok(())
+    }
+
+    fn history_of(&mut self, key: CatalogKey) -> &mut KeyHistory {
+        self.keys.histories.entry(key).or_default()
+    }
+
+    fn receive_values(&mut self, request: KeyRequest, done: &GetDone) -> Result<Answer, Violation> {
+        let mut answer = Answer::Saw(0);
+        for value in &done.values {
+            let write = p13_integrity::check(&value.value)?;
+            let settings = settings_of_expiry(value.expires_at_ms);
+            let known = request.known.and_then(|known| self.history.origin(known));
+            if let (Some(written), Some(known)) = (self.history.origin(settings), known) {
+                p34_bucket_changes::check_generation(write, written, known)?;
+            }
+            if is_consensus(request.key.bucket) {
+                self.history_of(request.key).effective.insert(write, (done.revision(), settings));
+                answer = Answer::Read(done.revision(), write);
+            }
+        }
+        Ok(answer)
+    }
+
+    /// Checks the history of every key. All requests must have ended.
+    pub(super) fn check_keys(&self) -> Result<(), Violation> {
+        for (key, KeyHistory { calls, effective }) in &self.keys.histories {
+            let changes = self.admin.acknowledged_changes(key.bucket);
+            for (id, (key_revision, used)) in effective {
+                let settings = self.history.origin(*used).expect("a node has adopted them");
+                if is_consensus(key.bucket) {
+                    let put = EffectivePut { id: *id, key_revision: *key_revision, settings };
+                    p34_bucket_changes::check_put(put, calls, changes)?;
+                } else if self.history.is_removed(key.bucket, *used) {
+                    let put = calls.iter().find(|call| call.id == *id).expect("it was answered");
+                    p34_bucket_changes::check_deleted(put, calls)?;
+                }
+            }
+            if is_consensus(key.bucket) {
+                p26_linearizability::check(calls)?;
+            }
+        }
+        Ok(())
+    }
+}
