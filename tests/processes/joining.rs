@@ -49,7 +49,6 @@ fn an_invited_node_gets_keys_and_buckets_from_a_member_and_serves_without_data()
     ["n1", "n2", "n3", "n4"].into_iter().for_each(|name| site.start_node(name));
     site.is_member("n4");
     assert_eq!(listed_by(&site, "n4", "early"), "greeting");
-    assert!(!site.directory("n1").join("epoch").exists(), "the release before could go on");
 }
 
 #[test]

@@ -11,6 +11,9 @@ use crate::state::cost::{Both, owned};
 use crate::state::survey::is_gone;
 use crate::terminal::output::units;
 
+/// The version of the first layout after the initial one.
+const SECOND_LAYOUT: u64 = 2;
+
 /// A member's role in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
@@ -122,6 +125,8 @@ impl Progress {
     pub(crate) fn of(cluster: Cluster, moves: &BTreeMap<NodeId, Moves>) -> Progress {
         let has_large_values =
             cluster.members.iter().filter_map(fragments).any(|left| left.held > 0);
+        let has_initial_members =
+            cluster.next_version <= SECOND_LAYOUT && !cluster.members.iter().any(is_gone);
         let (before, after) = cluster.course();
         let node = |member: &ClusterMember| {
             let (role, moves) =
@@ -135,7 +140,7 @@ impl Progress {
                 }
                 // A node that is down can have fragments to move only if large values exist and the membership has ever changed.
                 (ChangePhase::Resting, _)
-                    if !member.up && (cluster.epoch == 0 || !has_large_values) =>
+                    if !member.up && (has_initial_members || !has_large_values) =>
                 {
                     None
                 }

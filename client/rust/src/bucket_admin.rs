@@ -32,6 +32,8 @@ impl Client {
         name: BucketName,
         settings: BucketSettings,
     ) -> Result<Reply<Buckets>, OperationError> {
+        // The settings may come from another cluster, and a release without the catalog would store their revision.
+        let settings = BucketSettings { revision: None, ..settings };
         let bucket = BucketDescription { name, settings };
         self.buckets(Request::BucketCreate(BucketSet { bucket }), true).await
     }

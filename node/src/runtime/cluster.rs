@@ -124,7 +124,8 @@ impl Cluster {
         let me = config.node.id;
         let held = saved_layout(&saved);
         let config_check = ConfigCheck::new(held.is_none());
-        let layout = initial_layout::layout(config, (held, &saved), marks)?;
+        let has_been_changed = initial_layout::has_been_changed(marks, epoch.as_deref());
+        let layout = initial_layout::layout(config, (held, &saved), has_been_changed)?;
         let first_layout = layout.name();
         let mut facts = Facts::new(me, initial_layout::lasting(&saved));
         initial_layout::derive(config, &layout, &mut facts);

@@ -216,8 +216,10 @@ impl Check {
         step: &Step,
     ) -> Result<(), OperationError> {
         let mut lacking = Lacking::new();
-        let topology = client.topology();
-        for (name, settings) in topology.buckets.iter().filter(|(_, it)| !it.rule.is_mergeable()) {
+        // The topology may lack a bucket that its node has missed.
+        let buckets = client.list_buckets().await?.answer.buckets;
+        let buckets = buckets.iter().map(|bucket| (&bucket.name, &bucket.settings));
+        for (name, settings) in buckets.filter(|(_, it)| !it.rule.is_mergeable()) {
             let (bucket, mut after) = (client.bucket_named(name.clone()), None);
             loop {
                 let (keys, next) = candidates(&bucket, settings.versioning(), after).await?;

@@ -17,7 +17,7 @@ use kvorum_ring::{Layout, LayoutError, LayoutInput, LayoutName, Member, Replicat
 
 use crate::catalog::DEFAULT_BUCKET;
 use crate::config::Config;
-use crate::epoch::Epoch;
+use crate::epoch::{CatalogPhase, Epoch};
 use crate::runtime::cluster::view::member_metadata;
 
 /// The version of layout 1, and the one that stands for "some later layout" in the file.
@@ -95,11 +95,17 @@ pub(crate) fn saved_layout(saved: &FactSet) -> Option<Layout> {
     layout.check_name(name).ok().map(|()| layout)
 }
 
+/// Whether the cluster has had any epoch besides the one in which a new cluster starts its catalog.
+pub(super) fn has_been_changed(marks: Marks, epoch: Option<&Epoch>) -> bool {
+    let is_start = |epoch: &Epoch| epoch.number == 1 && epoch.catalog == CatalogPhase::Active;
+    marks.has_changed && !epoch.is_some_and(is_start)
+}
+
 /// Layout 1, either as saved or as derived from the settings. A node that joined later has it in its cluster metadata.
 pub(super) fn layout(
     config: &Config,
     (held, saved): (Option<Layout>, &FactSet),
-    marks: Marks,
+    has_been_changed: bool,
 ) -> Result<Arc<Layout>, DeriveError> {
     let members = config.cluster.members.iter().map(|member| member_metadata(member).placement());
     let members: Vec<Member> = members.collect();
@@ -108,7 +114,7 @@ pub(super) fn layout(
         if config.cluster.joined || (held.members() == members && held.partitions() == partitions) {
             return Ok(Arc::new(held));
         }
-        if marks.has_changed {
+        if has_been_changed {
             tracing::warn!(
                 "the members, zones or weights in kvorum.toml differ from the cluster's initial ones, and are ignored. Use `kv cluster \
                  status` to see the current ones, and the other `kv cluster` commands to change them"

@@ -13,6 +13,7 @@ use crate::config::{
     ClusterConfig, Config, ListenConfig, LogConfig, MemberConfig, NodeConfig, PathsConfig,
     StoreConfig,
 };
+use crate::epoch::{CatalogPhase, Epoch};
 use crate::runtime::cluster::{Cluster, ClusterOutput, DeriveError, Marks, Snapshot, own_member};
 use crate::runtime::listener::ClientNumber;
 use crate::runtime::peers::Answer;
@@ -260,7 +261,14 @@ fn settings_that_would_move_the_data_are_refused_until_the_first_change_and_igno
     let refused = Cluster::new(&other, decode_file(&one.file()).unwrap(), keys());
     assert!(matches!(refused, Err(DeriveError::LayoutChanged { .. })));
 
-    one.note_kept(&one.view().epoch.next());
+    // Starting the catalog of a new cluster is no change.
+    let started = Epoch { catalog: CatalogPhase::Active, ..one.view().epoch.next() };
+    one.note_kept(&started);
+    let saved = decode_file(&one.file()).unwrap();
+    let marks = Marks::of(&saved);
+    let refused = Cluster::resume(&other, (saved, marks), keys(), Some(started.into()));
+    assert!(matches!(refused, Err(DeriveError::LayoutChanged { .. })));
+
     let restarted = with_keys(&other, decode_file(&one.file()).unwrap());
     assert_eq!(restarted.view().layout(), one.view().layout());
 }

@@ -51,7 +51,9 @@ pub(super) fn build(
     let (gone, members) = members.map(member_view).partition(|it| epoch.gone.contains(&it.id));
     let buckets = facts.of_kind(FactKind::BUCKET).filter_map(|fact| {
         let name = readable(BucketName::from_bytes(fact.key.name.clone()))?;
-        Some((name, readable(BucketSettings::from_bytes(fact.body.clone()))?))
+        let settings = readable(BucketSettings::from_bytes(fact.body.clone()))?;
+        // An earlier release stores the revision of settings that a client has copied from another cluster.
+        Some((name, BucketSettings { revision: None, ..settings }))
     });
     let first = || Epoch { stores: stores::only(facts), ..Epoch::first(epoch.layout.clone()) };
     ClusterView {
