@@ -10,6 +10,7 @@
 mod access;
 mod answers;
 mod bench;
+mod catalog;
 mod certificates;
 mod changes;
 #[cfg(target_os = "linux")]

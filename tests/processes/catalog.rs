@@ -1,0 +1,183 @@
+//! Buckets and tokens, which a majority of the members decides: concurrent changes, stale and wiped nodes, deletion and upgrades.
+
+mod upgrade;
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::kv::{self, Run};
+use crate::site::{NODES, Site};
+use crate::until::until;
+
+const NOT_FOUND: i32 = 1;
+const UNAVAILABLE: i32 = 3;
+const CONFLICT: i32 = 4;
+const REFUSED: i32 = 5;
+
+/// Runs `kv` with these space-separated arguments, and enough time for a busy machine.
+fn run(site: &Site, words: &str) -> Run {
+    site.kv(&Vec::from_iter(words.split(' ').chain(["--timeout", "60s"])))
+}
+
+/// Runs a command that is expected to find no majority.
+#[track_caller]
+fn is_unavailable(site: &Site, words: &str) {
+    site.kv(&Vec::from_iter(words.split(' ').chain(["--timeout", "1s"]))).expect(UNAVAILABLE);
+}
+
+/// Runs `kv` with the rights of a token.
+fn run_with(site: &Site, token: &str, words: &str) -> Run {
+    let mut command = site.command(&Vec::from_iter(words.split(' ')));
+    command.env("KVORUM_TOKEN", token);
+    kv::run(command, b"")
+}
+
+fn settings(site: &Site, bucket: &str) -> Value {
+    run(site, &format!("bucket show {bucket} --json")).expect(0).json()
+}
+
+#[test]
+fn simultaneous_changes_of_a_bucket_both_hold() {
+    let site = Site::start(3);
+    for number in 0..4 {
+        let bucket = format!("b{number}");
+        run(&site, &format!("bucket create {bucket} --rule consensus")).expect(0);
+        std::thread::scope(|scope| {
+            for (change, node) in [("--ttl 1d", "n1"), ("--versioning enabled", "n2")] {
+                let words =
+                    format!("bucket set {bucket} {change} --endpoint {}", site.endpoint(node));
+                let site = &site;
+                scope.spawn(move || run(site, &words).expect(0));
+            }
+        });
+        let held = settings(&site, &bucket);
+        assert!(held["ttl_ms"] == 86_400_000 && held["versioning"] == "enabled", "{held}");
+    }
+}
+
+#[test]
+fn a_deleted_name_is_free_at_once_for_another_rule_and_n_and_revisions_keep_increasing() {
+    let site = Site::start(3);
+    let put = |words: &str| run(&site, words).expect(0).text().parse::<u64>().expect("a revision");
+    run(&site, "bucket create jobs --rule consensus").expect(0);
+    let before = put("put lock ann --bucket jobs");
+    run(&site, "bucket delete jobs").expect(CONFLICT);
+    assert_eq!(run(&site, "get lock --bucket jobs").expect(0).text(), "ann");
+    run(&site, "bucket delete jobs --force").expect(0);
+    run(&site, "bucket show jobs").expect(NOT_FOUND);
+
+    run(&site, "bucket create jobs --rule counter --n 2").expect(0);
+    run(&site, "counter add lock 5 --bucket jobs").expect(0);
+    assert_eq!(run(&site, "counter get lock --bucket jobs").expect(0).text(), "5");
+    run(&site, "bucket delete jobs --force").expect(0);
+
+    run(&site, "bucket create jobs --rule consensus").expect(0);
+    assert!(put("put lock bob --bucket jobs --if-absent") > before);
+}
+
+#[test]
+fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
+    let mut site = Site::start(3);
+    run(&site, "bucket create docs --rule consensus").expect(0);
+    run(&site, "bucket create site --rule consensus --ttl 1d").expect(0);
+    let leaked = run(&site, "auth create leaked --bucket default:read").expect(0).text();
+    let on_n1 = format!("auth ls --endpoint {}", site.endpoint("n1"));
+    assert!(run(&site, &on_n1).expect(0).text().contains("leaked"));
+    site.stop("n1");
+    run(&site, "bucket set docs --versioning enabled").expect(0);
+    run(&site, "bucket delete site").expect(0);
+    run(&site, "bucket create site --rule consensus").expect(0);
+    run(&site, "bucket create orders").expect(0);
+    run(&site, "put order/1 paid --bucket orders").expect(0);
+    let new = run(&site, "auth create new --bucket orders:read").expect(0).text();
+    site.stop("n2");
+    site.stop("n3");
+    site.start_node("n1");
+
+    // Alone, it serves the buckets that it knows, shows its copy, and revokes tokens.
+    site.patiently(&["put", "greeting", "hello", "-w", "1"]);
+    let listed = run(&site, "bucket ls").expect(0);
+    assert!(
+        listed.stderr.contains("may be stale") && !listed.text().contains("orders"),
+        "{listed:?}"
+    );
+    run(&site, "auth revoke leaked").expect(0);
+    run_with(&site, &leaked, "get greeting -r 1").expect(REFUSED);
+    run_with(&site, &new, "get order/1 --bucket orders --timeout 1s").expect(UNAVAILABLE);
+    for words in [
+        "bucket set docs --ttl 3650d",
+        "bucket set site --versioning enabled",
+        "bucket create orders --rule counter",
+        "get order/1 --bucket orders -r 1",
+        "backup create backups",
+    ] {
+        is_unavailable(&site, words);
+    }
+
+    site.start_node("n2");
+    site.start_node("n3");
+    site.is_healthy();
+    let first = run(&site, "put report precious --bucket docs").expect(0).text();
+    run(&site, "put report oops --bucket docs").expect(0);
+    let kept = run(&site, &format!("get report --bucket docs --revision {first}"));
+    assert_eq!(kept.expect(0).text(), "precious");
+    let recreated = settings(&site, "site");
+    assert!(recreated["ttl_ms"].is_null() && recreated["versioning"] == "off", "{recreated}");
+    run_with(&site, &new, "get order/1 --bucket orders --timeout 60s").expect(0);
+    let on_n3 = format!("get greeting --endpoint {}", site.endpoint("n3"));
+    until("n3 has the revocation", || {
+        (run_with(&site, &leaked, &on_n3).code == Some(REFUSED)).then_some(())
+    });
+}
+
+/// Copies a directory with its permissions. Both paths are relative to `cluster`.
+fn copy(site: &Site, from: &str, to: &str) {
+    let paths = [from, to].map(|name| site.directory(name));
+    assert!(Command::new("cp").arg("-rp").args(paths).status().expect("cp runs").success());
+}
+
+/// Restarts n1 and n2 in the directories that `kv cluster init` has made.
+fn replace_two_disks(site: &mut Site) {
+    for name in ["n1", "n2"] {
+        site.stop(name);
+    }
+    for name in ["n1", "n2"] {
+        fs::remove_dir_all(site.directory(name)).expect("removed");
+        copy(site, &format!("{name}.new"), name);
+        site.start_node(name);
+    }
+}
+
+#[test]
+fn nodes_with_new_disks_deny_nothing_and_a_second_catalog_destroys_nothing() {
+    let mut site = Site::make(3);
+    copy(&site, "n1", "n1.new");
+    copy(&site, "n2", "n2.new");
+    NODES.iter().for_each(|name| site.start_node(name));
+    site.is_healthy();
+    run(&site, "bucket create flags").expect(0);
+    let reader = run(&site, "auth create reader --bucket flags:read").expect(0).text();
+    let on_n3 = format!("auth ls --endpoint {}", site.endpoint("n3"));
+    assert!(run(&site, &on_n3).expect(0).text().contains("reader"));
+    run(&site, "put dark on --bucket flags -w 3").expect(0);
+    site.stop("n3");
+    replace_two_disks(&mut site);
+
+    // A mirror or a watch would end for good after "no such bucket" or "wrong token".
+    site.patiently(&["put", "greeting", "hello"]);
+    is_unavailable(&site, "get dark --bucket flags");
+    run_with(&site, &reader, "get dark --bucket flags --timeout 1s").expect(UNAVAILABLE);
+
+    // They cannot tell this from a new cluster, so a new bucket starts a second catalog.
+    site.patiently(&["bucket", "create", "other"]);
+    site.start_node("n3");
+    until("the conflict is reported", || {
+        site.kv(&["status", "--json"]).text().contains("other_catalog").then_some(())
+    });
+    replace_two_disks(&mut site);
+    site.is_healthy();
+    let read = run_with(&site, &reader, "get dark --bucket flags --timeout 60s");
+    assert_eq!(read.expect(0).text(), "on");
+}
