@@ -13,19 +13,19 @@ use kvorum_protocol::mergeable::{
 };
 use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
-    BeginUpload, Bucket, BucketRequest, BucketSet, BucketSettings, Buckets, CatalogState,
-    CatalogStatus, CertificateErrors, CertificateRevoke, ChangeRefusal, Delete, Diag, DiagSection,
-    Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get, GetDone, GetOutcome, GetRange,
-    GetValue, Greeting, Hello, HintsAsk, HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List,
-    ListAtRisk, ListDone, ListItem, ListedToken, LocatePart, MergedDone, Needed, NodeStatus,
-    Nothing, OpenUpload, OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart,
-    Placed, Put, PutDone, PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair,
-    RepairDone, RepairHolding, RepairTarget, RepairedOwner, RepairedValue, Request, RequestError,
-    RequestOptions, Response, RevocationLists, SealPart, Sealed, StatusDone, TakeParts,
-    TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate,
-    TokenRevoke, TokenTerms, Tokens, TombstonesDone, TopologyDone, TopologyNode, Update,
-    UpdateDone, UploadRequest, UploadedPart, UploadedParts, Uploads, ValueAtRisk, ValueCount,
-    WaitingTombstones, Welcome, Why,
+    BeginUpload, Bucket, BucketRequest, BucketRevision, BucketSet, BucketSettings, Buckets,
+    CatalogList, CatalogState, CatalogStatus, CertificateErrors, CertificateRevoke, ChangeRefusal,
+    Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get,
+    GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone,
+    LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem, ListedToken,
+    LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure,
+    PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome,
+    PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
+    RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response, RevocationLists,
+    SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus,
+    TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
+    TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts,
+    Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -229,12 +229,16 @@ pub(crate) fn session() -> SessionToken {
     session.token()
 }
 
+const BUCKET_REVISION: BucketRevision =
+    BucketRevision { catalog: 0x1234_5678, generation: 17, number: 300, is_closed: false };
+
 pub(crate) fn bucket_settings() -> Bucket {
     let settings = BucketSettings {
         class: ClassId(1),
         r: Some(1),
         w: Some(3),
         state: Some(versions::STATE),
+        revision: Some(BUCKET_REVISION),
         ..BucketSettings::default()
     };
     Bucket { name: bucket(), settings }
@@ -357,6 +361,7 @@ pub(crate) fn requests() -> Vec<Request> {
     let later =
         consensus::requests().into_iter().chain(versions::requests()).chain(watch::requests());
     requests.extend(of_uploads().into_iter().chain(change::requests()).chain(later));
+    requests.push(Request::LocalList { list: CatalogList::Buckets });
     requests
 }
 
@@ -816,6 +821,7 @@ pub(crate) fn errors() -> Vec<RequestError> {
         RequestError::NoSuchVersion,
         RequestError::TooManyVersions,
         RequestError::NeedsUpload,
+        RequestError::BucketChanged,
         RequestError::Other(200),
     ]
 }

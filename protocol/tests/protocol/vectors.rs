@@ -14,7 +14,8 @@ use kvorum_protocol::frame::{read_message, write_frame, write_message};
 use kvorum_protocol::limits::{CLIENT_FRAME_BYTES, WHY_PATIENCE_MS};
 use kvorum_protocol::mergeable::{Stamped, State};
 use kvorum_protocol::message::{
-    DiskRoom, GetDone, GetOutcome, Greeting, KeptCopy, Request, Response, TokenTerms, WhyDone,
+    Buckets, DiskRoom, GetDone, GetOutcome, Greeting, KeptCopy, Request, Response, TokenTerms,
+    WhyDone,
 };
 use kvorum_protocol::{About, BucketSettings, Record, VersionSet};
 use kvorum_ring::{ClassId, KeyHash, Layout};
@@ -76,6 +77,7 @@ const REQUESTS: &[&str] = &[
     "change-lose-request",
     "change-add-class-request",
     "change-allow-consensus-request",
+    "change-start-catalog-request",
     "bucket-create-consensus-request",
     "delete-if-revision-request",
     "bucket-delete-request",
@@ -89,6 +91,7 @@ const REQUESTS: &[&str] = &[
     "batch-get-state-request",
     "recent-keys-request",
     "put-version-request",
+    "local-list-request",
 ];
 
 /// The files of `samples::responses`, in order: an error of each code first.
@@ -132,6 +135,7 @@ const RESPONSES: &[&str] = &[
     "error-no-such-version",
     "error-too-many-versions",
     "error-needs-upload",
+    "error-bucket-changed",
     "error-of-a-later-version",
     "done-response",
     "put-response",
@@ -206,10 +210,10 @@ const APPENDED: &[(&str, u32)] = &[
     ("uploads-request", 2),
     ("list-response", 2),
     ("conflicts-response", 2),
-    ("bucket-create-request", 2),
-    ("bucket-set-request", 2),
-    ("bucket-create-consensus-request", 2),
-    ("buckets-response", 2),
+    ("bucket-create-request", 3),
+    ("bucket-set-request", 3),
+    ("bucket-create-consensus-request", 3),
+    ("buckets-response", 3),
     ("token-create-request", 2),
     ("tokens-response", 2),
     ("cluster-response", 2),
@@ -258,6 +262,11 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
     let (mut record, mut doubted) = (Vec::new(), Vec::new());
     samples::record().encode(&mut record);
     Record { in_doubt: true, ..samples::record() }.encode(&mut doubted);
+    let gossiped = BucketSettings { revision: None, ..samples::bucket_settings().settings };
+    let mut fenced = samples::versions::version_set();
+    fenced.set_bucket_revision(300);
+    let mut with_generation = samples::record_key();
+    with_generation.bucket = with_generation.bucket.with_generation(17);
     let states = samples::states();
     let mut things: Vec<(&str, Vec<u8>)> =
         states.iter().map(|(name, state)| (*name, state.encode().to_vec())).collect();
@@ -265,18 +274,19 @@ fn stored_formats() -> Vec<(&'static str, Vec<u8>)> {
         ("record-2", record),
         ("record-3", doubted),
         ("record-key-1", samples::record_key().to_index_bytes()),
+        ("record-key-2", with_generation.to_index_bytes()),
         ("version-set-1", encode(&samples::version_set()).to_vec()),
         ("version-set-with-uploads-3", encode(&samples::uploads()).to_vec()),
         ("version-set-with-agreement-2", encode(&samples::versions::version_set()).to_vec()),
+        ("version-set-with-agreement-3", encode(&fenced).to_vec()),
         ("live-digest-1", samples::version_set().live_digest().0.to_be_bytes().to_vec()),
         ("context-1", samples::context().to_vec()),
         (
             "bucket-settings-1",
-            BucketSettings { state: None, ..samples::bucket_settings().settings }
-                .to_bytes()
-                .to_vec(),
+            BucketSettings { state: None, ..gossiped.clone() }.to_bytes().to_vec(),
         ),
-        ("bucket-settings-2", samples::bucket_settings().settings.to_bytes().to_vec()),
+        ("bucket-settings-2", gossiped.to_bytes().to_vec()),
+        ("bucket-settings-3", samples::bucket_settings().settings.to_bytes().to_vec()),
         ("token-scope-1", encode(&samples::versions::scope()).to_vec()),
         ("token-terms-2", encode(&samples::token_terms()).to_vec()),
         ("stamped-value-1", samples::stamped().encode().to_vec()),
@@ -464,9 +474,18 @@ fn an_older_node_reports_no_floor() {
 }
 
 #[test]
+fn a_release_without_the_catalog_reports_no_revision() {
+    let mut bucket = samples::bucket_settings();
+    bucket.settings.revision = None;
+    let listed = Response::Buckets(Buckets { buckets: vec![bucket] });
+    assert_eq!(decode_older::<Response>("buckets-response-2"), listed);
+}
+
+#[test]
 fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
     status.peers.iter_mut().for_each(|peer| peer.is_ahead = false);
+    status.catalog = None;
     assert_eq!(decode_older::<Response>("status-response-6"), Response::Status(status.clone()));
     status.node.certificate_errors = None;
     assert_eq!(decode_older::<Response>("status-response-5"), Response::Status(status.clone()));
@@ -561,7 +580,9 @@ fn downgrade_request(request: &mut Request) {
         Request::FinishUpload(finish) => finish.about = About::default(),
         Request::List(list) => (list.delimiter, list.quorum) = (Bytes::new(), false),
         Request::Get(get) => get.about_only = false,
-        Request::BucketCreate(set) | Request::BucketSet(set) => set.bucket.settings.state = None,
+        Request::BucketCreate(set) | Request::BucketSet(set) => {
+            (set.bucket.settings.state, set.bucket.settings.revision) = (None, None);
+        }
         Request::TokenCreate(create) => create.scope = Default::default(),
         Request::InSession { request, .. } => downgrade_request(request),
         _ => {}

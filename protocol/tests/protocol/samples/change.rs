@@ -17,6 +17,7 @@ pub(crate) fn requests() -> Vec<Request> {
         ChangeStep::Lose { nodes: vec![NODE], anew: true },
         ChangeStep::AddClass { n: 5 },
         ChangeStep::AllowConsensus,
+        ChangeStep::StartCatalog,
     ];
     let changes = steps.map(|step| Request::Change(ChangeAsk { step, options: options() }));
     [Request::Cluster(ClusterAsk { options: options() })].into_iter().chain(changes).collect()

@@ -13,6 +13,7 @@ pub(crate) fn requests() -> [Request; 2] {
     let settings = BucketSettings {
         rule: MergeRule::Consensus,
         state: Some(super::versions::STATE),
+        revision: Some(super::BUCKET_REVISION),
         ..BucketSettings::default()
     };
     let replaces = Replaces::Revision { revision: 300 };
