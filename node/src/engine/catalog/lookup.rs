@@ -165,6 +165,7 @@ impl AwaitBucket {
     }
 
     fn refuse(&self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
+        turn.stats.refused += 1;
         fail(turn, self.request.refused(error))
     }
 }
