@@ -293,6 +293,11 @@ impl Machine for RepairPartition {
         self.compare_on(turn)
     }
 
+    /// The client repeats the step. A rebuilt node takes an epoch to record its new store, often just when an operator repairs it.
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.fail(turn, RequestError::WrongLayout)
+    }
+
     fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let Some((hash, named)) = self.in_flight.remove(&index) else { return Progress::Waiting };
         match response {
