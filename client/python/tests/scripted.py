@@ -74,7 +74,7 @@ class Node:
                     writer.write(wire.write_frame(messages.GREETING, 0, greeting))
                     continue
                 request = messages.REQUEST.take_kind(tag, fields)
-                if isinstance(request, messages.ListBuckets | messages.GetTopology):
+                if isinstance(request, messages.ListBuckets | messages.LocalList | messages.GetTopology):
                     if self.mute:
                         self.mute -= 1
                         continue
@@ -92,7 +92,7 @@ class Node:
             writer.close()
 
     async def _response(self, request: Any) -> Any:
-        if isinstance(request, messages.ListBuckets):
+        if isinstance(request, messages.ListBuckets | messages.LocalList):
             return messages.Buckets((BUCKET, LOCKS))
         if isinstance(request, messages.GetTopology):
             nodes = tuple(

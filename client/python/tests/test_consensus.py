@@ -153,3 +153,15 @@ def test_the_function_of_a_blocking_update_runs_in_the_calling_thread() -> None:
 
     thread, asked = play([MISSING, FAILED, FOUND, PUT], lambda client: asyncio.to_thread(work, client.topology))
     assert asked[-1].value == b"old %d" % thread
+
+
+def test_a_change_of_settings_starts_over_when_another_comes_first() -> None:
+    def shown(number: int, ttl_ms: int | None) -> messages.Buckets:
+        revision = messages.BucketRevision(2, 1, number, False)
+        settings = messages.BucketSettings(rule=messages.MergeRule.CONSENSUS, ttl_ms=ttl_ms, revision=revision)
+        return messages.Buckets((messages.BucketDescription("locks", settings),))
+
+    script = [shown(1, None), errors.BucketChanged(), shown(2, 60_000), shown(3, 60_000)]
+    _, asked = play(script, lambda client: client.update_bucket("locks", messages.BucketSettings.with_versioning))
+    sent = asked[3].bucket.settings
+    assert (sent.revision.number, sent.ttl_ms, sent.state.versioning) == (2, 60_000, messages.Versioning.ENABLED)

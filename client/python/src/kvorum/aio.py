@@ -217,16 +217,39 @@ class Client:
         :raises BucketExists: when there is one of this name.
         :raises ChangeRefused: when it is the first with this number of copies, and the cluster cannot change its layout now.
         """
-        bucket = messages.BucketDescription(check_bucket(name), settings or messages.BucketSettings())
+        # The settings may come from another cluster, and a release without the catalog would store their revision.
+        settings = dataclasses.replace(settings or messages.BucketSettings(), revision=None)
+        bucket = messages.BucketDescription(check_bucket(name), settings)
         return (await self._core.call(messages.CreateBucket(bucket), messages.Buckets)).buckets[0]
 
     async def set_bucket(self, name: str, settings: messages.BucketSettings) -> messages.BucketDescription:
-        """Changes a bucket's settings, except the number of copies and the merge rule."""
+        """Replaces a bucket's settings, except the number of copies and the merge rule.
+
+        :raises BucketChanged: if the settings were read from the cluster, and the bucket has changed since.
+        """
         bucket = messages.BucketDescription(check_bucket(name), settings)
         return (await self._core.call(messages.SetBucket(bucket), messages.Buckets)).buckets[0]
 
+    async def update_bucket(
+        self, name: str, change: Callable[[messages.BucketSettings], messages.BucketSettings]
+    ) -> messages.BucketDescription:
+        """Reads a bucket's settings, and replaces them with the result of ``change``. If another change comes first, it
+        starts over, so neither is lost.
+
+        :raises BucketChanged: if other changes keep coming first until the client's deadline.
+        """
+        clock = asyncio.get_running_loop().time
+        end = clock() + self._core.deadline_s
+        while True:
+            read = (await self.show_bucket(name)).settings
+            try:
+                return await self.set_bucket(name, dataclasses.replace(change(read), revision=read.revision))
+            except errors.BucketChanged:
+                if clock() >= end:
+                    raise
+
     async def delete_bucket(self, name: str, *, force: bool = False) -> None:
-        """Deletes an empty bucket. Its name is free at once for the same rule and n, and for others after a few minutes.
+        """Deletes an empty bucket. Its name is free at once, and a new bucket of that name inherits nothing.
 
         :param force: first delete all its keys and their versions, permanently.
         :raises BucketNotEmpty: if it has keys or versions.

@@ -42,9 +42,14 @@ class AllowConsensus:
     """Allows ``consensus`` buckets. Releases without them can no longer be members."""
 
 
+@dataclass(frozen=True)
+class StartCatalog:
+    """Starts the catalog of buckets and tokens, which finishes an upgrade. Releases without it can no longer be members."""
+
+
 ChangeStep = Annotated[
-    Move | Cancel | Lose | AddClass | AllowConsensus,
-    Choice({1: Move, 2: Cancel, 3: Lose, 4: AddClass, 5: AllowConsensus}),
+    Move | Cancel | Lose | AddClass | AllowConsensus | StartCatalog,
+    Choice({1: Move, 2: Cancel, 3: Lose, 4: AddClass, 5: AllowConsensus, 6: StartCatalog}),
 ]
 
 

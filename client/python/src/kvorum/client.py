@@ -220,6 +220,7 @@ class Client(_Blocking[aio.Client]):
     diagnosis_of = _blocking(aio.Client.diagnosis_of)
     create_bucket = _blocking(aio.Client.create_bucket)
     set_bucket = _blocking(aio.Client.set_bucket)
+    update_bucket = _blocking(aio.Client.update_bucket)
     delete_bucket = _blocking(aio.Client.delete_bucket)
     show_bucket = _blocking(aio.Client.show_bucket)
     list_buckets = _blocking(aio.Client.list_buckets)

@@ -373,7 +373,9 @@ class Cluster:
 
     async def _fetch(self, connection: Connection, patience_s: float) -> Topology:
         told = await connection.ask(messages.GetTopology(), patience_s)
-        listed = await connection.ask(messages.ListBuckets(), patience_s)
+        # Routing needs no majority, because a stale list costs only a hop.
+        local = messages.LocalList(messages.CatalogList.BUCKETS)
+        listed = await connection.ask(local if connection.supports(local) else messages.ListBuckets(), patience_s)
         for answer in (told, listed):
             if isinstance(answer, messages.Failed):
                 raise answer.error

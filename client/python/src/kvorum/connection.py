@@ -141,6 +141,10 @@ class Connection(asyncio.Protocol, Inherited):
         """Whether requests can still be sent."""
         return self._transport is not None and not self._ended.done()
 
+    def supports(self, request: messages.Request) -> bool:
+        """Whether the node has all features that a request needs."""
+        return not messages.needs(request) & ~self._features
+
     async def ask(self, request: messages.Request, patience_s: float) -> messages.Response:
         """Sends a request and waits for its response. Does not send it if the node lacks a feature that it needs.
 
@@ -149,7 +153,7 @@ class Connection(asyncio.Protocol, Inherited):
         :raises Silent: it was sent, and then nothing at all came.
         :raises TimeoutError: it was sent, and no answer came in time.
         """
-        if messages.needs(request) & ~self._features:
+        if not self.supports(request):
             return messages.Failed(OldNode(self.node.hex()))
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[messages.Response] | None = None

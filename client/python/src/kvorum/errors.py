@@ -61,6 +61,7 @@ class OwnerCause(OpenEnum):
     OVERSIZED = 10
     CLOCK_SKEW = 11
     DISK_ERROR = 12
+    BUCKET_CLOSED = 15
 
 
 class ContextReason(OpenEnum):
@@ -103,6 +104,7 @@ class Argument(OpenEnum):
     MAJORITY = 26
     VERSIONING = 27
     DEFAULT_BUCKET = 28
+    TOKEN_TIME = 35
 
 
 _REMEDIES = {
@@ -111,6 +113,7 @@ _REMEDIES = {
     Argument.OPERATION_TIME: "use an id from kvorum.draw_operation(), and check that the clock is not over a minute fast",
     Argument.VERSIONING: "versions need a consensus bucket; once enabled, versioning can only be suspended",
     Argument.DEFAULT_BUCKET: "the bucket default cannot be deleted",
+    Argument.TOKEN_TIME: "the token's creation time is too old or too far ahead: check this machine's clock",
     Argument.MAJORITY: "a consensus bucket keeps 3 copies or more and always uses a majority: leave out r and w",
 }
 
@@ -129,6 +132,7 @@ class Limit(OpenEnum):
     MERGEABLE = 9
     ITEMS = 10
     PARTS = 11
+    TOKEN_BYTES = 15
 
 
 class AccessReason(OpenEnum):
@@ -611,7 +615,7 @@ class BucketNotEmpty(RequestError):
 
 @dataclass(eq=False)
 class BucketBeingRemoved(RequestError):
-    """Use the same rule and replication factor, or wait a few minutes while all nodes are up."""
+    """Use the same rule and replication factor, or first free the name with ``kv cluster upgrade finish``."""
 
     code = 36
     _text = "a deleted bucket of this name, with another rule or n, is still being removed"
@@ -643,6 +647,14 @@ class NeedsUpload(RequestError):
     _text = "the key's versions fill its record: store this value with a single put"
 
 
+@dataclass(eq=False)
+class BucketChanged(RequestError):
+    """Read the settings again, and repeat the change. ``update_bucket`` does that."""
+
+    code = 45
+    _text = "the bucket's settings have changed since they were read"
+
+
 ERRORS: dict[int, type[RequestError]] = {
     kind.code: kind
     for kind in (
@@ -651,7 +663,7 @@ ERRORS: dict[int, type[RequestError]] = {
         DiskFull, Stopping, Unauthenticated, Forbidden, NoSuchToken,
         EarlierAttemptUnknown, ClockSkew, SessionUnmet, LargeValue, NoSuchUpload, PartsMissing, Replaced, OldNode,
         ChangeRefused, MemoryFull, ConditionFailed, StaleOperation, BucketNotEmpty, BucketBeingRemoved, NoSuchVersion,
-        TooManyVersions, NeedsUpload,
+        TooManyVersions, NeedsUpload, BucketChanged,
     )
 }  # fmt: skip
 """Every error that a node of this version sends, by its code."""

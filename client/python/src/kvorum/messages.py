@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic
 
 from kvorum.about import UNTOLD, About, Tag
-from kvorum.changes import ChangeStep, ClusterDone
+from kvorum.changes import ChangeStep, ClusterDone, StartCatalog
 from kvorum.data import Data
 from kvorum.errors import ERRORS, OpenEnum, OwnerCause, RequestError, UnknownError
 from kvorum.errors import MergeRule as MergeRule
@@ -37,8 +37,10 @@ OBJECTS = 128
 """Feature bit: the node supports versions, deleting buckets and the scopes of tokens."""
 WATCH = 256
 """Feature bit: the node supports digests and recently changed keys."""
+CATALOG = 2048
+"""Feature bit: the client or node supports the catalog, in which a majority decides buckets and tokens."""
 
-FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS | WATCH
+FEATURES = LARGE_VALUES | ABOUT | LISTINGS | EPOCHS | REDUNDANCY | CONSENSUS | OBJECTS | WATCH | CATALOG
 """All features that this client supports."""
 
 BucketName = Annotated[str, Name]
@@ -393,6 +395,19 @@ class BucketState:
 
 
 @dataclass(frozen=True)
+class BucketRevision:
+    """Identifies one state of a bucket's settings."""
+
+    catalog: int
+    generation: int
+    """The revision that created the bucket; 0 for ``default`` and for buckets from before the catalog."""
+    number: int
+    """The revision that last changed the bucket."""
+    is_closed: bool
+    """A deletion is checking that the bucket is empty."""
+
+
+@dataclass(frozen=True)
 class BucketSettings:
     """The settings of a bucket. ``None`` for ``r`` or ``w`` means a majority of the owners."""
 
@@ -402,6 +417,8 @@ class BucketSettings:
     w: int | None = None
     ttl_ms: int | None = None
     state: BucketState | None = None
+    revision: BucketRevision | None = dataclasses.field(default=None, compare=False)
+    """Set by the cluster. A change that names a revision applies only if it is still the newest."""
 
     def with_versioning(self, versioning: Versioning = Versioning.ENABLED) -> BucketSettings:
         """A copy with this versioning, which needs the rule ``CONSENSUS``."""
@@ -798,6 +815,21 @@ class GatewayTokens:
     """Lists the tokens that S3 gateways honour."""
 
 
+class CatalogList(OpenEnum):
+    """A list that a node can answer from its own copy of the catalog."""
+
+    BUCKETS = 1
+    TOKENS = 2
+    GATEWAY_TOKENS = 3
+
+
+@dataclass(frozen=True)
+class LocalList:
+    """Reads a list from one node's copy of the catalog. It needs no majority, and may be stale."""
+
+    list: CatalogList
+
+
 @dataclass(frozen=True)
 class GetVersions:
     """Reads the metadata of all versions of a key, and the bytes of one."""
@@ -922,6 +954,7 @@ REQUEST = Choice(
         42: RevokeToken,
         43: RevokeCertificates,
         44: GatewayTokens,
+        45: LocalList,
         50: BeginUpload,
         51: PlacePart,
         52: PutPiece,
@@ -1335,6 +1368,25 @@ class LargeValueStatus:
     lost: ValueCount
 
 
+class CatalogState(OpenEnum):
+    """Where a node keeps buckets and tokens."""
+
+    ACTIVE = 1
+    MISSING = 2
+    GOSSIPED = 3
+    IMPORTING = 4
+
+
+@dataclass(frozen=True)
+class CatalogStatus:
+    """A node's copy of the catalog."""
+
+    state: CatalogState
+    revision: int
+    conflicts: tuple[bytes, ...]
+    """Peers that have another catalog. The node treats them as down."""
+
+
 @dataclass(frozen=True)
 class StatusDone:
     """The responding node's status, its view of its peers, and its tasks."""
@@ -1345,6 +1397,7 @@ class StatusDone:
     below_quorum: int = 0
     degraded: int = 0
     large: LargeValueStatus | None = None
+    catalog: CatalogStatus | None = None
 
 
 @dataclass(frozen=True)
@@ -1749,6 +1802,7 @@ Request = (
     DataRequest | InSession | GetTopology | GetStatus | GetDiagnosis | CreateBucket | SetBucket | ShowBucket | ListBuckets
     | AskTasks | AskHints | AskTombstones | Repair | Why | ListConflicts | CreateToken | ListTokens | RevokeToken
     | AskCluster | ChangeCluster | ListAtRisk | RevokeCertificates | SetTasksFloor | BucketVacancy | GatewayTokens
+    | LocalList
 )  # fmt: skip
 Response = (
     DataResponse | Failed | Done | SessionDone | TopologyDone | StatusDone | Diagnosis | TasksDone | RepairDone | HintsDone
@@ -1793,6 +1847,8 @@ def needs(request: Request) -> int:
         return REDUNDANCY
     if isinstance(request, List) and (request.delimiter or request.quorum):
         return LISTINGS
+    if isinstance(request, LocalList) or isinstance(getattr(request, "step", None), StartCatalog):
+        return CATALOG
     if isinstance(request, AskCluster | ChangeCluster):
         return EPOCHS
     return 0
