@@ -230,7 +230,7 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
         fault(&site.directory("n1"));
         site.start_node("n1");
         site.is_healthy();
-        assert_eq!(site.log("n1").contains("lost its votes on layout changes"), number == 1);
+        assert_eq!(site.log("n1").contains("lost its votes"), number == 1);
         assert_eq!(site.patiently(&["get", "greeting", "-r", "3"]).text(), "again");
     }
 

@@ -9,18 +9,23 @@ use kvorum_protocol::message::LayoutHash;
 use kvorum_protocol::message::response::Response;
 use kvorum_protocol::message::{
     Duty, FragmentsLeft, Get, Happened, KeptCopy, KeyEvent, LayoutLabel, LeafSum, Nothing, Request,
-    RequestOptions, Testimony, Way, WriteMode,
+    RequestOptions, Testimony, TokenTerms, Way, WriteMode,
 };
 use kvorum_protocol::{
-    Actor, Change, Dot, EncodedSet, Key, OperationId, RecordKey, Replaces, Space, VersionSet,
+    AccessToken, Actor, Change, Dot, EncodedSet, Grant, Key, OperationId, RecordKey, Replaces,
+    Rights, Space, TokenId, VersionSet,
 };
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, PartitionId};
 
 use super::{
     FetchOutcome, OfferedPage, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage, PeerScan,
-    ReclaimAnswer, ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled, Tombstone,
+    PositionReport, ReclaimAnswer, ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome,
+    Settled, Tombstone,
 };
-use crate::epoch::{Accepted, Ballot, Epoch, Kept, Vote, Walked, decode_layout, encode_layout};
+use crate::catalog::{self, Catalog, Edit, Position, TokenEntry, Update};
+use crate::epoch::{
+    Accepted, Ballot, CatalogPhase, Epoch, Kept, Vote, Walked, decode_layout, encode_layout,
+};
 use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target, reads_back};
 
 fn frame(token: u64, message: PeerMessage) -> PeerFrame {
@@ -181,6 +186,69 @@ fn voting() -> [PeerFrame; 2] {
     .map(|message| frame(14, message))
 }
 
+/// A catalog with a bucket and a token, and an edit with every kind of change.
+fn catalog_updates() -> [Update; 2] {
+    let terms = TokenTerms {
+        name: "t".parse().unwrap(),
+        digest: AccessToken::new(TokenId(3), [7; 32]).digest(),
+        grants: vec![Grant { bucket: None, rights: Rights::READ }],
+        created_at_ms: 9,
+        expires_at_ms: None,
+        in_flight: None,
+        rate: None,
+    };
+    let entry = TokenEntry { terms, scope: Default::default(), revision: 2, revoked_at_ms: None };
+    let name = |generation| record_key().bucket.with_generation(generation);
+    let changes = vec![
+        catalog::Change::RemoveBucket { name: name(1), floor: 8 },
+        catalog::Change::SetBucket { name: name(2), settings: Default::default() },
+        catalog::Change::SetToken { id: TokenId(3), entry: Arc::new(entry) },
+        catalog::Change::ForgetToken { id: TokenId(4) },
+    ];
+    let edit = Arc::new(Edit { revision: 2, proposer: 15, changes });
+    let edits = Update::Edits { after: 1, edits: vec![edit] };
+    let catalog = edits.applied_to(Some(&Arc::new(Catalog::new(6, 1)))).unwrap();
+    [edits, Update::Snapshot { catalog }]
+}
+
+/// The messages about the catalog.
+fn cataloguing() -> Vec<PeerFrame> {
+    let [edits, snapshot] = catalog_updates().map(Box::new);
+    let report = Box::new(PositionReport {
+        store: 5,
+        revision: 2,
+        is_deciding: true,
+        is_gossiped: false,
+        frozen: Some([7; 32]),
+    });
+    let ballot = vote().promised.unwrap();
+    let accepted = Some(Accepted { ballot, epoch: None, catalog: Some(Update::clone(&edits)) });
+    let bucket = record_key().bucket.with_generation(2);
+    let started = Arc::new(Epoch { catalog: CatalogPhase::Active, ..Epoch::clone(&epoch()) });
+    let messages = [
+        PeerMessage::Epoch { epoch: started, catalog: Some(snapshot) },
+        PeerMessage::Propose {
+            ballot: Box::new(ballot),
+            epoch: None,
+            catalog: Some(edits.clone()),
+        },
+        PeerMessage::Voted {
+            store: 5,
+            vote: Box::new(Vote { accepted, ..vote() }),
+            has_taken: true,
+        },
+        PeerMessage::Edits { catalog: edits },
+        PeerMessage::AskPosition,
+        PeerMessage::Position { report },
+        PeerMessage::Confirm { bucket: bucket.clone() },
+        PeerMessage::Confirmed { refusal: Some(ReplicaRefusal::Outdated) },
+        PeerMessage::AskFloor { bucket },
+        PeerMessage::Floor { count: Some(8) },
+    ];
+    let catalog = Position { id: 6, revision: 2 };
+    messages.map(|message| PeerFrame { token: 15, epoch: 1, catalog, message }).into()
+}
+
 fn replicated(token: u64, outcome: ReplicateOutcome, held_for: u8) -> PeerFrame {
     frame(token, PeerMessage::Replicated { outcome, held_for })
 }
@@ -278,13 +346,14 @@ fn every_kind() -> Vec<PeerFrame> {
     kinds.push(frame(9, PeerMessage::Prune { key: record_key() }));
     kinds.extend(changing());
     kinds.extend(voting());
+    kinds.extend(cataloguing());
     kinds
 }
 
 #[test]
 fn the_messages_of_every_put_and_get_set_the_size_of_all() {
     assert!(
-        size_of::<PeerFrame>() <= 128,
+        size_of::<PeerMessage>() <= 112,
         "a rare large kind makes every move of every message dearer"
     );
 }
@@ -318,14 +387,16 @@ fn messages_have_the_bytes_of_the_first_release() {
             PeerMessage::Forward { .. }
                 | PeerMessage::Scan { .. }
                 | PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. }
-                | PeerMessage::Epoch { .. }
-                | PeerMessage::Voted { .. }
+                | PeerMessage::Epoch { catalog: None, .. }
+                | PeerMessage::Voted { has_taken: false, .. }
         ) || matches!(&frame.message, PeerMessage::Reclaim { step } if matches!(**step, ReclaimStep::Fence { .. }));
         if let PeerMessage::Fetched { .. } = frame.message {
             // `transient` was appended: the array is longer by one `false`.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
-        } else if let PeerMessage::Replicate { .. } = frame.message {
-            // Likewise `base`, as a nil.
+        } else if let PeerMessage::Replicate { .. } | PeerMessage::Propose { catalog: None, .. } =
+            frame.message
+        {
+            // Likewise `base` and `catalog`, as a nil.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc0]].concat());
         } else if let PeerMessage::Lacking { .. } = frame.message {
             // Likewise `fingerprints`, as an empty array.
@@ -407,12 +478,13 @@ fn fields_of_a_later_version_are_skipped() {
 
 #[test]
 fn tags_are_pinned() {
-    let tags: Vec<u8> = every_kind().iter().map(|message| encode(message)[1]).collect();
+    let tags: Vec<u8> = every_kind().iter().map(|frame| encode(&frame.message)[1]).collect();
     assert_eq!(
         tags,
         [
             1, 2, 2, 3, 4, 4, 4, 4, 5, 6, 49, 7, 8, 8, 12, 13, 14, 20, 21, 30, 31, 40, 41, 42, 50,
-            50, 50, 50, 51, 51, 51, 51, 51, 51, 52, 60, 61, 62, 63, 64, 65, 66, 67, 100, 70, 71
+            50, 50, 50, 51, 51, 51, 51, 51, 51, 52, 60, 61, 62, 63, 64, 65, 66, 67, 2, 70, 71, 61,
+            62, 63, 80, 81, 82, 83, 84, 85, 86
         ]
     );
     let fetch =

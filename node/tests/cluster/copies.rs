@@ -112,7 +112,7 @@ fn wrong_settings_change_no_layout_and_few_copies_take_no_large_value() {
 }
 
 #[test]
-fn without_a_majority_only_buckets_of_known_classes_are_made() {
+fn without_a_majority_no_bucket_is_made_or_denied() {
     let mut cluster = started(3);
     created(&cluster.nodes[0], "first", 2);
     for node in &mut cluster.nodes[1..] {
@@ -121,11 +121,10 @@ fn without_a_majority_only_buckets_of_known_classes_are_made() {
     let node = &cluster.nodes[0];
     let mut client = node.client();
     eventually("peers down", || client.status().peers.iter().all(|peer| !peer.up).then_some(()));
-    let refused = create(node, "ledger", of(5));
-    let Response::Error { error: RequestError::ChangeRefused { .. } } = refused else {
-        panic!("{refused:?}")
-    };
     let shown = client.ask(&Request::BucketShow(BucketRequest { name: "ledger".parse().unwrap() }));
-    assert_eq!(shown, Response::Error { error: RequestError::NoSuchBucket });
-    assert!(matches!(create(node, "second", of(2)), Response::Buckets(_)));
+    for answer in [shown, create(node, "ledger", of(5)), create(node, "second", of(2))] {
+        let Response::Error { error: RequestError::Unavailable { .. } } = answer else {
+            panic!("{answer:?}")
+        };
+    }
 }

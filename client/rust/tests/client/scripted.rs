@@ -351,7 +351,7 @@ fn about_the_cluster(node: &Node, shape: &Shape, request: &Request) -> Option<Re
             let changed = node.changed.lock().expect("not poisoned");
             Some(Response::Topology(changed.as_deref().unwrap_or(shape).topology(node.id)))
         }
-        Request::BucketList(_) => {
+        Request::BucketList(_) | Request::LocalList { .. } => {
             let bucket = |name: &str, rule| Bucket {
                 name: name.parse().expect("a name"),
                 settings: BucketSettings { rule, ..BucketSettings::default() },

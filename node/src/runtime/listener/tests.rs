@@ -149,6 +149,14 @@ impl Client {
         self.pipe.write_all(&out).await.unwrap();
     }
 
+    /// Plays the driver, which passes a read barrier for an unknown token.
+    async fn end_barrier(&mut self, result: Result<(), RequestError>) {
+        let Some(ClientEvent::UnknownToken { current }) = self.events.recv().await else {
+            panic!("the greeting waits for a barrier")
+        };
+        current.send(result).unwrap();
+    }
+
     async fn frame(&mut self) -> bytes::Bytes {
         next_frame(&mut self.pipe, &mut self.decoder).await
     }
@@ -264,13 +272,29 @@ fn a_client_without_a_certificate_or_valid_token_is_refused_with_the_reason() {
         ] {
             let mut client = client_of(shown);
             client.say(0, &Greeting::Hello(hello)).await;
+            if reason == AccessRefusal::Wrong {
+                client.end_barrier(Ok(())).await;
+            }
             let (_, answer) = read_message::<Greeting>(client.frame().await).unwrap();
             let refused = RequestError::Unauthenticated { reason };
             assert_eq!(answer, Greeting::Refused { error: refused });
             let ended = client.conversation.await.unwrap();
             assert!(matches!(ended, Err(ConversationError::NotLetIn(told)) if told == reason));
-            assert!(client.events.recv().await.is_none(), "the driver never hears of it");
+            assert!(client.events.recv().await.is_none(), "no connection is opened");
         }
+    });
+}
+
+#[test]
+fn an_unknown_token_is_not_called_wrong_without_a_majority() {
+    run(async {
+        let hello = Hello::current().with_token(&AccessToken::new(TokenId(1), [1; 32]));
+        let mut client = client_of(Shown::Nothing);
+        client.say(0, &Greeting::Hello(hello)).await;
+        let error = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
+        client.end_barrier(Err(error.clone())).await;
+        let (_, answer) = read_message::<Greeting>(client.frame().await).unwrap();
+        assert_eq!(answer, Greeting::Refused { error });
     });
 }
 
