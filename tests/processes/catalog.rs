@@ -181,3 +181,22 @@ fn nodes_with_new_disks_deny_nothing_and_a_second_catalog_destroys_nothing() {
     let read = run_with(&site, &reader, "get dark --bucket flags --timeout 60s");
     assert_eq!(read.expect(0).text(), "on");
 }
+
+#[test]
+fn the_only_initial_member_starts_no_second_catalog_after_losing_its_disk() {
+    let mut site = Site::make(1);
+    copy(&site, "n1", "n1.new");
+    site.start_node("n1");
+    site.patiently(&["bucket", "create", "flags"]);
+    site.add("n2");
+    site.stop("n2");
+    site.stop("n1");
+    fs::remove_dir_all(site.directory("n1")).expect("removed");
+    copy(&site, "n1.new", "n1");
+    site.start_node("n1");
+    site.patiently(&["bucket", "ls"]);
+
+    site.start_node("n2");
+    let on_n1 = ["bucket", "show", "flags", "--endpoint", &site.endpoint("n1")];
+    until("n1 has the catalog again", || (site.kv(&on_n1).code == Some(0)).then_some(()));
+}

@@ -18,6 +18,7 @@ use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, CORSRule, LifecycleRule, Tag, Tagging,
 };
 use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{StartError, require, translate};
@@ -30,7 +31,12 @@ pub(crate) struct Catalog {
     pub(crate) client: Client,
     pub(crate) state: Bucket,
     known: Mutex<Arc<Known>>,
-    refreshing: tokio::sync::Mutex<()>,
+    /// When the last answered request began.
+    answered: Mutex<Option<Instant>>,
+    /// Held during a refresh. It has the last one that failed, with the time at which it began.
+    refreshing: tokio::sync::Mutex<Option<(Instant, OperationError)>>,
+    /// Signals that a node's copy differs from what a majority has confirmed.
+    is_doubted: Notify,
     configurations: Mutex<BTreeMap<BucketName, (Instant, Arc<Configuration>)>>,
 }
 
@@ -44,8 +50,7 @@ struct Lists {
 /// The result of one refresh.
 #[derive(Default)]
 pub(crate) struct Known {
-    /// When the last answered request began, and the last one that a majority has confirmed.
-    began: Option<Instant>,
+    /// When the last request that a majority has confirmed began.
     confirmed: Option<Instant>,
     lists: Lists,
     /// By access key.
@@ -117,9 +122,11 @@ pub(crate) struct Configuration {
 impl Catalog {
     pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
         let state = client.bucket(STATE_BUCKET).expect("a bucket name");
-        let (known, refreshing, configurations) = Default::default();
-        let catalog = Catalog { client, state, known, refreshing, configurations };
+        let (known, answered, refreshing, is_doubted, configurations) = Default::default();
+        let catalog =
+            Catalog { client, state, known, answered, refreshing, is_doubted, configurations };
         catalog.poll().await?;
+        catalog.confirm().await;
         let created = match catalog.client.topology().is_consensus(catalog.state.name()) {
             true => Ok(()),
             false => catalog.create(catalog.state.name()).await,
@@ -142,61 +149,95 @@ impl Catalog {
         self.refresh().await
     }
 
-    /// Refreshes for ever.
+    /// Refreshes for ever. Without a majority a refresh takes long to fail, so polls do not wait for it.
     pub(crate) async fn follow(&self) {
-        loop {
-            sleep(limits::REFRESH).await;
-            if let Err(error) = self.poll().await {
-                tracing::warn!(%error, "cannot read the S3 keys and buckets from the cluster");
+        let polls = async {
+            loop {
+                sleep(limits::REFRESH).await;
+                match self.poll().await {
+                    Ok(true) => {}
+                    Ok(false) => self.is_doubted.notify_one(),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot read the S3 keys and buckets from the cluster");
+                    }
+                }
             }
-        }
+        };
+        let confirmations = async {
+            loop {
+                self.is_doubted.notified().await;
+                self.confirm().await;
+            }
+        };
+        tokio::join!(polls, confirmations);
     }
 
-    /// Compares the keys and buckets with one node's copy.
-    async fn poll(&self) -> Result<(), OperationError> {
-        let began = Some(Instant::now());
+    /// Compares the keys and buckets with one node's copy, and applies its revocations. Returns whether they are equal and confirmed.
+    async fn poll(&self) -> Result<bool, OperationError> {
+        let began = Instant::now();
         let (tokens, buckets) =
             tokio::try_join!(self.client.local_gateway_tokens(), self.client.local_buckets())?;
         let local = Lists { tokens: tokens.answer.tokens, buckets: buckets.answer.buckets };
-        let is_confirmed = {
-            let mut known = lock(&self.known);
-            let lists = if known.began.is_some() { &known.lists } else { &local };
-            let lists =
-                Lists { tokens: with_revocations(&lists.tokens, &local.tokens), ..lists.clone() };
-            *known = Arc::new(self.index(lists, began.max(known.began), known.confirmed));
-            known.confirmed.is_some() && known.lists == local
-        };
-        if !is_confirmed && let Err(error) = self.refresh().await {
-            tracing::debug!(%error, "no majority confirms the S3 keys and buckets");
+        let is_first = self.note_answer(began);
+        let before = Arc::clone(&lock(&self.known));
+        if !is_first && before.lists == local {
+            return Ok(before.confirmed.is_some());
         }
-        Ok(())
+        let mut known = lock(&self.known);
+        let lists = if is_first { &local } else { &known.lists };
+        let lists =
+            Lists { tokens: with_revocations(&lists.tokens, &local.tokens), ..lists.clone() };
+        if lists != known.lists {
+            *known = Arc::new(self.index(lists, known.confirmed));
+        }
+        Ok(known.confirmed.is_some() && known.lists == local)
     }
 
-    /// Reads the keys and buckets as a majority confirms them. Concurrent callers share one read, so a flood of misses costs the nodes little.
+    /// Records that a node has answered a request that began then. Returns whether it is the first.
+    fn note_answer(&self, began: Instant) -> bool {
+        let mut answered = lock(&self.answered);
+        let before = *answered;
+        *answered = before.max(Some(began));
+        before.is_none()
+    }
+
+    async fn confirm(&self) {
+        if let Err(error) = self.refresh().await {
+            tracing::debug!(%error, "no majority confirms the S3 keys and buckets");
+        }
+    }
+
+    /// Reads the keys and buckets as a majority confirms them. Concurrent callers share one read and its failure, so a flood of misses costs
+    /// the nodes little.
     pub(crate) async fn refresh(&self) -> Result<(), OperationError> {
-        let asked = Some(Instant::now());
-        let _alone = self.refreshing.lock().await;
-        let began = Some(Instant::now());
-        if lock(&self.known).confirmed > asked {
+        let asked = Instant::now();
+        let mut failure = self.refreshing.lock().await;
+        if lock(&self.known).confirmed > Some(asked) {
             return Ok(());
         }
+        if let Some((_, error)) = failure.as_ref().filter(|(began, _)| *began > asked) {
+            return Err(error.clone());
+        }
+        let began = Instant::now();
         let (tokens, buckets) =
-            tokio::try_join!(self.client.gateway_tokens(), self.client.list_buckets())?;
+            tokio::try_join!(self.client.gateway_tokens(), self.client.list_buckets())
+                .inspect_err(|error| *failure = Some((began, error.clone())))?;
+        self.note_answer(began);
         let (mut tokens, buckets) = (tokens.answer.tokens, buckets.answer.buckets);
         let mut known = lock(&self.known);
         // Without a catalog, tokens are never removed, and a node that does not list one merely lags.
-        if buckets.iter().all(|bucket| bucket.settings.revision.is_none()) {
+        if !has_catalog(&buckets) {
             let listed: BTreeSet<TokenId> = tokens.iter().map(|token| token.id).collect();
             tokens.extend(known.lists.tokens.iter().filter(|it| !listed.contains(&it.id)).cloned());
             tokens.sort_by_key(|token| token.id);
         }
         let lists = Lists { tokens: with_revocations(&tokens, &known.lists.tokens), buckets };
-        *known = Arc::new(self.index(lists, began.max(known.began), began));
+        *known = Arc::new(self.index(lists, Some(began)));
         lock(&self.configurations).retain(|name, _| known.buckets.contains_key(name.as_str()));
         Ok(())
     }
 
-    fn index(&self, lists: Lists, began: Option<Instant>, confirmed: Option<Instant>) -> Known {
+    fn index(&self, lists: Lists, confirmed: Option<Instant>) -> Known {
         let tokens: BTreeMap<String, Arc<ListedToken>> = lists
             .tokens
             .iter()
@@ -204,18 +245,19 @@ impl Catalog {
             .collect();
         let anonymous =
             tokens.values().filter(|it| it.scope.s3 == Some(S3Role::Anonymous)).cloned().collect();
+        let has_catalog = has_catalog(&lists.buckets);
         let mut buckets = BTreeMap::new();
         for BucketDescription { name, settings } in lists.buckets.iter().cloned() {
             if !settings.rule.is_plain() || !s3s::path::check_bucket_name(name.as_str()) {
                 continue;
             }
-            let keys = self.client.bucket_named(match settings.revision {
+            let keys = self.client.bucket_named(match settings.revision.filter(|_| has_catalog) {
                 Some(revision) => name.with_generation(revision.generation),
                 None => name.clone(),
             });
             buckets.insert(name.to_string(), S3Bucket { name, keys, settings });
         }
-        Known { began, confirmed, lists, tokens, anonymous, buckets }
+        Known { confirmed, lists, tokens, anonymous, buckets }
     }
 
     /// Corrects the error of a call that began with `before`. If its bucket is gone because another one has the name now, the client must
@@ -235,13 +277,13 @@ impl Catalog {
     }
 
     pub(crate) fn known(&self) -> S3Result<Arc<Known>> {
-        let known = Arc::clone(&lock(&self.known));
+        let answered = *lock(&self.answered);
         require!(
-            known.began.is_some_and(|it| it.elapsed() < limits::STALE),
+            answered.is_some_and(|it| it.elapsed() < limits::STALE),
             ServiceUnavailable,
             "The gateway cannot reach any node."
         );
-        Ok(known)
+        Ok(Arc::clone(&lock(&self.known)))
     }
 
     /// Looks something up, and again after a refresh if it is missing.
@@ -325,6 +367,11 @@ impl Catalog {
         self.state.update_with(bucket.state_key(), changed).await.map_err(translate)?;
         self.read_configuration(bucket).await.map(drop)
     }
+}
+
+/// Whether a list comes from a catalog. A node of an earlier release may list a revision that a client has copied from another cluster.
+fn has_catalog(buckets: &[BucketDescription]) -> bool {
+    buckets.iter().all(|bucket| bucket.settings.revision.is_some())
 }
 
 /// Copies the revocations that `others` know of. One node acknowledges a revocation, so even a current list may lack it.

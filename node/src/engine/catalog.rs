@@ -101,12 +101,18 @@ impl Engine {
         !self.stopped && (self.start_catalog_upkeep(now) || self.start_dropping(now))
     }
 
+    /// Whether a peer has another catalog, so that nothing may be exchanged with it.
+    pub fn has_catalog_conflict(&self, peer: NodeId) -> bool {
+        self.catalog.conflicts.contains(&peer)
+    }
+
     /// The state of this node's catalog, for operators.
     pub fn catalog_status(&self) -> CatalogStatus {
         let state = match self.view.epoch.catalog {
             CatalogPhase::Active => CatalogState::Active,
             CatalogPhase::Frozen => CatalogState::Importing,
             CatalogPhase::Absent if self.view.uses_gossip() => CatalogState::Gossiped,
+            CatalogPhase::Absent if self.view.is_new_and_alone() => CatalogState::Active,
             CatalogPhase::Absent => CatalogState::Missing,
         };
         let conflicts = self.catalog.conflicts.iter().copied().collect();

@@ -41,6 +41,8 @@ struct ClusterState {
     view: Arc<ClusterView>,
     /// Peers that the failure detector considers down, even if they are connected.
     dead: BTreeSet<NodeId>,
+    /// Those of them that have another catalog. Their frames are dropped, because fragment GC here would remove what they store.
+    foreign: BTreeSet<NodeId>,
 }
 
 /// An effect that the driver has to carry out, or the death of a thread.
@@ -81,7 +83,8 @@ impl BulkThread {
         let (inputs, inbox) = mpsc::channel(limits::BULK_ORDERS);
         let (links, new_links) = mpsc::channel(limits::BULK_ORDERS);
         let view = Arc::clone(&parts.view);
-        let (state, cluster) = watch::channel(ClusterState { view, dead: BTreeSet::new() });
+        let (state, cluster) =
+            watch::channel(ClusterState { view, dead: BTreeSet::new(), foreign: BTreeSet::new() });
         let handle = BulkHandle { runtime: runtime.handle().clone(), links };
         let small = SmallRequests::default();
         let inbox = Inbox { inputs: inbox, links: new_links, cluster, small: small.clone() };
@@ -102,6 +105,15 @@ impl BulkThread {
     pub(crate) fn set_alive(&self, peer: NodeId, alive: bool) {
         self.state.send_modify(|state| {
             let _ = if alive { state.dead.remove(&peer) } else { state.dead.insert(peer) };
+            state.foreign.remove(&peer);
+        });
+    }
+
+    /// Treats a peer as down and ignores it, until the next call of `set_alive`.
+    pub(crate) fn note_catalog_conflict(&self, peer: NodeId) {
+        self.state.send_if_modified(|state| {
+            state.dead.insert(peer);
+            state.foreign.insert(peer)
         });
     }
 
@@ -232,6 +244,7 @@ struct EventLoop {
     disk: mpsc::Receiver<WorkerReport<Numbered<FragmentDone>>>,
     peers: BTreeMap<NodeId, Peer>,
     dead: BTreeSet<NodeId>,
+    foreign: BTreeSet<NodeId>,
     frames: mpsc::Receiver<PeerEvent>,
     to_frames: mpsc::Sender<PeerEvent>,
     reports: mpsc::Sender<BulkReport>,
@@ -265,6 +278,7 @@ impl EventLoop {
             disk,
             peers: BTreeMap::new(),
             dead: BTreeSet::new(),
+            foreign: BTreeSet::new(),
             frames,
             to_frames,
             reports,
@@ -320,6 +334,7 @@ impl EventLoop {
 
     fn set_view(&mut self, state: &ClusterState) {
         self.handle(BulkInput::View(Arc::clone(&state.view)));
+        self.foreign.clone_from(&state.foreign);
         let before = std::mem::replace(&mut self.dead, state.dead.clone());
         for peer in before.symmetric_difference(&state.dead) {
             if self.peers.contains_key(peer) {
@@ -357,6 +372,7 @@ impl EventLoop {
 
     fn handle_peer_event(&mut self, event: PeerEvent) {
         match event {
+            PeerEvent::Frame { peer, .. } if self.foreign.contains(&peer) => {}
             PeerEvent::Frame { peer, frame, .. } => match codec::decode::<BulkFrame>(frame) {
                 Ok(frame) => self.handle(BulkInput::Peer { from: peer, frame }),
                 // The message is corrupt or from a later version. The request will time out.

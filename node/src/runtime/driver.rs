@@ -392,7 +392,7 @@ impl Driver {
     fn handle_peer_frame(&mut self, now: Now, peer: NodeId, frame: Bytes, arrived_ns: u64) {
         match codec::decode::<PeerFrame>(frame) {
             Ok(mut frame) => {
-                self.parts.cluster.note_stamp(frame.epoch);
+                let (epoch, revision) = (frame.epoch, frame.catalog.revision);
                 if !age_message(now, arrived_ns, &mut frame.message) {
                     self.parts.admission.expired();
                 }
@@ -403,6 +403,11 @@ impl Driver {
                     self.parts.bulk.count_small_request();
                 }
                 self.parts.engine.handle(now, Input::Peer { from: peer, frame });
+                if self.parts.engine.has_catalog_conflict(peer) {
+                    self.parts.bulk.note_catalog_conflict(peer);
+                } else {
+                    self.parts.cluster.note_stamp(epoch, revision);
+                }
             }
             // The message is corrupt or from a later version. The request will time out.
             Err(error) => {

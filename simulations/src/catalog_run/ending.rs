@@ -147,6 +147,9 @@ impl CatalogRun<'_> {
         let Some(newest) = self.catalogs.values().next_back().cloned() else {
             if self.plan.upgraded {
                 self.finish_upgrade(nodes[0]);
+            } else if nodes.len() == 1 {
+                // A sole member starts its catalog only when it needs one.
+                self.create_bucket(nodes[0], 0, 3);
             }
             return Err(Violation::new(Property::P19, "the cluster gets no catalog".to_owned()));
         };

@@ -97,9 +97,10 @@ impl History {
         &self,
         newest: u64,
         answer: &str,
-        is_true_of: impl FnMut(&State) -> bool,
+        mut is_true_of: impl FnMut(&State) -> bool,
     ) -> Result<(), Violation> {
-        Property::P33.check(self.since(newest).any(is_true_of), || {
+        let was_true_at_first = newest == 0 && is_true_of(&State::default());
+        Property::P33.check(was_true_at_first || self.since(newest).any(is_true_of), || {
             format!("the answer {answer} is true of no revision from {newest} on")
         })
     }

@@ -74,6 +74,13 @@ fn finishing_an_upgrade_keeps_buckets_and_tokens_and_frees_deleted_names_and_rev
     run(&site, "counter add home 5 --bucket visits").expect(0);
     run(&site, "bucket create notes --rule consensus --versioning enabled").expect(0);
     run(&site, "put todo milk --bucket notes").expect(0);
+    run(&site, "bucket create locks --rule consensus").expect(0);
+    let revision = |site: &Site| {
+        run(site, "put job mine --bucket locks --json").expect(0).json()["revision"].as_u64()
+    };
+    let earlier_revision = revision(&site).expect("a revision");
+    run(&site, "delete job --bucket locks").expect(0);
+    run(&site, "bucket delete locks --yes").expect(0);
     run(&site, "bucket create dropped --rule set").expect(CONFLICT);
     let refused = run(&site, "auth create new --bucket orders:read").expect(2);
     assert!(refused.stderr.contains("access tokens"), "{refused:?}");
@@ -92,4 +99,6 @@ fn finishing_an_upgrade_keeps_buckets_and_tokens_and_frees_deleted_names_and_rev
     has_everything(&site);
     run(&site, "bucket create dropped --rule set").expect(0);
     run(&site, "auth create new --bucket orders:read").expect(0);
+    run(&site, "bucket create locks --rule consensus").expect(0);
+    assert!(revision(&site) > Some(earlier_revision));
 }

@@ -98,7 +98,7 @@ impl Barrier {
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         let is_current = turn.has_planted(Planted::NoBarrier)
             || self.is_quorum(turn, |node| self.has_caught_up(turn, node));
-        if is_current && turn.view.catalog.is_some() {
+        if is_current && turn.view.catalog.is_some() || turn.view.is_new_and_alone() {
             return self.end(turn, Response::Done(Nothing {}));
         }
         let can_count = |node| turn.reaches(node) || self.has_caught_up(turn, node);

@@ -2,7 +2,7 @@
 //!
 //! Each waits for a read barrier. Only a node that knows itself to be current says "no such bucket".
 
-use kvorum_protocol::message::{Bucket, Buckets, CatalogList, Nothing, Tokens};
+use kvorum_protocol::message::{Bucket, Buckets, CatalogList, MergeRule, Nothing, Tokens};
 use kvorum_protocol::{Request, RequestError, Response};
 
 use crate::bulk::Bulk;
@@ -146,7 +146,7 @@ impl AwaitBucket {
     /// Continues the request if the view has a bucket of its name.
     fn resume(&mut self, turn: &mut Turn<'_>) -> Option<Progress> {
         let name = self.request.bucket()?;
-        let (stored, _) = find_bucket(&turn.view.buckets, &name.plain())?;
+        let (stored, settings) = find_bucket(&turn.view.buckets, &name.plain())?;
         let is_meant = match name.generation() {
             Some(generation) => generation == stored.generation().unwrap_or(0),
             None => self.is_unresolved || stored == name,
@@ -155,8 +155,11 @@ impl AwaitBucket {
         if name.generation() > Some(turn.view.position().revision) {
             return None;
         }
-        // The client retries at once. Its request then gets the current generation, and reaches `bulk` if it is for a large value.
-        if !is_meant || Bulk::takes(&self.request) {
+        // The client retries at once. Its request then gets the current generation, and reaches `bulk` if it is for a large value. The
+        // runtime also checks then that the client may write to a `consensus` bucket.
+        let is_unchecked =
+            self.is_unresolved && settings.rule == MergeRule::Consensus && self.request.is_write();
+        if !is_meant || is_unchecked || Bulk::takes(&self.request) {
             return Some(self.refuse(turn, RequestError::WrongLayout));
         }
         let mut request = self.request.clone();

@@ -1,14 +1,15 @@
 //! Starts the catalog. Each way polls the members first, and then proposes an epoch.
 //!
 //! - **A new cluster** gets an empty catalog once all members are connected. A majority is enough only if a client creates a bucket or a
-//!   token. Members that have lost their disks therefore wait for the one that still has the catalog, instead of denying its buckets.
+//!   token. Members that have lost their disks therefore wait for the one that still has the catalog, instead of denying its buckets. A
+//!   sole member always waits for such a client, because it may have lost its disk and forgotten the nodes that had joined it.
 //! - **An upgraded cluster** keeps buckets and tokens in gossip until the operator finishes the upgrade. A first epoch then freezes them.
 //!   A second one imports them once **every** member reports the same, because a single member may have acknowledged a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, Features, LimitKind};
+use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, Features, LimitKind, MergeRule};
 use kvorum_protocol::{Request, RequestError, codec, limits as bounds};
 use kvorum_ring::NodeId;
 
@@ -26,6 +27,17 @@ use crate::peer_message::{PeerMessage, PositionReport};
 /// A digest of the catalog that a node would import.
 pub(super) fn gossiped_digest(view: &ClusterView) -> [u8; 32] {
     blake3::hash(&codec::encode(&Catalog::imported(0, &view.buckets, &view.tokens))).into()
+}
+
+/// A floor above the keys of the deleted `consensus` buckets, whose tombstones the import drops unread. It stays below the next jump after
+/// the loss of a majority.
+fn imported_floor(view: &ClusterView) -> u64 {
+    let mut buckets = view.buckets.values();
+    if !buckets.any(|settings| settings.is_deleted() && settings.rule == MergeRule::Consensus) {
+        return 0;
+    }
+    let losses = u64::from(view.epoch.consensus.unwrap_or(0));
+    losses.saturating_mul(limits::REVISIONS_SKIPPED).saturating_add(limits::REVISIONS_SKIPPED / 2)
 }
 
 /// Takes the next step towards the catalog.
@@ -80,7 +92,9 @@ impl StartCatalog {
             if self.reports.values().any(|report| report.frozen != digest) {
                 return Err(RequestError::DeadlineExceeded);
             }
-            Some(Catalog::imported(random, &view.buckets, &view.tokens))
+            let mut catalog = Catalog::imported(random, &view.buckets, &view.tokens);
+            catalog.floor = imported_floor(view);
+            Some(catalog)
         } else if view.uses_gossip() || self.reports.values().any(|report| report.is_gossiped) {
             // Gossip will soon tell this node that the cluster is not new.
             return Err(RequestError::WrongLayout);

@@ -48,7 +48,8 @@ impl Engine {
         if self.catalog.upkeep.next_ns.take_if(|at_ns| *at_ns <= now.mono_ns).is_none() {
             return false;
         }
-        if self.view.uses_gossip() || self.view.epoch.gone.contains(&self.me) {
+        let view = &self.view;
+        if view.uses_gossip() || view.is_new_and_alone() || view.epoch.gone.contains(&self.me) {
             return false;
         }
         let is_coordinator = self.change_coordinator() == Some(self.me);

@@ -153,6 +153,11 @@ impl ClusterView {
         self.epoch.catalog == CatalogPhase::Absent && self.gossiped != Gossiped::No
     }
 
+    /// Whether this node has no catalog and knows no other member. Its empty view then counts as current.
+    pub(crate) fn is_new_and_alone(&self) -> bool {
+        self.epoch.catalog == CatalogPhase::Absent && !self.uses_gossip() && self.members.len() == 1
+    }
+
     /// Gives a client's request the name under which its bucket's records are stored, and returns the bucket's settings. From then on the
     /// request stays with that generation. A name that is unknown here is left to the engine, which asks a majority.
     ///

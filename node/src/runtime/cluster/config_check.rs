@@ -32,6 +32,8 @@ pub(super) struct ConfigCheck {
     has_waited: bool,
     /// The highest epoch seen in a peer's message.
     latest: u64,
+    /// The same for the catalog's revision. Peers drop a revocation once it is in the catalog, so a node must not serve with an older one.
+    latest_revision: u64,
     serves: bool,
 }
 
@@ -43,6 +45,7 @@ impl ConfigCheck {
             until_ns: None,
             has_waited: false,
             latest: 0,
+            latest_revision: 0,
             serves: false,
         }
     }
@@ -109,9 +112,11 @@ impl Cluster {
             || epoch.catalog != CatalogPhase::Absent && lacks(Features::CATALOG)
     }
 
-    /// Records the epoch of a peer's message.
-    pub(crate) fn note_stamp(&mut self, epoch: u64) {
-        self.config_check.latest = self.config_check.latest.max(epoch);
+    /// Records the epoch and the catalog revision of a peer's message.
+    pub(crate) fn note_stamp(&mut self, epoch: u64, revision: u64) {
+        let check = &mut self.config_check;
+        check.latest = check.latest.max(epoch);
+        check.latest_revision = check.latest_revision.max(revision);
     }
 
     /// Records whether the sender has the same layout 1, if the message reveals that.
@@ -155,7 +160,8 @@ impl Cluster {
         // A sole initial member waits for nodes that may have joined, except under `kv dev`, where none can join before the first start.
         let has_all = with == members.len() && (with > 1 || self.config.listen.dev_plaintext);
         let is_confirmed = if *is_new { has_all } else { has_majority };
-        let has_caught_up = self.view.epoch.number >= *latest;
+        let has_caught_up = self.view.epoch.number >= *latest
+            && self.view.position().revision >= self.config_check.latest_revision;
         let may_serve = match (has_waited, is_new) {
             (false, _) => is_confirmed && has_caught_up,
             (true, false) => has_majority || !is_doubted,

@@ -314,7 +314,7 @@ fn a_node_serves_when_a_majority_matches_or_has_had_time_to_object() {
     for latest in [0, 1] {
         let saved = (one.facts.set().clone(), Marks::default());
         let mut one = Cluster::resume(&config(1), saved, keys(), None).unwrap();
-        one.note_stamp(latest);
+        one.note_stamp(latest, 0);
         for (peer, serves) in [(2, false), (3, latest == 0)] {
             connect(&mut one, &mut starting(&config(peer)));
             assert_eq!(one.config_check.serves(), serves);
@@ -328,6 +328,17 @@ fn a_node_serves_when_a_majority_matches_or_has_had_time_to_object() {
     assert!(!alone.config_check.serves());
     alone.tick(alone.next_deadline());
     assert!(alone.config_check.serves());
+}
+
+#[test]
+fn a_restarted_node_serves_once_it_has_the_catalog_that_its_peers_have() {
+    let saved = (cluster(1, FactSet::default()).facts.set().clone(), Marks::default());
+    let mut one = Cluster::resume(&config(1), saved, keys(), None).unwrap();
+    one.note_stamp(0, 7);
+    (2..=4).for_each(|peer| connect(&mut one, &mut starting(&config(peer))));
+    assert!(!one.config_check.serves());
+    one.adopt_catalog(crate::catalog::Catalog::new(1, 7).into());
+    assert!(one.config_check.serves());
 }
 
 #[test]
