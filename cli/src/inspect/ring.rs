@@ -8,7 +8,7 @@ use kvorum_ring::{NodeId, ReplicationClass};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::connect::connect;
+use crate::connect::{connect, explain};
 use crate::state::machines::label;
 use crate::state::progress::{Progress, Role};
 use crate::state::survey::{is_gone, members_if_available};
@@ -222,7 +222,13 @@ pub(crate) async fn locate(
     output: Output,
 ) -> Outcome<ExitCode> {
     let client = connect(connection, output).await?;
-    let topology = client.topology();
+    let mut topology = client.topology();
+    if !topology.buckets.contains_key(&key.bucket) {
+        // The node may lag. A majority must confirm that there is no such bucket.
+        let listed = client.list_buckets().await;
+        listed.map_err(|error| explain::read("find the bucket", &error, &topology))?;
+        topology = client.refresh_topology().await.unwrap_or(topology);
+    }
     let Some(place) = topology.place_of(&key.bucket, &key.key) else {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {}", key.bucket)));
     };

@@ -69,7 +69,7 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
     }
-    if let Some(notice) = health.catalog_state().and_then(catalog_notice) {
+    if let Some(notice) = catalog_notice(health) {
         output.line(notice)?;
     }
     if let count @ 1.. = health.partitions.without_read_quorum {
@@ -112,8 +112,11 @@ fn catalog_name(state: CatalogState) -> &'static str {
     }
 }
 
-fn catalog_notice(state: CatalogState) -> Option<&'static str> {
-    match state {
+fn catalog_notice(health: &Health) -> Option<&'static str> {
+    match health.catalog_state()? {
+        CatalogState::Missing if health.nodes.iter().any(|node| node.status.is_err()) => Some(
+            "nodes with new disks wait for the others to get the buckets and tokens. Unless the cluster is new, create no bucket or token until they are back",
+        ),
         CatalogState::Gossiped => Some(
             "the upgrade is not finished, so changes of buckets can overwrite each other. When you no longer need to downgrade, run: kv cluster upgrade finish",
         ),

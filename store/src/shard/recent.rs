@@ -57,11 +57,24 @@ impl Recent {
         self.has_left_out = true;
     }
 
+    /// If the bucket replaces a deleted one of the same name, that is a gap for every reader, and not only for the first to poll.
+    fn start_recording(&mut self, bucket: &BucketName) {
+        let (name, before) = (bucket.plain(), self.buckets.len());
+        self.buckets.retain(|known| known.plain() != name);
+        if self.buckets.len() < before {
+            self.first.buffer = self.first.buffer.wrapping_add(1);
+        }
+        self.buckets.insert(bucket.detached());
+    }
+
     pub(super) fn page(&mut self, request: &RecentKeys, is_copying: bool) -> RecentPage {
         if !is_copying && std::mem::take(&mut self.has_left_out) {
             self.first.buffer = self.first.buffer.wrapping_add(1);
         }
-        let is_new = self.buckets.insert(request.bucket.detached());
+        let is_new = !self.buckets.contains(&request.bucket);
+        if is_new {
+            self.start_recording(&request.bucket);
+        }
         let known = request.position.filter(|it| it.buffer == self.first.buffer && !is_new);
         let start =
             known.and_then(|it| usize::try_from(it.offset.checked_sub(self.first.offset)?).ok());
@@ -125,6 +138,15 @@ mod tests {
             keys.append(&mut page.keys);
         }
         assert!(pages > 1 && keys == vec![Key::new("cart/1").unwrap(); 10_000]);
+    }
+
+    #[test]
+    fn a_bucket_that_was_created_again_is_a_gap_for_every_reader() {
+        let mut recent = Recent::new(7, 100);
+        let position = poll(&mut recent, "shop", None).position;
+        let mut again = request("shop", Some(position));
+        again.bucket = again.bucket.with_generation(9);
+        assert!(recent.page(&again, false).is_gap && recent.page(&again, false).is_gap);
     }
 
     #[test]

@@ -75,9 +75,8 @@ fn finishing_an_upgrade_keeps_buckets_and_tokens_and_frees_deleted_names_and_rev
     run(&site, "bucket create notes --rule consensus --versioning enabled").expect(0);
     run(&site, "put todo milk --bucket notes").expect(0);
     run(&site, "bucket create locks --rule consensus").expect(0);
-    let revision = |site: &Site| {
-        run(site, "put job mine --bucket locks --json").expect(0).json()["revision"].as_u64()
-    };
+    let revision =
+        |site: &Site| run(site, "put job mine --bucket locks").expect(0).text().parse::<u64>().ok();
     let earlier_revision = revision(&site).expect("a revision");
     run(&site, "delete job --bucket locks").expect(0);
     run(&site, "bucket delete locks --yes").expect(0);

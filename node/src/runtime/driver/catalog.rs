@@ -77,11 +77,14 @@ impl Driver {
     }
 
     /// Whether an administrative request goes to the engine's catalog. Clients of earlier releases list the buckets after the topology in
-    /// order to connect, which must work without a majority.
+    /// order to connect, and list the tokens in order to revoke one. Both must work without a majority.
     pub(super) fn needs_majority(&mut self, client: ClientNumber, request: &Request) -> bool {
         let is_connecting =
             matches!(request, Request::BucketList(_)) && self.clients.take_topology_asked(client);
-        is_for_catalog(request) && !self.parts.cluster.view().uses_gossip() && !is_connecting
+        let may_revoke = matches!(request, Request::TokenList(_))
+            && self.clients.lacks(client, Features::CATALOG);
+        let is_local = is_connecting || may_revoke || self.parts.cluster.view().uses_gossip();
+        is_for_catalog(request) && !is_local
     }
 
     /// Sends a reply, without the buckets that the client has no right to see.
