@@ -422,6 +422,8 @@ mod tests {
         (member(&mut survey, 2).up, member(&mut survey, 2).duty) = (false, None);
         assert!(progress(&survey).is_settled());
         hold(&mut survey, 1, Some((5, 0)));
+        assert!(progress(&survey).is_settled(), "the layout has never changed");
+        survey.cluster.next_version += 1;
         assert!(!progress(&survey).is_settled());
         member(&mut survey, 2).state = MemberState::Gone;
         assert!(progress(&survey).is_settled());
