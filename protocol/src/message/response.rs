@@ -281,6 +281,7 @@ crate::wire_struct! {
 
 crate::wire_enum! {
     /// A node's answer.
+    #[expect(clippy::large_enum_variant, reason = "the status is a released public field, and cannot be boxed")]
     pub enum Response {
         /// The request failed. The error says whether it may have been applied.
         1 = Error {
