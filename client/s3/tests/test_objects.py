@@ -129,7 +129,8 @@ def test_a_new_bucket_of_the_same_name_inherits_nothing(site, s3, bucket, at):
     site.kv("bucket", "delete", bucket, exits=4)
     site.kv("bucket", "delete", bucket, "--force")
     site.kv("put", "key", "v", "-b", bucket, exits=1)
-    site.kv("bucket", "create", bucket, "--rule", "counter", exits=4)
+    site.kv("bucket", "create", bucket, "--rule", "counter")
+    site.kv("bucket", "delete", bucket)
     s3.create_bucket(Bucket=bucket)
     assert len(s3.get_bucket_acl(Bucket=bucket)["Grants"]) == 1
     answers = (
