@@ -78,6 +78,30 @@ fn a_deleted_name_is_free_at_once_for_another_rule_and_n_and_revisions_keep_incr
 }
 
 #[test]
+fn a_forced_deletion_that_is_overtaken_leaves_the_next_bucket_alone() {
+    let mut site = Site::start(1);
+    let lines = String::from_iter((0..2_000).map(|key| format!("k{key},v\n")));
+    fs::write(site.home().join("keys.csv"), format!("key,value\n{lines}")).expect("written");
+    let fill = |site: &Site| {
+        run(site, "bucket create jobs").expect(0);
+        run(site, "import keys.csv --bucket jobs").expect(0);
+    };
+    let count =
+        |site: &Site| run(site, "ls --bucket jobs --limit 5000").expect(0).text().lines().count();
+    fill(&site);
+    site.spawn("slow", &["bucket", "delete", "jobs", "--force", "--timeout", "60s"]);
+    until("the deletion has begun", || {
+        (run(&site, "get k0 --bucket jobs").code != Some(0)).then_some(())
+    });
+    kv::signal(site.pid("slow"), "STOP");
+    run(&site, "bucket delete jobs --force");
+    fill(&site);
+    kv::signal(site.pid("slow"), "CONT");
+    site.ended("slow");
+    assert_eq!(count(&site), 2_000);
+}
+
+#[test]
 fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
     let mut site = Site::start(3);
     run(&site, "bucket create docs --rule consensus").expect(0);
@@ -169,6 +193,9 @@ fn nodes_with_new_disks_deny_nothing_and_a_second_catalog_destroys_nothing() {
     site.patiently(&["put", "greeting", "hello"]);
     is_unavailable(&site, "get dark --bucket flags");
     run_with(&site, &reader, "get dark --bucket flags --timeout 1s").expect(UNAVAILABLE);
+
+    is_unavailable(&site, "cluster upgrade finish");
+    assert!(site.kv(&["status"]).text().contains("create no bucket or token"));
 
     // They cannot tell this from a new cluster, so a new bucket starts a second catalog.
     site.patiently(&["bucket", "create", "other"]);

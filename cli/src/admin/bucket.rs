@@ -221,6 +221,13 @@ async fn create(
     one(&client, &made.buckets, output)
 }
 
+/// The name with the bucket's current generation. Requests under it never reach a bucket that is created later.
+async fn with_generation(client: &Client, name: &BucketName) -> Result<BucketName, OperationError> {
+    let shown = client.show_bucket(name.clone()).await?;
+    let revision = shown.buckets.first().and_then(|bucket| bucket.settings.revision);
+    Ok(revision.map_or_else(|| name.clone(), |revision| name.with_generation(revision.generation)))
+}
+
 async fn delete(
     client: &Client,
     name: BucketName,
@@ -228,19 +235,25 @@ async fn delete(
     output: Output,
 ) -> Outcome<ExitCode> {
     let (failure, mut keys) = (|error| failed(client, &format!("delete bucket {name}"), &error), 0);
+    let exact = match force {
+        true => with_generation(client, &name).await.map_err(failure)?,
+        false => name.clone(),
+    };
     // The first try shows that the caller may delete this bucket, before any key is deleted.
-    match client.delete_bucket(name.clone()).await {
+    match client.delete_bucket(exact.clone()).await {
         Err(error) if force && error.refusal() == Some(&RequestError::BucketNotEmpty) => {
             let mut progress = KeyProgress::begin(output, "Deleting", None);
             let cleared = client
-                .bucket_named(name.clone())
+                .bucket_named(exact.clone())
                 .clear(|| {
                     keys += 1;
                     progress.advance()
                 })
                 .await;
             let unfinished = |error: OperationError| {
-                if keys == 0 && matches!(error.refusal(), Some(RequestError::Forbidden { .. })) {
+                let is_forbidden = matches!(error.refusal(), Some(RequestError::Forbidden { .. }));
+                if keys == 0 && is_forbidden || error.refusal() == Some(&RequestError::NoSuchBucket)
+                {
                     return failure(error);
                 }
                 let advice = match error.refusal() {
@@ -257,7 +270,7 @@ async fn delete(
             };
             cleared.map_err(unfinished)?;
             progress.end(&units::plural(keys, "key"));
-            client.delete_bucket(name.clone()).await.map_err(unfinished)?;
+            client.delete_bucket(exact).await.map_err(unfinished)?;
         }
         deleted => deleted.map_err(failure)?,
     }

@@ -69,7 +69,7 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if let Some(notice) = health.progress.as_ref().and_then(Progress::notice) {
         output.line(&notice)?;
     }
-    if let Some(notice) = catalog_notice(health) {
+    if let Some(notice) = catalog_notice(&health) {
         output.line(notice)?;
     }
     if let count @ 1.. = health.partitions.without_read_quorum {

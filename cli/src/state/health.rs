@@ -630,7 +630,7 @@ impl Trouble {
             }
             Trouble::CutOff { from } => format!("believed down by {}", from.join(", ")),
             Trouble::OtherCatalog { than } => format!(
-                "has other buckets and tokens than {}: empty the directories of the side that is newer",
+                "has other buckets and tokens than {}: empty the directories of the side that had lost its disks",
                 than.join(", ")
             ),
             Trouble::Refilling => "rebuilding".to_owned(),

@@ -254,15 +254,19 @@ class Client:
         :param force: first delete all its keys and their versions, permanently.
         :raises BucketNotEmpty: if it has keys or versions.
         """
+        if not force:
+            return await self._delete_empty(check_bucket(name))
+        settings = (await self.show_bucket(name)).settings
+        # With its generation, the name never reaches a bucket that another client creates meanwhile.
+        exact = name if settings.revision is None else f"{name}#{settings.revision.generation}"
         try:
-            await self._core.call(
-                messages.DeleteBucket(check_bucket(name)), messages.Done, messages.DEADLINE_MAX_MS / 1000
-            )
+            await self._delete_empty(exact)
         except errors.BucketNotEmpty:
-            if not force:
-                raise
-            await self._clear(self.bucket(name), (await self.show_bucket(name)).settings.rule)
-            await self.delete_bucket(name)
+            await self._clear(Bucket(self._core, exact, False), settings.rule)
+            await self._delete_empty(exact)
+
+    async def _delete_empty(self, name: str) -> None:
+        await self._core.call(messages.DeleteBucket(name), messages.Done, messages.DEADLINE_MAX_MS / 1000)
 
     async def _clear(self, bucket: Bucket[bytes], rule: messages.MergeRule) -> None:
         async def clear_key(item: messages.KeyVersions[bytes]) -> None:

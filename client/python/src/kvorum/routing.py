@@ -71,6 +71,11 @@ class Layout:
         return Place(digest, partition, tuple(nodes[: table.owners]), tuple(nodes[table.owners :]))
 
 
+def _plain(bucket: str) -> str:
+    """A bucket's name without its generation."""
+    return bucket.partition("#")[0]
+
+
 class Topology:
     """The cluster as one node knew it a moment ago: nodes, layout, buckets."""
 
@@ -88,6 +93,7 @@ class Topology:
 
     def place(self, bucket: str, key: bytes) -> Place | None:
         """Where a key is stored; ``None`` when the bucket or the layout is not known."""
+        bucket = _plain(bucket)
         settings = self.buckets.get(bucket)
         if settings is None or self.layout is None:
             return None
@@ -96,11 +102,12 @@ class Topology:
     def knows_bucket_of(self, request: Any) -> bool:
         """Whether the topology lists the bucket of a request. One that it does not list may be newer than the topology."""
         bucket = getattr(request, "bucket", None)
-        return not isinstance(bucket, str) or bucket in self.buckets
+        return not isinstance(bucket, str) or _plain(bucket) in self.buckets
 
     def is_consensus(self, bucket: str) -> bool:
         """Whether a bucket has the rule ``consensus``, so that its values have revisions."""
-        return bucket in self.buckets and self.buckets[bucket].rule == messages.MergeRule.CONSENSUS
+        settings = self.buckets.get(_plain(bucket))
+        return settings is not None and settings.rule == messages.MergeRule.CONSENSUS
 
     def order(self, request: Any, first: bytes | None, spread: int) -> list[bytes]:
         """All nodes, in the order in which a request should try them.

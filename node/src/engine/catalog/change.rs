@@ -37,7 +37,7 @@ enum Step {
     Epoch,
     Barrier,
     Edit { is_in_place: bool },
-    Fence { response: Response },
+    Fence { response: Box<Response> },
 }
 
 #[derive(Clone)]
@@ -100,7 +100,7 @@ impl ChangeRequest {
             matches!(self.intent, Intent::SetBucket(_)) && settings.rule == MergeRule::Consensus;
         let class = is_enforced.then_some(settings.class);
         Fence::new(revision_of(settings), class, self.deadline_ns).begin(turn);
-        self.step = Step::Fence { response };
+        self.step = Step::Fence { response: Box::new(response) };
         Progress::Waiting
     }
 }
@@ -136,7 +136,7 @@ impl Machine for ChangeRequest {
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         match (&self.step, outcome) {
             (Step::Fence { response }, ChildOutcome::Fenced { .. }) => {
-                turn.answer(response.clone());
+                turn.answer(Response::clone(response));
                 Progress::Done
             }
             _ => fail(turn, OUTCOME_UNKNOWN),
