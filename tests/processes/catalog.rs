@@ -227,3 +227,18 @@ fn the_only_initial_member_starts_no_second_catalog_after_losing_its_disk() {
     let on_n1 = ["bucket", "show", "flags", "--endpoint", &site.endpoint("n1")];
     until("n1 has the catalog again", || (site.kv(&on_n1).code == Some(0)).then_some(()));
 }
+
+#[test]
+fn the_only_node_finds_its_buckets_beside_its_log_in_a_new_directory() {
+    let mut site = Site::make(1);
+    copy(&site, "n1", "n1.new");
+    site.start_node("n1");
+    site.patiently(&["bucket", "create", "orders"]);
+    run(&site, "put first paid --bucket orders").expect(0);
+    site.stop("n1");
+    copy(&site, "n1/log", "n1.new/log");
+    fs::remove_dir_all(site.directory("n1")).expect("removed");
+    copy(&site, "n1.new", "n1");
+    site.start_node("n1");
+    assert_eq!(site.patiently(&["get", "first", "--bucket", "orders"]).text(), "paid");
+}

@@ -45,7 +45,8 @@ impl Known {
     ) -> Result<Known, RunError> {
         let mut facts = directory.load_metadata()?;
         let marks = Marks::of(&facts);
-        let found = epoch_file::load(&directory.epoch_path(), marks.has_kept)?;
+        let log = directory.path(&config.paths.log);
+        let found = epoch_file::load(&directory.epoch_path(), &log, marks.has_kept)?;
         let is_gone = found.epoch().is_some_and(|epoch| epoch.gone.contains(&config.node.id));
         if is_gone || directory.is_gone() {
             return Err(RunError::Gone { name: config.node.name.clone() });
@@ -92,8 +93,8 @@ impl Known {
         let mut cluster = cluster.map_err(RunError::derive)?;
         let kept = found.resume(store, cluster.view().epoch.clone(), given_catalog);
         if is_unsaved {
-            let path = directory.epoch_path();
-            EpochFile::new(path.clone(), store).save(&kept).map_err(RunError::file(&path))?;
+            let (path, log) = (directory.epoch_path(), directory.path(&config.paths.log));
+            EpochFile::new(path.clone(), &log, store).save(&kept).map_err(RunError::file(&path))?;
         }
         if let Some(catalog) = &kept.catalog {
             cluster.adopt_catalog(catalog.clone());

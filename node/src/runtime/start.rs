@@ -136,7 +136,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let (driver_questions, questions) = mpsc::channel(limits::ADMIN_QUESTIONS);
     let (reports, workers) = mpsc::channel(limits::DONE_JOBS);
     let (saver, saved) = start_metadata_saver(directory)?;
-    let (epoch_saver, kept) = start_epoch_saver(directory, shard.store_id())?;
+    let (epoch_saver, kept) = start_epoch_saver(directory, config, shard.store_id())?;
     let (serves, admitted) = watch::channel(false);
     let (members, known_members) = watch::channel(Members::new());
 
@@ -202,9 +202,10 @@ fn start_metadata_saver(directory: &Directory) -> Saving<Vec<u8>> {
     Ok((Saver::start("kv-facts", save, sender).map_err(RunError::Runtime)?, saved))
 }
 
-fn start_epoch_saver(directory: &Directory, store: u128) -> Saving<Arc<Kept>> {
+fn start_epoch_saver(directory: &Directory, config: &Config, store: u128) -> Saving<Arc<Kept>> {
+    let log = directory.path(&config.paths.log);
     let (mut file, (sender, saved)) =
-        (EpochFile::new(directory.epoch_path(), store), mpsc::channel(1));
+        (EpochFile::new(directory.epoch_path(), &log, store), mpsc::channel(1));
     let save = move |kept: &Arc<Kept>| file.save(kept);
     Ok((Saver::start("kv-epoch", save, sender).map_err(RunError::Runtime)?, saved))
 }

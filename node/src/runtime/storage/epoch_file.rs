@@ -6,7 +6,7 @@
 //!
 //! A voter that has forgotten its promises must not vote under the same store id. If the file or its snapshot is damaged, or missing
 //! although the facts file records one, the node therefore takes a random id and rebuilds, as after a lost disk. A sole voter has no peer
-//! that could supply the catalog, so it writes everything twice.
+//! that could supply the catalog, so it keeps a second copy beside its log, which may be on another disk.
 
 use std::fs;
 use std::io;
@@ -21,6 +21,7 @@ use crate::epoch::{CatalogPhase, Epoch, Kept};
 use crate::runtime::error::RunError;
 use crate::runtime::storage::{catalog_file, directory};
 
+const SPARE_FILE: &str = "epoch-copy";
 const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
 const FORMAT: u8 = 1;
 /// The same encoding, for an epoch with machines. A release that would take them for zones refuses to start.
@@ -82,8 +83,9 @@ pub(crate) struct EpochFile {
 }
 
 impl EpochFile {
-    pub(crate) fn new(path: PathBuf, store: u128) -> EpochFile {
-        let spare = Writer { path: spare_path(&path), snapshot: None };
+    /// `log` is the directory of the store's log.
+    pub(crate) fn new(path: PathBuf, log: &Path, store: u128) -> EpochFile {
+        let spare = Writer { path: log.join(SPARE_FILE), snapshot: None };
         EpochFile { store, main: Writer { path, snapshot: None }, spare }
     }
 
@@ -98,10 +100,6 @@ impl EpochFile {
         }
         self.main.save(self.store, kept)
     }
-}
-
-fn spare_path(path: &Path) -> PathBuf {
-    path.with_file_name("epoch-copy")
 }
 
 /// Writes one copy of the state.
@@ -137,16 +135,20 @@ impl Writer {
 ///
 /// # Errors
 /// [`RunError::File`] if the file cannot be read, or was written by a later release.
-pub(crate) fn load(path: &Path, has_been: bool) -> Result<Found, RunError> {
-    let trouble = match load_copy(path).map_err(RunError::file(path))? {
-        Found::Nothing if has_been => "missing",
-        Found::Lost => "damaged",
-        found => return Ok(found),
+pub(crate) fn load(path: &Path, log: &Path, has_been: bool) -> Result<Found, RunError> {
+    let (trouble, is_lost) = match load_copy(path).map_err(RunError::file(path))? {
+        Found::Nothing => ("missing", has_been),
+        Found::Lost => ("damaged", true),
+        found @ Found::Kept { .. } => return Ok(found),
     };
-    let spare = spare_path(path);
-    if let found @ Found::Kept { .. } = load_copy(&spare).map_err(RunError::file(&spare))? {
+    let spare = log.join(SPARE_FILE);
+    // An unreadable log directory is reported, or set aside, when the store opens.
+    if let Ok(found @ Found::Kept { .. }) = load_copy(&spare) {
         tracing::warn!(path = %path.display(), "the epoch file is {trouble}: using its second copy");
         return Ok(found);
+    }
+    if !is_lost {
+        return Ok(Found::Nothing);
     }
     tracing::error!(
         path = %path.display(),
@@ -263,7 +265,7 @@ mod tests {
     }
 
     fn loaded(path: &std::path::Path) -> Option<Kept> {
-        match load(path, true).unwrap() {
+        match load(path, path.parent().unwrap(), true).unwrap() {
             Found::Kept { kept, .. } => Some(*kept),
             _ => None,
         }
@@ -273,7 +275,7 @@ mod tests {
     fn edits_are_saved_without_rewriting_the_catalog_and_old_snapshots_are_removed() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("epoch");
-        let (mut file, mut kept) = (EpochFile::new(path.clone(), 7), kept());
+        let (mut file, mut kept) = (EpochFile::new(path.clone(), directory.path(), 7), kept());
         let mut snapshots = std::collections::BTreeSet::new();
         for _ in 0..8 {
             kept = edited(kept, 50);
@@ -289,7 +291,7 @@ mod tests {
     fn a_sole_voter_keeps_its_catalog_when_any_one_file_is_damaged() {
         let directory = tempfile::tempdir().unwrap();
         let (path, kept) = (directory.path().join("epoch"), edited(kept(), 3));
-        EpochFile::new(path.clone(), 7).save(&kept).unwrap();
+        EpochFile::new(path.clone(), directory.path(), 7).save(&kept).unwrap();
         let files: Vec<_> =
             fs::read_dir(directory.path()).unwrap().map(|it| it.unwrap().path()).collect();
         for file in &files {
@@ -309,7 +311,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (path, kept) = (directory.path().join("epoch"), kept());
         let resumed = |has_been, store| {
-            load(&path, has_been).unwrap().resume(store, kept.epoch.clone(), None)
+            load(&path, directory.path(), has_been).unwrap().resume(store, kept.epoch.clone(), None)
         };
         let is_reset = |resumed: Kept| resumed.store > 8 && resumed.lacks && resumed.done.is_none();
         assert_eq!(resumed(false, 7), Kept::new(7, kept.epoch.clone()));
@@ -345,7 +347,9 @@ mod tests {
         let mut file = [&MAGIC[..], &[5]].concat();
         file.extend_from_slice(blake3::hash(&file).as_bytes());
         fs::write(&path, file).unwrap();
-        assert!(load(&path, true).unwrap_err().to_string().contains("later release"));
+        assert!(
+            load(&path, directory.path(), true).unwrap_err().to_string().contains("later release")
+        );
     }
 
     #[test]
