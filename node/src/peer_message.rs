@@ -363,7 +363,8 @@ wire_enum! {
         },
         /// The answer to [`PeerMessage::AskFloor`].
         86 = Floor {
-            /// The revision; `None` if the node has lost records or cannot read them.
+            /// The revision; `None` if the node has lost records or cannot read them. Outside `consensus` buckets it is 0, or `None` if the
+            /// node has yet to deliver quorum hints of the bucket.
             count: Option<u64>,
         },
     }

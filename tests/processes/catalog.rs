@@ -242,3 +242,22 @@ fn the_only_node_finds_its_buckets_beside_its_log_in_a_new_directory() {
     site.start_node("n1");
     assert_eq!(site.patiently(&["get", "first", "--bucket", "orders"]).text(), "paid");
 }
+
+#[test]
+fn a_bucket_whose_only_key_is_in_hints_is_not_empty() {
+    let mut site = Site::start(3);
+    run(&site, "bucket create carts --n 1").expect(0);
+    run(&site, "hints pause").expect(0);
+    let place = run(&site, "ring where ann --bucket carts").expect(0).text();
+    let mut rows = place.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let owner = rows.find(|row| row.get(1) == Some(&"owner")).expect("an owner")[2];
+    site.stop(owner);
+    site.patiently(&["put", "ann", "milk", "--bucket", "carts"]);
+    site.start_node(owner);
+    site.patiently(&["ls", "--bucket", "carts", "--quorum"]);
+    assert_ne!(run(&site, "bucket delete carts").code, Some(0));
+    run(&site, "hints resume").expect(0);
+    until("the hints are delivered", || {
+        (run(&site, "get ann --bucket carts").text() == "milk").then_some(())
+    });
+}

@@ -9,6 +9,7 @@
 //! | `editor` | has one edit chosen |
 //! | `fence` | waits until the owners have a change, and refuses coordinators that lack it |
 //! | `records` | reads the records of a closed bucket, and drops those of a removed one |
+//! | `hints` | checks that no write to a closed bucket is still on its way to the owners |
 //! | `start` | starts the catalog of a new or upgraded cluster |
 //! | `upkeep` | starts the work that no request asks for |
 //!
@@ -20,6 +21,7 @@ mod change;
 mod deletion;
 mod editor;
 mod fence;
+mod hints;
 mod lookup;
 mod records;
 pub(crate) mod start;

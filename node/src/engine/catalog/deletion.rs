@@ -103,9 +103,10 @@ impl Deletion {
         let BucketSettings { class, rule, .. } = *settings;
         self.step = Step::Fence;
         let fence = Fence::new(self.closed, Some(class), self.deadline_ns);
-        match rule == MergeRule::Consensus && !turn.has_planted(Planted::FloorNotRaised) {
-            true => fence.with_floor_of(self.name.clone()).begin(turn),
-            false => fence.begin(turn),
+        match rule {
+            MergeRule::Consensus if turn.has_planted(Planted::FloorNotRaised) => fence.begin(turn),
+            MergeRule::Consensus => fence.with_floor_of(self.name.clone()).begin(turn),
+            _ => fence.with_hints_of(self.name.clone()).begin(turn),
         }
         Progress::Waiting
     }

@@ -112,8 +112,10 @@ pub(super) struct Fence {
     /// A closed bucket for which the owners also report the highest revision of its keys.
     floor_of: Option<BucketName>,
     floor: u64,
+    /// Every reachable member must confirm, because any of them may hold hints of that bucket.
+    needs_all: bool,
     confirmed: BTreeSet<NodeId>,
-    /// Nodes that could not read that bucket.
+    /// Nodes that could not read that bucket, or hold hints of it.
     failed: BTreeSet<NodeId>,
     /// When to stop waiting for the nodes that are not needed.
     patience_ns: u64,
@@ -128,6 +130,7 @@ impl Fence {
             class,
             floor_of: None,
             floor: 0,
+            needs_all: false,
             confirmed: BTreeSet::new(),
             failed: BTreeSet::new(),
             patience_ns: 0,
@@ -138,6 +141,11 @@ impl Fence {
     /// Also collects the floor of a closed bucket. Every acknowledged revision of a key is on one of the owners that the fence needs.
     pub(super) fn with_floor_of(self, bucket: BucketName) -> Fence {
         Fence { floor_of: Some(bucket), ..self }
+    }
+
+    /// Also has every reachable member check its hints of a closed bucket.
+    pub(super) fn with_hints_of(self, bucket: BucketName) -> Fence {
+        Fence { needs_all: true, ..self.with_floor_of(bucket) }
     }
 
     pub(super) fn begin(self, turn: &mut Turn<'_>) {
@@ -167,10 +175,14 @@ impl Fence {
     }
 
     fn advance(&self, turn: &mut Turn<'_>) -> Progress {
-        let mut members = turn.view.members.iter().map(|member| member.id);
-        if turn.now.mono_ns < self.patience_ns
-            && members.any(|node| self.is_awaited(turn, node) && turn.prefers(node))
-        {
+        let members = turn.view.members.iter().map(|member| member.id);
+        let awaited: Vec<NodeId> = members.filter(|node| self.is_awaited(turn, *node)).collect();
+        let is_late = turn.now.mono_ns >= self.deadline_ns;
+        if self.needs_all && (!self.failed.is_empty() || is_late && !awaited.is_empty()) {
+            return turn.finish(ChildOutcome::Failed);
+        }
+        let is_patient = turn.now.mono_ns < self.patience_ns;
+        if awaited.iter().any(|node| self.needs_all || is_patient && turn.prefers(*node)) {
             return Progress::Waiting;
         }
         let suffice = |counts: &dyn Fn(NodeId) -> bool| {

@@ -4,12 +4,13 @@
 //! no tombstones. One that returns from a node that lags starts another walk. Hints are delivered as usual, and dropped by the owner.
 
 use bytes::Bytes;
-use kvorum_protocol::message::TaskKind;
+use kvorum_protocol::message::{MergeRule, TaskKind};
 use kvorum_protocol::{BucketName, Key, RecordKey, Space};
 use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, Wanted};
 
 use crate::engine::Engine;
+use crate::engine::catalog::hints::HintCheck;
 use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
@@ -30,8 +31,12 @@ impl Engine {
         let Some(settings) = self.view.buckets.get(bucket).filter(|_| !self.stopped) else {
             return self.send_to_any(now, node, token, PeerMessage::Floor { count: None });
         };
-        let purpose = Purpose::Floor { node, token, count: 0 };
-        let walk = Box::new(Walk::new(bucket.detached(), settings.class, purpose));
+        let bucket = bucket.detached();
+        let walk: Box<dyn Machine> = if settings.rule == MergeRule::Consensus {
+            Box::new(Walk::new(bucket, settings.class, Purpose::Floor { node, token, count: 0 }))
+        } else {
+            Box::new(HintCheck { bucket, asker: (node, token) })
+        };
         let walk = self.start(now, walk, None, Kind::Background);
         self.catalog.floor_walks.insert(node, walk);
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kvorum_protocol::message::{ArgumentKind, Features, MergeRule};
 use kvorum_protocol::{Request, RequestError, Response};
+use kvorum_ring::NodeId;
 use tokio::sync::oneshot;
 
 use crate::catalog::{Catalog, Change, Update};
@@ -77,14 +78,24 @@ impl Driver {
     }
 
     /// Whether an administrative request goes to the engine's catalog. Clients of earlier releases list the buckets after the topology in
-    /// order to connect, and list the tokens in order to revoke one. Both must work without a majority.
+    /// order to connect. That must work without a majority, and so must their other lists: they cannot ask for this node's copy instead.
     pub(super) fn needs_majority(&mut self, client: ClientNumber, request: &Request) -> bool {
         let is_connecting =
             matches!(request, Request::BucketList(_)) && self.clients.take_topology_asked(client);
-        let may_revoke = matches!(request, Request::TokenList(_))
-            && self.clients.lacks(client, Features::CATALOG);
-        let is_local = is_connecting || may_revoke || self.parts.cluster.view().uses_gossip();
+        let is_list = matches!(
+            request,
+            Request::BucketList(_) | Request::TokenList(_) | Request::GatewayTokens(_)
+        );
+        let has_no_choice =
+            is_list && self.clients.lacks(client, Features::CATALOG) && !self.reaches_majority();
+        let is_local = is_connecting || has_no_choice || self.parts.cluster.view().uses_gossip();
         is_for_catalog(request) && !is_local
+    }
+
+    fn reaches_majority(&self) -> bool {
+        let voters = self.parts.cluster.view().epoch.voters();
+        let is_reached = |node: &&NodeId| **node == self.parts.me || self.peers.is_up(**node);
+        2 * voters.iter().filter(is_reached).count() > voters.len()
     }
 
     /// Sends a reply, without the buckets that the client has no right to see.

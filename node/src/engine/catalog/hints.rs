@@ -1,0 +1,70 @@
+//! Checks that this node holds no quorum hint of a closed bucket for a reachable owner.
+//!
+//! Such a hint may be an acknowledged write that no owner has yet, so a listing would call the bucket empty. Hints for unreachable owners do
+//! not count: they would block every deletion during an outage, and the write has a hint for one of the other owners too.
+
+use kvorum_protocol::{BucketName, RecordKey};
+use kvorum_ring::NodeId;
+use kvorum_store::{StoreEvent, StoreRequest};
+
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::limits;
+use crate::peer_message::PeerMessage;
+
+#[derive(Clone)]
+pub(super) struct HintCheck {
+    pub(super) bucket: BucketName,
+    /// The node that has asked, and its machine.
+    pub(super) asker: (NodeId, u64),
+}
+
+impl HintCheck {
+    fn list(turn: &mut Turn<'_>, after: Option<RecordKey>) -> Progress {
+        let (token, limit) = (turn.token, turn.shrink.size(limits::HINT_PAGE));
+        turn.store(StoreRequest::AllHints { token, after, limit });
+        Progress::Waiting
+    }
+
+    fn report(&self, turn: &mut Turn<'_>, is_clear: bool) -> Progress {
+        let (node, token) = self.asker;
+        turn.send_to_any(node, token, PeerMessage::Floor { count: is_clear.then_some(0) });
+        Progress::Done
+    }
+}
+
+impl Machine for HintCheck {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        HintCheck::list(turn, None)
+    }
+
+    fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
+        let StoreEvent::AllHints { mut hints, best_effort, more, .. } = event else {
+            return self.report(turn, false);
+        };
+        let is_due = |(key, targets): &(RecordKey, Vec<NodeId>)| {
+            key.bucket == self.bucket
+                && !best_effort.contains(key)
+                && targets.iter().any(|target| turn.reaches(*target))
+        };
+        if hints.iter().any(is_due) {
+            return self.report(turn, false);
+        }
+        match hints.pop().filter(|_| more) {
+            Some((last, _)) => HintCheck::list(turn, Some(last)),
+            None => self.report(turn, true),
+        }
+    }
+
+    /// The question is asked again in the new epoch.
+    fn on_epoch(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Done
+    }
+
+    fn carries_records(&self) -> bool {
+        false
+    }
+
+    fn on_deadline(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        Progress::Waiting
+    }
+}
