@@ -74,12 +74,31 @@ fn state_bucket() -> BucketName {
     STATE_BUCKET.parse().expect("a bucket name")
 }
 
+fn can_have_s3_configuration(client: &Client, settings: &BucketSettings) -> bool {
+    settings.rule == MergeRule::Consensus && client.topology().is_consensus(&state_bucket())
+}
+
+/// Gives the target's bucket the configuration of the source's, or an empty one. The source's bucket may have replaced a public one.
+pub(super) async fn copy_s3_configuration(
+    (source, from): (&Client, &Bucket),
+    (target, to): (&Client, &Bucket),
+) -> Outcome<()> {
+    if !can_have_s3_configuration(source, &from.settings) {
+        return Ok(());
+    }
+    let wanted = s3_configuration(source, from).await?.unwrap_or_default();
+    if s3_configuration(target, to).await?.unwrap_or_default() == wanted {
+        return Ok(());
+    }
+    set_s3_configuration(target, to, wanted).await
+}
+
 /// A bucket's lifecycle rules, CORS rules, tags and ACL, if it has any and the client can see the gateway's state.
 pub(super) async fn s3_configuration(
     client: &Client,
     Bucket { name, settings }: &Bucket,
 ) -> Outcome<Option<Bytes>> {
-    if settings.rule != MergeRule::Consensus || !client.topology().is_consensus(&state_bucket()) {
+    if !can_have_s3_configuration(client, settings) {
         return Ok(None);
     }
     let read =

@@ -249,12 +249,7 @@ impl Mirror<'_> {
                 None => buckets::create(&self.target, source).await?,
             };
             buckets::update(&self.target, &mut target, &source.settings).await?;
-            if let Some(configuration) = buckets::s3_configuration(&self.source, source).await?
-                && buckets::s3_configuration(&self.target, &target).await?.as_ref()
-                    != Some(&configuration)
-            {
-                buckets::set_s3_configuration(&self.target, &target, configuration).await?;
-            }
+            buckets::copy_s3_configuration((&self.source, source), (&self.target, &target)).await?;
             self.start_bucket(source, target)?;
         }
         self.status.note_buckets(began);

@@ -365,6 +365,13 @@ impl Catalog {
             "A configuration has at most {most} bytes."
         );
         self.state.update_with(bucket.state_key(), changed).await.map_err(translate)?;
+        // The configuration belongs to one generation, and this gateway may not have noticed a later one yet.
+        self.refresh().await.map_err(translate)?;
+        require!(
+            self.bucket(bucket.name.as_str()).await?.created_ms() == bucket.created_ms(),
+            ServiceUnavailable,
+            "The bucket has just been created again."
+        );
         self.read_configuration(bucket).await.map(drop)
     }
 }

@@ -69,9 +69,12 @@ fn a_bucket_made_on_one_node_serves_on_all_and_survives_a_restart_of_all() {
     }
     cluster.nodes.iter_mut().for_each(TestNode::start);
     for node in &cluster.nodes {
-        let Response::Buckets(listed) = node.client().ask(&Request::BucketList(Nothing {})) else {
-            panic!("buckets")
-        };
+        let mut client = node.client();
+        let listed =
+            eventually("a majority", || match client.ask(&Request::BucketList(Nothing {})) {
+                Response::Buckets(listed) => Some(listed),
+                _ => None,
+            });
         assert!(listed.buckets.iter().any(|bucket| bucket.name == name));
     }
 }

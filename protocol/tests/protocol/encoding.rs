@@ -43,7 +43,7 @@ fn every_kind_of_message_has_a_sample_and_a_tag_of_its_own() {
     assert_eq!(responses, tags(known::<Response>()));
     let errors =
         tags(samples::errors().iter().map(Tagged::tag).filter(|tag| *tag != 200).collect());
-    assert_eq!(errors, (1..=39).collect());
+    assert_eq!(errors, (1..=39).chain([45]).collect());
 }
 
 /// Finds a type's tags below 256 by trying to decode each.

@@ -79,7 +79,7 @@ fn finishing_an_upgrade_keeps_buckets_and_tokens_and_frees_deleted_names_and_rev
         |site: &Site| run(site, "put job mine --bucket locks").expect(0).text().parse::<u64>().ok();
     let earlier_revision = revision(&site).expect("a revision");
     run(&site, "delete job --bucket locks").expect(0);
-    run(&site, "bucket delete locks --yes").expect(0);
+    run(&site, "bucket delete locks").expect(0);
     run(&site, "bucket create dropped --rule set").expect(CONFLICT);
     let refused = run(&site, "auth create new --bucket orders:read").expect(2);
     assert!(refused.stderr.contains("access tokens"), "{refused:?}");
