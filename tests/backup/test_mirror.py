@@ -4,7 +4,7 @@ import contextlib
 import os
 import signal
 
-from harness import KV, metrics, until
+from harness import KV, code, metrics, until
 from support import Writers, change, contents, fill
 
 
@@ -28,6 +28,24 @@ def test_every_kind_of_value_is_mirrored(cluster):
     counts = source.doc("mirror", *to, "--once")
     assert (counts["written"], counts["deleted"]) == (3, 1)
     assert target.export() == source.export()
+
+
+def test_a_bucket_that_was_created_again_loses_its_configuration_in_the_target(cluster):
+    source, target = cluster(1), cluster(1)
+    to, s3, copy = target.as_target(), source.s3(), target.s3()
+    s3.create_bucket(Bucket="site")
+    s3.put_bucket_tagging(Bucket="site", Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
+    source.kv("mirror", *to, "--once")
+    assert copy.get_bucket_tagging(Bucket="site")["TagSet"]
+    source.kv("bucket", "delete", "site")
+    source.kv("bucket", "create", "site", "--rule", "consensus")
+    source.kv("mirror", *to, "--once")
+    until(lambda: code(copy.get_bucket_tagging, Bucket="site") == "NoSuchTagSet")
+
+    # The source's gateway may not have noticed the new bucket yet.
+    tagging = {"TagSet": [{"Key": "team", "Value": "new"}]}
+    until(lambda: code(s3.put_bucket_tagging, Bucket="site", Tagging=tagging) is None)
+    assert s3.get_bucket_tagging(Bucket="site")["TagSet"][0]["Value"] == "new"
 
 
 def test_guards_keep_the_copy(cluster):
