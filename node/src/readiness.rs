@@ -42,8 +42,8 @@ impl Quorums {
     /// `consensus` bucket.
     pub fn count(view: &ClusterView, state: impl Fn(NodeId) -> OwnerState) -> Quorums {
         let buckets = view.live_buckets().map(|(_, settings)| settings);
-        let voting: BTreeSet<ClassId> =
-            buckets.filter(|it| it.rule == MergeRule::Consensus).map(|it| it.class).collect();
+        let consensus_buckets = buckets.filter(|settings| settings.rule == MergeRule::Consensus);
+        let voting: BTreeSet<ClassId> = consensus_buckets.map(|settings| settings.class).collect();
         let has_majority = |owners: &[NodeId], counts: fn(OwnerState) -> bool| {
             2 * owners.iter().filter(|owner| counts(state(**owner))).count() > owners.len()
         };

@@ -190,13 +190,9 @@ impl Health {
         lost: &[NodeId],
         mut answers: Answers,
     ) -> Health {
-        let is_gone = |node: &NodeId| {
-            let member = cluster.as_ref().and_then(|cluster| cluster.member(*node));
-            lost.contains(node) || member.is_some_and(is_gone)
-        };
-        let is_unlisted = |node: &NodeId| {
-            cluster.as_ref().and_then(|it| it.member(*node)).is_some_and(|it| it.is_unlisted)
-        };
+        let member = |node: &NodeId| cluster.as_ref().and_then(|cluster| cluster.member(*node));
+        let is_gone = |node: &NodeId| lost.contains(node) || member(node).is_some_and(is_gone);
+        let is_unlisted = |node: &NodeId| member(node).is_some_and(|member| member.is_unlisted);
         let unasked = OperationError {
             operation: OperationId(0),
             attempts: 0,

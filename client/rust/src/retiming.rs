@@ -48,7 +48,11 @@ pub(crate) async fn send(batch: BatchPutRequest) -> Result<Reply<BatchPutDone>, 
             Ok(ready) => ready.send().await,
             Err(error) => Err(error),
         };
-        reply.attempts += again.as_ref().map_or_else(|it| it.attempts, |it| it.attempts).max(1);
+        let attempts = match &again {
+            Ok(done) => done.attempts,
+            Err(error) => error.attempts,
+        };
+        reply.attempts += attempts.max(1);
         for (index, place) in places.into_iter().enumerate() {
             let operation = batch.items[place].operation;
             let unknown = PutOutcome::Failed { error: RequestError::OutcomeUnknown { operation } };

@@ -322,7 +322,10 @@ async fn candidates(
     versioning: Versioning,
     after: Option<Key>,
 ) -> Result<(Vec<Key>, Option<Key>), OperationError> {
-    let list = after.into_iter().fold(bucket.list(Vec::new()), |list, after| list.after(after));
+    let mut list = bucket.list(Vec::new());
+    if let Some(after) = after {
+        list = list.after(after);
+    }
     let (mut keys, mut others) = (Vec::new(), Vec::new());
     let next = if versioning == Versioning::Off {
         let page = list.send().await?.answer;
