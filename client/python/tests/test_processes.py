@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 import textwrap
@@ -18,6 +19,9 @@ from kvorum import messages
 
 FORKING = ("-W", "ignore:This process:DeprecationWarning")
 """From Python 3.12 on a program is warned when it forks with several threads, of which the plain client has one."""
+
+SLOW_CALLBACK = re.compile(r"^Executing <.*> took [\d.]+ seconds\n", re.MULTILINE)
+"""In development mode, asyncio reports every step that takes over 100 ms. That depends on the machine's load."""
 
 SOURCE = str(Path(kvorum.__file__).parents[1])
 PUT = messages.PutDone(b"context", messages.Dot(1, 1), (), 2, 0, 2)
@@ -50,7 +54,7 @@ def run(program: str) -> tuple[str, Node]:
             process = await asyncio.create_subprocess_exec(*command, **pipes, env=os.environ | {"PYTHONPATH": SOURCE})
             said, _ = await asyncio.wait_for(process.communicate(), 60)
             assert process.returncode == 0, said.decode()
-            return said.decode(), node
+            return SLOW_CALLBACK.sub("", said.decode()), node
 
     return asyncio.run(main())
 
