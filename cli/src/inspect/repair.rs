@@ -254,7 +254,7 @@ fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> Strin
             of_parts(*lacking)
         ),
         (_, 0, false) => format!(
-            "the large value can be read; {} lacks fragments (unreachable: {silent})",
+            "the large value can be read; {} lacks fragments (unreachable, or with read errors: {silent})",
             of_parts(*lacking)
         ),
         (.., true) => style.bad(&format!(
@@ -262,7 +262,7 @@ fn value_text(value: &RepairedValue, topology: &Topology, style: Style) -> Strin
             of_parts(*unreadable)
         )),
         (.., false) => style.bad(&format!(
-            "cannot read the large value: too few fragments were found for {} (unreachable: {silent})",
+            "cannot read the large value: too few fragments were found for {} (unreachable, or with read errors: {silent})",
             of_parts(*unreadable)
         )),
     }

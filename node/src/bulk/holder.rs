@@ -370,9 +370,7 @@ impl Holder {
             BulkMessage::Describe(upload) => {
                 let names: Vec<FragmentName> = self.of(upload).copied().collect();
                 match names.is_empty() {
-                    true => {
-                        Reaction::Answer(BulkMessage::Described { key: None, parts: Vec::new() })
-                    }
+                    true => Reaction::Answer(self.described(&[])),
                     false => Reaction::Disk(FragmentJob::Describe { names }),
                 }
             }
@@ -581,7 +579,9 @@ impl Holder {
         let mut parts: Vec<HeldPart> = found().map(|found| self.part(found)).collect();
         // All fragments of a part describe it identically.
         parts.dedup_by_key(|part| part.id);
-        BulkMessage::Described { key, parts }
+        let has_unreadable =
+            described.iter().any(|(_, found)| matches!(found, Err(FragmentError::Disk(_))));
+        BulkMessage::Described { key, parts, has_unreadable }
     }
 
     fn part(&self, found: &SealedFragment) -> HeldPart {

@@ -179,6 +179,8 @@ wire_enum! {
             key: Option<RecordKey>,
             /// The parts of which the sender holds fragments.
             parts: Vec<HeldPart>,
+            /// The sender's disk has failed to read further fragments. They may become readable again.
+            has_unreadable: bool = false,
         },
         /// The fragments were linked.
         25 = Shared,
@@ -435,7 +437,7 @@ mod tests {
             BulkMessage::Sealed(SealedFragment { head, length, hash }),
             BulkMessage::Range { bytes: "four".into() },
             BulkMessage::Found { fragments: vec![HeldFragment { part, index: 1 }] },
-            BulkMessage::Described { key: Some(key), parts: vec![held] },
+            BulkMessage::Described { key: Some(key), parts: vec![held], has_unreadable: true },
             BulkMessage::Refused { reason: Refusal::Full },
         ]
     }

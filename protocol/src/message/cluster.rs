@@ -616,7 +616,7 @@ crate::wire_struct! {
         pub lacking: u32,
         /// Those parts that have too few fragments for reconstruction.
         pub unreadable: u32,
-        /// Members that did not respond and may hold the missing fragments.
+        /// Members that may hold the missing fragments: they did not respond, or their disk failed a read.
         pub silent: Vec<NodeId>,
     }
 }

@@ -36,7 +36,7 @@ struct Found {
     dot: Dot,
     manifest: Manifest,
     fragments: BTreeSet<(PartId, u8)>,
-    /// Members that have not replied.
+    /// Members that have not replied, or could not read their fragments.
     silent: BTreeSet<NodeId>,
 }
 
@@ -199,14 +199,17 @@ impl Task for RepairValues {
         number: u32,
         answer: BulkMessage,
     ) -> Progress {
-        if let BulkMessage::Described { parts, .. } = answer
+        if let BulkMessage::Described { parts, has_unreadable, .. } = answer
             && let Some(value) =
                 self.values.get_mut((number - self.earlier_requests) as usize / self.asked.len())
         {
             let fragments =
                 |part: HeldPart| part.fragments.into_iter().map(move |index| (part.id, index));
             value.fragments.extend(parts.into_iter().flat_map(fragments));
-            value.silent.remove(&from);
+            // A read error may pass. It must not lead to the advice to delete the value.
+            if !has_unreadable {
+                value.silent.remove(&from);
+            }
         }
         self.conclude(turn)
     }

@@ -350,7 +350,7 @@ impl Task for VisitUpload {
         answer: BulkMessage,
     ) -> Progress {
         match (&mut self.phase, answer) {
-            (Phase::Describing, BulkMessage::Described { key, parts }) => {
+            (Phase::Describing, BulkMessage::Described { key, parts, .. }) => {
                 self.described(turn, key, &parts)
             }
             (Phase::Finding(found), BulkMessage::Found { fragments }) => {
