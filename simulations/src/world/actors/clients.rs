@@ -460,11 +460,12 @@ impl World {
         })
     }
 
-    /// A node died: the clients that wait for it lose their connections.
-    pub(crate) fn disconnect_clients(&mut self, number: u16) {
+    /// Breaks the connections of the clients that wait for a node with an affected operation.
+    pub(crate) fn disconnect_clients(&mut self, number: u16, is_affected: fn(&Operation) -> bool) {
         for slot in 0..self.running.len() {
             let running = &self.running[slot];
-            if !running.done && running.node == number && running.arrived_ns.is_some() {
+            let waits = !running.done && running.node == number && running.arrived_ns.is_some();
+            if waits && is_affected(&running.operation) {
                 let attempt = Attempt { slot: slot as u32, number: running.attempt };
                 let delay_ns = self.client_delay_ns(attempt, 1);
                 self.after(delay_ns, Event::Disconnected { attempt, was_sent: true });

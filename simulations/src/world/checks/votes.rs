@@ -37,6 +37,8 @@ struct Step {
     applied: Option<Position>,
     /// Whether the node was allowed to vote with that record.
     is_vote: bool,
+    /// Whether tombstone GC has removed that record before its sync.
+    is_collected: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,7 +147,8 @@ impl World {
             _ => None,
         };
         let (token, epoch) = (request.token(), self.epoch_of(node).number);
-        let step = Step { token, key, kind, write, epoch, applied: None, is_vote: false };
+        let (applied, is_vote, is_collected) = (None, false, false);
+        let step = Step { token, key, kind, write, epoch, applied, is_vote, is_collected };
         self.acceptors.steps.entry(node).or_default().push(step);
     }
 
@@ -226,9 +229,11 @@ impl World {
         });
         self.acceptors.sync(node, step);
         let acceptor = self.ballots.acceptor(node, key);
-        match step.applied {
-            Some(at) => acceptor.sync(at, step.is_vote),
-            None => acceptor.reset(),
+        if let Some(at) = step.applied {
+            acceptor.sync(at, step.is_vote);
+        }
+        if step.applied.is_none() || step.is_collected {
+            acceptor.reset();
         }
         if step.kind != Kind::Write {
             self.acceptors.losses.remove(&(node, Some(key)));
@@ -240,6 +245,9 @@ impl World {
 
     fn check_collected(&mut self, node: u16, key: u16) {
         self.ballots.acceptor(node, key).reset();
+        for step in self.acceptors.steps.entry(node).or_default() {
+            step.is_collected |= step.key == key && step.applied.is_some();
+        }
         let Some(at) = self.acceptors.records.remove(&(node, key)) else { return };
         self.log(Some(node), Some(key), || format!("removes the tombstone {at:x?}"));
         let owners = self.owners_in(self.epoch_of(node), key);

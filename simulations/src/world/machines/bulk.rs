@@ -26,7 +26,7 @@ use kvorum_store::{
 use crate::checkers::p17_fragment_gc;
 use crate::checkers::p29_readiness::{self, CheckRequests};
 use crate::network::Arrival;
-use crate::plan::{LargePlan, Plan, Rule};
+use crate::plan::{LargePlan, Operation, Plan, Rule};
 use crate::streams::Purpose;
 use crate::violation::{Property, Violation};
 use crate::world::checks::fragments::Unable;
@@ -224,6 +224,8 @@ impl World {
             if let Some(process) = &mut self.nodes[usize::from(number)].process {
                 process.bulk = begun;
             }
+            // The old machine's tasks are gone, as after a restart of the node.
+            self.disconnect_clients(number, Operation::is_large);
             for peer in self.peers_of(number) {
                 self.give_bulk_input(number, BulkInput::PeerUp(peer));
             }

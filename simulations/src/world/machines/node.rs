@@ -448,7 +448,7 @@ impl World {
         self.forget_released(number, pending);
         self.mark_work(&process.engine);
         self.network.process_died(now_ns, number);
-        self.disconnect_clients(number);
+        self.disconnect_clients(number, |_| true);
         self.notice(number);
     }
 
