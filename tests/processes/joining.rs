@@ -97,6 +97,17 @@ fn a_key_that_was_requested_stays_on_its_machine_and_what_does_not_fit_is_refuse
 }
 
 #[test]
+fn a_node_whose_invitation_was_revoked_exits_for_good() {
+    let mut site = Site::start(1);
+    let invitation = site.invite("n2", &[]);
+    site.cert(&format!("revoke ../{invitation} --ca authority --require-all --timeout 60s"))
+        .expect(0);
+    site.join("n2", &invitation);
+    assert_eq!(site.ended("n2"), Some(REFUSED));
+    assert!(site.log("n2").contains("certificate is revoked"), "{}", site.log("n2"));
+}
+
+#[test]
 fn an_initial_member_with_other_settings_stops_and_leaves_no_trace_of_them() {
     let mut site = Site::make(3);
     ["n1", "n2"].into_iter().for_each(|name| site.start_node(name));

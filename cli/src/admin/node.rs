@@ -254,9 +254,9 @@ fn explain(error: &RunError) -> Failure {
         }
         RunError::Locked { .. } | RunError::DuplicateNode(_) => ExitCode::Refused,
         RunError::OtherOwner { .. } | RunError::Gone { .. } => ExitCode::Refused,
-        RunError::Join(JoinError::NameTaken { .. } | JoinError::OldMember { .. }) => {
-            ExitCode::Refused
-        }
+        RunError::Join(
+            JoinError::NameTaken { .. } | JoinError::OldMember { .. } | JoinError::Revoked { .. },
+        ) => ExitCode::Refused,
         RunError::OtherFounders => ExitCode::Usage,
         RunError::Poisoned(_) | RunError::TooManySetAside { .. } => ExitCode::Damaged,
         _ => ExitCode::Unavailable,

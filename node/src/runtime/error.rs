@@ -233,6 +233,14 @@ pub enum JoinError {
         /// The member's name.
         name: String,
     },
+    /// A member has the node's certificate on its revocation list.
+    #[error(
+        "cannot join: {member} reports that this node's certificate is revoked. Get a new invitation, and use it with an empty directory"
+    )]
+    Revoked {
+        /// The member's name.
+        member: String,
+    },
     /// The cluster metadata in the member's reply cannot be decoded.
     #[error("cannot join: a member sent cluster metadata that this release cannot read")]
     Unreadable,

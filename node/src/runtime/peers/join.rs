@@ -13,7 +13,9 @@ use bytes::Bytes;
 use kvorum_gossip::MemberFact;
 use kvorum_protocol::codec::{self, Wire};
 use kvorum_ring::NodeId;
-use quinn::{Connection, ConnectionId, Endpoint, Incoming, RecvStream, SendStream};
+use quinn::{
+    Connection, ConnectionError, ConnectionId, Endpoint, Incoming, RecvStream, SendStream,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,6 +28,7 @@ use crate::runtime::net::transport;
 use crate::runtime::peers::addresses::{first_of, system_lookup};
 use crate::runtime::peers::link::{CloseCode, PeerEvent, marked_connection_id};
 use crate::runtime::tls::Current;
+use crate::runtime::tls::rejections::is_own_revoked;
 
 /// Prefix of a join connection's initial id. Older releases ignore it, and refuse the node as a non-member.
 const JOIN_MARK: [u8; 8] = *b"kv join\0";
@@ -186,7 +189,10 @@ impl Joiner {
         tls.initial_dst_cid_provider(Arc::new(join_connection_id));
         let connecting = self.endpoint.connect_with(tls, address, &member.id.dns_name()).ok()?;
         let connected = timeout(limits::GREETING_WITHIN, connecting).await.ok()?;
-        let connection = connected.inspect_err(|error| self.note(&member, error)).ok()?;
+        let connection = match connected {
+            Ok(connection) => connection,
+            Err(error) => return self.closed(&member, &error),
+        };
         let exchange = async {
             let (mut send, mut receive) = connection.open_bi().await.ok()?;
             write_message(&mut send, &self.join_request).await?;
@@ -207,13 +213,19 @@ impl Joiner {
                 {
                     JoinError::OldMember { name: member.name }.into()
                 }
-                reason => {
-                    self.note(&member, reason);
-                    return None;
-                }
+                reason => return self.closed(&member, &reason),
             },
         };
         Some(Err(refused))
+    }
+
+    /// Handles a connection that failed without an answer. A revocation is never undone, so asking again would not help.
+    fn closed(&self, member: &MemberConfig, error: &ConnectionError) -> Decided {
+        if is_own_revoked(error) {
+            return Some(Err(JoinError::Revoked { member: member.name.clone() }.into()));
+        }
+        self.note(member, error);
+        None
     }
 
     fn note(&self, member: &MemberConfig, trouble: impl std::fmt::Display) {

@@ -171,6 +171,11 @@ fn of_tls(error: &rustls::Error) -> Option<Fault> {
     }
 }
 
+/// Whether the other side closed a connection because this node's certificate is revoked.
+pub(crate) fn is_own_revoked(error: &ConnectionError) -> bool {
+    of_quic(error) == Some((Whose::Ours, CertificateFault::Revoked))
+}
+
 fn of_quic(error: &ConnectionError) -> Option<Fault> {
     match error {
         ConnectionError::TransportError(error) => {
