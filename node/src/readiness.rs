@@ -41,6 +41,14 @@ impl Quorums {
     /// Counts the partitions that have a majority of owners up for the default replication factor, and a majority of voters for every
     /// `consensus` bucket.
     pub fn count(view: &ClusterView, state: impl Fn(NodeId) -> OwnerState) -> Quorums {
+        let partitions = || view.layout().partitions().partitions();
+        let all = partitions().count() as u32;
+        // The usual case needs no walk over the buckets and the partitions.
+        let layouts = std::iter::once(view.layout()).chain(view.epoch.target());
+        let mut owners = layouts.flat_map(|layout| layout.members());
+        if owners.all(|owner| state(owner.id) == OwnerState::Up) {
+            return Quorums { reached: all, partitions: all };
+        }
         let buckets = view.live_buckets().map(|(_, settings)| settings);
         let consensus_buckets = buckets.filter(|settings| settings.rule == MergeRule::Consensus);
         let voting: BTreeSet<ClassId> = consensus_buckets.map(|settings| settings.class).collect();
@@ -56,11 +64,7 @@ impl Quorums {
             has_majority(&owners, |it| it != OwnerState::Down)
                 && voters.all(|sets| can_vote(&sets.serving) && can_vote(&sets.next))
         };
-        let partitions = || view.layout().partitions().partitions();
-        Quorums {
-            reached: partitions().filter(has_quorum).count() as u32,
-            partitions: partitions().count() as u32,
-        }
+        Quorums { reached: partitions().filter(has_quorum).count() as u32, partitions: all }
     }
 }
 
