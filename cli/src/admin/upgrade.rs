@@ -41,15 +41,7 @@ Examples:
 pub(crate) async fn run(verb: UpgradeVerb, output: Output) -> Outcome<ExitCode> {
     let UpgradeVerb::Finish { connection, .. } = verb;
     let client = connect(&connection, output).await?;
-    let state = Health::ask(&client).await.catalog_state();
-    if state == Some(CatalogState::Missing) {
-        // The request would start a second, empty catalog.
-        let message = "there is no upgrade to finish: some nodes are new or have new disks, and wait for the buckets and tokens";
-        return Err(
-            Failure::unavailable(message).advise("Start the nodes that kv status shows as down.")
-        );
-    }
-    let was_finished = state == Some(CatalogState::Active);
+    let was_finished = is_finished(&client).await;
     if !was_finished {
         client.change(ChangeStep::StartCatalog).await.map_err(|error| refused(&client, &error))?;
         let begun = Instant::now();

@@ -5,6 +5,8 @@
 //!   sole member always waits for such a client, because it may have lost its disk and forgotten the nodes that had joined it.
 //! - **An upgraded cluster** keeps buckets and tokens in gossip until the operator finishes the upgrade. A first epoch then freezes them.
 //!   A second one imports them once **every** member reports the same, because a single member may have acknowledged a change.
+//!
+//! An operator who finishes an upgrade always needs every member. The command thus never starts a second catalog on nodes with new disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,6 +47,8 @@ fn imported_floor(view: &ClusterView) -> u64 {
 pub(crate) struct StartCatalog {
     /// The request, if there is one.
     order: Option<ChangeAsk>,
+    /// The request is for a client's bucket or token, so a majority may start a new cluster's catalog.
+    is_for_edit: bool,
     deadline_ns: u64,
     awaited: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, PositionReport>,
@@ -52,14 +56,25 @@ pub(crate) struct StartCatalog {
 
 impl StartCatalog {
     pub(crate) fn new(order: Option<ChangeAsk>, deadline_ns: u64) -> StartCatalog {
-        StartCatalog { order, deadline_ns, awaited: BTreeSet::new(), reports: BTreeMap::new() }
+        StartCatalog {
+            order,
+            is_for_edit: false,
+            deadline_ns,
+            awaited: BTreeSet::new(),
+            reports: BTreeMap::new(),
+        }
+    }
+
+    /// For the first bucket or token.
+    pub(crate) fn for_edit(order: ChangeAsk, deadline_ns: u64) -> StartCatalog {
+        StartCatalog { is_for_edit: true, ..StartCatalog::new(Some(order), deadline_ns) }
     }
 
     /// The members that must answer.
     fn needed(&self, turn: &Turn<'_>) -> Result<BTreeSet<NodeId>, RequestError> {
         let members = turn.view.members.iter().map(|member| member.id);
         let reached: BTreeSet<NodeId> = members.filter(|node| turn.reaches(*node)).collect();
-        if self.order.is_some() && !turn.view.uses_gossip() {
+        if self.is_for_edit && !turn.view.uses_gossip() {
             return Ok(reached);
         }
         let (needed, got) = (turn.view.members.len() as u32, reached.len() as u32);

@@ -29,10 +29,15 @@ impl RequestContext<'_> {
             ChangeStep::Cancel => self.cancelling(),
             ChangeStep::Lose { nodes, anew } => self.losing(nodes, *anew),
             ChangeStep::AddClass { n } => self.adding(*n),
-            ChangeStep::StartCatalog if self.view.epoch.catalog == CatalogPhase::Absent => {
+            ChangeStep::StartCatalog if self.view.epoch.catalog != CatalogPhase::Absent => Ok(None),
+            ChangeStep::StartCatalog if !self.is_from_client => {
+                return Ok(Box::new(StartCatalog::for_edit(order, deadline_ns)));
+            }
+            // A sole member has no upgrade to finish, and may have forgotten the nodes that have its catalog.
+            ChangeStep::StartCatalog if self.view.is_new_and_alone() => Ok(None),
+            ChangeStep::StartCatalog => {
                 return Ok(Box::new(StartCatalog::new(Some(order), deadline_ns)));
             }
-            ChangeStep::StartCatalog => Ok(None),
             ChangeStep::AllowConsensus => {
                 let epoch = &self.view.epoch;
                 Ok(epoch.consensus.is_none().then(|| Epoch { consensus: Some(0), ..epoch.next() }))
