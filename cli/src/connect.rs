@@ -94,6 +94,9 @@ pub(crate) async fn connect_in(
             if let Some(refused) = rejected(&causes) {
                 return Err(found.blame(refused));
             }
+            if let Some((endpoint, cause)) = causes.iter().find(|(_, it)| it.is_unchecked_token()) {
+                return Err(found.blame(unchecked_token(endpoint, cause)));
+            }
             let causes: Vec<_> =
                 causes.into_iter().map(|(endpoint, cause)| (endpoint, cause.to_string())).collect();
             return Err(found.blame(nobody_answers(&found, &causes)));
@@ -364,6 +367,13 @@ fn parse_list(text: &str) -> Outcome<Vec<Endpoint>> {
 
 fn dev_ports() -> Vec<Endpoint> {
     (0..DEV_PORTS).map(|node| Endpoint::loopback(DEV_CLIENT_PORT + DEV_PORT_STEP * node)).collect()
+}
+
+/// The failure when a node answered, but could not decide on the token.
+fn unchecked_token(endpoint: &Endpoint, cause: &ConnectError) -> Failure {
+    Failure::unavailable(format!("{endpoint} cannot check the access token: {cause}")).advise(
+        "The token may be new or wrong. Retry when more members are up. kv status with an operator's certificate shows which are down.",
+    )
 }
 
 /// The failure when no node answered.

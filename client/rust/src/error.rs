@@ -79,7 +79,7 @@ pub enum ConnectError {
     #[error("the server did not respond with the Kvorum protocol: {0}")]
     NotOurProtocol(DecodeError),
     /// The node refused the connection.
-    #[error("refused: {0}")]
+    #[error("{}", describe_refusal(.0))]
     Refused(RequestError),
     /// The node has a different id than expected.
     #[error("another node answered: {0}")]
@@ -90,6 +90,28 @@ pub enum ConnectError {
     /// The node was unreachable a moment ago, and the client is backing off.
     #[error("it could not be reached a moment ago")]
     Resting,
+}
+
+impl ConnectError {
+    /// Whether the node does not know the access token, and has no majority to tell whether it is new or wrong. A retry may succeed.
+    pub fn is_unchecked_token(&self) -> bool {
+        matches!(self, ConnectError::Refused(error) if lacks_majority(error))
+    }
+}
+
+/// A greeting waits for other nodes only if its token is unknown.
+fn lacks_majority(refusal: &RequestError) -> bool {
+    matches!(refusal, RequestError::Unavailable { .. } | RequestError::DeadlineExceeded)
+}
+
+fn describe_refusal(refusal: &RequestError) -> String {
+    if lacks_majority(refusal) {
+        format!(
+            "the node does not know the access token, and no majority of the members confirms that it has all tokens ({refusal})"
+        )
+    } else {
+        format!("refused: {refusal}")
+    }
 }
 
 /// Why connecting to the cluster or refreshing the topology failed.

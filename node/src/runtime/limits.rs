@@ -109,6 +109,9 @@ pub const INCOMING_BYTES: u64 = 4 << 20;
 /// Timeout from the first packet of a connection to the end of its greeting.
 pub const GREETING_WITHIN: Duration = Duration::from_secs(5);
 
+/// How long a greeting with an unknown token waits for a majority. Clients give up after two seconds, and would then not learn the reason.
+pub(crate) const TOKEN_CHECK_WITHIN: Duration = Duration::from_millis(1_500);
+
 /// Size limit of a peer's greeting or join request, which holds only a few numbers and names.
 pub const GREETING_BYTES: usize = 4_096;
 

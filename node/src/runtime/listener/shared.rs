@@ -16,6 +16,7 @@ use kvorum_ring::NodeId;
 use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
 
 use crate::identity::{NameError, PeerName};
 use crate::runtime::access::{AccessTokens, Caller, Shown};
@@ -176,7 +177,11 @@ impl ClientPort {
             let (current, barrier) = oneshot::channel();
             let asked = self.events.send(ClientEvent::UnknownToken { current }).await;
             asked.map_err(|_| RequestError::Stopping)?;
-            barrier.await.map_err(|_| RequestError::Stopping)??;
+            match timeout(limits::TOKEN_CHECK_WITHIN, barrier).await {
+                Ok(Ok(confirmed)) => confirmed?,
+                Ok(Err(_)) => return Err(RequestError::Stopping),
+                Err(_) => return Err(RequestError::DeadlineExceeded),
+            }
         }
         let off_ms = self.clock_off.get().saturating_neg();
         let now_ms = self.clock.now().wall_ms.saturating_add_signed(off_ms);
