@@ -8,7 +8,7 @@ use kvorum_protocol::codec::Tagged;
 use kvorum_protocol::frame::{FrameDecoder, read_message, write_message};
 use kvorum_protocol::limits::CLIENT_FRAME_BYTES;
 use kvorum_protocol::message::{
-    Get, GetDone, Greeting, Hello, Nothing, Put, RequestOptions, StatusDone,
+    Features, Get, GetDone, Greeting, Hello, Nothing, Put, RequestOptions, StatusDone,
 };
 use kvorum_protocol::{AccessToken, Key, OperationId, Replaces, Request, RequestError, Response};
 
@@ -35,6 +35,12 @@ impl Client {
         token: &AccessToken,
     ) -> io::Result<Result<Client, RequestError>> {
         Client::greet(address, Hello::current().with_token(token))
+    }
+
+    /// Connects like a client of a release with these features.
+    pub(crate) fn with_features(address: SocketAddr, features: Features) -> Client {
+        let hello = Hello { features, ..Hello::current() };
+        Client::greet(address, hello).expect("a connection").expect("a welcome")
     }
 
     fn greet(address: SocketAddr, hello: Hello) -> io::Result<Result<Client, RequestError>> {

@@ -15,10 +15,10 @@ mod tenants;
 use std::net::TcpListener;
 
 use kvorum_node::runtime::{RunError, run_until};
-use kvorum_protocol::message::{Bucket, BucketSet, Nothing};
-use kvorum_protocol::{BucketName, BucketSettings, Request, Response};
+use kvorum_protocol::message::{Bucket, BucketSet, Features, Nothing};
+use kvorum_protocol::{BucketName, BucketSettings, Request, RequestError, Response};
 
-use crate::client::values;
+use crate::client::{Client, values};
 use crate::nodes::{TestNode, eventually, provisioned, started};
 
 #[test]
@@ -43,6 +43,39 @@ fn what_one_node_stores_every_node_reads_also_after_a_restart() {
     assert_eq!(values(&client.get("meanwhile")), [b"written with two of three"]);
     // It holds the first record itself, whether or not the repair of the second has arrived.
     assert!(client.status().node.keys >= 1);
+}
+
+#[test]
+fn without_a_majority_only_a_client_of_an_earlier_release_gets_the_nodes_own_lists() {
+    let mut cluster = started(3);
+    let name: BucketName = "photos".parse().unwrap();
+    let bucket = Bucket { name: name.clone(), settings: BucketSettings::default() };
+    let made = cluster.nodes[0].client().ask(&Request::BucketCreate(BucketSet { bucket }));
+    assert!(matches!(made, Response::Buckets(_)), "{made:?}");
+    for node in &mut cluster.nodes[1..] {
+        node.stop().unwrap();
+    }
+    let address = cluster.nodes[0].config.listen.clients;
+    let mut current = Client::with_features(address, Features::KNOWN);
+    eventually("no peer", || current.status().peers.iter().all(|peer| !peer.up).then_some(()));
+
+    let mut earlier = Client::with_features(address, Features::NONE);
+    let [buckets, tokens, s3_keys] =
+        [Request::BucketList, Request::TokenList, Request::GatewayTokens]
+            .map(|list| list(Nothing {}));
+    let Response::Buckets(listed) = earlier.ask(&buckets) else { panic!("its own buckets") };
+    assert!(listed.buckets.iter().any(|bucket| bucket.name == name));
+    for request in [&tokens, &s3_keys] {
+        let listed = earlier.ask(request);
+        assert!(matches!(listed, Response::Tokens(_)), "{listed:?}");
+    }
+    for request in [&buckets, &tokens, &s3_keys] {
+        let refused = current.ask(request);
+        assert!(
+            matches!(refused, Response::Error { error: RequestError::Unavailable { .. } }),
+            "{refused:?}"
+        );
+    }
 }
 
 #[test]
