@@ -61,7 +61,7 @@ use crate::engine::gc::abandoned_uploads::Abandoned;
 use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::gc::tombstones::participant::SettleQueue;
 use crate::engine::gc::upload_state::Undecided;
-use crate::engine::kernel::events::Events;
+use crate::engine::kernel::events::{EventKey, Events};
 use crate::engine::kernel::machine::{ChildOutcome, Guarded, Machine, Progress, SubRequest, Turn};
 use crate::engine::kernel::pace::{Foreground, Scheduler};
 use crate::engine::kernel::registry::{Deadlines, Kind, Machines, Origin, Running};
@@ -670,7 +670,7 @@ impl Engine {
         }
         match event {
             StoreEvent::HintDropped { key } => {
-                self.events.note(now, key.key_hash(), Happened::HintDropped);
+                self.events.note(now, EventKey::of(&key), Happened::HintDropped);
             }
             StoreEvent::Poisoned { .. } => {
                 self.stopped = true;

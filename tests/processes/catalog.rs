@@ -34,6 +34,16 @@ fn run_with(site: &Site, token: &str, words: &str) -> Run {
     kv::run(command, b"")
 }
 
+/// Waits until a node says why it neither accepts nor refuses a token. On a busy machine, the client may time out first.
+#[track_caller]
+fn cannot_check(site: &Site, token: &str) {
+    until("a node says that it cannot check the token", || {
+        let told = run_with(site, token, "get greeting").expect(UNAVAILABLE).stderr;
+        (told.contains("cannot check the access token") && told.contains("no majority"))
+            .then_some(())
+    });
+}
+
 fn settings(site: &Site, bucket: &str) -> Value {
     run(site, &format!("bucket show {bucket} --json")).expect(0).json()
 }
@@ -129,7 +139,7 @@ fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
     );
     run(&site, "auth revoke leaked").expect(0);
     run_with(&site, &leaked, "get greeting -r 1").expect(REFUSED);
-    run_with(&site, &new, "get order/1 --bucket orders --timeout 1s").expect(UNAVAILABLE);
+    cannot_check(&site, &new);
     for words in [
         "bucket set docs --ttl 3650d",
         "bucket set site --versioning enabled",
@@ -154,6 +164,36 @@ fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
     until("n3 has the revocation", || {
         (run_with(&site, &leaked, &on_n3).code == Some(REFUSED)).then_some(())
     });
+}
+
+#[test]
+fn a_node_whose_peers_are_silent_says_that_it_cannot_check_a_token() {
+    let site = Site::start(3);
+    let unknown = format!("kvorum_{}_{}", "1".repeat(16), "2".repeat(64));
+    until("a majority calls the token wrong", || {
+        (run_with(&site, &unknown, "get greeting").code == Some(REFUSED)).then_some(())
+    });
+    for name in ["n2", "n3"] {
+        kv::signal(site.pid(name), "STOP");
+    }
+    cannot_check(&site, &unknown);
+}
+
+#[test]
+fn a_key_has_none_of_the_history_that_it_had_in_a_deleted_bucket() {
+    let site = Site::start(1);
+    let events = || {
+        let told = run(&site, "key why cart --bucket shop --json").json();
+        told["testimonies"][0]["events"].as_array().expect("a list").len()
+    };
+    run(&site, "bucket create shop").expect(0);
+    run(&site, "put cart milk --bucket shop").expect(0);
+    assert_eq!(events(), 1);
+    run(&site, "bucket delete shop --force").expect(0);
+    run(&site, "bucket create shop").expect(0);
+    assert_eq!(events(), 0);
+    run(&site, "put cart eggs --bucket shop").expect(0);
+    assert_eq!(events(), 1);
 }
 
 /// Copies a directory with its permissions. Both paths are relative to `cluster`.
@@ -194,15 +234,28 @@ fn nodes_with_new_disks_deny_nothing_and_a_second_catalog_destroys_nothing() {
     is_unavailable(&site, "get dark --bucket flags");
     run_with(&site, &reader, "get dark --bucket flags --timeout 1s").expect(UNAVAILABLE);
 
-    is_unavailable(&site, "cluster upgrade finish");
+    let refused = run(&site, "cluster upgrade finish").expect(UNAVAILABLE);
+    assert!(refused.stderr.contains("Every member is needed"), "{refused:?}");
     assert!(site.kv(&["status"]).text().contains("create no bucket or token"));
 
     // They cannot tell this from a new cluster, so a new bucket starts a second catalog.
     site.patiently(&["bucket", "create", "other"]);
     site.start_node("n3");
-    until("the conflict is reported", || {
-        site.kv(&["status", "--json"]).text().contains("other_catalog").then_some(())
+    until("every node reports the conflict", || {
+        let status = site.kv(&["status", "--json"]).json();
+        let mut nodes = status["nodes"].as_array()?.iter();
+        nodes.all(|node| node.to_string().contains("other_catalog")).then_some(())
     });
+
+    // n3 must get no fragments: it would remove them, because it does not know their bucket.
+    let film = vec![7; 2 << 20];
+    fs::write(site.home().join("film"), &film).expect("written");
+    let n1 = site.endpoint("n1");
+    site.patiently(&["put", "film", "--file", "film", "--bucket", "other", "--endpoint", &n1]);
+    let fragments =
+        |name| fs::read_dir(site.directory(name).join("log/fragments")).map_or(0, Iterator::count);
+    assert_eq!(NODES.map(|name| fragments(name) > 0), [true, true, false]);
+
     replace_two_disks(&mut site);
     site.is_healthy();
     let read = run_with(&site, &reader, "get dark --bucket flags --timeout 60s");
@@ -222,6 +275,7 @@ fn the_only_initial_member_starts_no_second_catalog_after_losing_its_disk() {
     copy(&site, "n1.new", "n1");
     site.start_node("n1");
     site.patiently(&["bucket", "ls"]);
+    run(&site, "cluster upgrade finish").expect(0);
 
     site.start_node("n2");
     let on_n1 = ["bucket", "show", "flags", "--endpoint", &site.endpoint("n1")];

@@ -15,6 +15,7 @@ use kvorum_store::{
 };
 
 use crate::engine::cluster::view::ClusterView;
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::AntiEntropy;
@@ -103,8 +104,8 @@ pub(crate) struct Replica {
     message: Option<PeerMessage>,
     /// For a hint: the owners that it is addressed to.
     targets: Vec<NodeId>,
-    /// For a single-key request: the key's hash, and the mechanism that sent the record.
-    key: Option<(KeyHash, Way)>,
+    /// For a single-key request: the key, and the mechanism that sent the record.
+    key: Option<(EventKey, Way)>,
     /// On a former owner: the record that it has yet to hand over. A read of the key's hint also reads this record.
     misplaced: Option<RecordKey>,
     /// The hint, held during that second read.
@@ -120,7 +121,7 @@ pub(crate) struct Replica {
 /// The reply to a refused request, and the event to log.
 pub(crate) struct Refused {
     pub(crate) reply: PeerMessage,
-    pub(crate) noted: Option<(KeyHash, Happened)>,
+    pub(crate) noted: Option<(EventKey, Happened)>,
 }
 
 impl Replica {
@@ -134,8 +135,13 @@ impl Replica {
         credit: u32,
     ) -> Result<Box<dyn Machine>, Box<Refused>> {
         let reply = Reply::to(&message, credit);
-        let key = key_of(&message);
-        let hash = key.map(|(hash, _)| hash);
+        let (hash, key) = match key_of(&message) {
+            Some((key, way)) => {
+                let hash = key.key_hash();
+                (Some(hash), Some((EventKey::with_hash(key, hash), way)))
+            }
+            None => (None, None),
+        };
         let checked = room.and_then(|()| match refusal(me, view, &message, hash) {
             Some(reason) => Err(reason),
             None => Ok(()),
@@ -219,15 +225,15 @@ impl Replica {
     }
 }
 
-/// For a single-key request: the key's hash, and the mechanism that sent the record.
-fn key_of(message: &PeerMessage) -> Option<(KeyHash, Way)> {
+/// For a single-key request: the key, and the mechanism that sent the record.
+fn key_of(message: &PeerMessage) -> Option<(&RecordKey, Way)> {
     match message {
         PeerMessage::Replicate { key, way, .. } | PeerMessage::Deliver { key, way, .. } => {
-            Some((key.key_hash(), *way))
+            Some((key, *way))
         }
-        PeerMessage::Accept { key, .. } => Some((key.key_hash(), Way::Write)),
-        PeerMessage::Hold { held, .. } => Some((held.key.key_hash(), Way::Hold)),
-        PeerMessage::Fetch { key, .. } => Some((key.key_hash(), Way::Other(0))),
+        PeerMessage::Accept { key, .. } => Some((key, Way::Write)),
+        PeerMessage::Hold { held, .. } => Some((&held.key, Way::Hold)),
+        PeerMessage::Fetch { key, .. } => Some((key, Way::Other(0))),
         _ => None,
     }
 }
@@ -251,9 +257,9 @@ pub(crate) fn voted_bucket<'a>(
 fn note_refused(
     from: NodeId,
     reply: Reply,
-    key: Option<(KeyHash, Way)>,
+    key: Option<(EventKey, Way)>,
     reason: ReplicaRefusal,
-) -> Option<(KeyHash, Happened)> {
+) -> Option<(EventKey, Happened)> {
     let (key, way) = key.filter(|_| reply.is_to_write())?;
     Some((key, Happened::Refused { from, way, cause: cause_of(reason) }))
 }

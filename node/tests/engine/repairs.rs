@@ -4,8 +4,8 @@ use kvorum_antientropy::Question;
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::message::{
-    BatchPut, OwnerCause, PutItem, PutOutcome, Repair, RepairDone, RepairHolding, RepairTarget,
-    Request, RequestError, RequestOptions, Response, TaskKind,
+    BatchPut, ChangeStep, OwnerCause, PutItem, PutOutcome, Repair, RepairDone, RepairHolding,
+    RepairTarget, Request, RequestError, RequestOptions, Response, TaskKind,
 };
 use kvorum_protocol::{Key, Replaces, VersionSet};
 use kvorum_ring::{ClassId, KeyHash, PartitionId};
@@ -406,4 +406,20 @@ fn a_step_for_which_there_is_no_time_says_where_it_stopped() {
     let steps = repair_partition(&mut cluster, 0, partition);
     assert!(steps.iter().all(RepairDone::all_agree));
     assert!(are_equal(&mut cluster, &keys));
+}
+
+#[test]
+fn a_repair_of_a_key_starts_over_in_a_new_epoch() {
+    let mut cluster = Cluster::new(3);
+    let key = key("key");
+    miss(&mut cluster, 2, |cluster| drop(cluster.put(0, &key, "missed", Replaces::Latest)));
+    let request = repair(&mut cluster, RepairTarget::Key { bucket: bucket(), key: key.clone() });
+    let request_id = cluster.ask(0, request);
+    // Its questions arrive too late.
+    cluster.in_flight.clear();
+    cluster.order(0, ChangeStep::AllowConsensus);
+    cluster.pass_until(|cluster| cluster.reply(request_id).is_some());
+    let told = done(cluster.reply(request_id).unwrap().clone());
+    assert!(told.all_agree(), "{told:?}");
+    assert!(are_equal(&mut cluster, &[key]));
 }

@@ -11,6 +11,7 @@ use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId, Preference, Wei
 
 use crate::catalog::{self, BucketTable, Catalog, Gossiped, Position, TokenTable};
 use crate::engine::cluster::quorum::{Owners, Quorum, ReplicaSets};
+use crate::engine::kernel::events::EventKey;
 use crate::engine::planted::Planted;
 use crate::epoch::{CatalogPhase, Epoch};
 
@@ -72,6 +73,11 @@ pub(crate) struct Place {
 }
 
 impl Place {
+    /// The key in the event log.
+    pub(crate) fn event_key(&self) -> EventKey {
+        EventKey::with_hash(&self.key, self.hash)
+    }
+
     /// The number of owners that quorums refer to.
     pub(crate) fn n(&self) -> usize {
         self.replicas.as_ref().map_or(self.owners.len(), |replicas| replicas.serving.len())

@@ -8,15 +8,31 @@
 
 use std::collections::BTreeMap;
 
+use kvorum_protocol::RecordKey;
 use kvorum_protocol::limits::WHY_EVENTS;
 use kvorum_protocol::message::{Happened, KeyEvent, PeerSight};
 use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::Now;
 use kvorum_store::clock::NS_PER_MS;
 
+/// Identifies a key in the log. The key's hash alone would not, because it is the same in every generation of a bucket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct EventKey(u128);
+
+impl EventKey {
+    pub(crate) fn of(key: &RecordKey) -> EventKey {
+        EventKey::with_hash(key, key.key_hash())
+    }
+
+    /// Like [`EventKey::of`], for a key whose hash is already known.
+    pub(crate) fn with_hash(key: &RecordKey, hash: KeyHash) -> EventKey {
+        EventKey(hash.0 ^ u128::from(key.bucket.generation().unwrap_or(0)))
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Noted {
-    key: KeyHash,
+    key: EventKey,
     at_ns: u64,
     what: Happened,
 }
@@ -65,7 +81,7 @@ impl Events {
     }
 
     /// Logs an event for a key.
-    pub(crate) fn note(&mut self, now: Now, key: KeyHash, what: Happened) {
+    pub(crate) fn note(&mut self, now: Now, key: EventKey, what: Happened) {
         let noted = Noted { key, at_ns: now.mono_ns, what };
         if self.ring.len() < self.most {
             self.ring.push(noted);
@@ -98,7 +114,7 @@ impl Events {
     }
 
     /// The events of a key, oldest first.
-    pub(crate) fn about(&self, now: Now, key: KeyHash) -> KeyHistory {
+    pub(crate) fn about(&self, now: Now, key: EventKey) -> KeyHistory {
         let (newer, older) = self.ring.split_at(self.next.min(self.ring.len()));
         let of_key = older.iter().chain(newer).filter(|noted| noted.key == key);
         let found: Vec<&Noted> = of_key.collect();
@@ -122,19 +138,19 @@ fn ago_ms(now: Now, at_ns: u64) -> u64 {
 mod tests {
     use kvorum_protocol::limits::WHY_EVENTS;
     use kvorum_protocol::message::Happened;
-    use kvorum_ring::{KeyHash, NodeId};
+    use kvorum_ring::NodeId;
     use kvorum_store::Now;
 
-    use super::Events;
+    use super::{EventKey, Events};
 
-    const A: KeyHash = KeyHash(1);
-    const B: KeyHash = KeyHash(2);
+    const A: EventKey = EventKey(1);
+    const B: EventKey = EventKey(2);
 
     fn at(ms: u64) -> Now {
         Now { mono_ns: ms * 1_000_000, wall_ms: 7 }
     }
 
-    fn ages(events: &Events, now: Now, key: KeyHash) -> (Vec<u64>, u64) {
+    fn ages(events: &Events, now: Now, key: EventKey) -> (Vec<u64>, u64) {
         let remembered = events.about(now, key);
         (remembered.events.iter().map(|event| event.ago_ms).collect(), remembered.remembers_ms)
     }
@@ -147,7 +163,7 @@ mod tests {
         events.note(at(2), B, Happened::FoundDamaged);
         events.note(at(3), A, Happened::Reclaimed);
         assert_eq!(ages(&events, at(10), A), (vec![9, 7], 10), "and nothing was forgotten");
-        assert_eq!(ages(&events, at(10), KeyHash(3)), (vec![], 10));
+        assert_eq!(ages(&events, at(10), EventKey(3)), (vec![], 10));
     }
 
     #[test]

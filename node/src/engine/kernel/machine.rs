@@ -19,7 +19,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::version::Floor;
 use kvorum_protocol::{EncodedSet, RecordKey, Space};
-use kvorum_ring::{KeyHash, NodeId};
+use kvorum_ring::NodeId;
 use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::engine::catalog::CatalogWork;
@@ -30,7 +30,7 @@ use crate::engine::effect::Effect;
 use crate::engine::epochs::Epochs;
 use crate::engine::gc::tombstones::TombstoneGc;
 use crate::engine::gc::upload_state::{Undecided, Verdict};
-use crate::engine::kernel::events::{Events, KeyHistory};
+use crate::engine::kernel::events::{EventKey, Events, KeyHistory};
 use crate::engine::kernel::pace::{Scheduler, TaskName};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::kernel::stats::EngineStats;
@@ -129,11 +129,7 @@ pub(crate) trait Machine: Fork + Send {
     /// The node has adopted a newer epoch. The machine can no longer reach any peer unless it calls [`Turn::enter_current_epoch`]. So the
     /// default treats all peers as down.
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let mut peers = turn.peers.all_up().into_iter();
-        match peers.any(|node| self.on_peer_down(turn, node) == Progress::Done) {
-            true => Progress::Done,
-            false => Progress::Waiting,
-        }
+        lose_all_peers(self, turn)
     }
 
     /// The node has adopted a newer catalog in the same epoch.
@@ -150,6 +146,18 @@ pub(crate) trait Machine: Fork + Send {
 
     /// The machine's timer has fired.
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress;
+}
+
+/// Tells a machine that every peer is down, until it ends.
+pub(crate) fn lose_all_peers(
+    machine: &mut (impl Machine + ?Sized),
+    turn: &mut Turn<'_>,
+) -> Progress {
+    let mut peers = turn.peers.all_up().into_iter();
+    match peers.any(|node| machine.on_peer_down(turn, node) == Progress::Done) {
+        true => Progress::Done,
+        false => Progress::Waiting,
+    }
 }
 
 /// Clones a boxed machine, so that exhaustive tests can explore every next step from one engine state.
@@ -294,7 +302,7 @@ impl Turn<'_> {
     }
 
     /// Logs an event for `kv key why`.
-    pub(crate) fn note(&mut self, key: KeyHash, what: Happened) {
+    pub(crate) fn note(&mut self, key: EventKey, what: Happened) {
         if self.has_planted(Planted::LeftBehindUntold)
             && matches!(what, Happened::LeftBehind { .. })
         {
@@ -309,7 +317,7 @@ impl Turn<'_> {
     }
 
     /// The logged events of a key.
-    pub(crate) fn remembered(&self, key: KeyHash) -> KeyHistory {
+    pub(crate) fn remembered(&self, key: EventKey) -> KeyHistory {
         self.events.about(self.now, key)
     }
 

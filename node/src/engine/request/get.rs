@@ -944,7 +944,7 @@ impl Machine for Get {
             StoreEvent::Applied { set, changed: true, .. } => {
                 let live = set.live();
                 let (from, way) = (turn.me, Way::ReadRepair);
-                turn.note(self.read.place.hash, Happened::Merged { from, way, live });
+                turn.note(self.read.place.event_key(), Happened::Merged { from, way, live });
             }
             StoreEvent::Durable { .. } => {
                 self.hand_over_kept(turn);

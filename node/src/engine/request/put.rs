@@ -681,7 +681,7 @@ impl Put {
             // An abort mints no dot. The upload's dot was logged at its start.
             return;
         }
-        let (live, hash) = (set.live(), self.write.place.hash);
+        let (live, key) = (set.live(), self.write.place.event_key());
         if let Some(MintedDot { dot, replaced, .. }) = minted {
             let mode = match &self.write.replaces {
                 Replaces::Latest => WriteMode::Latest,
@@ -699,24 +699,24 @@ impl Put {
                 within_ms: remaining_ms(turn.now, self.deadline_ns),
                 stands_in: !self.is_owner(turn),
             };
-            turn.note(hash, minted);
+            turn.note(key, minted);
         } else if changed {
-            turn.note(hash, Happened::Merged { from: turn.me, way: Way::Retry, live });
+            turn.note(key, Happened::Merged { from: turn.me, way: Way::Retry, live });
         }
     }
 
     /// Logs the owners that did not acknowledge the write. A retry logs none: they may have acknowledged the attempt that minted the dot.
     fn note_left_behind(&self, turn: &mut Turn<'_>) {
-        let (hash, operation) = (self.write.place.hash, self.write.operation);
+        let (key, operation) = (self.write.place.event_key(), self.write.operation);
         match self.phase {
             Phase::Replicating(Applied { dot, has_minted: true, .. }) => {
                 for failure in self.copies.owners().failures() {
                     let (node, cause) = (failure.node, failure.cause);
-                    turn.note(hash, Happened::LeftBehind { node, cause, dot });
+                    turn.note(key, Happened::LeftBehind { node, cause, dot });
                 }
             }
             Phase::Replicating(_) | Phase::Applying { earlier: Some(_) } => {}
-            _ => turn.note(hash, Happened::Unanswered { operation }),
+            _ => turn.note(key, Happened::Unanswered { operation }),
         }
     }
 

@@ -609,7 +609,7 @@ impl RequestContext<'_> {
                     return self.forward(request, nodes, hops, deadline_ns, needed);
                 }
                 let fallbacks = self.fallbacks(&place);
-                Ok(Box::new(RepairKey::new(place, &fallbacks, deadline_ns)))
+                Ok(Box::new(RepairKey::new(place, &fallbacks, options, deadline_ns)))
             }
             RepairTarget::Partition { class, partition, from } => {
                 let owners = self.view.owners(class, partition);

@@ -18,7 +18,7 @@ use kvorum_store::{Inspected, Inspection, Now, StoreEvent, StoreRequest};
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::events::KeyHistory;
+use crate::engine::kernel::events::{EventKey, KeyHistory};
 use crate::engine::kernel::machine::{Machine, Progress, Turn, remaining_ms};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::replica::{cause_of, refusal_of};
@@ -273,7 +273,8 @@ impl LocalReport {
 
     /// The finished report, including the recent history of the peers in `others`.
     fn testimony(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
-        let KeyHistory { events, remembers_ms, up_ms } = turn.remembered(self.hash);
+        let KeyHistory { events, remembers_ms, up_ms } =
+            turn.remembered(EventKey::with_hash(&self.key, self.hash));
         let others = others.iter().filter(|node| **node != turn.me);
         let name = turn.view.layout().name();
         Testimony {

@@ -18,6 +18,7 @@ use kvorum_store::{DamageNotice, Now, StoreEvent, StoreRequest, StoreWrite};
 
 use crate::engine::Engine;
 use crate::engine::cluster::quorum::Quorum;
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::options::Shrink;
@@ -31,7 +32,7 @@ impl Engine {
         match notice {
             DamageNotice::Record { key, .. } | DamageNotice::Doubt { key } => {
                 if key.space == Space::Owned && self.damaged.add(now, key) {
-                    self.events.note(now, key.key_hash(), Happened::FoundDamaged);
+                    self.events.note(now, EventKey::of(key), Happened::FoundDamaged);
                 }
                 if self.view.is_consensus(&key.bucket) {
                     self.turn_all(now, |machine, turn| machine.on_loss(turn, Some(key)));

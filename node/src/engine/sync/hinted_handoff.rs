@@ -25,6 +25,7 @@ use kvorum_store::{Now, ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::Engine;
 use crate::engine::cluster::peers::Peers;
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
@@ -331,7 +332,7 @@ impl HintDelivery {
 
     fn note_undelivered(&self, turn: &mut Turn<'_>, cause: OwnerCause) {
         let to = self.target;
-        turn.note(self.key.key_hash(), Happened::HintUndelivered { to, cause });
+        turn.note(EventKey::of(&self.key), Happened::HintUndelivered { to, cause });
     }
 }
 
@@ -380,7 +381,7 @@ impl Machine for HintDelivery {
             ReplicateOutcome::Refused { reason } => return self.refused(turn, reason),
             ReplicateOutcome::Durable => {
                 turn.stats.hints_delivered += 1;
-                turn.note(self.key.key_hash(), Happened::HintDelivered { to: self.target });
+                turn.note(EventKey::of(&self.key), Happened::HintDelivered { to: self.target });
                 let set = set.clone();
                 self.delete(turn, set);
             }

@@ -14,15 +14,15 @@
 //! shortcuts. It reads every owner instead of comparing Merkle trees. It also writes to owners that returned an equal record, because their
 //! copy may not be durable yet. The reply lists unreachable owners.
 //!
-//! Every write is a merge, so an interrupted repair does no harm.
+//! Every write is a merge, so an interrupted repair does no harm. One that a new epoch interrupts starts over.
 //!
 //! Tombstone GC runs the same machine as a child to confirm a tombstone. `repair/partition.rs` repairs a whole partition.
 
 pub(crate) mod partition;
 
 use kvorum_protocol::message::{
-    Happened, OwnerCause, OwnerFailure, RepairDone, RepairHolding, RepairedOwner, RequestError,
-    Response, Way,
+    Happened, OwnerCause, OwnerFailure, Repair, RepairDone, RepairHolding, RepairTarget,
+    RepairedOwner, Request, RequestError, RequestOptions, Response, Way,
 };
 use kvorum_protocol::{EncodedSet, Space};
 use kvorum_ring::NodeId;
@@ -30,7 +30,9 @@ use kvorum_store::{StoreEvent, StoreRequest};
 
 use crate::engine::cluster::quorum::Quorum;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, remaining_ms, small};
+use crate::engine::kernel::machine::{
+    ChildOutcome, Machine, Progress, Turn, lose_all_peers, remaining_ms, small,
+};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{cause_of, fetch_outcome, refusal_of};
 use crate::engine::sync::read_repair::{Expiry, Holding, Holdings, give};
@@ -54,14 +56,23 @@ pub(crate) struct RepairKey {
     owners: Quorum,
     fallbacks: Quorum,
     holdings: Holdings,
-    /// Whether the machine is a child of a tombstone GC round. Then even owners without a record get the tombstone.
-    confirms: bool,
+    /// The options of the request. `None` if the machine is a child of a tombstone GC round.
+    options: Option<RequestOptions>,
     /// Set if that round has found the key's values expired.
     expiry: Option<Expiry>,
 }
 
 impl RepairKey {
-    pub(crate) fn new(place: Place, fallbacks: &[NodeId], deadline_ns: u64) -> RepairKey {
+    pub(crate) fn new(
+        place: Place,
+        fallbacks: &[NodeId],
+        options: RequestOptions,
+        deadline_ns: u64,
+    ) -> RepairKey {
+        RepairKey { options: Some(options), ..RepairKey::asking(place, fallbacks, deadline_ns) }
+    }
+
+    fn asking(place: Place, fallbacks: &[NodeId], deadline_ns: u64) -> RepairKey {
         RepairKey {
             owners: Quorum::new(place.owners.len(), &place.owners, |_| true),
             fallbacks: Quorum::new(0, fallbacks, |_| true),
@@ -69,18 +80,23 @@ impl RepairKey {
             deadline_ns,
             phase: KeyPhase::Asking,
             holdings: Holdings::default(),
-            confirms: false,
+            options: None,
             expiry: None,
         }
     }
 
     /// A child machine that confirms a tombstone for a GC round.
     pub(crate) fn confirming(place: Place, deadline_ns: u64, expiry: Option<Expiry>) -> RepairKey {
-        RepairKey { confirms: true, expiry, ..RepairKey::new(place, &[], deadline_ns) }
+        RepairKey { expiry, ..RepairKey::asking(place, &[], deadline_ns) }
+    }
+
+    /// Whether the machine confirms a tombstone. Then even owners without a record get it.
+    fn confirms(&self) -> bool {
+        self.options.is_none()
     }
 
     fn way(&self) -> Way {
-        if self.confirms { Way::TombstoneGc } else { Way::Repair }
+        if self.confirms() { Way::TombstoneGc } else { Way::Repair }
     }
 
     /// The node that `kv key why` reports as the source of the local merge: another owner that was up to date, or else any other owner with
@@ -168,14 +184,14 @@ impl RepairKey {
             self.holdings.expire(expiry);
         }
         let merged = self.holdings.merged();
-        let gives_nothing = self.confirms && turn.has_planted(Planted::Unconfirmed);
+        let gives_nothing = self.confirms() && turn.has_planted(Planted::Unconfirmed);
         for (node, holding) in self.holdings.owners() {
             // An equal record is written as well, because it may not be durable.
             let needs = |merged| matches!(holding, Holding::Set(_)) || holding.is_behind(merged);
             match merged {
                 Some(_) if gives_nothing => copies.count(node),
                 Some(_) if !turn.reaches(node) => copies.fail(node, OwnerCause::Unreachable),
-                Some(merged) if self.confirms || needs(merged) => {
+                Some(merged) if self.confirms() || needs(merged) => {
                     give(turn, node, &self.place.key, merged, (self.way(), self.deadline_ns));
                 }
                 None if matches!(holding, Holding::Damaged) => {
@@ -191,7 +207,7 @@ impl RepairKey {
     /// Reports what each owner held, and which has the merge now. `failures` are the owners that are not known to have it.
     fn end(&self, turn: &mut Turn<'_>, failures: &[OwnerFailure]) -> Progress {
         if self.holdings.owners().next().is_none() {
-            if self.confirms {
+            if self.confirms() {
                 return turn.finish(ChildOutcome::Failed);
             }
             let (needed, causes) = (small(self.place.owners.len()), self.owners.failures());
@@ -220,7 +236,7 @@ impl RepairKey {
         };
         let owners: Vec<RepairedOwner> = self.place.owners.iter().map(owner).collect();
         let after = merged.map_or(RepairHolding::Nothing, summarise_set);
-        if self.confirms {
+        if self.confirms() {
             let lacking = owners.iter().find(|owner| owner.cause.is_some()).map(|owner| owner.node);
             let floor = merged.map(|merged| merged.floor()).unwrap_or_default();
             return turn.finish(ChildOutcome::Repaired { merged: after, lacking, floor });
@@ -275,7 +291,7 @@ impl Machine for RepairKey {
             StoreEvent::Read { result, .. } => self.receive(turn.me, fetch_outcome(result)),
             StoreEvent::Applied { set, changed: true, .. } => {
                 let (from, way, live) = (self.source(turn.me), self.way(), set.live());
-                turn.note(self.place.hash, Happened::Merged { from, way, live });
+                turn.note(self.place.event_key(), Happened::Merged { from, way, live });
             }
             StoreEvent::Durable { .. } => self.count(turn.me),
             StoreEvent::Refused { reason, .. } => {
@@ -302,6 +318,17 @@ impl Machine for RepairKey {
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         self.fail(node, OwnerCause::Unreachable);
         self.proceed(turn)
+    }
+
+    /// The owners may have changed, so a request starts over. A rebuilt node takes an epoch to record its new store, often just when an
+    /// operator repairs it. For a GC round, all peers count as down.
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Some(options) = self.options.clone() else {
+            return lose_all_peers(self, turn);
+        };
+        let (bucket, key) = (self.place.key.bucket.clone(), self.place.key.key.clone());
+        let target = RepairTarget::Key { bucket, key };
+        turn.restart(Request::Repair(Repair { target, options }), self.deadline_ns)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {

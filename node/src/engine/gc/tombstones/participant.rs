@@ -10,6 +10,7 @@ use kvorum_store::{Now, Obsolete, StoreEvent, StoreRequest, Token};
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClassPartition;
 use crate::engine::gc::tombstones::TombstoneGc;
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::{Kind, Machines, number_of, since};
 use crate::engine::planted::Planted;
@@ -264,7 +265,7 @@ impl Machine for DropTombstone {
                 let hash = self.0.key.key_hash();
                 turn.tombstone_gc.write(self).reclaimed.note(hash, &clock);
                 // Logged before the removal is durable, because reads already miss the tombstone.
-                turn.note(hash, Happened::Reclaimed);
+                turn.note(EventKey::with_hash(&self.0.key, hash), Happened::Reclaimed);
                 return Progress::Waiting;
             }
             StoreEvent::Durable { .. } => {

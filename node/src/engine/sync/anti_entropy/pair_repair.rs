@@ -6,6 +6,7 @@ use kvorum_protocol::{Clock, EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{StoreEvent, StoreRequest};
 
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::pace::Scheduler;
 use crate::engine::planted::Planted;
@@ -153,7 +154,7 @@ impl Machine for PairRepair {
                     turn.stats.exchange_taken += 1;
                     let live = set.live();
                     let (from, way) = (self.peer, Way::Exchange);
-                    turn.note(self.key.key_hash(), Happened::Merged { from, way, live });
+                    turn.note(EventKey::of(&self.key), Happened::Merged { from, way, live });
                 }
                 self.give(turn, Some(set).filter(|_| wants), true)
             }

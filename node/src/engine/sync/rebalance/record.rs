@@ -10,6 +10,7 @@ use kvorum_store::{ReadError, RecordDigest, StoreEvent, StoreRequest};
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::epochs::Epochs;
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
@@ -146,7 +147,7 @@ impl RecordHandover {
         self.awaited.retain(|other| *other != node);
         self.has_failed |= !is_durable;
         if is_durable && node != turn.me && self.key.space == Space::Hinted {
-            turn.note(self.key.key_hash(), Happened::HintDelivered { to: node });
+            turn.note(EventKey::of(&self.key), Happened::HintDelivered { to: node });
         }
         self.advance(turn)
     }
@@ -201,7 +202,7 @@ impl Machine for RecordHandover {
             }
             StoreEvent::Applied { set, changed: true, .. } => {
                 let merged = Happened::Merged { from: turn.me, way: Way::Hint, live: set.live() };
-                turn.note(self.key.key_hash(), merged);
+                turn.note(EventKey::of(&self.key), merged);
                 Progress::Waiting
             }
             StoreEvent::Durable { .. } if self.awaited.is_empty() => self.removed(turn),

@@ -6,6 +6,7 @@ use kvorum_ring::{KeyHash, NodeId};
 use kvorum_store::{StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
 
 use crate::engine::epochs::Epochs;
+use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::item_token;
 use crate::engine::planted::Planted;
@@ -48,14 +49,18 @@ impl MergeBatch {
         }
     }
 
-    fn count(&self, turn: &mut Turn<'_>, hash: KeyHash, set: &EncodedSet) {
+    fn count(&self, turn: &mut Turn<'_>, index: usize, set: &EncodedSet) {
+        let (hash, key, _) = &self.records[index];
         let (counter, way) = match turn.rebuild.is_rebuilding() {
             true => (&mut turn.stats.refilled, Way::Rebuild),
             false => (&mut turn.stats.copied, Way::Streaming),
         };
         *counter += 1;
         turn.epochs.write(self).count(set.encoded().len());
-        turn.note(hash, Happened::Merged { from: self.from, way, live: set.live() });
+        turn.note(
+            EventKey::with_hash(key, *hash),
+            Happened::Merged { from: self.from, way, live: set.live() },
+        );
     }
 }
 
@@ -78,9 +83,7 @@ impl Machine for MergeBatch {
 
     fn on_item(&mut self, turn: &mut Turn<'_>, index: usize, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Applied { set, changed: true, .. } => {
-                self.count(turn, self.records[index].0, &set)
-            }
+            StoreEvent::Applied { set, changed: true, .. } => self.count(turn, index, &set),
             StoreEvent::Durable { .. } => self.in_flight -= 1,
             StoreEvent::Refused { reason, .. } => {
                 self.in_flight -= 1;
