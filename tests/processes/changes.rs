@@ -5,7 +5,7 @@
 use std::fs;
 use std::time::Duration;
 
-use kvorum_client::{Client, Config, Identity};
+use kvorum_client::Client;
 use kvorum_protocol::message::{KeptCopy, Testimony};
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -40,16 +40,9 @@ fn key(number: usize) -> String {
 impl Application {
     /// Connects with `n1` as the only endpoint, and writes the initial keys to all their owners.
     fn start(site: &Site) -> Application {
-        let client = site.directory("client");
-        let pem = |name| fs::read(client.join(name)).expect("readable");
-        let identity =
-            Identity::from_pem(&pem("authority.pem"), &pem("client.pem"), &pem("client.key"));
-        let config = Config::new([site.endpoint("n1").parse().expect("an endpoint")]);
-        let config =
-            config.identity(identity.expect("an identity")).deadline(Duration::from_secs(60));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("a runtime");
-        let client = runtime.block_on(Client::connect(config)).expect("n1 answers");
+        let client = runtime.block_on(Client::connect(site.client_config())).expect("n1 answers");
         let bucket = client.bucket("default").expect("a name");
         runtime.block_on(async {
             let puts = (0..KEYS).map(|number| bucket.put(key(number), key(number)).w(3).send());

@@ -8,7 +8,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
+use std::time::Duration;
 
+use kvorum_client::{Config, Identity};
 use kvorum_ring::NodeId;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -244,6 +246,15 @@ impl Site {
 
     pub(crate) fn id(&self, name: &str) -> NodeId {
         kvorum_node::config::Config::load(&self.directory(name)).expect("valid settings").node.id
+    }
+
+    /// The settings of a Rust client with the operator's certificate, and `n1` as its only endpoint.
+    pub(crate) fn client_config(&self) -> Config {
+        let pem = |name| fs::read(self.directory("client").join(name)).expect("readable");
+        let identity =
+            Identity::from_pem(&pem("authority.pem"), &pem("client.pem"), &pem("client.key"));
+        let config = Config::new([self.endpoint("n1").parse().expect("an endpoint")]);
+        config.identity(identity.expect("an identity")).deadline(Duration::from_secs(60))
     }
 
     /// A node's client endpoint: `ID@HOST:PORT`.
