@@ -6,10 +6,10 @@ use clap::Subcommand;
 use kvorum_client::{Client, OperationError};
 use kvorum_protocol::access::{PrefixGrant, S3Role, S3Secret};
 use kvorum_protocol::message::{ListedToken, TokenScope, TokenTerms};
-use kvorum_protocol::{AccessToken, ErrorClass, Grant, Key, Rights, TokenName};
+use kvorum_protocol::{AccessToken, Grant, Key, Rights, TokenName};
 use serde_json::{Value, json};
 
-use crate::admin::stale::current_or_local;
+use crate::admin::stale::{Listed, current_or_local};
 use crate::connect::{connect, explain};
 use crate::terminal::args::{ConnectionArguments, long_duration};
 use crate::terminal::exit_code::ExitCode;
@@ -160,11 +160,7 @@ pub(crate) async fn run(verb: AuthVerb, output: Output) -> Outcome<ExitCode> {
         }
         AuthVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
-            let listed =
-                current_or_local(client.list_tokens(), client.local_tokens(), output).await;
-            let tokens =
-                listed.map_err(|error| failed(&client, "list the tokens", &error))?.answer.tokens;
-            print(&tokens, output)
+            print(&list(&client).await?.with_warning(output), output)
         }
         AuthVerb::Revoke { token, connection } => {
             let client = connect(&connection, output).await?;
@@ -218,17 +214,19 @@ async fn create(
     Ok(ExitCode::Success)
 }
 
+async fn list(client: &Client) -> Outcome<Listed<Vec<ListedToken>>> {
+    let current = async { Ok(client.list_tokens().await?.answer.tokens) };
+    let local = async || Some(client.local_tokens().await.ok()?.answer.tokens);
+    current_or_local(current, local)
+        .await
+        .map_err(|error| failed(client, "list the tokens", &error))
+}
+
 async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCode> {
     let named =
         |token: &&ListedToken| token.name.as_str() == wanted || token.id.to_string() == wanted;
     // A leaked token must be revocable without a majority.
-    let (known, unconfirmed) = match client.list_tokens().await {
-        Err(error) if error.class() == ErrorClass::Unavailable => {
-            (client.local_tokens().await, Some(error))
-        }
-        listed => (listed, None),
-    };
-    let known = known.map_err(|error| failed(client, "list the tokens", &error))?.answer.tokens;
+    let Listed { answer: known, unconfirmed } = list(client).await?;
     let mut revoked = Vec::new();
     for token in known.iter().filter(named).filter(|token| {
         // Several tokens may share this name. Skip those that are already revoked, unless one was given by its id.

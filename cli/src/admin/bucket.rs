@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use kvorum_client::{Client, ErrorKind, OperationError, Topology};
+use kvorum_client::{Client, ErrorKind, OperationError, Topology, pinned_names};
 use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, Versioning, limits};
+use kvorum_protocol::{BucketName, MergeRule, RequestError, Versioning, limits};
 use serde_json::{Value, json};
 
-use crate::admin::stale::{current_or_local, warn_stale};
+use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
 use crate::keys::transfer::KeyProgress;
 use crate::terminal::args::{self, ConnectionArguments};
@@ -156,20 +156,16 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
         )),
         BucketVerb::Show { name, connection } => {
             let client = connect(&connection, output).await?;
-            let doing = format!("show bucket {name}");
-            let shown = match client.show_bucket(name.clone()).await {
-                Err(error) if error.class() == ErrorClass::Unavailable => {
-                    // Only a majority could say that there is no such bucket.
-                    let local =
-                        client.local_buckets().await.map_or(Vec::new(), |it| it.answer.buckets);
-                    let found = local.into_iter().find(|bucket| bucket.name == name);
-                    let found = found.ok_or_else(|| failed(&client, &doing, &error))?;
-                    warn_stale(output);
-                    vec![found]
-                }
-                shown => shown.map_err(|error| failed(&client, &doing, &error))?.answer.buckets,
+            let current = async { Ok(client.show_bucket(name.clone()).await?.answer.buckets) };
+            // Only a majority could say that there is no such bucket.
+            let local = async || {
+                let mut known = client.local_buckets().await.ok()?.answer.buckets.into_iter();
+                known.find(|bucket| bucket.name == name).map(|bucket| vec![bucket])
             };
-            one(&client, &shown, output)
+            let shown = current_or_local(current, local).await;
+            let shown =
+                shown.map_err(|error| failed(&client, &format!("show bucket {name}"), &error))?;
+            one(&client, &shown.with_warning(output), output)
         }
         BucketVerb::Delete { name, force, connection } => {
             delete(&connect(&connection, output).await?, name, force, output).await
@@ -177,9 +173,10 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
         BucketVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
             let list =
-                current_or_local(client.list_buckets(), client.local_buckets(), output).await;
+                current_or_local(client.list_buckets(), async || client.local_buckets().await.ok())
+                    .await;
             let list = list.map_err(|error| failed(&client, "list the buckets", &error))?;
-            all(&client.topology(), &list.buckets, output)
+            all(&client.topology(), &list.with_warning(output).buckets, output)
         }
     }
 }
@@ -221,13 +218,6 @@ async fn create(
     one(&client, &made.buckets, output)
 }
 
-/// The name with the bucket's current generation. Requests under it never reach a bucket that is created later.
-async fn with_generation(client: &Client, name: &BucketName) -> Result<BucketName, OperationError> {
-    let shown = client.show_bucket(name.clone()).await?;
-    let revision = shown.buckets.first().and_then(|bucket| bucket.settings.revision);
-    Ok(revision.map_or_else(|| name.clone(), |revision| name.with_generation(revision.generation)))
-}
-
 async fn delete(
     client: &Client,
     name: BucketName,
@@ -236,7 +226,10 @@ async fn delete(
 ) -> Outcome<ExitCode> {
     let (failure, mut keys) = (|error| failed(client, &format!("delete bucket {name}"), &error), 0);
     let exact = match force {
-        true => with_generation(client, &name).await.map_err(failure)?,
+        true => {
+            let shown = client.show_bucket(name.clone()).await.map_err(failure)?;
+            pinned_names(&shown.buckets).pop().unwrap_or_else(|| name.clone())
+        }
         false => name.clone(),
     };
     // The first try shows that the caller may delete this bucket, before any key is deleted.
@@ -290,22 +283,22 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     }
     let client = connect(&options.connection, output).await?;
     let doing = format!("change bucket {}", options.name);
-    let shown = client.show_bucket(options.name.clone()).await;
-    let shown = shown.map_err(|error| failed(&client, &doing, &error))?;
-    let Some(known) = shown.buckets.first() else {
-        return Err(Failure::new(
-            ExitCode::NotFound,
-            format!("there is no bucket {}", options.name),
-        ));
+    let mut is_in_place = false;
+    let change = |held: BucketSettings| -> Outcome<BucketSettings> {
+        check_ttl(held.rule, options)?;
+        if let Some(n) = held.n() {
+            check_quorums(n, options)?;
+        }
+        let wanted = changed(held.clone(), options);
+        is_in_place = wanted == held;
+        Ok(wanted)
     };
-    check_ttl(known.settings.rule, options)?;
-    known.settings.n().map_or(Ok(()), |n| check_quorums(n, options))?;
-    if changed(known.settings.clone(), options) == known.settings && !output.is_json() {
+    let changed = client.try_update_bucket(options.name.clone(), change).await;
+    let changed = changed.map_err(|error| failed(&client, &doing, &error))??;
+    if is_in_place && !output.is_json() {
         output
             .remark(&format!("kv: nothing to change: {} already has these settings", options.name));
     }
-    let changed = client.update_bucket(options.name.clone(), |held| changed(held, options)).await;
-    let changed = changed.map_err(|error| failed(&client, &doing, &error))?;
     if options.versioning.is_some() {
         client.await_bucket(&options.name, changed.buckets.first().map(|it| &it.settings)).await;
     }

@@ -5,22 +5,34 @@ use kvorum_protocol::ErrorClass;
 
 use crate::terminal::output::Output;
 
-/// The list that a majority confirms, or else a node's own.
-pub(super) async fn current_or_local<T>(
-    current: impl Future<Output = Result<T, OperationError>>,
-    local: impl Future<Output = Result<T, OperationError>>,
-    output: Output,
-) -> Result<T, OperationError> {
-    match current.await {
-        Err(error) if error.class() == ErrorClass::Unavailable => {
-            let listed = local.await.map_err(|_| error)?;
-            warn_stale(output);
-            Ok(listed)
+/// An answer about buckets or tokens.
+pub(super) struct Listed<T> {
+    pub(super) answer: T,
+    /// Set if the answer is from one node's copy: why no majority has answered.
+    pub(super) unconfirmed: Option<OperationError>,
+}
+
+impl<T> Listed<T> {
+    /// Returns the answer, after a warning if it may be stale.
+    pub(super) fn with_warning(self, output: Output) -> T {
+        if self.unconfirmed.is_some() {
+            output.warn("this is one node's copy, and may be stale: no majority of the members confirms it. kv status shows which are down.");
         }
-        listed => listed,
+        self.answer
     }
 }
 
-pub(super) fn warn_stale(output: Output) {
-    output.warn("this is one node's copy, and may be stale: no majority of the members confirms it. kv status shows which are down.");
+/// The answer that a majority confirms, or else a node's own. If `local` has none either, the error is that of `current`.
+pub(super) async fn current_or_local<T>(
+    current: impl Future<Output = Result<T, OperationError>>,
+    local: impl AsyncFnOnce() -> Option<T>,
+) -> Result<Listed<T>, OperationError> {
+    match current.await {
+        Ok(answer) => Ok(Listed { answer, unconfirmed: None }),
+        Err(error) if error.class() == ErrorClass::Unavailable => match local().await {
+            Some(answer) => Ok(Listed { answer, unconfirmed: Some(error) }),
+            None => Err(error),
+        },
+        Err(error) => Err(error),
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! A majority of the members decides every change, and confirms every list. Only [`Client::local_buckets`] works without one.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +20,24 @@ use crate::call::{Call, Reply, only};
 use crate::client::Client;
 use crate::error::OperationError;
 use crate::limits;
+
+/// Whether the buckets that a node has listed come from a catalog. All need a revision, because a node of an earlier release may list one
+/// that a client has copied from another cluster. An empty list proves nothing.
+pub fn has_catalog<'a>(listed: impl IntoIterator<Item = &'a BucketSettings>) -> bool {
+    let mut listed = listed.into_iter().peekable();
+    listed.peek().is_some() && listed.all(|settings| settings.revision.is_some())
+}
+
+/// The names of listed buckets, in order, each with its generation. A request under such a name never reaches a bucket that is created
+/// later. Without a [catalog](has_catalog) there are no generations, and the names are unchanged.
+pub fn pinned_names(listed: &[BucketDescription]) -> Vec<BucketName> {
+    let has_generations = has_catalog(listed.iter().map(|bucket| &bucket.settings));
+    let pinned = |bucket: &BucketDescription| match bucket.settings.revision {
+        Some(revision) if has_generations => bucket.name.with_generation(revision.generation),
+        _ => bucket.name.clone(),
+    };
+    listed.iter().map(pinned).collect()
+}
 
 impl Client {
     /// Creates a bucket. It keeps three copies of each key unless the settings say otherwise: [`BucketSettings::with_n`].
@@ -62,14 +81,32 @@ impl Client {
         name: BucketName,
         mut change: impl FnMut(BucketSettings) -> BucketSettings,
     ) -> Result<Reply<Buckets>, OperationError> {
+        let change = |held| Ok::<_, Infallible>(change(held));
+        let Ok(reply) = self.try_update_bucket(name, change).await?;
+        Ok(reply)
+    }
+
+    /// Like [`Client::update_bucket`], but `change` may reject the settings that it is given. The inner result then has its error, and the
+    /// bucket is unchanged.
+    ///
+    /// # Errors
+    /// [`OperationError`].
+    pub async fn try_update_bucket<E>(
+        &self,
+        name: BucketName,
+        mut change: impl FnMut(BucketSettings) -> Result<BucketSettings, E>,
+    ) -> Result<Result<Reply<Buckets>, E>, OperationError> {
         let end = Instant::now() + self.shared.deadline;
         loop {
-            let settings = change(self.settings_of(&name).await?);
+            let settings = match change(self.settings_of(&name).await?) {
+                Ok(settings) => settings,
+                Err(rejection) => return Ok(Err(rejection)),
+            };
             match self.set_bucket(name.clone(), settings).await {
                 Err(error)
                     if error.refusal() == Some(&RequestError::BucketChanged)
                         && Instant::now() < end => {}
-                result => return result,
+                result => return result.map(Ok),
             }
         }
     }
@@ -135,13 +172,11 @@ impl Client {
     pub async fn await_bucket(&self, name: &BucketName, wanted: Option<&BucketSettings>) {
         let _ = timeout(limits::BUCKET_SPREAD_PATIENCE, async {
             let topology = self.topology();
-            let uses_gossip = topology.buckets.values().all(|settings| settings.revision.is_none());
+            let uses_gossip = !has_catalog(topology.buckets.values());
             for node in topology.nodes.iter().filter(|node| node.up && uses_gossip) {
                 let show = || Request::BucketShow(BucketRequest { name: name.clone() });
                 while match self.ask_node(node.id, show(), only!(Response::Buckets)).await {
-                    Ok(shown) if shown.buckets.iter().any(|it| it.settings.revision.is_some()) => {
-                        false
-                    }
+                    Ok(shown) if has_catalog(shown.buckets.iter().map(|it| &it.settings)) => false,
                     Ok(shown) => shown.buckets.first().map(|it| &it.settings) != wanted,
                     Err(error) => error.class() == ErrorClass::NotFound && wanted.is_some(),
                 } {

@@ -58,6 +58,7 @@ pub mod versions;
 pub mod watch;
 
 pub use bucket::Bucket;
+pub use bucket_admin::{has_catalog, pinned_names};
 pub use client::{Client, Config, Place, Topology};
 pub use endpoint::{Endpoint, Transport};
 pub use error::{ConnectError, ErrorKind, OpenError, OperationError, PutError, TopologyError};

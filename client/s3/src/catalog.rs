@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use kvorum_client::{Bucket, Client, OperationError};
+use kvorum_client::{Bucket, Client, OperationError, has_catalog, pinned_names};
 use kvorum_protocol::access::S3Role;
 use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken};
 use kvorum_protocol::{
@@ -226,7 +226,7 @@ impl Catalog {
         let (mut tokens, buckets) = (tokens.answer.tokens, buckets.answer.buckets);
         let mut known = lock(&self.known);
         // Without a catalog, tokens are never removed, and a node that does not list one merely lags.
-        if !has_catalog(&buckets) {
+        if !has_catalog(buckets.iter().map(|bucket| &bucket.settings)) {
             let listed: BTreeSet<TokenId> = tokens.iter().map(|token| token.id).collect();
             tokens.extend(known.lists.tokens.iter().filter(|it| !listed.contains(&it.id)).cloned());
             tokens.sort_by_key(|token| token.id);
@@ -245,16 +245,13 @@ impl Catalog {
             .collect();
         let anonymous =
             tokens.values().filter(|it| it.scope.s3 == Some(S3Role::Anonymous)).cloned().collect();
-        let has_catalog = has_catalog(&lists.buckets);
+        let listed = lists.buckets.iter().cloned().zip(pinned_names(&lists.buckets));
         let mut buckets = BTreeMap::new();
-        for BucketDescription { name, settings } in lists.buckets.iter().cloned() {
+        for (BucketDescription { name, settings }, pinned) in listed {
             if !settings.rule.is_plain() || !s3s::path::check_bucket_name(name.as_str()) {
                 continue;
             }
-            let keys = self.client.bucket_named(match settings.revision.filter(|_| has_catalog) {
-                Some(revision) => name.with_generation(revision.generation),
-                None => name.clone(),
-            });
+            let keys = self.client.bucket_named(pinned);
             buckets.insert(name.to_string(), S3Bucket { name, keys, settings });
         }
         Known { confirmed, lists, tokens, anonymous, buckets }
@@ -374,11 +371,6 @@ impl Catalog {
         );
         self.read_configuration(bucket).await.map(drop)
     }
-}
-
-/// Whether a list comes from a catalog. A node of an earlier release may list a revision that a client has copied from another cluster.
-fn has_catalog(buckets: &[BucketDescription]) -> bool {
-    buckets.iter().all(|bucket| bucket.settings.revision.is_some())
 }
 
 /// Copies the revocations that `others` know of. One node acknowledges a revocation, so even a current list may lack it.
