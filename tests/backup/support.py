@@ -63,8 +63,8 @@ class Cluster(Site):
         print(json.dumps({"sync_us": 0, "is_full": False, "clock_ms": seconds * 1_000}), file=node.stdin, flush=True)
         self.eventually("ls")
 
-    def s3(self):
-        return client(self.gateway()["endpoint"], self.key)
+    def s3(self, *options):
+        return client(self.gateway(*options)["endpoint"], self.key)
 
     def aws(self, s3):
         """The environment for a repository in this S3 store."""

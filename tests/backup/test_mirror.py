@@ -4,7 +4,8 @@ import contextlib
 import os
 import signal
 
-from harness import KV, code, metrics, until
+import botocore
+from harness import KV, client, code, metrics, until
 from support import Writers, change, contents, fill
 
 
@@ -46,6 +47,44 @@ def test_a_bucket_that_was_created_again_loses_its_configuration_in_the_target(c
     tagging = {"TagSet": [{"Key": "team", "Value": "new"}]}
     until(lambda: code(s3.put_bucket_tagging, Bucket="site", Tagging=tagging) is None)
     assert s3.get_bucket_tagging(Bucket="site")["TagSet"][0]["Value"] == "new"
+
+
+def test_a_running_mirror_does_not_put_new_keys_under_the_settings_of_a_deleted_bucket(cluster):
+    source, target = cluster(1), cluster(1)
+    s3, copy = source.s3("--public-acls"), target.s3("--public-acls")
+    anyone = client(copy.meta.endpoint_url, target.key, signature_version=botocore.UNSIGNED)
+    s3.create_bucket(Bucket="site", ACL="public-read")
+    source.kv("bucket", "set", "site", "--versioning", "enabled")
+    source.kv("put", "page", "public", "-b", "site")
+    mirror = source.start("mirror", *target.as_target())
+    until(lambda: code(anyone.list_objects_v2, Bucket="site") is None)
+    target.eventually("get", "page", "-b", "site")
+
+    mirror["process"].send_signal(signal.SIGSTOP)
+    source.kv("bucket", "delete", "site", "--force")
+    source.kv("bucket", "create", "site", "--rule", "consensus")
+    source.kv("put", "secret", "private", "-b", "site")
+    mirror["process"].send_signal(signal.SIGCONT)
+    target.eventually("get", "secret", "-b", "site")
+    assert code(anyone.list_objects_v2, Bucket="site") is not None
+    assert target.doc("bucket", "show", "site")["versioning"] == "off"
+    assert stop(mirror) == 0
+    assert target.export("-b", "site") == source.export("-b", "site")
+
+
+def test_a_bucket_that_was_created_again_replaces_a_large_copy_only_with_overwrite(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "shop")
+    source.load("shop", range(10))
+    source.kv("mirror", *to, "--once")
+    source.kv("bucket", "delete", "shop", "--force")
+    source.kv("bucket", "create", "shop", "--rule", "counter")
+    source.kv("counter", "add", "visits", 5, "-b", "shop")
+    assert b"deleted and created again" in source.run(KV, "mirror", *to, "--once", exits=5).stderr
+    assert len(target.values("-b", "shop")) == 10
+    source.kv("mirror", *to, "--once", "--overwrite")
+    assert target.export() == source.export()
 
 
 def test_guards_keep_the_copy(cluster):

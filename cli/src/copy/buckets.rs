@@ -10,18 +10,19 @@ use crate::connect::explain;
 use crate::keys::transfer::failed;
 use crate::terminal::failure::{Failure, Outcome};
 
-/// Fetches the target's bucket of this name, if it has one. Refuses one with another merge rule.
+/// Fetches the target's bucket of this name, if it has one.
+pub(super) async fn show(target: &Client, name: &BucketName) -> Outcome<Option<Bucket>> {
+    match target.show_bucket(name.clone()).await {
+        Ok(mut shown) => Ok(shown.answer.buckets.pop()),
+        Err(error) if error.refusal() == Some(&RequestError::NoSuchBucket) => Ok(None),
+        Err(error) => Err(failed(&format!("use the target's bucket {name}"), &error, target)),
+    }
+}
+
+/// Like [`show`], but refuses a bucket with another merge rule.
 pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Bucket>> {
     let Bucket { name, settings } = wanted;
-    let found = match target.show_bucket(name.clone()).await {
-        Err(error) if error.refusal() == Some(&RequestError::NoSuchBucket) => None,
-        shown => shown
-            .map_err(|error| failed(&format!("use the target's bucket {name}"), &error, target))?
-            .answer
-            .buckets
-            .pop(),
-    };
-    match found {
+    match show(target, name).await? {
         Some(found) if found.settings.rule != settings.rule => Err(Failure::usage(format!(
             "the target's bucket {name} has the merge rule {}, but these keys need {}",
             found.settings.rule.name(),
@@ -43,6 +44,22 @@ pub(super) async fn create(target: &Client, Bucket { name, settings }: &Bucket) 
     let settings = made.buckets.first().map_or(settings, |it| it.settings.clone());
     target.await_bucket(name, Some(&settings)).await;
     Ok(Bucket { name: name.clone(), settings })
+}
+
+/// Deletes a bucket with all its keys and versions.
+pub(super) async fn delete(target: &Client, name: BucketName) -> Outcome<()> {
+    // The first try shows that the caller may delete this bucket, before any key is deleted.
+    let deleted = async {
+        match target.delete_bucket(name.clone()).await {
+            Err(error) if error.refusal() == Some(&RequestError::BucketNotEmpty) => {
+                target.bucket_named(name.clone()).clear(|| ()).await?;
+                target.delete_bucket(name.clone()).await
+            }
+            deleted => deleted,
+        }
+    };
+    let doing = format!("delete the target's bucket {}", name.plain());
+    deleted.await.map_err(|error| failed(&doing, &error, target))
 }
 
 /// Copies the default TTL and the versioning to an existing bucket. It keeps its replication factor and its quorums.
@@ -78,7 +95,7 @@ fn can_have_s3_configuration(client: &Client, settings: &BucketSettings) -> bool
     settings.rule == MergeRule::Consensus && client.topology().is_consensus(&state_bucket())
 }
 
-/// Gives the target's bucket the configuration of the source's, or an empty one. The source's bucket may have replaced a public one.
+/// Gives the target's bucket the configuration of the source's, or an empty one.
 pub(super) async fn copy_s3_configuration(
     (source, from): (&Client, &Bucket),
     (target, to): (&Client, &Bucket),

@@ -1,6 +1,9 @@
 //! `kv mirror`: keeps another cluster equal to this one.
 //!
 //! This module follows the source's buckets, applies the guards, and decides when to stop. Each [`bucket`] is copied by its own task.
+//!
+//! A task uses one generation of the source's bucket and one of the target's. When the source's is created again, so is the target's. New
+//! keys thus never fall under the old ACL or versioning, nor old keys under the new ones.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::future::try_join_all;
-use kvorum_client::{Client, Config};
+use kvorum_client::{Client, Config, pinned_names};
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, BucketSettings};
 use serde_json::json;
@@ -34,7 +37,7 @@ mod bucket;
 mod state;
 mod status;
 
-use bucket::BucketMirror;
+use bucket::{BucketMirror, GUARDED_DELETES};
 use state::State;
 use status::Status;
 
@@ -164,6 +167,18 @@ async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Cli
 /// The task of a bucket, with the settings of source and target that it was started for.
 type Task = ([BucketSettings; 2], JoinSet<()>);
 
+/// The target's bucket of a name.
+enum Found {
+    Nothing,
+    Copy(Bucket),
+    /// The copy of an earlier bucket of that name.
+    Outdated(Bucket),
+}
+
+fn pinned_name(bucket: &Bucket) -> BucketName {
+    pinned_names(std::slice::from_ref(bucket)).remove(0)
+}
+
 struct Mirror<'a> {
     options: &'a MirrorArguments,
     source: Client,
@@ -220,11 +235,11 @@ impl Mirror<'_> {
         }
     }
 
-    fn range(client: &Client, bucket: &Bucket) -> KeyRange {
+    fn range(client: &Client, bucket: &BucketName) -> KeyRange {
         // A key that fails is queued again, so it needs no retries of its own.
         KeyRange {
             client: client.clone(),
-            bucket: bucket.name.clone(),
+            bucket: bucket.clone(),
             prefix: Default::default(),
             patience: Duration::ZERO,
         }
@@ -234,7 +249,9 @@ impl Mirror<'_> {
     async fn copy_buckets(&self) -> Outcome<()> {
         let (began, wanted) =
             (Instant::now(), export::chosen(&self.source, &self.options.buckets).await?);
-        let found = try_join_all(wanted.iter().map(|it| self.check_bucket(it))).await?;
+        let pinned = pinned_names(&wanted);
+        let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
+        let found = try_join_all(checks).await?;
         self.state.save_members([&self.source, &self.target])?;
         for (name, _) in self
             .tasks
@@ -243,25 +260,35 @@ impl Mirror<'_> {
         {
             self.status.remove(&name);
         }
-        for (source, found) in wanted.iter().zip(found) {
+        for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             let mut target = match found {
-                Some(found) => found,
-                None => buckets::create(&self.target, source).await?,
+                Found::Copy(found) => found,
+                Found::Nothing => buckets::create(&self.target, source).await?,
+                Found::Outdated(outdated) => {
+                    self.tasks.borrow_mut().remove(&source.name);
+                    buckets::delete(&self.target, pinned_name(&outdated)).await?;
+                    buckets::create(&self.target, source).await?
+                }
             };
+            self.state.save_generation(pinned)?;
             buckets::update(&self.target, &mut target, &source.settings).await?;
             buckets::copy_s3_configuration((&self.source, source), (&self.target, &target)).await?;
-            self.start_bucket(source, target)?;
+            self.start_bucket(source, pinned, target)?;
         }
         self.status.note_buckets(began);
         Ok(())
     }
 
-    async fn check_bucket(&self, wanted: &Bucket) -> Outcome<Option<Bucket>> {
-        let found = buckets::find(&self.target, wanted).await?;
-        if found.is_some()
-            && !self.options.overwrite
+    async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<Found> {
+        if self.state.is_replaced(pinned)? {
+            return self.check_outdated(&wanted.name).await;
+        }
+        let Some(found) = buckets::find(&self.target, wanted).await? else {
+            return Ok(Found::Nothing);
+        };
+        if !self.options.overwrite
             && !self.state.knows(&wanted.name)
-            && !Mirror::range(&self.target, wanted).is_empty().await?
+            && !Mirror::range(&self.target, &wanted.name).is_empty().await?
         {
             let what = format!(
                 "the target's bucket {} has keys, and {} has no record of mirroring to it",
@@ -270,14 +297,36 @@ impl Mirror<'_> {
             );
             return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
         }
-        Ok(found)
+        Ok(Found::Copy(found))
     }
 
-    fn start_bucket(&self, source: &Bucket, target: Bucket) -> Outcome<()> {
+    /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.
+    async fn check_outdated(&self, name: &BucketName) -> Outcome<Found> {
+        let Some(outdated) = buckets::show(&self.target, name).await? else {
+            return Ok(Found::Nothing);
+        };
+        if self.options.overwrite {
+            return Ok(Found::Outdated(outdated));
+        }
+        let keys = Mirror::range(&self.target, name).count_up_to(GUARDED_DELETES).await?;
+        let source = Mirror::range(&self.source, name);
+        if keys == GUARDED_DELETES || keys > 0 && source.cluster_looks_empty().await {
+            let what = format!(
+                "the source's bucket {name} was deleted and created again, and the target still has keys of the old one, so the mirror stopped instead of deleting them"
+            );
+            return Err(Failure::new(ExitCode::Refused, what).advise("If the source has lost data, the target still has it. If the deletion is intended, run the mirror with --once --overwrite."));
+        }
+        Ok(Found::Outdated(outdated))
+    }
+
+    fn start_bucket(&self, source: &Bucket, pinned: &BucketName, target: Bucket) -> Outcome<()> {
+        let ranges = [
+            Mirror::range(&self.source, pinned),
+            Mirror::range(&self.target, &pinned_name(&target)),
+        ];
         let (mut tasks, settings) =
             (self.tasks.borrow_mut(), [source.settings.clone(), target.settings]);
         if tasks.get(&source.name).is_none_or(|(running, _)| *running != settings) {
-            let ranges = [&self.source, &self.target].map(|client| Mirror::range(client, source));
             let bucket = BucketMirror::new(
                 ranges,
                 settings.each_ref(),

@@ -46,6 +46,7 @@ pub(super) async fn retry<T, F: Future<Output = Outcome<T>>>(
 #[derive(Clone)]
 pub(super) struct KeyRange {
     pub(super) client: Client,
+    /// It may name a generation.
     pub(super) bucket: BucketName,
     pub(super) prefix: Bytes,
     /// How long to [`retry`].
@@ -74,7 +75,7 @@ impl KeyRange {
     fn explained(&self, key: &Key, state: Result<KeyState, OperationError>) -> Outcome<KeyState> {
         state.map_err(|error| {
             explain::read(
-                &format!("read {} of bucket {}", key_text(key), self.bucket),
+                &format!("read {} of bucket {}", key_text(key), self.bucket.plain()),
                 &error,
                 &self.client.topology(),
             )
@@ -82,15 +83,32 @@ impl KeyRange {
     }
 
     pub(super) async fn is_empty(&self) -> Outcome<bool> {
-        let mut scan = self.scan();
-        while let Some(key) = scan.peek().await? {
+        Ok(self.count_up_to(1).await? == 0)
+    }
+
+    /// Counts the keys, and stops at `limit`.
+    pub(super) async fn count_up_to(&self, limit: usize) -> Outcome<usize> {
+        let (mut scan, mut count) = (self.scan(), 0);
+        while count < limit
+            && let Some(key) = scan.peek().await?
+        {
             // A replica may have missed the key's deletion.
             if self.read_one(&key).await?.digest != 0 {
-                return Ok(false);
+                count += 1;
             }
             scan.take(&key);
         }
-        Ok(true)
+        Ok(count)
+    }
+
+    /// Whether no bucket of this range's cluster is known to have a key with the prefix.
+    pub(super) async fn cluster_looks_empty(&self) -> bool {
+        for bucket in self.client.topology().buckets.keys().cloned() {
+            if (KeyRange { bucket, ..self.clone() }).is_empty().await == Ok(false) {
+                return false;
+            }
+        }
+        true
     }
 
     pub(super) fn scan(&self) -> Scan {
@@ -107,7 +125,7 @@ impl KeyRange {
             let page = self.keys().digests(self.prefix.clone(), after.clone()).await;
             page.map_err(|error| {
                 explain::read(
-                    &format!("list keys of bucket {}", self.bucket),
+                    &format!("list keys of bucket {}", self.bucket.plain()),
                     &error,
                     &self.client.topology(),
                 )

@@ -214,7 +214,7 @@ impl Target {
     }
 
     pub(super) fn failure(&self, key: &Key, error: PutError) -> Failure {
-        let doing = format!("write {} of bucket {}", key_text(key), self.range.bucket);
+        let doing = format!("write {} of bucket {}", key_text(key), self.range.bucket.plain());
         let other = Failure::usage(format!("cannot {doing}: {error}"));
         match error {
             PutError::Operation(error) => failed(&doing, &error, &self.range.client),

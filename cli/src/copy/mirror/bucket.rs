@@ -38,7 +38,7 @@ const BATCHES: usize = 16;
 const LARGE_COPIES: usize = 4;
 
 /// Fewer deletes, as of a released lock, stop a scan only if the whole source is empty.
-const GUARDED_DELETES: usize = 10;
+pub(super) const GUARDED_DELETES: usize = 10;
 
 const SCAN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -77,7 +77,7 @@ impl BucketMirror {
         let target =
             Target::new(target, settings, (Existing::Replace, deadline(&options.connection)), open);
         let changes = Arc::new(source.keys().changes(""));
-        status.add(source.bucket.clone(), changes.clone());
+        status.add(source.bucket.plain().into_owned(), changes.clone());
         BucketMirror {
             source,
             target,
@@ -207,12 +207,12 @@ impl BucketMirror {
         let extra = self.compare().await.map_err(unwritable)?;
         if !self.overwrite
             && extra.keys * 2 > extra.of
-            && (extra.keys >= GUARDED_DELETES || self.source_looks_empty().await)
+            && (extra.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
             && self.count_deletes(&extra).await.map_err(unwritable)? * 2 > extra.of
         {
             let (keys, of) =
                 (units::count(extra.keys as u64), units::plural(extra.of as u64, "key"));
-            return Err(Failure::new(ExitCode::Refused, format!("the source lacks {keys} of the {of} in the target's bucket {}, so the mirror stopped instead of deleting them", self.source.bucket))
+            return Err(Failure::new(ExitCode::Refused, format!("the source lacks {keys} of the {of} in the target's bucket {}, so the mirror stopped instead of deleting them", self.source.bucket.plain()))
                 .advise("If the source has lost data, the target still has it. If the deletes are intended, run the mirror with --once --overwrite."));
         }
         let mut deletes = InFlight::new();
@@ -309,15 +309,6 @@ impl BucketMirror {
         }
         pairs.sort_unstable();
         pairs
-    }
-
-    async fn source_looks_empty(&self) -> bool {
-        for bucket in self.source.client.topology().buckets.keys().cloned() {
-            if (KeyRange { bucket, ..self.source.clone() }).is_empty().await == Ok(false) {
-                return false;
-            }
-        }
-        true
     }
 
     /// Counts the extra keys again, without those whose deletion or creation the source has reported during the scan.

@@ -1,7 +1,8 @@
 //! The mirror's directory. Losing it costs time, and needs `--overwrite`.
 //!
 //! `members.json` identifies source and target by their nodes. `BUCKET.pairs` lists keys in order, each with a digest of the source and one
-//! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read.
+//! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
+//! source's bucket that the target's is a copy of.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -50,7 +51,7 @@ impl State {
             }
             let files = fs::read_dir(directory).map_err(unusable)?.flatten().map(|it| it.path());
             files
-                .filter(|it| it.extension().is_some_and(|it| it == "pairs"))
+                .filter(|it| it.extension().is_some_and(|it| it == "pairs" || it == "generation"))
                 .try_for_each(fs::remove_file)
                 .map_err(unusable)?;
         }
@@ -58,15 +59,8 @@ impl State {
     }
 
     pub(super) fn save_members(&self, clients: [&Client; 2]) -> Outcome<()> {
-        let (path, bytes) = (
-            self.directory.join(MEMBERS),
-            serde_json::to_vec(&clients.map(members)).expect("they are text"),
-        );
-        if read_state(&path)?.as_ref() == Some(&bytes) {
-            Ok(())
-        } else {
-            write_state(&path, &bytes)
-        }
+        let bytes = serde_json::to_vec(&clients.map(members)).expect("they are text");
+        write_if_changed(&self.directory.join(MEMBERS), &bytes)
     }
 
     fn path(&self, bucket: &BucketName) -> PathBuf {
@@ -78,6 +72,21 @@ impl State {
         self.path(bucket).exists()
     }
 
+    fn generation_path(&self, bucket: &BucketName) -> PathBuf {
+        self.directory.join(format!("{}.generation", bucket.plain()))
+    }
+
+    /// Whether the target has a copy of another generation of this bucket. The name is a pinned one.
+    pub(super) fn is_replaced(&self, bucket: &BucketName) -> Outcome<bool> {
+        let saved = read_state(&self.generation_path(bucket))?;
+        Ok(saved.is_some_and(|saved| saved != generation_text(bucket)))
+    }
+
+    /// Records the generation of a pinned name as the one that the target copies.
+    pub(super) fn save_generation(&self, bucket: &BucketName) -> Outcome<()> {
+        write_if_changed(&self.generation_path(bucket), &generation_text(bucket))
+    }
+
     /// The file of a bucket's pairs. It is created before the first write to the target.
     pub(super) fn pairs(&self, bucket: &BucketName) -> Outcome<PathBuf> {
         if !self.knows(bucket) {
@@ -85,6 +94,18 @@ impl State {
         }
         Ok(self.path(bucket))
     }
+}
+
+/// A bucket from before the catalog keeps the generation 0 when the upgrade is finished.
+fn generation_text(bucket: &BucketName) -> Vec<u8> {
+    bucket.generation().unwrap_or(0).to_string().into_bytes()
+}
+
+fn write_if_changed(path: &Path, bytes: &[u8]) -> Outcome<()> {
+    if read_state(path)?.as_deref() == Some(bytes) {
+        return Ok(());
+    }
+    write_state(path, bytes)
 }
 
 /// A key with its digests in source and target.
