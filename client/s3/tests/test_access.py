@@ -1,7 +1,11 @@
 """Grants, anonymous access, and the gateway's own certificate."""
 
 import contextlib
+import itertools
+import json
+import os
 import random
+import signal
 import socket
 
 import botocore
@@ -13,6 +17,10 @@ import kvorum
 
 def unsigned(site, s3):
     return client(s3.meta.endpoint_url, site.key, signature_version=botocore.UNSIGNED)
+
+
+def owner(site, bucket, key):
+    return json.loads(site.kv("ring", "where", key, "-b", bucket, "--json"))["owners"][0]["name"]
 
 
 def test_an_s3_key_reaches_only_its_prefix_until_it_is_revoked(site, s3, gateway, bucket, at):
@@ -35,6 +43,27 @@ def test_an_s3_key_reaches_only_its_prefix_until_it_is_revoked(site, s3, gateway
     assert key["secret_key"].encode() not in site.kv("auth", "ls", "--json")
     site.kv("auth", "revoke", key["id"])
     until(lambda: code(limited.get_object, **own) == "InvalidAccessKeyId")
+
+
+def test_without_a_majority_a_gateway_serves_its_keys_and_learns_of_revocations():
+    with Site() as site:
+        site.cluster(3)
+        site.kv("bucket", "create", "files", "--n", 1)
+        on_n1 = next(str(number) for number in itertools.count() if owner(site, "files", number) == "n1")
+        key = site.new_key("files:read,write")
+        endpoint, at = site.gateway()["endpoint"], {"Bucket": "files", "Key": on_n1}
+        s3 = client(endpoint, key)
+        s3.put_object(**at)
+        site.environment["KVORUM_ENDPOINTS"] = site.ready["endpoints"][0]
+        site.kv("auth", "ls")
+        for name in "n2", "n3":
+            os.kill(site.nodes[name]["pid"], signal.SIGKILL)
+
+        unknown = client(endpoint, {"access_key": "0" * 16, "secret_key": "secret"})
+        assert code(unknown.get_object, **at) == "ServiceUnavailable"
+        until(lambda: code(s3.put_object, **at) is None)
+        site.kv("auth", "revoke", key["id"])
+        until(lambda: code(s3.put_object, **at) == "InvalidAccessKeyId")
 
 
 def test_a_native_token_reaches_only_its_prefix(site, bucket):
