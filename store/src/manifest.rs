@@ -151,7 +151,7 @@ wire_struct! {
         pub(crate) index_bytes: u64 = 0,
         /// The index's [`Sentinel::batch`](crate::index::Sentinel::batch) at the checkpoint. An index with a lower one is outdated.
         pub(crate) index_batch: u64 = 0,
-        /// The estimated number of removal markers in the index. If absent, all entries are assumed to be markers.
+        /// The estimated number of removal markers in the index. If absent, any entry may be a marker.
         pub(crate) markers: Option<u64> = None,
     }
 }

@@ -247,7 +247,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
         scrubbed_at_ms: start.manifest.scrubbed_at_ms,
         sum: sentinel.sum,
         index_bytes: index.memory_bytes(),
-        markers: start.manifest.markers.unwrap_or(sentinel.sum.entries),
+        markers: start.manifest.markers,
         lacks_index: is_lacking,
         trees,
     };

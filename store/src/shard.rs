@@ -87,8 +87,8 @@ pub(crate) struct Recovered {
     pub(crate) scrubbed_at_ms: u64,
     pub(crate) sum: EntrySum,
     pub(crate) index_bytes: u64,
-    /// An estimate of the removal markers in the index.
-    pub(crate) markers: u64,
+    /// An estimate of the removal markers in the index. Earlier releases saved none.
+    pub(crate) markers: Option<u64>,
     /// The index is empty, and yet to be rebuilt.
     pub(crate) lacks_index: bool,
     pub(crate) trees: Trees,
@@ -194,7 +194,7 @@ impl Shard {
             tombstones: Tombstones::default(),
             sum: recovered.sum,
             index_bytes: recovered.index_bytes,
-            purge: purge::Purge::new(recovered.markers),
+            purge: purge::Purge::new(recovered.markers, recovered.sum.entries),
             recent: recent::Recent::new(
                 Stream::new(seed, "recent").next_u64(),
                 options.recent_bytes,

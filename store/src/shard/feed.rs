@@ -479,7 +479,7 @@ impl Shard {
             scrubbed_at_ms: self.scrub.ended_at_ms(),
             index_entries: self.sum.entries,
             index_hash: self.sum.hash,
-            markers: Some(self.purge.markers()),
+            markers: self.purge.saved(),
             // Filled in by the indexer.
             index_bytes: 0,
             index_batch: 0,

@@ -16,18 +16,39 @@ use crate::log::{SegmentId, SegmentKind};
 pub(crate) struct Purge {
     /// An estimate of the markers that were written since the last purge began.
     markers: u64,
+    /// Index entries from a release that did not count markers. Until a purge has ended, any of them may be one.
+    uncounted: u64,
     /// The running purge: it compacts the segments below this id, and expects to remove this many markers.
     running: Option<(SegmentId, u64)>,
 }
 
 impl Purge {
-    pub(super) fn new(markers: u64) -> Purge {
-        Purge { markers, running: None }
+    /// For an index with so many `entries`, and the estimate in its manifest.
+    pub(super) fn new(markers: Option<u64>, entries: u64) -> Purge {
+        match markers {
+            Some(markers) => Purge { markers, uncounted: 0, running: None },
+            None => Purge { markers: 0, uncounted: entries, running: None },
+        }
     }
 
-    /// The marker estimate for the manifest. It includes the running purge's markers, because a restart repeats the purge.
+    /// The markers that are known. They include the running purge's, because a restart repeats the purge.
     pub(super) fn markers(&self) -> u64 {
         self.markers + self.running.map_or(0, |(_, markers)| markers)
+    }
+
+    /// The estimate for the manifest. There is none while the index has uncounted entries.
+    pub(super) fn saved(&self) -> Option<u64> {
+        (self.uncounted == 0).then(|| self.markers())
+    }
+
+    /// How many entries a purge might remove.
+    fn candidates(&self) -> u64 {
+        self.markers + self.uncounted
+    }
+
+    fn end(&mut self) {
+        self.running = None;
+        self.uncounted = 0;
     }
 
     pub(super) fn add_marker(&mut self) {
@@ -51,13 +72,13 @@ impl Shard {
         if let Some((below, _)) = self.purge.running {
             let mut left = self.segments.iter().filter(|segment| segment.extent.id < below);
             if left.all(|segment| segment.state == State::Unreadable) {
-                self.purge.running = None;
+                self.purge.end();
             }
             return;
         }
         let limit = self.options.index_limit_bytes;
         let is_tight = self.index_bytes() >= limit - limit / limits::PURGE_HEADROOM_SHARE;
-        let is_worth = self.purge.markers > self.sum.entries / limits::PURGE_MARKER_SHARE;
+        let is_worth = self.purge.candidates() > self.sum.entries / limits::PURGE_MARKER_SHARE;
         // New segments need room on the disk.
         if is_tight && is_worth && !self.space.full && self.commits.begin_new_segments() {
             self.segments.seal_active();
@@ -73,5 +94,19 @@ impl Shard {
             self.segments.iter().filter(|it| it.extent.id < below && it.state != State::Unreadable);
         let next = left.min_by_key(|it| (it.extent.kind == SegmentKind::Main, it.extent.id))?;
         (next.state == State::Sealed).then_some(next.extent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Purge;
+
+    #[test]
+    fn the_records_of_an_earlier_release_justify_a_purge_but_are_not_reported_as_removed() {
+        let mut purge = Purge::new(None, 3_000);
+        purge.add_marker();
+        assert_eq!((purge.markers(), purge.candidates(), purge.saved()), (1, 3_001, None));
+        purge.end();
+        assert_eq!((purge.markers(), purge.candidates(), purge.saved()), (1, 1, Some(1)));
     }
 }
