@@ -13,6 +13,7 @@ use kvorum_ring::KeyHash;
 use crate::dev::{Dev, directory};
 use crate::kv;
 use crate::merging::bucket;
+use crate::site::Site;
 use crate::until::until;
 use crate::values::random_bytes;
 
@@ -413,4 +414,24 @@ fn a_healthy_status_means_that_a_node_has_its_fragments_back_and_a_lost_value_is
     let listed = dev.kv(&["repair", "ls", "--json"]).expect(7).json();
     let lost = serde_json::json!([{ "bucket": "default", "key": "lost", "state": "lost" }]);
     assert_eq!(listed["values"], lost);
+}
+
+#[test]
+fn with_a_node_down_the_status_promises_no_tolerance_and_a_deleted_value_is_marked() {
+    let mut site = Site::start(3);
+    fs::write(site.home().join("film"), vec![7; 2 << 20]).expect("written");
+    site.patiently(&["put", "film", "--file", "film"]);
+    until("all values have full redundancy", || {
+        site.kv(&["status"]).text().contains("\nlarge values survive").then_some(())
+    });
+    site.stop("n3");
+    let status = site.kv(&["status"]).text();
+    assert!(status.contains("\nat full redundancy, large values survive"), "{status}");
+
+    until("the value is listed", || {
+        site.kv(&["repair", "ls"]).text().contains("film").then_some(())
+    });
+    site.patiently(&["delete", "film"]);
+    let listed = site.kv(&["repair", "ls"]).text();
+    assert!(!listed.contains("film") || listed.contains("no longer stored"), "{listed}");
 }

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::consensus;
 use crate::dev::{Dev, directory};
 use crate::merging::bucket;
 use crate::until::until;
@@ -166,4 +167,12 @@ fn a_paused_task_is_named_where_it_keeps_a_key_waiting() {
     assert!(text.contains("n1 has paused tombstone-gc: kv tasks resume --node n1"), "{text}");
     let text = dev.kv(&["tombstones"]).expect(0).text();
     assert!(text.contains("tombstone-gc is paused on n1"), "{text}");
+}
+
+#[test]
+fn a_key_on_which_a_condition_has_failed_is_not_simply_called_deleted() {
+    let site = consensus::site(1);
+    site.kv(&["put", "job", "ann", "--bucket", "locks", "--if-revision", "5"]).expect(4);
+    let told = site.patiently(&["key", "why", "job", "--bucket", "locks"]).text();
+    assert!(told.contains("or a conditional write has failed"), "{told}");
 }

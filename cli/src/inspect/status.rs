@@ -60,8 +60,13 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
     if large != Totals::default() {
         let is_counted =
             |node: &NodeHealth| node.status.as_ref().is_ok_and(|it| it.large.is_some());
-        output.line(&large.line(health.expected().all(is_counted)))?;
-        Survival::lines(&survival(&topology, &health)).iter().try_for_each(|it| output.line(it))?;
+        let have_all_answered = health.expected().all(is_counted);
+        output.line(&large.line(have_all_answered))?;
+        let is_redundant = have_all_answered && large.at_risk + large.lost + large.unchecked == 0;
+        let condition = if is_redundant { "" } else { "at full redundancy, " };
+        for line in Survival::lines(&survival(&topology, &health)) {
+            output.line(&format!("{condition}{line}"))?;
+        }
         if let Some(warning) = unreadable_values(&topology.layout, &health) {
             output.line(&style.warn(&warning))?;
         }

@@ -264,7 +264,12 @@ fn sentence(report: &KeyReport<'_>, finding: &Finding) -> String {
         ),
         Finding::Tombstone { waits_for } => {
             let waits: Vec<String> = waits_for.iter().map(|one| waits(report, *one)).collect();
-            format!("it is deleted; the tombstone stays until {}", waits.join(", "))
+            // A conditional write leaves a record even if it fails.
+            let cause = match report.history {
+                Some(_) => "it is deleted, or a conditional write has failed on it",
+                None => "it is deleted",
+            };
+            format!("{cause}; the tombstone stays until {}", waits.join(", "))
         }
         Finding::Behind(behind) => {
             format!("{} is behind by {}", report.name(behind.node), by(behind))

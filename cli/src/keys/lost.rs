@@ -103,7 +103,7 @@ impl Role {
             Role::Sibling(dot) => Some(format!("sibling {dot}")),
             Role::Version { revision, is_current: true } => Some(format!("revision {revision}")),
             Role::Version { revision, .. } => Some(format!("revision {revision} (noncurrent)")),
-            Role::Unlisted(upload) => Some(format!("upload {upload}")),
+            Role::Unlisted(upload) => Some(format!("upload {upload}, open or no longer stored")),
         }
     }
 
