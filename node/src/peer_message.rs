@@ -364,7 +364,7 @@ wire_enum! {
         /// The answer to [`PeerMessage::AskFloor`].
         86 = Floor {
             /// The revision; `None` if the node has lost records or cannot read them. Outside `consensus` buckets it is 0, or `None` if the
-            /// node has yet to deliver quorum hints of the bucket.
+            /// node has yet to deliver quorum hints of the bucket, or has values of it during a layout change.
             count: Option<u64>,
         },
     }

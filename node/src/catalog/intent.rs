@@ -96,7 +96,10 @@ impl Planner<'_> {
             return Err(RequestError::BucketExists);
         }
         check_count(LimitKind::Buckets, self.catalog.buckets.len() + 1, bounds::BUCKETS)?;
-        let created_ms = self.wall_ms.max(self.catalog.created_ms.saturating_add(1));
+        let created_ms = match Planted::CreatedByOwnClock.is_armed(self.planted) {
+            true => self.wall_ms,
+            false => self.wall_ms.max(self.catalog.created_ms.saturating_add(1)),
+        };
         let settings = new_settings(name, settings, created_ms)?;
         let stored = match Planted::NoGeneration.is_armed(self.planted) {
             true => name.detached(),

@@ -23,14 +23,14 @@ mod editor;
 mod fence;
 mod hints;
 mod lookup;
-mod records;
+pub(crate) mod records;
 pub(crate) mod start;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvorum_protocol::message::{CatalogState, CatalogStatus, Nothing};
-use kvorum_protocol::{BucketName, OperationId, RecordKey, Request, RequestError, Response};
+use kvorum_protocol::{BucketName, OperationId, Request, RequestError, Response};
 use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::{Now, Token};
 
@@ -75,8 +75,8 @@ impl CatalogWork {
     }
 
     /// Notes that a record of a removed bucket may be stored here.
-    pub(crate) fn note_leftover(&mut self, key: &RecordKey) {
-        self.leftovers.insert((key.bucket.detached(), key.class));
+    pub(crate) fn note_leftover(&mut self, bucket: (BucketName, ClassId)) {
+        self.leftovers.insert(bucket);
     }
 }
 

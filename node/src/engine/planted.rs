@@ -375,6 +375,24 @@ planted_bugs! {
     FloorNotRaised = "321-floor-not-raised",
     /// Bug 322: a forced recovery drops an edit that a survivor has accepted.
     RecoveryDropsAccepted = "322-recovery-drops-accepted",
+    /// Bug 323: a node stores records of a bucket that its catalog does not have yet.
+    StoresUnknownBucket = "323-stores-unknown-bucket",
+    /// Bug 324: a node stores a late record of a removed bucket, and relies on dropping it afterwards.
+    StoresRemovedBucket = "324-stores-removed-bucket",
+    /// Bug 325: a deletion takes a bucket for empty although its writes are still in hints.
+    DeletionIgnoresHints = "325-deletion-ignores-hints",
+    /// Bug 327: a bucket's creation time comes from the proposer's clock alone.
+    CreatedByOwnClock = "327-created-by-own-clock",
+    /// Bug 328: a deletion during a layout change overlooks the values of future and former owners.
+    DeletionIgnoresMoves = "328-deletion-ignores-moves",
+    /// Bug 329: a node with a new directory serves after the wait, although no peer has answered.
+    ServesAlone = "329-serves-alone",
+    /// Bug 330: a starting node serves before it has the epoch of the peers that have answered.
+    ServesBehind = "330-serves-behind",
+    /// Bug 331: a node waits for gossip to tell it of its earlier store, although the epoch names that store.
+    ReplacedStoreUnnoticed = "331-replaced-store-unnoticed",
+    /// Bug 332: a put ignores the bucket's versioning, and destroys the previous value.
+    PutUnversioned = "332-put-unversioned",
 }
 
 impl Planted {
@@ -490,6 +508,11 @@ impl Edge {
                 write.operation.0 ^= u128::from((token.0 ^ token.0 >> 32) as u32) << 64
             }
             (Some(Planted::UploadUnversioned), Some(write)) if write.change.end_dot().is_some() => {
+                write.versioning = kvorum_protocol::Versioning::Off
+            }
+            (Some(Planted::PutUnversioned), Some(write))
+                if matches!(write.change, kvorum_protocol::Change::Value { .. }) =>
+            {
                 write.versioning = kvorum_protocol::Versioning::Off
             }
             (Some(Planted::AbortDeletesValue), Some(write))

@@ -2,18 +2,24 @@
 //!
 //! Such a hint may be an acknowledged write that no owner has yet, so a listing would call the bucket empty. Hints for unreachable owners do
 //! not count: they would block every deletion during an outage, and the write has a hint for one of the other owners too.
+//!
+//! During a layout change, such a write may also have become a record of a node that listings do not ask: a future or a former owner. So
+//! the node then checks next that it holds no value of the bucket at all.
 
 use kvorum_protocol::{BucketName, RecordKey};
-use kvorum_ring::NodeId;
+use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::{StoreEvent, StoreRequest};
 
+use crate::engine::catalog::records::Walk;
 use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
 #[derive(Clone)]
 pub(super) struct HintCheck {
     pub(super) bucket: BucketName,
+    pub(super) class: ClassId,
     /// The node that has asked, and its machine.
     pub(super) asker: (NodeId, u64),
 }
@@ -42,16 +48,24 @@ impl Machine for HintCheck {
             return self.report(turn, false);
         };
         let is_due = |(key, targets): &(RecordKey, Vec<NodeId>)| {
-            key.bucket == self.bucket
-                && !best_effort.contains(key)
-                && targets.iter().any(|target| turn.reaches(*target))
+            // A hint lists no targets until the store has read it.
+            let may_be_due = targets.is_empty() || targets.iter().any(|it| turn.reaches(*it));
+            key.bucket == self.bucket && !best_effort.contains(key) && may_be_due
         };
-        if hints.iter().any(is_due) {
+        if hints.iter().any(is_due) && !turn.has_planted(Planted::DeletionIgnoresHints) {
             return self.report(turn, false);
         }
         match hints.pop().filter(|_| more) {
             Some((last, _)) => HintCheck::list(turn, Some(last)),
-            None => self.report(turn, true),
+            None if turn.view.epoch.is_resting()
+                || turn.has_planted(Planted::DeletionIgnoresMoves) =>
+            {
+                self.report(turn, true)
+            }
+            None => {
+                let walk = Walk::for_values(self.bucket.clone(), self.class, self.asker);
+                turn.replace_with(Box::new(walk))
+            }
         }
     }
 

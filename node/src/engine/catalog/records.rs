@@ -1,13 +1,17 @@
-//! Walks over this node's records of one bucket: to find the highest revision of a closed bucket, or to drop a removed one.
+//! Walks over this node's records of one bucket: to find the highest revision or any value of a closed bucket, or to drop a removed one.
 //!
 //! The removed buckets that a node has yet to drop are saved together with the catalog, so a restart resumes the work. Their records need
-//! no tombstones. One that returns from a node that lags starts another walk. Hints are delivered as usual, and dropped by the owner.
+//! no tombstones. Hints are delivered as usual, and discarded by the owner.
+//!
+//! That list is complete because a node stores only records of the buckets in its catalog. A peer's record of a later bucket waits for the
+//! catalog (`epochs/catch_up.rs`), and one of a removed bucket is not stored. If a node has lost its epoch file, anti-entropy finds the
+//! records that are left, and that starts another walk.
 
 use bytes::Bytes;
 use kvorum_protocol::message::{MergeRule, TaskKind};
-use kvorum_protocol::{BucketName, Key, RecordKey, Space};
+use kvorum_protocol::{BucketName, EncodedSet, Key, RecordKey, Space, VersionSet};
 use kvorum_ring::{ClassId, NodeId};
-use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, Wanted};
+use kvorum_store::{Now, ScanPage, ScanRange, StoreEvent, StoreRequest, StoreWrite, Wanted};
 
 use crate::engine::Engine;
 use crate::engine::catalog::hints::HintCheck;
@@ -35,7 +39,7 @@ impl Engine {
         let walk: Box<dyn Machine> = if settings.rule == MergeRule::Consensus {
             Box::new(Walk::new(bucket, settings.class, Purpose::Floor { node, token, count: 0 }))
         } else {
-            Box::new(HintCheck { bucket, asker: (node, token) })
+            Box::new(HintCheck { bucket, class: settings.class, asker: (node, token) })
         };
         let walk = self.start(now, walk, None, Kind::Background);
         self.catalog.floor_walks.insert(node, walk);
@@ -62,6 +66,19 @@ impl Engine {
     }
 }
 
+/// Turns the merge of a peer's record into one that changes nothing, and returns whether it was a merge. The store still acknowledges it.
+pub(crate) fn discard_merge(request: &mut StoreRequest) -> bool {
+    let StoreRequest::Write { write, .. } = request else { return false };
+    let is_merge = matches!(
+        write,
+        StoreWrite::Merge { .. } | StoreWrite::Copy { .. } | StoreWrite::Supersede { .. }
+    );
+    if is_merge {
+        *write = StoreWrite::Merge { set: EncodedSet::new(&VersionSet::empty()) };
+    }
+    is_merge
+}
+
 #[derive(Clone)]
 enum Purpose {
     /// Reports the highest count of the records to a node's machine.
@@ -70,11 +87,16 @@ enum Purpose {
         token: u64,
         count: u64,
     },
+    /// Reports to a node's machine whether there is no value.
+    Values {
+        node: NodeId,
+        token: u64,
+    },
     Drop,
 }
 
 #[derive(Clone)]
-struct Walk {
+pub(super) struct Walk {
     bucket: BucketName,
     class: ClassId,
     purpose: Purpose,
@@ -91,6 +113,14 @@ struct Walk {
 impl Walk {
     fn new(bucket: BucketName, class: ClassId, purpose: Purpose) -> Walk {
         Walk { bucket, class, purpose, after: None, next: None, pending: 0, must_repeat: false }
+    }
+
+    pub(super) fn for_values(
+        bucket: BucketName,
+        class: ClassId,
+        (node, token): (NodeId, u64),
+    ) -> Walk {
+        Walk::new(bucket, class, Purpose::Values { node, token })
     }
 
     fn scan(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -121,14 +151,15 @@ impl Walk {
     fn visit(&mut self, turn: &mut Turn<'_>, page: ScanPage) {
         let last = page.through.or_else(|| Some(page.keys.last()?.key.clone()));
         self.next = last.filter(|_| page.more);
-        self.pending += page.keys.len();
         let (token, partitions) = (turn.token, turn.view.layout().partitions());
         for scanned in page.keys {
             let key = RecordKey::new(self.class, partitions, self.bucket.clone(), scanned.key);
             turn.store(match self.purpose {
                 Purpose::Floor { .. } => StoreRequest::Read { token, key },
+                Purpose::Values { .. } => continue,
                 Purpose::Drop => StoreRequest::Remove { token, key },
             });
+            self.pending += 1;
         }
     }
 
@@ -146,6 +177,7 @@ impl Walk {
             Purpose::Floor { count, .. } => {
                 self.report(turn, Some(count.max(turn.epochs.floor().count)))
             }
+            Purpose::Values { .. } => self.report(turn, Some(0)),
             Purpose::Drop => {
                 turn.epochs.write(self).end_dropping(&self.bucket);
                 Progress::Done
@@ -154,7 +186,7 @@ impl Walk {
     }
 
     fn report(&self, turn: &mut Turn<'_>, count: Option<u64>) -> Progress {
-        if let Purpose::Floor { node, token, .. } = self.purpose {
+        if let Purpose::Floor { node, token, .. } | Purpose::Values { node, token } = self.purpose {
             turn.send_to_any(node, token, PeerMessage::Floor { count });
         }
         Progress::Done
@@ -181,6 +213,14 @@ impl Machine for Walk {
             (Purpose::Floor { count, .. }, StoreEvent::Read { result: Ok(set), .. }) => {
                 *count = set.map_or(0, |set| set.floor().count).max(*count);
             }
+            (Purpose::Values { .. }, StoreEvent::Scanned { result: Ok(page), .. })
+                if page.keys.iter().any(|key| key.values > 0) =>
+            {
+                return self.report(turn, None);
+            }
+            (Purpose::Values { .. }, StoreEvent::Scanned { result: Err(_), .. }) => {
+                return self.report(turn, None);
+            }
             (_, StoreEvent::Scanned { result: Ok(page), .. }) => self.visit(turn, page),
             (_, StoreEvent::Scanned { .. } | StoreEvent::Refused { .. }) => self.must_repeat = true,
             (_, StoreEvent::Durable { .. }) => {}
@@ -190,10 +230,10 @@ impl Machine for Walk {
         if self.pending == 0 { self.end_page(turn) } else { Progress::Waiting }
     }
 
-    /// The records of a closed bucket may move meanwhile, so its floor is asked for again in the new epoch.
+    /// The records of a closed bucket may move meanwhile, so the question is asked again in the new epoch.
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.purpose {
-            Purpose::Floor { .. } => Progress::Done,
+            Purpose::Floor { .. } | Purpose::Values { .. } => Progress::Done,
             Purpose::Drop => turn.enter_current_epoch(),
         }
     }

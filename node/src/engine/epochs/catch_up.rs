@@ -1,7 +1,7 @@
 //! Compares the epoch and the catalog of each incoming frame with this node's, and makes the node that lags catch up.
 //!
 //! A different epoch stops all exchange of records. A different revision of the catalog stops only what depends on it: Paxos, the votes of
-//! `consensus` buckets, and requests for a bucket that is unknown here. All other frames pass, so other buckets never wait for an edit.
+//! `consensus` buckets, and the requests and records of a bucket that is unknown here. Requests for other buckets never wait for an edit.
 
 use kvorum_ring::NodeId;
 use kvorum_store::Now;
@@ -107,6 +107,14 @@ impl Engine {
                 is_unknown(&key.bucket) || self.view.is_consensus(&key.bucket)
             }
             PeerMessage::Forward { request, .. } => request.bucket().is_some_and(is_unknown),
+            _ if Planted::StoresUnknownBucket.is_armed(self.options.planted) => false,
+            // A node drops only the records of buckets that it has known, and its next catalog may already lack this one.
+            PeerMessage::Replicate { key, .. } | PeerMessage::Deliver { key, .. } => {
+                is_unknown(&key.bucket)
+            }
+            PeerMessage::Hold { held, .. } => is_unknown(&held.key.bucket),
+            // The answers of anti-entropy and rebuilds may have records of any bucket.
+            PeerMessage::Answered { .. } => true,
             _ => false,
         }
     }

@@ -23,6 +23,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
 
 use crate::engine::catalog::CatalogWork;
+use crate::engine::catalog::records::discard_merge;
 use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::view::ClusterView;
@@ -345,7 +346,7 @@ impl Turn<'_> {
     }
 
     /// Asks the store, which answers through [`Machine::on_store`].
-    pub(crate) fn store(&mut self, request: StoreRequest) {
+    pub(crate) fn store(&mut self, mut request: StoreRequest) {
         if let StoreRequest::Write { key, hint: Some(_), .. } = &request
             && !self.has_planted(Planted::GivenUnseen)
         {
@@ -356,7 +357,10 @@ impl Turn<'_> {
             && self.view.is_removed(&key.bucket)
             && key.space == Space::Owned
         {
-            self.catalog.0.note_leftover(key);
+            let bucket = (key.bucket.detached(), key.class);
+            if self.has_planted(Planted::StoresRemovedBucket) || !discard_merge(&mut request) {
+                self.catalog.0.note_leftover(bucket);
+            }
         }
         self.effects.0.push_back(Effect::Store(request));
     }
