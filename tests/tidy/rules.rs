@@ -32,6 +32,8 @@ const PURE: &[&str] = &[
     "node/src/catalog",
     "node/src/engine",
     "node/src/bulk",
+    "node/src/lost_stores",
+    "node/src/serving",
 ];
 
 const BANS: &[Ban] = &[

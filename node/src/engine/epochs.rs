@@ -144,10 +144,15 @@ impl Epochs {
         let is_ready =
             self.kept.is_ready_for(&epoch) || Planted::DoneSurvivesWipe.is_armed(planted);
         let kept = self.change();
-        // A node with a new directory learns here that an earlier store may have voted for keys.
-        let voter = |epoch: &Epoch| epoch.consensus.and(epoch.stores.get(&me).copied());
+        // A node with a new directory learns here that it had an earlier store, before it answers any request of this epoch. Epochs keep
+        // track of the stores once there is a catalog or a `consensus` bucket.
+        let named = |epoch: &Epoch| {
+            let has_catalog = epoch.catalog == CatalogPhase::Active
+                && !Planted::ReplacedStoreUnnoticed.is_armed(planted);
+            epoch.stores.get(&me).copied().filter(|_| has_catalog || epoch.consensus.is_some())
+        };
         let is_replaced =
-            voter(&kept.epoch).is_none() && voter(&epoch).is_some_and(|store| store != kept.store);
+            named(&kept.epoch).is_none() && named(&epoch).is_some_and(|store| store != kept.store);
         kept.lacks |= (!is_ready || is_replaced) && epoch.layout.member(me).is_some();
         if epoch.since != kept.epoch.since && !Planted::BookmarkOutlivesChange.is_armed(planted) {
             kept.walked.clear();

@@ -36,8 +36,8 @@ use crate::config::Config;
 use crate::engine::ClusterView;
 use crate::epoch::Epoch;
 use crate::runtime::access::AccessTokens;
-use crate::runtime::cluster::config_check::ConfigCheck;
 use crate::runtime::listener::ClientNumber;
+use crate::serving::ConfigCheck;
 
 pub(crate) use initial_layout::{DeriveError, Marks, saved_layout};
 pub(crate) use stats::{Detection, PartitionCounts, PeerState, Snapshot, Traffic};
@@ -123,7 +123,7 @@ impl Cluster {
     ) -> Result<Cluster, DeriveError> {
         let me = config.node.id;
         let held = saved_layout(&saved);
-        let config_check = ConfigCheck::new(held.is_none());
+        let config_check = config_check::begin(me, held.is_none());
         let has_been_changed = initial_layout::has_been_changed(marks, epoch.as_deref());
         let layout = initial_layout::layout(config, (held, &saved), has_been_changed)?;
         let first_layout = layout.name();
@@ -169,7 +169,8 @@ impl Cluster {
     ) -> Result<Cluster, DeriveError> {
         let marks = Marks::of(&saved);
         let mut cluster = Cluster::resume(config, (saved, marks), context_keys, None)?;
-        cluster.serve();
+        cluster.config_check.serve();
+        cluster.outputs.push_back(ClusterOutput::Serves);
         cluster.settle();
         Ok(cluster)
     }
@@ -201,7 +202,7 @@ impl Cluster {
     /// Handles a peer's message about cluster metadata.
     pub(crate) fn message(&mut self, from: NodeId, message: FactsMessage) {
         self.judge(from, &message);
-        if let Some(message) = self.config_check.filter(from, message) {
+        if let Some(message) = self.filter(from, message) {
             let message = self.without_obsolete(message);
             self.facts.handle(from, message);
         }
@@ -219,7 +220,7 @@ impl Cluster {
             self.facts.tick(now_ns);
             self.has_corrected = false;
         }
-        self.config_check.tick(now_ns);
+        self.tick_config_check(now_ns);
         self.settle();
     }
 
@@ -270,7 +271,7 @@ impl Cluster {
         while let Some(output) = self.facts.poll_output() {
             match output {
                 FactsOutput::Send { to, message } => {
-                    let message = self.config_check.filter(to, message);
+                    let message = self.filter(to, message);
                     self.outputs.extend(message.map(|message| ClusterOutput::Send { to, message }));
                 }
                 FactsOutput::Announce(summary) => {
@@ -287,9 +288,7 @@ impl Cluster {
             self.show_view(&self.view.epoch.clone());
         }
         self.decide_serving();
-        // A lagging node must save before it serves, because it adopts an epoch only once the facts file records it.
-        let may_save = self.config_check.may_save()
-            || self.marked_at.is_some() && self.config_check.has_matching_peer();
+        let may_save = self.config_check.may_save(self.marked_at.is_some());
         // Only one write runs at a time. Changes made meanwhile go into the next.
         if self.generation > self.saved && self.saving.is_none() && may_save {
             self.saving = Some(self.generation);

@@ -46,13 +46,13 @@ use crate::engine::pace::Foreground;
 use crate::engine::{ClientId, Effect, Engine, Input, Now};
 use crate::epoch::Kept;
 use crate::limits::RETRY_AFTER_MS;
+use crate::lost_stores::LostStores;
 use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::access::AccessTokens;
 use crate::runtime::admission::Admission;
 use crate::runtime::bulk::BulkThread;
 use crate::runtime::clock::{Clock, ClockOff};
 use crate::runtime::cluster::{Cluster, ClusterOutput};
-use crate::runtime::driver::checks::Losses;
 use crate::runtime::driver::checks::WrongClocks;
 use crate::runtime::driver::clients::{Arrival, Clients};
 use crate::runtime::driver::peers::{Change, Peers};
@@ -112,7 +112,7 @@ pub(crate) struct Driver {
     /// What is being written to the epoch file.
     keeping: Option<Arc<Kept>>,
     greetings: catalog::Greetings,
-    losses: Losses,
+    lost_stores: LostStores,
     wrong_clocks: WrongClocks,
     stopping: Option<Stopping>,
     /// Set when the process must end: after a poisoned store, a dead worker, a second process with this id.
@@ -122,6 +122,7 @@ pub(crate) struct Driver {
 impl Driver {
     pub(crate) fn new(parts: Parts) -> Driver {
         let clients = Clients::new(Rc::clone(&parts.meters));
+        let lost_stores = LostStores::new(parts.me);
         let mut driver = Driver {
             parts,
             peers: Peers::default(),
@@ -129,7 +130,7 @@ impl Driver {
             dialled: BTreeSet::new(),
             keeping: None,
             greetings: catalog::Greetings::default(),
-            losses: Losses::default(),
+            lost_stores,
             wrong_clocks: WrongClocks::default(),
             stopping: None,
             failed: None,
@@ -690,7 +691,7 @@ impl Driver {
                 self.parts.bulk.set_view(Arc::clone(&view));
                 self.parts.engine.handle(now, Input::View(view));
                 self.follow_members(now);
-                self.losses.on_metadata_change();
+                self.lost_stores.on_metadata_change();
                 // The listener authenticates greetings with the same tokens that authorise requests.
                 self.parts.access.send_replace(self.parts.cluster.access().clone());
                 self.parts.revocation_lists.send_replace(self.parts.cluster.revocation_lists());

@@ -345,7 +345,7 @@ fn a_restarted_node_serves_once_it_has_the_catalog_that_its_peers_have() {
 fn a_new_directory_serves_only_with_a_majority_or_a_peer_that_remembers_it() {
     let waited = || {
         let mut new = starting(&config(1));
-        new.note_store(8, &Default::default());
+        new.note_store(8);
         new.tick(0);
         new.tick(u64::MAX / 2);
         assert!(!new.config_check.serves() && new.saved == 0 && new.saving.is_none());
@@ -358,7 +358,7 @@ fn a_new_directory_serves_only_with_a_majority_or_a_peer_that_remembers_it() {
     }
 
     let (mut earlier, mut peer) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
-    earlier.note_store(7, &Default::default());
+    earlier.note_store(7);
     connect(&mut earlier, &mut peer);
     let mut new = waited();
     connect(&mut new, &mut peer);
@@ -394,9 +394,9 @@ fn an_epoch_counts_as_kept_when_the_facts_file_tells_of_it_and_no_peer_is_told()
 #[test]
 fn epoch_0_names_the_stores_of_those_that_have_had_only_one() {
     let (mut one, mut two) = (cluster(1, FactSet::default()), cluster(2, FactSet::default()));
-    one.note_store(11, &Default::default());
-    two.note_store(21, &Default::default());
-    two.note_store(22, &Default::default());
+    one.note_store(11);
+    two.note_store(21);
+    two.note_store(22);
     connect(&mut one, &mut two);
     assert_eq!(one.view().epoch.stores, [(NodeId(1), 11)].into());
 }

@@ -9,7 +9,8 @@ use kvorum_protocol::{BucketName, BucketSettings, ContextKeys};
 use crate::config::{Config, MemberConfig};
 use crate::engine::{ClusterView, MemberView};
 use crate::epoch::Epoch;
-use crate::runtime::cluster::{catalog, stores, tokens};
+use crate::lost_stores;
+use crate::runtime::cluster::{catalog, tokens};
 
 /// This node's member entry. Unlike an entry that a peer derives, it lists the supported features.
 pub(crate) fn own_member(config: &Config) -> MemberFact {
@@ -55,7 +56,7 @@ pub(super) fn build(
         // An earlier release stores the revision of settings that a client has copied from another cluster.
         Some((name, BucketSettings { revision: None, ..settings }))
     });
-    let first = || Epoch { stores: stores::only(facts), ..Epoch::first(epoch.layout.clone()) };
+    let first = || Epoch { stores: lost_stores::only(facts), ..Epoch::first(epoch.layout.clone()) };
     ClusterView {
         cluster_name: cluster_name.to_owned(),
         members,

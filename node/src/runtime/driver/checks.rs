@@ -5,7 +5,7 @@
 //! - **Lost stores.** If the cluster metadata shows that this store replaced another, it is rebuilt from the other replicas, even though
 //!   its directory shows no loss.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
@@ -100,60 +100,17 @@ impl Driver {
     }
 }
 
-/// The state of lost-store detection.
-pub(super) struct Losses {
-    /// The metadata has changed since the last check.
-    needs_check: bool,
-    /// This store must be recorded in the metadata once it is complete.
-    must_record: bool,
-    /// The store was being rebuilt at the last check.
-    is_rebuilding: bool,
-    /// Earlier stores whose records are being rebuilt.
-    missed: BTreeSet<u128>,
-}
-
-impl Default for Losses {
-    fn default() -> Losses {
-        Losses {
-            needs_check: true,
-            must_record: true,
-            is_rebuilding: false,
-            missed: BTreeSet::new(),
-        }
-    }
-}
-
-impl Losses {
-    /// Schedules a check, because the cluster metadata has changed.
-    pub(super) fn on_metadata_change(&mut self) {
-        self.needs_check = true;
-    }
-}
-
 impl Driver {
-    /// Starts a rebuild if this store replaced another, announces any rebuild, and records the store once it is complete. Returns
-    /// whether a check was due.
+    /// Starts a rebuild if this store replaced another, and announces any rebuild. Returns whether a check was due.
     pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
-        let (cluster, shard, losses) =
-            (&mut self.parts.cluster, &mut self.parts.shard, &mut self.losses);
-        let records_now = losses.must_record && !shard.is_refilling();
-        let was_rebuilding = std::mem::replace(&mut losses.is_rebuilding, shard.is_refilling());
-        if !losses.needs_check && !records_now && was_rebuilding == losses.is_rebuilding {
-            return false;
-        }
-        let store = shard.store_id();
-        if records_now {
-            cluster.note_store(store, &losses.missed);
-            losses.must_record = false;
-        }
-        losses.needs_check = false;
-        let missed = cluster.missed_stores(store);
-        if !missed.is_subset(&losses.missed) {
+        let (cluster, shard) = (&mut self.parts.cluster, &mut self.parts.shard);
+        let checked =
+            cluster.check_store(&mut self.lost_stores, shard.store_id(), shard.is_refilling());
+        let Some(finding) = checked else { return false };
+        if finding.must_rebuild {
             tracing::warn!(
-                stores = missed.len(),
                 "this node's store has replaced an earlier one; rebuilding its records from the other replicas"
             );
-            (losses.missed, losses.must_record) = (missed, true);
             shard.begin_refilling(self.parts.engine.time(now));
         }
         cluster.note_rebuilding(shard.is_refilling());
