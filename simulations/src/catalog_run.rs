@@ -6,8 +6,12 @@
 //! | module | job |
 //! |---|---|
 //! | `node` | starts, crashes and drives a node |
+//! | `startup` | runs the decisions to serve clients, and to rebuild a replaced store |
 //! | `steps` | carries out the plan's events, and models failure detectors |
 //! | `keys` | puts, gets and deletes |
+//! | `default_bucket` | requests that only a node which serves may get |
+//! | `versions` | follows when versioning is enabled, and checks that versions survive |
+//! | `deletions` | follows which deletions of buckets could see every hint |
 //! | `admin` | requests about buckets, tokens and members |
 //! | `gossip` | models the cluster metadata: revocations, and the buckets of an earlier release |
 //! | `adoptions` | checks the epochs and catalogs that nodes adopt |
@@ -15,11 +19,15 @@
 
 mod admin;
 mod adoptions;
+mod default_bucket;
+mod deletions;
 mod ending;
 mod gossip;
 mod keys;
 mod node;
+mod startup;
 mod steps;
+mod versions;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +39,11 @@ use kvorum_node::epoch::Epoch;
 use kvorum_protocol::{Request, Response};
 
 use self::admin::{Admin, AdminRequest};
+use self::deletions::Deletions;
 use self::ending::Ending;
 use self::keys::{KeyRequest, Keys};
 use self::node::Node;
+use self::startup::StampedFacts;
 use crate::checkers::p19_liveness;
 use crate::checkers::p33_catalog::History;
 use crate::network::Network;
@@ -80,6 +90,11 @@ enum Event {
         from: u16,
         to: u16,
     },
+    Facts {
+        from: u16,
+        to: u16,
+        stamped: Box<StampedFacts>,
+    },
     Start(u16),
     /// Something that concerns one run of a node.
     Local {
@@ -95,6 +110,8 @@ enum Local {
     Tick,
     Committed,
     Saved,
+    /// The node has waited long enough for its peers.
+    Waited,
     /// The node has moved the fragments of the phase that began with this epoch.
     FragmentsMoved(u64),
 }
@@ -103,6 +120,7 @@ enum Local {
 #[derive(Clone, Debug)]
 enum Asked {
     Key(KeyRequest),
+    DefaultBucket,
     Admin(AdminRequest),
 }
 
@@ -131,13 +149,18 @@ struct CatalogRun<'a> {
     /// The newest epoch that any node has adopted.
     epoch: Arc<Epoch>,
     catalogs: BTreeMap<u64, Arc<Catalog>>,
+    /// When the first node adopted each revision.
+    adopted_ns: BTreeMap<u64, u64>,
     history: History,
     /// The events that wait for their triggers.
     armed: Vec<usize>,
     requests: BTreeMap<u64, OpenRequest>,
     next_request: u64,
     keys: Keys,
+    /// When the first put to the bucket `default` was acknowledged.
+    default_written_ns: Option<u64>,
     admin: Admin,
+    deletions: Deletions,
     ending: Ending,
 }
 
@@ -175,12 +198,15 @@ impl<'a> CatalogRun<'a> {
             first_view,
             nodes,
             catalogs: BTreeMap::new(),
+            adopted_ns: BTreeMap::new(),
             history: History::default(),
             armed: Vec::new(),
             requests: BTreeMap::new(),
             next_request: 0,
             keys: Keys::default(),
+            default_written_ns: None,
             admin: Admin::default(),
+            deletions: Deletions::default(),
             ending: Ending::default(),
         }
     }
@@ -219,6 +245,7 @@ impl<'a> CatalogRun<'a> {
             Event::Request { node, request, asked } => self.ask(node, *request, asked),
             Event::Detect { observer, target } => self.detect(observer, target),
             Event::Gossip { from, to } => self.gossip(from, to),
+            Event::Facts { from, to, stamped } => self.deliver_facts(from, to, *stamped),
             Event::Start(node) => self.start(node),
             Event::Local { node, run, what } => self.handle_local(node, run, &what),
             Event::Heal => self.heal(),
@@ -281,6 +308,7 @@ impl<'a> CatalogRun<'a> {
         self.log(Some(open.node), || format!("response {request_id}: {response:?}"));
         let checked = match &open.asked {
             Asked::Key(request) => self.receive_for_key(&open, *request, response.as_ref()),
+            Asked::DefaultBucket => self.receive_for_default_bucket(&open, response.as_ref()),
             Asked::Admin(request) => self.receive_for_admin(&open, request, response),
         };
         self.report(checked, Some(open.node));

@@ -60,11 +60,13 @@ pub enum Planted {
     StreamsSuperseded,
     /// Bug 213: a partition's fingerprint ignores the records that are not indexed yet.
     FingerprintOfIndex,
+    /// Bug 326: a delete by a coordinator that takes versioning for off leaves no marker above the key's versions.
+    StaleDeleteUnmarked,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 28] = [
+    pub const ALL: [Planted; 29] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -93,6 +95,7 @@ impl Planted {
         Planted::OverwritesAnyRecord,
         Planted::StreamsSuperseded,
         Planted::FingerprintOfIndex,
+        Planted::StaleDeleteUnmarked,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -126,6 +129,7 @@ impl Planted {
             Planted::OverwritesAnyRecord => "163-overwrites-any-record",
             Planted::StreamsSuperseded => "212-streams-superseded",
             Planted::FingerprintOfIndex => "213-fingerprint-of-index",
+            Planted::StaleDeleteUnmarked => "326-stale-delete-unmarked",
         }
     }
 

@@ -9,6 +9,7 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{
     AccessToken, BucketName, BucketSettings, OperationId, Request, RequestError, Response, TokenId,
+    Versioning,
 };
 use kvorum_ring::{Layout, LayoutInput, Member, NodeId};
 
@@ -18,7 +19,7 @@ use crate::checkers::p33_catalog::{Origin, SettingsId};
 use crate::reached::Rare;
 use crate::violation::Violation;
 
-/// The TTL of some settings is their id times this. It is far longer than a run.
+/// The TTL of some settings is their id times this. It is far longer than a run, and more than twice the error of any clock.
 const TTL_STEP_MS: u64 = 10_000_000;
 
 /// The settings of the bucket from an earlier release.
@@ -46,7 +47,8 @@ fn id_of(settings: &BucketSettings) -> SettingsId {
 
 /// The settings with which a value was written.
 pub(super) fn settings_of_expiry(expires_at_ms: Option<u64>) -> SettingsId {
-    ((expires_at_ms.expect("every bucket has a TTL") - WALL_START_MS) / TTL_STEP_MS) as SettingsId
+    let ttl_ms = expires_at_ms.expect("every bucket has a TTL") - WALL_START_MS;
+    ((ttl_ms + TTL_STEP_MS / 2) / TTL_STEP_MS) as SettingsId
 }
 
 /// The plan's number for a bucket; `None` for `default`.
@@ -57,6 +59,14 @@ pub(super) fn bucket_number(name: &BucketName) -> Option<u8> {
 /// The plan's buckets in a table.
 pub(super) fn settings_in(buckets: &BucketTable) -> BTreeMap<u8, SettingsId> {
     buckets.iter().filter_map(|(name, it)| Some((bucket_number(name)?, id_of(it)))).collect()
+}
+
+/// What a client does besides giving the bucket a new TTL.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SettingsChange {
+    /// It also sends the change to the next node after this delay.
+    pub(super) hedge_us: Option<u32>,
+    pub(super) versioning: Option<Versioning>,
 }
 
 #[derive(Clone, Debug)]
@@ -70,7 +80,7 @@ pub(super) enum AdminRequest {
     /// The read before a change.
     Show {
         bucket: u8,
-        hedge_us: Option<u32>,
+        change: SettingsChange,
     },
     DeleteBucket(u8),
     List,
@@ -136,9 +146,9 @@ impl CatalogRun<'_> {
         self.ask_catalog(node, Request::BucketCreate(set), asked);
     }
 
-    pub(super) fn set_bucket(&mut self, node: u16, bucket: u8, hedge_us: Option<u32>) {
+    pub(super) fn set_bucket(&mut self, node: u16, bucket: u8, change: SettingsChange) {
         let request = Request::BucketShow(BucketRequest { name: bucket_name(bucket) });
-        self.ask_catalog(node, request, AdminRequest::Show { bucket, hedge_us });
+        self.ask_catalog(node, request, AdminRequest::Show { bucket, change });
     }
 
     pub(super) fn delete_bucket(&mut self, node: u16, bucket: u8) {
@@ -156,7 +166,7 @@ impl CatalogRun<'_> {
             name: "simulated".parse().expect("the name is valid"),
             digest: AccessToken::new(id, [7; 32]).digest(),
             grants: vec!["*:read".parse().expect("the grant is valid")],
-            created_at_ms: self.now().wall_ms,
+            created_at_ms: self.true_time_us() / 1_000,
             expires_at_ms: None,
             in_flight: None,
             rate: None,
@@ -228,10 +238,10 @@ impl CatalogRun<'_> {
             (Write { .. }, Response::Error { error: RequestError::BucketChanged }) => {
                 self.reached.mark(Rare::CatalogChangesCollided);
             }
-            (&Show { bucket, hedge_us }, Response::Buckets(mut done)) => {
+            (&Show { bucket, change }, Response::Buckets(mut done)) => {
                 let read = done.buckets.remove(0);
                 self.check_settings(open, bucket, id_of(&read.settings))?;
-                self.change_settings(open.node, (bucket, read), hedge_us);
+                self.change_settings(open.node, (bucket, read), change);
             }
             (List, Response::Buckets(done)) => {
                 let listed = settings_in(
@@ -256,14 +266,17 @@ impl CatalogRun<'_> {
         &mut self,
         node: u16,
         (bucket, mut read): (u8, Bucket),
-        hedge_us: Option<u32>,
+        change: SettingsChange,
     ) {
         let settings = self.admin.new_settings();
         self.history.note_change(id_of(&read.settings), settings);
         read.settings.ttl_ms = settings_of(bucket, settings).ttl_ms;
+        if let Some(versioning) = change.versioning {
+            read.settings = read.settings.with_versioning(versioning);
+        }
         let request = Request::BucketSet(BucketSet { bucket: read });
         let asked = AdminRequest::Write { bucket, settings, is_change: true };
-        if let Some(hedge_us) = hedge_us {
+        if let Some(hedge_us) = change.hedge_us {
             self.ask_later(self.wrapped(node + 1), hedge_us.into(), request.clone(), asked.clone());
         }
         self.ask_later(node, CLIENT_US, request, asked);

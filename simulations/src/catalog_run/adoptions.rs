@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use kvorum_node::catalog::{Catalog, Update};
 use kvorum_node::epoch::{CatalogPhase, Epoch};
+use kvorum_protocol::{BucketName, BucketSettings};
 
 use super::admin::{IMPORTED_SETTINGS, settings_in};
 use super::gossip::valid_tokens;
+use super::versions::keeps_versions;
 use super::{CatalogRun, Local};
 use crate::checkers::p33_catalog::State;
 use crate::plan::CatalogMoment;
@@ -66,7 +68,10 @@ impl CatalogRun<'_> {
             self.keys.note_removal(bucket, self.schedule.now_ns());
         }
         if revision > newest {
+            self.report(self.check_creations(catalog), Some(node));
+            self.follow_deletions(catalog);
             self.catalogs.insert(revision, catalog.clone());
+            self.adopted_ns.insert(revision, self.now_ns());
             self.fire_triggers(CatalogMoment::Chosen, node);
         }
         self.show_metadata(node);
@@ -82,7 +87,26 @@ impl CatalogRun<'_> {
         Property::P33
             .check(!is_imported || state.buckets.get(&0) == Some(&IMPORTED_SETTINGS), || {
                 "the catalog lacks a bucket from before the upgrade".to_owned()
-            })
+            })?;
+        let was_enabled = self.nodes.iter().any(|node| node.metadata.has_versioning());
+        Property::P33.check(!is_imported || keeps_versions(catalog, 0) == was_enabled, || {
+            "the catalog does not have the versioning from before the upgrade".to_owned()
+        })
+    }
+
+    /// A new bucket has a later creation time than all before it, whatever the clocks show. Its S3 configuration is stored under that time.
+    fn check_creations(&self, catalog: &Catalog) -> Result<(), Violation> {
+        let created_ms = |settings: &BucketSettings| Some(settings.state?.created_ms);
+        let is_new = |name: &BucketName| name.generation() == Some(catalog.position.revision);
+        let new = catalog.buckets.iter().find(|(name, _)| is_new(name));
+        let Some(new_ms) = new.and_then(|(_, settings)| created_ms(settings)) else {
+            return Ok(());
+        };
+        let earlier = self.catalogs.values().flat_map(|earlier| earlier.buckets.values());
+        let latest_ms = earlier.filter_map(created_ms).max();
+        Property::P33.check(latest_ms < Some(new_ms), || {
+            format!("a bucket is created at {new_ms} ms, after one at {latest_ms:?}")
+        })
     }
 
     /// A forced recovery keeps every chosen edit that the survivor has accepted. It may also keep one that was not chosen.

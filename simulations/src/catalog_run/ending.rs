@@ -10,7 +10,7 @@ use kvorum_protocol::RecordKey;
 use kvorum_protocol::message::ChangeStep;
 use kvorum_store::{StoreEvent, StoreRequest, Token};
 
-use super::admin::{AdminRequest, bucket_number, change_request};
+use super::admin::{AdminRequest, SettingsChange, bucket_number, change_request};
 use super::adoptions::has_closed_bucket;
 use super::keys::{KeyAction, key_name};
 use super::node::Node;
@@ -102,6 +102,7 @@ impl CatalogRun<'_> {
         self.network.heal();
         for node in 0..self.plan.nodes() {
             self.start(node);
+            self.pause_hints(node, false);
             self.notice(node);
         }
         self.after_us(SETTLE_EVERY_US, Event::Settle);
@@ -163,6 +164,10 @@ impl CatalogRun<'_> {
             Property::P19.check(is_current, || format!("node {node} lags"))?;
             Property::P19
                 .check(self.is_whole(*node), || format!("node {node} does not recover"))?;
+            if !self.serves(*node) {
+                self.tick_startup(*node);
+            }
+            Property::P19.check(self.serves(*node), || format!("node {node} does not serve"))?;
             let Node { metadata, stalled_until_ns, .. } = &self.nodes[usize::from(*node)];
             let is_busy = !metadata.revocations.is_empty() || self.now_ns() < *stalled_until_ns;
             if is_busy {
@@ -183,7 +188,7 @@ impl CatalogRun<'_> {
         let buckets = self.catalogs.values().flat_map(|catalog| catalog.buckets.iter());
         let removed = buckets.filter(|(name, _)| !newest.buckets.contains_key(*name));
         let removed: BTreeSet<_> = removed.map(|(name, it)| (name.clone(), it.class)).collect();
-        let (now, partitions) = (self.now(), self.epoch.layout.partitions());
+        let partitions = self.epoch.layout.partitions();
         self.ending.found = 0;
         for (name, class) in removed {
             for key in
@@ -191,6 +196,7 @@ impl CatalogRun<'_> {
             {
                 let key = RecordKey::new(class, partitions, name.clone(), key_name(key));
                 for node in nodes {
+                    let now = self.now_at(*node);
                     let store = &mut self.process(*node).expect("it runs").store;
                     store
                         .shard
@@ -216,10 +222,12 @@ impl CatalogRun<'_> {
         let nodes = self.remaining();
         // The changes come from different nodes at once, so they compete.
         for (bucket, node) in self.live_buckets().into_iter().zip(nodes.iter().cycle()) {
-            self.set_bucket(*node, bucket, None);
+            self.set_bucket(*node, bucket, SettingsChange::default());
         }
         for key in self.keys.used() {
-            self.ask_for_key(nodes[usize::from(key.number) % nodes.len()], key, KeyAction::Get);
+            let node = nodes[usize::from(key.number) % nodes.len()];
+            self.ask_for_key(node, key, KeyAction::Get);
+            self.ask_for_key(node, key, KeyAction::GetVersions);
         }
         self.after_us(SETTLE_EVERY_US, Event::Settle);
     }

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kvorum_gossip::FactSet;
 use kvorum_node::catalog::{Catalog, DEFAULT_BUCKET, Gossiped, TokenRevocation};
 use kvorum_node::engine::{ClusterView, Input};
 use kvorum_node::epoch::{CatalogPhase, Epoch};
-use kvorum_protocol::{BucketSettings, TokenId};
+use kvorum_protocol::{BucketSettings, TokenId, Versioning};
 
 use super::admin::{IMPORTED_SETTINGS, bucket_name, settings_of};
 use super::{CatalogRun, Event};
@@ -20,12 +21,22 @@ const GOSSIP_US: u64 = 2_000;
 /// The interval at which a node tries again to reach a peer.
 const RETRY_US: u64 = 400_000;
 
+/// What a node knows of bucket 0 from an earlier release. A later state replaces an earlier one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum OldBucket {
+    #[default]
+    Unknown,
+    Created,
+    Versioned,
+}
+
 /// One node's metadata.
 #[derive(Debug, Default)]
 pub(super) struct Metadata {
-    is_upgraded: bool,
-    /// Whether it has bucket 0 from an earlier release.
-    has_old_bucket: bool,
+    pub(super) is_upgraded: bool,
+    old_bucket: OldBucket,
+    /// The entries about stores, once the node has saved them.
+    pub(super) saved_stores: Option<FactSet>,
     pub(super) revocations: BTreeMap<TokenId, TokenRevocation>,
     /// For the checker: every token whose revocation it has received.
     revoked: BTreeSet<u64>,
@@ -33,7 +44,13 @@ pub(super) struct Metadata {
 
 impl Metadata {
     pub(super) fn first(is_upgraded: bool, is_first_node: bool) -> Self {
-        Self { is_upgraded, has_old_bucket: is_upgraded && is_first_node, ..Self::default() }
+        let old_bucket =
+            if is_upgraded && is_first_node { OldBucket::Created } else { OldBucket::Unknown };
+        Self { is_upgraded, old_bucket, ..Self::default() }
+    }
+
+    pub(super) fn has_versioning(&self) -> bool {
+        self.old_bucket == OldBucket::Versioned
     }
 }
 
@@ -48,8 +65,13 @@ impl CatalogRun<'_> {
             CatalogPhase::Absent | CatalogPhase::Active => Gossiped::No,
         };
         let default = (DEFAULT_BUCKET.parse().expect("a name"), BucketSettings::default());
-        let old =
-            metadata.has_old_bucket.then(|| (bucket_name(0), settings_of(0, IMPORTED_SETTINGS)));
+        let settings = settings_of(0, IMPORTED_SETTINGS);
+        let old = match metadata.old_bucket {
+            OldBucket::Unknown => None,
+            OldBucket::Created => Some(settings),
+            OldBucket::Versioned => Some(settings.with_versioning(Versioning::Enabled)),
+        };
+        let old = old.map(|settings| (bucket_name(0), settings));
         view.buckets = Arc::new(old.into_iter().chain([default]).collect());
         view.tokens.revocations = Arc::new(metadata.revocations.clone());
         Arc::new(view)
@@ -73,8 +95,10 @@ impl CatalogRun<'_> {
     pub(super) fn revoke(&mut self, number: u16, id: TokenId) {
         let entry = self.view_of(number).and_then(|view| view.tokens.entries.get(&id).cloned());
         let Some(entry) = entry else { return };
-        let revocation =
-            TokenRevocation { revoked_at_ms: self.now().wall_ms, revision: entry.revision };
+        let revocation = TokenRevocation {
+            revoked_at_ms: self.now_at(number).wall_ms,
+            revision: entry.revision,
+        };
         self.add_revocation(number, id, revocation);
         self.show_metadata(number);
         self.spread_from(number);
@@ -85,6 +109,21 @@ impl CatalogRun<'_> {
         let metadata = &mut self.node(number).metadata;
         metadata.revocations.insert(id, revocation);
         metadata.revoked.insert(id.0);
+    }
+
+    /// Spreads bucket 0 from a node that has it and may still change it.
+    pub(super) fn gossip_bucket(&mut self, number: u16, enables_versioning: bool) {
+        let may_change = |view: Arc<ClusterView>| view.gossiped == Gossiped::Changing;
+        if !self.view_of(number).is_some_and(may_change) {
+            return;
+        }
+        let old_bucket = &mut self.node(number).metadata.old_bucket;
+        if enables_versioning && *old_bucket == OldBucket::Created {
+            *old_bucket = OldBucket::Versioned;
+            self.show_metadata(number);
+            self.pump(number);
+        }
+        self.spread_from(number);
     }
 
     /// Sends a node's entries to all others.
@@ -103,8 +142,9 @@ impl CatalogRun<'_> {
             return self.after_us(RETRY_US, Event::Gossip { from, to });
         }
         let sender = &self.node(from).metadata;
-        let (has_old_bucket, revocations) = (sender.has_old_bucket, sender.revocations.clone());
-        self.node(to).metadata.has_old_bucket |= has_old_bucket;
+        let (old_bucket, revocations) = (sender.old_bucket, sender.revocations.clone());
+        let receiver = &mut self.node(to).metadata;
+        receiver.old_bucket = receiver.old_bucket.max(old_bucket);
         for (id, revocation) in revocations {
             self.add_revocation(to, id, revocation);
         }

@@ -4,18 +4,19 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_protocol::message::{Delete, Get, GetDone, Put, RequestOptions};
+use kvorum_protocol::message::{
+    ArgumentKind, Delete, Get, GetDone, GetVersions, Put, RequestOptions,
+};
 use kvorum_protocol::{
     Dot, Key, OperationId, Replaces, Request, RequestError, Response, VersionSet,
 };
 
 use super::admin::{bucket_name, is_consensus, settings_in, settings_of_expiry};
-use super::node::WALL_START_MS;
 use super::{Asked, CatalogRun, OpenRequest};
 use crate::checkers::p13_integrity;
 use crate::checkers::p26_linearizability::{self, Answer, Call, Write};
 use crate::checkers::p33_catalog::SettingsId;
-use crate::checkers::p34_bucket_changes::{self, EffectivePut};
+use crate::checkers::p34_bucket_changes::{self, EffectivePut, VersionList};
 use crate::oracle::WriteId;
 use crate::plan::CatalogKey;
 use crate::reached::Rare;
@@ -26,10 +27,22 @@ const VALUE_BYTES: u32 = 16;
 /// The deadline of gets and deletes.
 const DEADLINE_MS: u32 = 1_000;
 
+/// The copies that a put to a `siblings` bucket waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Quorum {
+    /// The bucket's W, on owners.
+    Strict,
+    /// The bucket's W, on owners or fallbacks.
+    Sloppy,
+    /// One, on any node.
+    One,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum KeyAction {
-    Put { deadline_ms: u16, sloppy: bool },
+    Put { deadline_ms: u16, quorum: Quorum },
     Get,
+    GetVersions,
     Delete,
 }
 
@@ -48,6 +61,10 @@ struct KeyHistory {
     calls: Vec<Call>,
     /// The puts that were acknowledged or read, each with its revision and its settings. In a `siblings` bucket, only strict ones.
     effective: BTreeMap<WriteId, (u64, SettingsId)>,
+    /// In a `siblings` bucket, the puts that a sloppy quorum has acknowledged, each with its settings.
+    sloppy: BTreeMap<WriteId, SettingsId>,
+    /// In a `consensus` bucket, the versions that were listed.
+    version_lists: Vec<VersionList>,
 }
 
 #[derive(Debug, Default)]
@@ -71,50 +88,59 @@ impl Keys {
     /// Records the values of a stored record. Returns whether any is new.
     pub(super) fn note_values(&mut self, set: &VersionSet) -> bool {
         let before = self.stored.len();
-        for (dot, version) in set.values() {
+        // Delete markers and the values of the bucket `default` have no expiry.
+        for (dot, version) in set.values().filter(|(_, it)| it.expires_at_ms.is_some()) {
             let write = p13_integrity::write_of(&version.value).expect("a client wrote it");
             self.stored.insert((write, *dot), settings_of_expiry(version.expires_at_ms));
         }
         self.stored.len() > before
     }
 
-    /// Records that a bucket is removed now. That counts as a read that finds each of its keys empty.
+    /// Records that a bucket is removed now. That counts as a read that finds each of its keys empty, and without versions.
     pub(super) fn note_removal(&mut self, bucket: u8, now_ns: u64) {
         for (_, history) in self.histories.iter_mut().filter(|(key, _)| key.bucket == bucket) {
             self.last_id += 1;
             let (began, ended) = (now_ns as i64, now_ns as i64);
             let answer = Answer::Saw(0);
             history.calls.push(Call { id: self.last_id, began, ended, write: None, answer });
+            history.version_lists.push(VersionList { began, ended, revisions: Vec::new() });
         }
     }
 }
 
 impl CatalogRun<'_> {
     pub(super) fn ask_for_key(&mut self, node: u16, key: CatalogKey, action: KeyAction) {
-        // The promises begin with the catalog.
-        let Some(view) = self.view_of(node).filter(|view| !view.uses_gossip()) else { return };
+        let Some(view) = self.view_of(node) else { return };
+        let known = settings_in(&view.buckets).get(&key.bucket).copied();
+        // Before the catalog, a node denies a bucket that gossip has not brought yet.
+        let is_too_early = view.uses_gossip() && known.is_none();
+        if is_too_early || action == KeyAction::GetVersions && !is_consensus(key.bucket) {
+            return;
+        }
         self.keys.last_id += 1;
         self.keys.histories.entry(key).or_default();
         let (id, bucket, name) = (self.keys.last_id, bucket_name(key.bucket), key_name(key));
         let operation = OperationId(u128::from(id) << 64);
-        let time_us = WALL_START_MS * 1_000 + self.now_ns() / 1_000;
-        let mut options = RequestOptions::new(operation.at(time_us));
+        let mut options = RequestOptions::new(operation.at(self.true_time_us()));
         options.deadline_ms = DEADLINE_MS;
         let request = match action {
-            KeyAction::Put { deadline_ms, sloppy } => {
+            KeyAction::Put { deadline_ms, quorum } => {
                 options.deadline_ms = deadline_ms.max(1).into();
                 if !is_consensus(key.bucket) {
-                    (options.w, options.strict) = (sloppy.then_some(1), !sloppy);
+                    options.w = (quorum == Quorum::One).then_some(1);
+                    options.strict = quorum == Quorum::Strict;
                 }
                 let value = p13_integrity::value_of(id, VALUE_BYTES).into();
                 Request::Put(Put::new(bucket, name, value, Replaces::Latest, options))
             }
             KeyAction::Get => Request::Get(Get::new(bucket, name, options)),
+            KeyAction::GetVersions => {
+                Request::GetVersions(GetVersions { bucket, key: name, revision: None, options })
+            }
             KeyAction::Delete => {
                 Request::Delete(Delete { bucket, key: name, replaces: Replaces::Latest, options })
             }
         };
-        let known = settings_in(&view.buckets).get(&key.bucket).copied();
         if view.position().revision < self.history.newest() {
             self.reached.mark(Rare::CatalogStaleNodeAsked);
         }
@@ -128,16 +154,18 @@ impl CatalogRun<'_> {
         response: Option<&Response>,
     ) -> Result<(), Violation> {
         let KeyRequest { id, key, action, .. } = request;
+        let (began, ended) = (open.began_ns as i64, self.now_ns() as i64);
+        let is_read = matches!(action, KeyAction::Get | KeyAction::GetVersions);
         let answer = match response.map(Response::bare) {
             Some(Response::Get(done)) => self.receive_values(request, done)?,
             Some(Response::Put(done)) => {
-                let is_sloppy = matches!(action, KeyAction::Put { sloppy: true, .. });
-                let settings = self.keys.stored.get(&(id, done.dot)).copied();
-                if let Some(settings) = settings.filter(|_| is_consensus(key.bucket) || !is_sloppy)
-                {
-                    self.history_of(key).effective.insert(id, (done.revision(), settings));
-                }
+                self.note_acknowledged(request, done.dot);
                 Answer::Applied(done.revision())
+            }
+            Some(Response::Versions(done)) => {
+                let revisions = done.versions.iter().map(|version| version.revision()).collect();
+                self.history_of(key).version_lists.push(VersionList { began, ended, revisions });
+                return Ok(());
             }
             Some(Response::Error { error: RequestError::NoSuchBucket }) => {
                 return self.check_denial(open, key.bucket);
@@ -145,6 +173,10 @@ impl CatalogRun<'_> {
             Some(&Response::Error { error: RequestError::ConditionFailed { revision } }) => {
                 Answer::Saw(revision)
             }
+            // A coordinator with a slow clock refuses the time in the operation's id.
+            Some(Response::Error {
+                error: RequestError::InvalidArgument { argument: ArgumentKind::OperationTime },
+            }) if self.plan.has_slow_clock() => return Ok(()),
             Some(Response::Error { error: error @ RequestError::InvalidArgument { .. } })
                 if action != KeyAction::Delete =>
             {
@@ -154,14 +186,25 @@ impl CatalogRun<'_> {
                 ));
             }
             Some(Response::Error { error }) if error.is_not_applied() => return Ok(()),
-            _ if action == KeyAction::Get => return Ok(()),
+            _ if is_read => return Ok(()),
             _ => Answer::Unknown,
         };
         let deletes = action == KeyAction::Delete;
-        let write = (action != KeyAction::Get).then(|| Write { deletes, ..Write::default() });
-        let (began, ended) = (open.began_ns as i64, self.now_ns() as i64);
+        let marks = deletes && self.plan.has_versioning() && !matches!(answer, Answer::Saw(_));
+        let write = (!is_read).then(|| Write { deletes, marks, ..Write::default() });
         self.history_of(key).calls.push(Call { id, began, ended, write, answer });
         Ok(())
+    }
+
+    fn note_acknowledged(&mut self, KeyRequest { id, key, action, .. }: KeyRequest, dot: Dot) {
+        let KeyAction::Put { quorum, .. } = action else { return };
+        let Some(settings) = self.keys.stored.get(&(id, dot)).copied() else { return };
+        let history = self.history_of(key);
+        if is_consensus(key.bucket) || quorum == Quorum::Strict {
+            history.effective.insert(id, (dot.counter, settings));
+        } else if quorum == Quorum::Sloppy {
+            history.sloppy.insert(id, settings);
+        }
     }
 
     fn history_of(&mut self, key: CatalogKey) -> &mut KeyHistory {
@@ -187,7 +230,8 @@ impl CatalogRun<'_> {
 
     /// Checks the history of every key. All requests must have ended.
     pub(super) fn check_keys(&self) -> Result<(), Violation> {
-        for (key, KeyHistory { calls, effective }) in &self.keys.histories {
+        for (key, KeyHistory { calls, effective, sloppy, version_lists }) in &self.keys.histories {
+            let call_of = |id| calls.iter().find(|call| call.id == id).expect("it was answered");
             let changes = self.admin.acknowledged_changes(key.bucket);
             for (id, (key_revision, used)) in effective {
                 let settings = self.history.origin(*used).expect("a node has adopted them");
@@ -195,12 +239,21 @@ impl CatalogRun<'_> {
                     let put = EffectivePut { id: *id, key_revision: *key_revision, settings };
                     p34_bucket_changes::check_put(put, calls, changes)?;
                 } else if self.history.is_removed(key.bucket, *used) {
-                    let put = calls.iter().find(|call| call.id == *id).expect("it was answered");
-                    p34_bucket_changes::check_deleted(put, calls)?;
+                    p34_bucket_changes::check_deleted(call_of(*id), calls)?;
+                }
+            }
+            for (id, used) in sloppy {
+                let settings = self.history.origin(*used).expect("a node has adopted them");
+                if self.deletions.could_see(settings.generation, call_of(*id)) {
+                    p34_bucket_changes::check_deleted(call_of(*id), calls)?;
                 }
             }
             if is_consensus(key.bucket) {
                 p26_linearizability::check(calls)?;
+                let periods = self.versioned_periods(key.bucket);
+                for list in version_lists {
+                    p34_bucket_changes::check_versions(list, calls, &periods)?;
+                }
             }
         }
         Ok(())

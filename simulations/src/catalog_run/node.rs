@@ -23,6 +23,7 @@ use kvorum_store::sim_files::SimFiles;
 use kvorum_store::{CommitJob, Job, Opened, ShardOptions, StoreEvent};
 
 use super::gossip::Metadata;
+use super::startup::{self, Startup};
 use super::{CatalogRun, Event, Local};
 use crate::checkers::p19_liveness;
 use crate::limits;
@@ -36,6 +37,7 @@ pub(super) const WALL_START_MS: u64 = 1_750_000_000_000;
 pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) options: EngineOptions,
+    store_options: ShardOptions,
     files: SimFiles,
     index: MemoryDisk,
     /// Its durable epoch file.
@@ -44,16 +46,21 @@ pub(super) struct Node {
     /// Every change of the catalog that it has durably accepted.
     pub(super) accepted: Vec<Update>,
     run: u32,
+    /// Its directory shows that it has had a store.
+    has_started: bool,
     pub(super) process: Option<Process>,
     /// It has left the cluster, or is lost.
     pub(super) is_off: bool,
     /// No write of its epoch file completes before this.
     pub(super) stalled_until_ns: u64,
+    /// The error of its wall clock.
+    pub(super) clock_ahead_ms: i64,
     latency: Stream,
 }
 
 pub(super) struct Process {
     engine: Engine,
+    pub(super) startup: Startup,
     pub(super) store: Opened<SimFiles, MemoryIndex>,
     commits: VecDeque<CommitJob>,
     /// When the last of those commits completes.
@@ -80,7 +87,7 @@ pub(super) fn cluster(whole: &Plan, plan: &CatalogPlan) -> (ClusterView, Vec<Nod
         cluster_name: "simulated".to_owned(),
         members: ids.iter().map(|id| member_view(*id)).collect(),
         gone: Vec::new(),
-        epoch: Arc::new(Epoch { consensus: plan.upgraded.then_some(0), ..Epoch::first(layout) }),
+        epoch: Arc::new(Epoch::first(layout)),
         catalog: None,
         gossiped: Gossiped::No,
         buckets: Arc::default(),
@@ -92,15 +99,18 @@ pub(super) fn cluster(whole: &Plan, plan: &CatalogPlan) -> (ClusterView, Vec<Nod
     let node = |(id, number): (&NodeId, u64)| Node {
         id: *id,
         options: engine_options(whole, plan),
+        store_options: store_options(whole),
         files: SimFiles::new(),
         index: MemoryDisk::new(),
         kept: None,
         metadata: Metadata::first(plan.upgraded, number == 0),
         accepted: Vec::new(),
         run: 0,
+        has_started: false,
         process: None,
         is_off: false,
         stalled_until_ns: 0,
+        clock_ahead_ms: 0,
         latency: Stream::new(whole.seed, Purpose::KeepLatency, number),
     };
     let nodes = ids.iter().zip(0..).map(node).collect();
@@ -128,21 +138,34 @@ fn engine_options(whole: &Plan, plan: &CatalogPlan) -> EngineOptions {
         reclaim_every_ms: every_ms,
         reclaim_rest_ms: every_ms,
         missed_keys_bytes: if every_ms > 0 { 1 << 20 } else { 0 },
+        ask_clock_every_ms: plan.ask_clock_every_ms.into(),
         planted: whole.planted.as_deref().and_then(Planted::named),
         ..EngineOptions::default()
     }
 }
 
+#[cfg(feature = "planted")]
+fn store_options(whole: &Plan) -> ShardOptions {
+    let planted = whole.planted.as_deref().and_then(kvorum_store::Planted::named);
+    ShardOptions { planted, ..ShardOptions::small() }
+}
+
+#[cfg(not(feature = "planted"))]
+fn store_options(_whole: &Plan) -> ShardOptions {
+    ShardOptions::small()
+}
+
 impl Node {
-    /// Empties its disk. The node must be down.
+    /// Replaces its whole directory. The node must be down.
     pub(super) fn wipe(&mut self) {
         (self.files, self.index) = (SimFiles::new(), MemoryDisk::new());
         (self.kept, self.metadata) = (None, Metadata::default());
         self.accepted.clear();
+        self.has_started = false;
     }
 
     fn open_store(&self, seed: u64) -> Opened<SimFiles, MemoryIndex> {
-        let options = ShardOptions { expects_existing: self.run > 0, ..ShardOptions::small() };
+        let options = ShardOptions { expects_existing: self.has_started, ..self.store_options };
         kvorum_store::open(Arc::new(self.files.clone()), self.index.clone(), options, seed)
             .expect("the store opens")
     }
@@ -170,12 +193,20 @@ impl CatalogRun<'_> {
         Some(self.nodes[usize::from(number)].process.as_ref()?.engine.view().clone())
     }
 
-    fn number_of(&self, id: NodeId) -> u16 {
+    pub(super) fn number_of(&self, id: NodeId) -> u16 {
         self.nodes.iter().position(|node| node.id == id).expect("a node of the plan") as u16
     }
 
-    pub(super) const fn now(&self) -> Now {
-        Now { mono_ns: self.now_ns(), wall_ms: WALL_START_MS + self.now_ns() / 1_000_000 }
+    /// The time by a correct clock, which all clients have.
+    pub(super) const fn true_time_us(&self) -> u64 {
+        WALL_START_MS * 1_000 + self.now_ns() / 1_000
+    }
+
+    /// The time by a node's clocks.
+    pub(super) fn now_at(&self, number: u16) -> Now {
+        let ahead_ms = self.nodes[usize::from(number)].clock_ahead_ms;
+        let wall_ms = (self.true_time_us() / 1_000).saturating_add_signed(ahead_ms);
+        Now { mono_ns: self.now_ns(), wall_ms }
     }
 
     /// Starts all nodes. They know each other's store ids, as they would from the cluster metadata.
@@ -200,17 +231,24 @@ impl CatalogRun<'_> {
 
     fn start_with(&mut self, number: u16, store: Opened<SimFiles, MemoryIndex>) {
         let seed = self.stream(number.into()).word().rotate_left(32);
-        let (first_epoch, peers) = (self.first_view.epoch.clone(), vec![None; self.nodes.len()]);
+        let peers = vec![None; self.nodes.len()];
+        // A new directory does not know that the cluster has `consensus` buckets.
+        let consensus = self.node(number).metadata.is_upgraded.then_some(0);
+        let first_epoch = Arc::new(Epoch { consensus, ..Epoch::clone(&self.first_view.epoch) });
         let kept = self.node(number).kept.as_deref().cloned();
         let kept = kept.unwrap_or_else(|| Kept::new(store.shard.store_id(), first_epoch));
         let (epoch, catalog) = (kept.epoch.clone(), kept.catalog.clone());
         let view = self.gossiped_view(number, &epoch);
         let node = self.node(number);
         node.run += 1;
+        node.has_started = true;
+        let saved = node.metadata.saved_stores.clone();
+        let startup = Startup::new(node.id, saved, node.options.planted);
         let engine = Engine::new(node.id, node.options, seed, view).resume(kept);
         let commits = VecDeque::new();
         node.process = Some(Process {
             engine,
+            startup,
             store,
             commits,
             committed_ns: 0,
@@ -222,6 +260,8 @@ impl CatalogRun<'_> {
         catalog.inspect(|catalog| self.adopt_catalog(number, catalog));
         self.adopt_epoch(number, &epoch);
         self.feed(number, Input::Tick);
+        self.tick_startup(number);
+        self.schedule_local(number, self.now_ns() + startup::WAIT_NS, Local::Waited);
         self.notice(number);
     }
 
@@ -236,6 +276,7 @@ impl CatalogRun<'_> {
             node.note_saved(kept);
         }
         self.log(Some(number), || "dies".to_owned());
+        self.deletions.note_outage();
         self.network.process_died(now_ns, number);
         let lost = self.requests.iter().filter(|(_, open)| open.node == number);
         for request_id in lost.map(|(id, _)| *id).collect::<Vec<u64>>() {
@@ -245,7 +286,7 @@ impl CatalogRun<'_> {
     }
 
     pub(super) fn handle_local(&mut self, number: u16, run: u32, what: &Local) {
-        let now = self.now();
+        let now = self.now_at(number);
         let node = self.node(number);
         let Some(process) = node.process.as_mut().filter(|_| node.run == run) else { return };
         match *what {
@@ -277,6 +318,7 @@ impl CatalogRun<'_> {
             Local::FragmentsMoved(since) if since == process.engine.epoch().since => {
                 self.feed(number, Input::Fragments { since, to_move: 0, held: 0 });
             }
+            Local::Waited => self.tick_startup(number),
             Local::Tick | Local::FragmentsMoved(_) => {}
         }
     }
@@ -294,7 +336,7 @@ impl CatalogRun<'_> {
 
     /// Gives an engine one input, and leaves the effects to the caller's `pump`.
     pub(super) fn give(&mut self, number: u16, input: Input) {
-        let now = self.now();
+        let now = self.now_at(number);
         if let Some(process) = self.process(number) {
             process.engine.handle(now, input);
         }
@@ -314,7 +356,7 @@ impl CatalogRun<'_> {
                 self.receive_store(number, event);
             } else if let Some(job) = process.store.shard.poll_job() {
                 self.begin_job(number, job);
-            } else {
+            } else if !self.advance_startup(number) {
                 break;
             }
         }
@@ -330,7 +372,7 @@ impl CatalogRun<'_> {
     }
 
     fn carry_out(&mut self, number: u16, effect: Effect) {
-        let now = self.now();
+        let now = self.now_at(number);
         let process = self.process(number).expect("the node has an effect");
         match effect {
             Effect::Reply { request_id, response, .. } => self.respond(request_id, Some(response)),
@@ -366,7 +408,7 @@ impl CatalogRun<'_> {
     }
 
     fn begin_job(&mut self, number: u16, job: Job) {
-        let (now, sync_ns) = (self.now(), self.sync_ns(number));
+        let (now, sync_ns) = (self.now_at(number), self.sync_ns(number));
         let process = self.process(number).expect("the node has a job");
         let done = match job {
             Job::Commit(job) => {
@@ -403,7 +445,10 @@ impl CatalogRun<'_> {
 
     pub(super) fn deliver(&mut self, from: u16, to: u16, connection: u32, frame: Bytes) {
         if self.network.delivers(self.schedule.now_ns(), from, to, connection) {
-            let frame = decode(frame).expect("a peer message can be decoded");
+            let frame: PeerFrame = decode(frame).expect("a peer message can be decoded");
+            if let Some(process) = self.process(to) {
+                process.startup.config_check.note_stamp(frame.epoch, frame.catalog.revision);
+            }
             let from = self.node(from).id;
             self.feed(to, Input::Peer { from, frame });
         }

@@ -1,8 +1,11 @@
 //! Carries out the events of a catalog run, and models its failure detectors.
 
 use kvorum_node::engine::Input;
+use kvorum_protocol::Versioning;
+use kvorum_protocol::message::TaskKind;
 
-use super::keys::KeyAction;
+use super::admin::SettingsChange;
+use super::keys::{KeyAction, Quorum};
 use super::{CatalogRun, Event};
 use crate::plan::{CatalogMoment, CatalogStep};
 use crate::reached::Rare;
@@ -51,14 +54,30 @@ impl CatalogRun<'_> {
         let node = self.wrapped(node.unwrap_or_else(|| stream.word() as u16));
         match event.step {
             CatalogStep::Put { key, deadline_ms, sloppy } => {
-                self.ask_for_key(node, key, KeyAction::Put { deadline_ms, sloppy });
+                let quorum = if sloppy { Quorum::One } else { Quorum::Strict };
+                self.ask_for_key(node, key, KeyAction::Put { deadline_ms, quorum });
             }
+            CatalogStep::DefaultPut { key } => {
+                let put = KeyAction::Put { deadline_ms: 1_000, quorum: Quorum::Sloppy };
+                self.ask_for_key(node, key, put);
+            }
+            CatalogStep::PutToAllOwners => self.ask_default_bucket(node, true),
+            CatalogStep::GetFromOneOwner => self.ask_default_bucket(node, false),
+            CatalogStep::GetVersions { key } => self.ask_for_key(node, key, KeyAction::GetVersions),
             CatalogStep::Get { key } => self.ask_for_key(node, key, KeyAction::Get),
             CatalogStep::Delete { key } => self.ask_for_key(node, key, KeyAction::Delete),
             CatalogStep::CreateBucket { bucket, copies } => {
                 self.create_bucket(node, bucket, copies)
             }
-            CatalogStep::SetBucket { bucket, hedge_us } => self.set_bucket(node, bucket, hedge_us),
+            CatalogStep::SetBucket { bucket, hedge_us } => {
+                self.set_bucket(node, bucket, SettingsChange { hedge_us, versioning: None });
+            }
+            CatalogStep::SetVersioning { bucket, enabled } => {
+                let versioning =
+                    Some(if enabled { Versioning::Enabled } else { Versioning::Suspended });
+                self.set_bucket(node, bucket, SettingsChange { hedge_us: None, versioning });
+            }
+            CatalogStep::GossipBucket { versioning } => self.gossip_bucket(node, versioning),
             CatalogStep::DeleteBucket { bucket } => self.delete_bucket(node, bucket),
             CatalogStep::ListBuckets => self.list_buckets(node),
             CatalogStep::RotateToken => self.create_token(node),
@@ -93,6 +112,10 @@ impl CatalogRun<'_> {
             CatalogStep::StallSaves { for_us } => {
                 self.node(node).stalled_until_ns = self.now_ns() + u64::from(for_us) * 1_000;
             }
+            CatalogStep::PauseHints { paused } => self.pause_hints(node, paused),
+            CatalogStep::SetClock { ahead_s } => {
+                self.node(node).clock_ahead_ms = i64::from(ahead_s) * 1_000;
+            }
             CatalogStep::Crash { down_us } => {
                 self.crash(node);
                 self.after_us(down_us.into(), Event::Start(node));
@@ -101,11 +124,16 @@ impl CatalogRun<'_> {
                 self.reached.mark(Rare::CatalogWiped);
                 self.crash(node);
                 self.node(node).wipe();
+                self.deletions.note_wipe(self.schedule.now_ns());
                 self.after_us(down_us.into(), Event::Start(node));
             }
             CatalogStep::LoseMajority => self.lose_majority(node),
             _ => {}
         }
+    }
+
+    pub(super) fn pause_hints(&mut self, node: u16, paused: bool) {
+        self.feed(node, Input::TaskPaused { kind: TaskKind::Hints, paused });
     }
 
     /// The fault budget: one lost disk at a time, and only while there are three copies of everything.
@@ -175,8 +203,13 @@ impl CatalogRun<'_> {
         if believed == actual {
             return;
         }
+        process.startup.facts.peer_down(node);
+        if actual.is_some() {
+            process.startup.facts.peer_up(node);
+        }
         self.log(Some(observer), || format!("node {target} is up: {}", actual.is_some()));
         if believed.is_some() {
+            self.deletions.note_outage();
             self.feed(observer, Input::PeerDown { node });
         }
         if actual.is_some() {

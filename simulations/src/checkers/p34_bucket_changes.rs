@@ -2,6 +2,10 @@
 //!
 //! In a `consensus` bucket, a write that begins after a change was acknowledged uses the new settings. A write with the old settings takes
 //! effect before every request that begins after that acknowledgement, or never. In every bucket, a value stays in its generation.
+//!
+//! So a write that begins after versioning was acknowledged destroys no version, and its own version stays.
+
+use std::ops::RangeInclusive;
 
 use super::p26_linearizability::{Answer, Call};
 use super::p33_catalog::Origin;
@@ -49,6 +53,46 @@ pub fn check_put(
     Ok(())
 }
 
+/// The versions that a key had at some moment between two times.
+#[derive(Clone, Debug)]
+pub struct VersionList {
+    /// When they were asked for.
+    pub began: i64,
+    /// When the answer arrived.
+    pub ended: i64,
+    /// Their revisions.
+    pub revisions: Vec<u64>,
+}
+
+/// Checks that a list has the version of every earlier put, unless both that put and a later write may have run without versioning.
+/// `periods` are the times in which clients could rely on versioning.
+pub fn check_versions(
+    list: &VersionList,
+    calls: &[Call],
+    periods: &[RangeInclusive<i64>],
+) -> Result<(), Violation> {
+    let is_versioned = |call: &Call| {
+        let ended = if call.answer == Answer::Unknown { i64::MAX } else { call.ended };
+        periods.iter().any(|period| *period.start() < call.began && ended <= *period.end())
+    };
+    let is_put = |call: &&Call| call.write.is_some_and(|write| !write.deletes);
+    for put in calls.iter().filter(is_put).filter(|put| put.ended < list.began) {
+        let Answer::Applied(revision) = put.answer else { continue };
+        let may_replace = |call: &Call| {
+            let may_follow = match call.answer {
+                Answer::Applied(later) => later > revision,
+                answer => answer == Answer::Unknown,
+            };
+            may_follow && call.began <= list.ended && !is_versioned(call)
+        };
+        let may_be_replaced = !is_versioned(put) && calls.iter().any(may_replace);
+        Property::P34.check(list.revisions.contains(&revision) || may_be_replaced, || {
+            format!("the version of {put:?} was destroyed: {list:?}")
+        })?;
+    }
+    Ok(())
+}
+
 /// Checks that a node which knew a bucket in generation `known` has returned no value from an earlier one.
 pub fn check_generation(write: WriteId, written: Origin, known: Origin) -> Result<(), Violation> {
     Property::P34.check(written.generation >= known.generation, || {
@@ -58,7 +102,7 @@ pub fn check_generation(write: WriteId, written: Origin, known: Origin) -> Resul
     })
 }
 
-/// Checks an acknowledged strict put to a `siblings` bucket that was removed later. Some delete must have removed its value.
+/// Checks an acknowledged put to a `siblings` bucket that was removed later. Some delete must have removed its value.
 pub fn check_deleted(put: &Call, calls: &[Call]) -> Result<(), Violation> {
     let may_follow = |call: &Call| call.answer == Answer::Unknown || call.ended > put.began;
     let mut deletes = calls.iter().filter(|call| call.write.is_some_and(|write| write.deletes));
@@ -68,8 +112,8 @@ pub fn check_deleted(put: &Call, calls: &[Call]) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::p26_linearizability::{Answer, Call};
-    use super::{EffectivePut, Origin, check_put};
+    use super::super::p26_linearizability::{Answer, Call, Write};
+    use super::{EffectivePut, Origin, VersionList, check_put, check_versions};
 
     #[test]
     fn old_settings_end_with_the_acknowledgement() {
@@ -82,5 +126,23 @@ mod tests {
         assert!(!check(&[call(7, 11, Answer::Applied(5))]));
         assert!(!check(&[early, call(8, 11, Answer::Read(4, 6)), read]));
         assert!(!check(&[early, call(8, 11, Answer::Saw(0)), read]));
+    }
+
+    #[test]
+    fn only_a_write_without_versioning_replaces_a_version_that_was_written_without() {
+        let put = |revision: u32, began| Call {
+            id: revision,
+            began,
+            ended: began + 1,
+            write: Some(Write::default()),
+            answer: Answer::Applied(revision.into()),
+        };
+        let check = |calls: &[Call], revisions: &[u64]| {
+            let list = VersionList { began: 90, ended: 91, revisions: revisions.to_vec() };
+            check_versions(&list, calls, &[10..=50]).is_ok()
+        };
+        let (before, during, after) = (put(1, 5), put(2, 20), put(3, 60));
+        assert!(check(&[before, during], &[2, 1]) && !check(&[before, during], &[2]));
+        assert!(check(&[before, during, after], &[3, 2]) && !check(&[during, after], &[3]));
     }
 }

@@ -65,6 +65,7 @@ impl Draft {
             detect_us: stream.pick(&[1_000, 20_000, 200_000]),
             phase_us: 0,
             repair_every_ms: 0,
+            ask_clock_every_ms: 0,
             shrink: if stream.below(2) == 0 { 0 } else { stream.word() },
             upgraded: false,
             events: Vec::new(),
@@ -108,7 +109,8 @@ impl Draft {
             self.add(20_000, CatalogStep::FinishUpgrade).repeated(3, 100_000);
         }
         let span_us = self.stream.pick(&[300_000, 1_000_000, 3_000_000]);
-        for bucket in self.stream.pick(&[&[0][..], &[0], &[0, 1], &[0, 2], &[2]]) {
+        let buckets = self.stream.pick(&[&[0][..], &[0], &[0, 1], &[0, 2], &[2]]);
+        for bucket in buckets {
             self.draw_workload(*bucket, span_us);
         }
         if self.below(3) == 0 {
@@ -124,6 +126,53 @@ impl Draft {
         }
         for _ in 0..self.stream.pick(&[1, 4, 8, 12]) {
             self.draw_fault(span_us);
+        }
+        if buckets.contains(&0) && self.below(2) == 0 {
+            self.draw_versioning(span_us);
+        }
+        if buckets.contains(&2) && self.below(2) == 0 {
+            self.draw_hints(span_us);
+        }
+        if self.below(3) == 0 {
+            self.draw_clocks(span_us);
+        }
+        if self.below(2) == 0 {
+            self.add(100_000, CatalogStep::PutToAllOwners).repeated(3, 100_000);
+            self.spread(CatalogStep::GetFromOneOwner, 40, span_us);
+        }
+    }
+
+    /// Enables versioning in bucket 0, and may suspend it. An upgraded cluster may enable it by gossip.
+    fn draw_versioning(&mut self, span_us: u32) {
+        let changes = self.stream.pick(&[1, 4]);
+        self.spread(CatalogStep::SetVersioning { bucket: 0, enabled: true }, changes, span_us);
+        if self.below(2) == 0 {
+            self.spread(CatalogStep::SetVersioning { bucket: 0, enabled: false }, changes, span_us);
+        }
+        let key = CatalogKey { bucket: 0, number: 0 };
+        self.spread(CatalogStep::GetVersions { key }, 10, span_us);
+        self.spread(CatalogStep::Delete { key }, 4, span_us);
+        if self.plan.upgraded {
+            self.add(0, CatalogStep::GossipBucket { versioning: false }).at(0);
+            self.add(10_000, CatalogStep::GossipBucket { versioning: true }).repeated(2, 10_000);
+        }
+    }
+
+    /// Adds writes to bucket 2 whose hints may wait.
+    fn draw_hints(&mut self, span_us: u32) {
+        let key = CatalogKey { bucket: 2, number: 2 };
+        self.spread(CatalogStep::DefaultPut { key }, 3, span_us);
+        self.spread(CatalogStep::PauseHints { paused: true }, 6, span_us);
+        self.spread(CatalogStep::PauseHints { paused: false }, 3, span_us);
+    }
+
+    /// Sets some clocks wrong from the start, and others during the workload.
+    fn draw_clocks(&mut self, span_us: u32) {
+        self.plan.ask_clock_every_ms = self.stream.pick(&[0, 1_000, 10_000]);
+        for _ in 0..self.stream.pick(&[1, 2, 5]) {
+            let ahead_s = self.stream.pick(&[-3_600, -30, -2, 2, 30, 3_600]);
+            let at_us = if self.below(2) == 0 { 0 } else { self.below(BEGIN_US + span_us) };
+            self.add(at_us, CatalogStep::SetClock { ahead_s });
         }
     }
 

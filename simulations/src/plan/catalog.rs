@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use super::{NetworkPlan, is_zero};
 use crate::limits;
 
+/// With a larger error, a value's expiry would no longer show which settings its write has used.
+const MAX_CLOCK_ERROR_S: u16 = 3_600;
+
 /// The cluster and the events of a catalog run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,6 +31,9 @@ pub struct CatalogPlan {
     pub phase_us: u32,
     /// The interval of anti-entropy and tombstone GC during faults; 0 disables them.
     pub repair_every_ms: u32,
+    /// The interval at which a node asks its peers for their clocks. With 0, every node uses only its own.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ask_clock_every_ms: u32,
     /// As [`Plan::shrink`](super::Plan::shrink).
     pub shrink: u64,
     /// Whether the cluster ran a release without the catalog. Only node 0 then knows bucket 0 at first.
@@ -42,8 +48,32 @@ impl CatalogPlan {
         self.members as u16 + self.spares as u16
     }
 
-    pub(super) const fn is_valid(&self) -> bool {
-        self.members > 0 && self.nodes() <= limits::MAX_NODES && self.partitions.is_power_of_two()
+    /// Whether any bucket may get versioning.
+    pub(crate) fn has_versioning(&self) -> bool {
+        self.events.iter().any(|event| {
+            matches!(
+                event.step,
+                CatalogStep::SetVersioning { .. } | CatalogStep::GossipBucket { versioning: true }
+            )
+        })
+    }
+
+    /// Whether any clock may be slow.
+    pub(crate) fn has_slow_clock(&self) -> bool {
+        self.events
+            .iter()
+            .any(|event| matches!(event.step, CatalogStep::SetClock { ahead_s } if ahead_s < 0))
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        let is_too_wrong = |event: &CatalogEvent| match event.step {
+            CatalogStep::SetClock { ahead_s } => ahead_s.unsigned_abs() > MAX_CLOCK_ERROR_S,
+            _ => false,
+        };
+        self.members > 0
+            && self.nodes() <= limits::MAX_NODES
+            && self.partitions.is_power_of_two()
+            && !self.events.iter().any(is_too_wrong)
     }
 }
 
@@ -93,6 +123,8 @@ pub enum CatalogMoment {
     Copying,
     /// It is the first to adopt the handover phase.
     Switched,
+    /// It begins to serve clients.
+    Serving,
 }
 
 /// A request to a node, or a fault of it. Buckets 0 and 1 have the rule `consensus`, and the others `siblings`.
@@ -108,6 +140,16 @@ pub enum CatalogStep {
         /// In a `siblings` bucket, whether one copy on any node is enough. Otherwise the write is strict.
         sloppy: bool,
     },
+    /// Writes a new value with the bucket's quorum. In a `siblings` bucket, hints count towards it.
+    DefaultPut {
+        /// The key.
+        key: CatalogKey,
+    },
+    /// Lists the versions of a key in a `consensus` bucket.
+    GetVersions {
+        /// The key.
+        key: CatalogKey,
+    },
     /// Reads a key.
     Get {
         /// The key.
@@ -118,6 +160,10 @@ pub enum CatalogStep {
         /// The key.
         key: CatalogKey,
     },
+    /// Writes the key of the bucket `default` with W = N, if the node serves clients.
+    PutToAllOwners,
+    /// Reads that key with R = 1, if the node serves clients.
+    GetFromOneOwner,
     /// Creates a bucket.
     CreateBucket {
         /// The bucket.
@@ -131,6 +177,18 @@ pub enum CatalogStep {
         bucket: u8,
         /// The client also sends the change to the next node after this delay.
         hedge_us: Option<u32>,
+    },
+    /// Reads the settings of a `consensus` bucket, and enables or suspends its versioning.
+    SetVersioning {
+        /// The bucket.
+        bucket: u8,
+        /// False suspends it.
+        enabled: bool,
+    },
+    /// Before the upgrade is finished, sends bucket 0 to the other nodes by gossip.
+    GossipBucket {
+        /// Whether the node enables its versioning first.
+        versioning: bool,
     },
     /// Deletes a bucket.
     DeleteBucket {
@@ -176,12 +234,22 @@ pub enum CatalogStep {
         /// The duration.
         for_us: u32,
     },
+    /// Pauses or resumes the delivery of the node's hints, as an operator can. A restart resumes it too.
+    PauseHints {
+        /// False resumes it.
+        paused: bool,
+    },
+    /// Sets the wall clock, for the rest of the run.
+    SetClock {
+        /// Its error, up to an hour in either direction.
+        ahead_s: i16,
+    },
     /// Cuts the power.
     Crash {
         /// How long the node is down.
         down_us: u32,
     },
-    /// Replaces the disk, if the fault budget allows it.
+    /// Replaces the whole directory, if the fault budget allows it.
     Wipe {
         /// How long the node is down.
         down_us: u32,

@@ -144,9 +144,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("270-lost-owners-hint-dropped", 239),
     ("271-strict-delete-unread", 651),
     ("300-blind-set", 1),
-    ("301-no-acceptor-check", 121),
+    ("301-no-acceptor-check", 177),
     ("302-no-confirmation", 37),
-    ("303-no-restart", 177),
+    ("303-no-restart", 489),
     ("304-get-ignores-revision", 13),
     ("305-get-trusts-handover", 21),
     ("306-no-fence", 5),
@@ -157,15 +157,25 @@ const SEEDS: &[(&str, u64)] = &[
     ("311-joiner-votes-unnamed", 45),
     ("312-no-barrier", 1),
     ("313-barrier-counts-wiped", 37),
-    ("314-barrier-ignores-accepted", 73),
+    ("314-barrier-ignores-accepted", 33),
     ("315-barrier-keeps-voters", 53),
     ("316-no-generation", 9),
-    ("317-no-closing", 73),
+    ("317-no-closing", 113),
     ("318-blind-delete", 61),
     ("319-revocation-dropped-early", 81),
     ("320-no-token-horizon", 121),
     ("321-floor-not-raised", 65),
     ("322-recovery-drops-accepted", 77),
+    ("323-stores-unknown-bucket", 85),
+    ("324-stores-removed-bucket", 685),
+    ("325-deletion-ignores-hints", 93),
+    ("326-stale-delete-unmarked", 101),
+    ("327-created-by-own-clock", 457),
+    ("328-deletion-ignores-moves", 333),
+    ("329-serves-alone", 109),
+    ("330-serves-behind", 109),
+    ("331-replaced-store-unnoticed", 237),
+    ("332-put-unversioned", 1),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -236,7 +246,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 193, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 203, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

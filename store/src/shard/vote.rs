@@ -85,6 +85,30 @@ impl Shard {
             set.set_bucket_revision(bucket_revision);
         }
         set.delete_expired(wall_ms);
+        #[cfg(feature = "planted")]
+        let write = match self.options.planted {
+            Some(crate::Planted::StaleDeleteUnmarked) => write.map(|write| unmarked(set, write)),
+            _ => write,
+        };
         write.map(|write| set.decide(write, floor, wall_ms))
     }
+}
+
+/// A planted bug: a delete without versioning only removes the null version, if there is one.
+#[cfg(feature = "planted")]
+fn unmarked(
+    set: &VersionSet,
+    mut write: kvorum_protocol::version::ConditionalWrite,
+) -> kvorum_protocol::version::ConditionalWrite {
+    use kvorum_protocol::version::VersionEdit;
+    use kvorum_protocol::{Change, Versioning};
+
+    if write.change == Change::Delete && write.versioning == Versioning::Off && set.revision() > 0 {
+        let no_edit = VersionEdit::Retag { prefix: "no such tag".to_owned(), tags: Vec::new() };
+        write.change = match set.history().iter().find(|(_, entry)| entry.is_null) {
+            Some((_, null)) => Change::Edit(null.revision, Box::new(VersionEdit::Remove)),
+            None => Change::Edit(set.revision(), Box::new(no_edit)),
+        };
+    }
+    write
 }

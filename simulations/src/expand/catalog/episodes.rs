@@ -3,13 +3,14 @@
 //! Each has one partition, which nodes 0, 1 and 2 own, and node 0 coordinates. Delays vary with the seed, and some get a further fault.
 
 use super::{BEGIN_US, Draft};
-use crate::plan::CatalogMoment::{Accepted, Chosen, Copying, Removing, Switched, Written};
+use crate::plan::CatalogMoment::{Accepted, Chosen, Copying, Removing, Serving, Switched, Written};
 use crate::plan::{CatalogKey, CatalogStep};
 
 const KEY: CatalogKey = CatalogKey { bucket: 0, number: 0 };
 const GET: CatalogStep = CatalogStep::Get { key: KEY };
 const PUT: CatalogStep = CatalogStep::Put { key: KEY, deadline_ms: 1_000, sloppy: false };
 const BRIEF_PUT: CatalogStep = CatalogStep::Put { key: KEY, deadline_ms: 50, sloppy: false };
+const SIBLINGS_KEY: CatalogKey = CatalogKey { bucket: 2, number: 0 };
 const SET: CatalogStep = CatalogStep::SetBucket { bucket: 0, hedge_us: None };
 const WIPE: CatalogStep = CatalogStep::Wipe { down_us: 1_000 };
 
@@ -44,12 +45,23 @@ impl Draft {
             Self::late_deletion,
             Self::write_to_removed_bucket,
             Self::lost_decision,
+            Self::late_hint,
+            Self::write_in_hints,
+            Self::stale_versioning,
+            Self::new_directory,
+            Self::get_forwarded_to_new_directory,
         ];
         self.add(20_000, CatalogStep::CreateBucket { bucket: 0, copies: 3 }).at(0);
         self.add(200_000, PUT).at(0);
         episodes[number as usize % episodes.len()](self);
         if self.below(4) == 0 {
             self.draw_fault(2_000_000);
+        }
+        if self.below(3) == 0 && !self.plan.upgraded {
+            // The episode's change then enables versioning, and no later write may destroy the first value.
+            for event in self.plan.events.iter_mut().filter(|event| event.step == SET) {
+                event.step = CatalogStep::SetVersioning { bucket: 0, enabled: true };
+            }
         }
     }
 
@@ -143,7 +155,7 @@ impl Draft {
 
     /// A node that is cut off acknowledges a write to a bucket that the others have deleted and created again.
     fn write_to_removed_bucket(&mut self) {
-        let key = CatalogKey { bucket: 2, number: 0 };
+        let key = SIBLINGS_KEY;
         self.plan.repair_every_ms = self.stream.pick(&[0, 300]);
         self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
         self.add(ms(0), partition(&[], 1_500)).at(0);
@@ -163,5 +175,88 @@ impl Draft {
         } else {
             self.add(ms(0), CatalogStep::ListBuckets).after(Chosen, 0).repeated(3, 300);
         }
+    }
+
+    /// An owner is down for a bucket's whole life, and then gets its hint. The first time it has not caught up yet. The other times it has,
+    /// and crashes at about the moment at which the hint's record is synced.
+    fn late_hint(&mut self) {
+        (self.plan.members, self.plan.detect_us, self.plan.sync_us) = (4, 1_000, 3_000);
+        for round in 0..3 {
+            let at = |after_ms: u32| ms(round * 2_000 + after_ms);
+            self.add(at(0), CatalogStep::Crash { down_us: 800_000 }).at(0);
+            self.add(at(100), CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
+            self.add(at(200), CatalogStep::DefaultPut { key: SIBLINGS_KEY }).at(1);
+            self.add(at(300), CatalogStep::Delete { key: SIBLINGS_KEY }).at(1);
+            self.add(at(400), CatalogStep::DeleteBucket { bucket: 2 }).at(1);
+            if round == 0 {
+                self.add(at(700), stall(300)).at(0);
+                continue;
+            }
+            self.add(at(700), CatalogStep::PauseHints { paused: true }).at(3);
+            self.add(at(1_200), stall(100)).at(0);
+            self.add(at(1_210), CatalogStep::PauseHints { paused: false }).at(3);
+            let crash_us = at(1_211) + self.below(5_000);
+            self.add(crash_us, CatalogStep::Crash { down_us: 1_000 }).at(0);
+        }
+    }
+
+    /// Only fallbacks have an acknowledged write, and have yet to deliver it, when its bucket is to be deleted.
+    fn write_in_hints(&mut self) {
+        (self.plan.members, self.plan.detect_us) = (5, 1_000);
+        self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
+        self.add(ms(0), partition(&[4], 400)).at(3);
+        self.add(ms(0), CatalogStep::PauseHints { paused: true }).at(3);
+        self.add(ms(0), CatalogStep::PauseHints { paused: true }).at(4);
+        self.add(ms(100), CatalogStep::DefaultPut { key: SIBLINGS_KEY }).at(3);
+        if self.below(2) == 0 {
+            // The owners that the hints are for leave the cluster.
+            let leave = self.stream.pick(&[&[0, 1][..], &[0, 1, 2]]).to_vec();
+            self.plan.spares = 2;
+            self.add(ms(500), CatalogStep::Move { join: vec![5, 6], leave }).at(3);
+        }
+        self.add(ms(500), CatalogStep::DeleteBucket { bucket: 2 }).repeated(5, 200_000);
+    }
+
+    /// Before the upgrade is finished, the coordinator misses that versioning is enabled, and then deletes a key that has versions.
+    fn stale_versioning(&mut self) {
+        (self.plan.upgraded, self.plan.detect_us) = (true, 1_000);
+        self.add(0, CatalogStep::GossipBucket { versioning: false }).at(0);
+        self.add(ms(0), partition(&[], 450)).at(0);
+        self.add(ms(10), CatalogStep::GossipBucket { versioning: true }).at(1);
+        self.add(ms(100), PUT).at(1).repeated(1, 50_000);
+        self.add(ms(550), CatalogStep::Delete { key: KEY }).at(0);
+        self.add(ms(600), GET).repeated(3, 50_000);
+        self.add(ms(700), CatalogStep::FinishUpgrade).repeated(3, 100_000);
+        self.add(ms(700), PUT).repeated(5, 200_000);
+    }
+
+    /// An owner loses its directory again and again. It starts cut off, or is cut off as soon as it serves.
+    fn new_directory(&mut self) {
+        (self.plan.detect_us, self.plan.sync_us) = (1_000, 100);
+        self.add(200_000, CatalogStep::PutToAllOwners);
+        for round in 0..6 {
+            let at = |after_ms: u32| ms(round * 2_000 + after_ms);
+            self.add(at(0), WIPE).at(0);
+            let cut_off = self.add(at(0), partition(&[], 800)).at(0);
+            if round > 0 {
+                cut_off.after(Serving, 0);
+            }
+            if round % 2 == 1 {
+                self.add(at(0), stall(50)).at(0);
+            }
+            self.add(at(100), CatalogStep::GetFromOneOwner).at(0).repeated(6, 100_000);
+        }
+    }
+
+    /// An owner loses its directory, and then reaches only a node that forwards gets to it.
+    fn get_forwarded_to_new_directory(&mut self) {
+        (self.plan.members, self.plan.detect_us, self.plan.sync_us) = (4, 1_000, 100);
+        // The cluster has no `consensus` bucket, for whose votes the owner would also check its store.
+        self.plan.events.clear();
+        self.add(200_000, CatalogStep::PutToAllOwners);
+        self.add(ms(0), WIPE).at(0);
+        self.add(ms(0), cut(1, 800)).at(0);
+        self.add(ms(0), cut(2, 800)).at(0);
+        self.add(ms(0), CatalogStep::GetFromOneOwner).at(3).repeated(40, 300);
     }
 }

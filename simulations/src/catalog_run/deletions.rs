@@ -1,0 +1,69 @@
+//! Follows which deletions of buckets must have noticed the writes with a sloppy quorum.
+//!
+//! Such a write may be only on fallbacks. A deletion can find it if all nodes are connected from the closing of the bucket to its removal.
+//! It must then fail for every write that was acknowledged before the closing, unless a wipe has taken one of that write's copies.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use kvorum_node::catalog::Catalog;
+
+use super::CatalogRun;
+use super::node::Node;
+use crate::checkers::p26_linearizability::Call;
+
+#[derive(Debug, Default)]
+pub(super) struct Deletions {
+    last_wipe_ns: i64,
+    /// For each closed bucket since whose closing all nodes were connected, by generation: the times of the writes that count.
+    closed: BTreeMap<u64, Range<i64>>,
+    /// The same for those that were then removed.
+    removed: BTreeMap<u64, Range<i64>>,
+}
+
+impl Deletions {
+    pub(super) const fn note_wipe(&mut self, now_ns: u64) {
+        self.last_wipe_ns = now_ns as i64;
+    }
+
+    /// Records that a node has crashed, or takes a peer for down.
+    pub(super) fn note_outage(&mut self) {
+        self.closed.clear();
+    }
+
+    /// Whether this generation was removed by a deletion that could see the put's hints.
+    pub(super) fn could_see(&self, generation: u64, put: &Call) -> bool {
+        let times = self.removed.get(&generation);
+        times.is_some_and(|times| times.contains(&put.began) && times.contains(&put.ended))
+    }
+}
+
+impl CatalogRun<'_> {
+    /// Call when the first node adopts a catalog.
+    pub(super) fn follow_deletions(&mut self, catalog: &Catalog) {
+        let (is_connected, now_ns) = (self.is_connected(), self.now_ns() as i64);
+        let Deletions { last_wipe_ns, closed, removed } = &mut self.deletions;
+        let mut before = std::mem::take(closed);
+        for revision in catalog.buckets.values().filter_map(|settings| settings.revision) {
+            let earlier = before.remove(&revision.generation);
+            let is_changed = revision.number == catalog.position.revision;
+            let times = match is_changed {
+                true => (revision.is_closed && is_connected).then_some(*last_wipe_ns..now_ns),
+                false => earlier,
+            };
+            closed.extend(times.map(|times| (revision.generation, times)));
+        }
+        removed.append(&mut before);
+    }
+
+    /// Whether all nodes of the cluster run, and each takes all others for up.
+    fn is_connected(&self) -> bool {
+        let members = || self.nodes.iter().enumerate().filter(|(_, node)| !node.is_off);
+        let reaches_all = |(number, node): (usize, &Node)| {
+            node.process.as_ref().is_some_and(|process| {
+                members().all(|(peer, _)| peer == number || process.peers[peer].is_some())
+            })
+        };
+        members().all(reaches_all)
+    }
+}
