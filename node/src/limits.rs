@@ -362,6 +362,9 @@ pub const TEND_DEADLINE_MS: u64 = 60 * 60 * 1_000;
 /// Milliseconds between fragment maintenance rounds. Replaced values free their space within about this time.
 pub const ROUND_MS: u64 = 60_000;
 
+/// The pause before a fragment is read again after an I/O error.
+pub const REREAD_MS: u64 = 5_000;
+
 /// The pause after a round is at least this multiple of its duration, so rounds become less frequent with many values.
 pub const ROUND_SHARE: u64 = 20;
 

@@ -435,3 +435,32 @@ fn with_a_node_down_the_status_promises_no_tolerance_and_a_deleted_value_is_mark
     let listed = site.kv(&["repair", "ls"]).text();
     assert!(!listed.contains("film") || listed.contains("no longer stored"), "{listed}");
 }
+
+#[test]
+fn a_fragment_with_read_errors_is_reported_and_is_reconstructed_once_its_file_is_deleted() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    let (node, value) = (dev.node_names()[1].clone(), large(2));
+    let has_status = |code: i32| (dev.kv(&["status"]).code == Some(code)).then_some(());
+    until("healthy", || has_status(0));
+    dev.kv_with_input(&["put", "film", "-"], &value).expect(0);
+    let file = until("the node has its two fragments", || {
+        let mut files = fragments(home.path(), &node, "film");
+        let is_sealed = files.len() == 2 && files.iter().all(|file| file.extension().is_none());
+        files.pop().filter(|_| is_sealed)
+    });
+    // A link to itself cannot be opened, even by root.
+    fs::remove_file(&file).and_then(|()| symlink(&file, &file)).expect("replaced");
+    let repaired = dev.kv(&["repair", "key", "film", "--json", "--timeout", "60s"]).json();
+    assert_eq!(repaired["large"][0]["silent"], serde_json::json!([node]));
+    let at_risk = serde_json::json!([{ "bucket": "default", "key": "film", "state": "at_risk" }]);
+    until("the value is listed", || {
+        (dev.kv(&["repair", "ls", "--json"]).json()["values"] == at_risk).then_some(())
+    });
+    dev.kv(&["status"]).expect(10);
+
+    fs::remove_file(&file).expect("removed");
+    until("the fragment is back", || file.is_file().then_some(()));
+    until("healthy again", || has_status(0));
+    assert!(dev.kv(&["get", "film"]).expect(0).stdout == value);
+}

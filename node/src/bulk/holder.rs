@@ -124,6 +124,11 @@ impl Holder {
         self.of(upload).next().is_some()
     }
 
+    /// Whether the last read of one of an upload's fragments has failed with an I/O error.
+    pub(crate) fn has_unreadable(&self, upload: UploadName) -> bool {
+        self.scrub.has_unreadable(upload)
+    }
+
     /// Counts the fragments that other nodes may rely on, now or once the pending disk jobs finish.
     pub(crate) fn relied_on(&self) -> u64 {
         let sharing = self.jobs.values().filter(|reason| reason.is_sharing).count();
@@ -285,9 +290,7 @@ impl Holder {
 
     /// The fragments of an upload, by part.
     fn of(&self, upload: UploadName) -> impl Iterator<Item = &FragmentName> {
-        let UploadName { key, upload } = upload;
-        let name = |part, index| FragmentName { key, upload, part: PartId(part), index };
-        self.held.range(name(0, 0)..=name(u64::MAX, u8::MAX))
+        self.held.range(upload.fragment_names())
     }
 
     /// Handles a request or a notification.
@@ -399,6 +402,7 @@ impl Holder {
     fn lose(&mut self, name: FragmentName) {
         let (was_held, upload) = (self.held.remove(&name), UploadName::of(&name));
         self.unsealed.remove(&name);
+        self.scrub.forget_unreadable(&name);
         self.dropped.push(name);
         if self.load(&name) == 0 {
             self.confirmed.remove(&part_of(&name));
@@ -428,8 +432,8 @@ impl Holder {
     /// When the next expiry or scrub is due, in monotonic nanoseconds.
     pub(crate) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
         let expiries = self.unsealed.values().map(|unsealed| self.expiry_ns(unsealed, options));
-        let scrubs = options.scrub_bytes_per_s > 0 && !self.held.is_empty();
-        expiries.chain(self.scrub.next_ns().filter(|_| scrubs)).min()
+        let scrub_ns = self.scrub.next_ns(options).filter(|_| !self.held.is_empty());
+        expiries.chain(scrub_ns).min()
     }
 
     /// Drops expired unsealed fragments, and returns the next scrub job if one is due.
@@ -540,7 +544,9 @@ impl Holder {
                     self.give_up(now, part_of(&name), error.into(), options);
                 }
                 if requester.is_none() {
-                    self.scrub.finish_read(now, 0, options);
+                    // An I/O error counts as a second of reading, so that a failed disk does not flood the log.
+                    let bytes = if is_disk_failure(error) { options.scrub_bytes_per_s } else { 0 };
+                    self.scrub.finish_read(now, bytes, options);
                 }
                 BulkMessage::Refused { reason: Refusal::from(error) }
             }
@@ -550,6 +556,9 @@ impl Holder {
             },
             FragmentDone::Sound { bytes } => {
                 self.scrub.finish_read(now, bytes, options);
+                if let Some(name) = name.filter(|name| self.scrub.forget_unreadable(name)) {
+                    self.unsettled.mark(UploadName::of(&name));
+                }
                 return None;
             }
             FragmentDone::Removed => return None,
@@ -557,13 +566,22 @@ impl Holder {
         requester.map(|requester| (requester, answer))
     }
 
-    /// Drops a damaged or missing fragment, so that the other holders notice the gap and reconstruct it.
+    /// Drops a damaged or missing fragment, so that the other holders notice the gap and reconstruct it. Keeps an unreadable one.
     fn note_failure(&mut self, name: Option<FragmentName>, error: FragmentError) {
-        let is_lost = matches!(error, FragmentError::Damaged | FragmentError::Missing);
-        if let Some(name) = name.filter(|name| is_lost && self.held.contains(name)) {
-            self.damaged += 1;
-            self.lose(name);
-            self.report_loss(UploadName::of(&name));
+        let Some(name) = name.filter(|name| self.held.contains(name)) else { return };
+        match error {
+            FragmentError::Damaged | FragmentError::Missing => {
+                self.damaged += 1;
+                self.lose(name);
+                self.report_loss(UploadName::of(&name));
+            }
+            FragmentError::Disk(_) if !Planted::ReadErrorIgnored.is_armed(self.planted) => {
+                let is_news = self.scrub.note_unreadable(name);
+                if is_news {
+                    self.unsettled.mark(UploadName::of(&name));
+                }
+            }
+            _ => {}
         }
     }
 

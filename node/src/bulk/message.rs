@@ -4,6 +4,8 @@
 //! node accesses its own disk through the same messages. Tags are fixed, and fields are only appended. Tags 10 to 14 are sent only to nodes
 //! with the feature `REDUNDANCY`.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Tagged, Wire, Writer};
 use kvorum_protocol::frame::{FrameError, write_frame};
@@ -251,6 +253,13 @@ wire_struct! {
 }
 
 impl UploadName {
+    /// The range of all names that the upload's fragments can have.
+    pub(crate) fn fragment_names(self) -> RangeInclusive<FragmentName> {
+        let UploadName { key, upload } = self;
+        let name = |part, index| FragmentName { key, upload, part: PartId(part), index };
+        name(0, 0)..=name(u64::MAX, u8::MAX)
+    }
+
     pub(crate) fn of(name: &FragmentName) -> UploadName {
         UploadName { key: name.key, upload: name.upload }
     }

@@ -287,6 +287,8 @@ planted_bugs! {
     OneFingerprintSuffices = "214-one-fingerprint-suffices",
     /// Bug 220: a starting node trusts a member that has found nothing missing so far, although its check is unfinished.
     ReadyAfterSample = "220-ready-after-a-sample",
+    /// Bug 340: a fragment that cannot be read still counts towards its value's redundancy.
+    ReadErrorIgnored = "340-read-error-ignored",
     /// Bug 221: a starting node requests the check of its fragments only once.
     OneCheck = "221-one-check",
     /// Bug 222: a node with a new disk does not wait for absent members, or for the values that wait for them.

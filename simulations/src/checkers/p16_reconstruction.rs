@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use kvorum_protocol::message::LargeValueStatus;
+use kvorum_store::FragmentName;
 
 use super::p15_large_values::{Holdings, Promise, Zones};
 use crate::violation::{Property, Violation};
@@ -59,6 +60,13 @@ pub fn check_status(node: u16, status: LargeValueStatus) -> Result<(), Violation
     }
     let what =
         format!("node {node} still reports values as unchecked, at risk or lost: {status:?}");
+    Err(Violation::new(Property::P16, what))
+}
+
+/// Checks that a node does not report its values as safe while it knows that it cannot read a fragment.
+pub fn check_read_errors(is_safe: bool, unreadable: Option<FragmentName>) -> Result<(), Violation> {
+    let Some(name) = unreadable.filter(|_| is_safe) else { return Ok(()) };
+    let what = format!("the values are reported as safe, although fragment {name} is unreadable");
     Err(Violation::new(Property::P16, what))
 }
 

@@ -17,7 +17,7 @@ use crate::bulk::message::UploadName;
 pub(crate) enum Risk {
     #[default]
     None,
-    /// It is below full redundancy until a node is back or can write again.
+    /// It is below full redundancy until a node is back, or can write or read again.
     Waiting,
     /// It is below full redundancy, and that is being repaired.
     Repairing,

@@ -1,4 +1,7 @@
 //! Scrubbing: reads every fragment periodically, to find corruption while enough other fragments are intact.
+//!
+//! A fragment that fails with an I/O error is kept, because the error may pass, and may affect several nodes at once. It is read again
+//! until that succeeds or its file is gone. Meanwhile its value counts as below full redundancy.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -8,6 +11,8 @@ use kvorum_ring::KeyHash;
 use kvorum_store::{FragmentName, Now};
 
 use crate::bulk::BulkOptions;
+use crate::bulk::message::UploadName;
+use crate::limits;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scrub {
@@ -18,6 +23,17 @@ pub(crate) struct Scrub {
     began_ns: u64,
     read: usize,
     next_ns: u64,
+    /// The fragments whose last read failed with an I/O error.
+    unreadable: BTreeSet<FragmentName>,
+    /// The last of them that was read again, and when the next one is due.
+    last_retried: Option<FragmentName>,
+    retry_ns: u64,
+}
+
+/// The name after `last`, wrapping around.
+fn after(names: &BTreeSet<FragmentName>, last: Option<FragmentName>) -> Option<FragmentName> {
+    let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+    names.range((from, Bound::Unbounded)).next().or_else(|| names.first()).copied()
 }
 
 impl Scrub {
@@ -27,8 +43,29 @@ impl Scrub {
     }
 
     /// When the next fragment is due, in monotonic nanoseconds, unless one is being read.
-    pub(crate) fn next_ns(&self) -> Option<u64> {
-        (!self.is_busy).then_some(self.next_ns)
+    pub(crate) fn next_ns(&self, options: &BulkOptions) -> Option<u64> {
+        let scrub_ns = (options.scrub_bytes_per_s > 0).then_some(self.next_ns);
+        let retry_ns = (!self.unreadable.is_empty()).then_some(self.retry_ns);
+        scrub_ns.into_iter().chain(retry_ns).min().filter(|_| !self.is_busy)
+    }
+
+    /// Records a read that failed with an I/O error. Returns whether the fragment was readable before.
+    pub(crate) fn note_unreadable(&mut self, name: FragmentName) -> bool {
+        self.unreadable.insert(name)
+    }
+
+    /// Records that a fragment was read completely, or dropped. Returns whether it was unreadable before.
+    pub(crate) fn forget_unreadable(&mut self, name: &FragmentName) -> bool {
+        let was_unreadable = self.unreadable.remove(name);
+        if was_unreadable {
+            // The disk may have recovered, so the other fragments are retried at once.
+            self.retry_ns = 0;
+        }
+        was_unreadable
+    }
+
+    pub(crate) fn has_unreadable(&self, upload: UploadName) -> bool {
+        self.unreadable.range(upload.fragment_names()).next().is_some()
     }
 
     /// The fragment to read now.
@@ -38,7 +75,16 @@ impl Scrub {
         options: &BulkOptions,
         held: &BTreeSet<FragmentName>,
     ) -> Option<FragmentName> {
-        if self.is_busy || now.mono_ns < self.next_ns || options.scrub_bytes_per_s == 0 {
+        if self.is_busy {
+            return None;
+        }
+        if now.mono_ns >= self.retry_ns && !self.unreadable.is_empty() {
+            self.last_retried = after(&self.unreadable, self.last_retried);
+            self.retry_ns = now.after_ms(options.round_ms.min(limits::REREAD_MS));
+            self.is_busy = true;
+            return self.last_retried;
+        }
+        if now.mono_ns < self.next_ns || options.scrub_bytes_per_s == 0 {
             return None;
         }
         if self.read >= held.len() {
@@ -49,12 +95,10 @@ impl Scrub {
             }
             (self.began_ns, self.read) = (now.mono_ns, 0);
         }
-        let from = self.last.map_or(Bound::Unbounded, Bound::Excluded);
-        let next = held.range((from, Bound::Unbounded)).next().or_else(|| held.first());
-        self.last = next.copied();
-        self.is_busy = next.is_some();
+        self.last = after(held, self.last);
+        self.is_busy = self.last.is_some();
         self.read += 1;
-        self.last.filter(|_| self.is_busy)
+        self.last
     }
 
     /// Schedules the next read according to the rate limit.

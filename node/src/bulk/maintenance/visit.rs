@@ -227,7 +227,11 @@ impl VisitUpload {
         if !self.is_value && !unsettled.is_unchecked(upload) && before <= Some(Risk::None) {
             risk = Risk::None;
         }
-        let is_counted = lowest.or(self.asked.first().copied()) == Some(turn.me);
+        let mut is_counted = lowest.or(self.asked.first().copied()) == Some(turn.me);
+        if risk == Risk::None && turn.holder.has_unreadable(upload) {
+            // The other holders do not know of the read error, so this node counts the value.
+            (risk, is_counted) = (Risk::Waiting, true);
+        }
         if Planted::StaleCheckClearsMark.is_armed(turn.options.planted) {
             turn.holder.unsettled_mut().begin_check(upload);
         }

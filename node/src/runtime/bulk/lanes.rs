@@ -54,7 +54,7 @@ impl Lanes {
         }
         for _ in 0..limits::READERS {
             let mut worker = worker();
-            let run = move |(number, job)| (number, worker.run(job));
+            let run = move |(number, job)| (number, read(&mut worker, job));
             readers.push(Lane::start("fragments", run, reports, &mut threads)?);
         }
         Ok(Lanes { writers, readers, next_reader: 0, threads })
@@ -120,5 +120,19 @@ fn write_and_rest<F: Files>(
     let rest = span.rest();
     worker.sync_at_once(!rest.is_zero());
     thread::sleep(rest);
+    done
+}
+
+/// Runs a reader's job. Logs the file if a scrub cannot read it, which follows every other read error.
+fn read<F: Files>(worker: &mut FragmentWorker<F>, job: FragmentJob) -> FragmentDone {
+    let FragmentJob::Scrub { name } = job else { return worker.run(job) };
+    let done = worker.run(job);
+    if let FragmentDone::Failed(FragmentError::Disk(error)) = &done {
+        tracing::warn!(
+            file = %format_args!("log/fragments/{name}"),
+            %error,
+            "cannot read a fragment; if the rest of the disk works, delete the file so that it is reconstructed"
+        );
+    }
     done
 }

@@ -14,6 +14,7 @@ use kvorum_protocol::message::FinishUpload;
 use kvorum_ring::{Layout, NodeId};
 
 use crate::checkers::p15_large_values::{self, Promise, Zones};
+use crate::checkers::p16_reconstruction;
 use crate::checkers::p17_fragment_gc::Need;
 use crate::fragments::{Count, Fragment, PartName};
 use crate::reached::Rare;
@@ -231,7 +232,10 @@ impl World {
             return;
         };
         let is_safe = bulk.is_safe();
-        if !std::mem::replace(&mut bulk.was_safe, is_safe) && is_safe && self.is_healthy() {
+        let was_safe = std::mem::replace(&mut bulk.was_safe, is_safe);
+        let checked = p16_reconstruction::check_read_errors(is_safe, bulk.first_unreadable());
+        self.report(checked, Some(number), None);
+        if !was_safe && is_safe && self.is_healthy() {
             self.check_values("when the status turns healthy");
         }
     }

@@ -19,8 +19,8 @@ use kvorum_protocol::{Actor, PartId};
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 use kvorum_store::sim_files::{self, SimFiles};
 use kvorum_store::{
-    FileError, FragmentDone, FragmentJob, FragmentName, FragmentOptions, FragmentWorker,
-    open_fragments,
+    FileError, FragmentDone, FragmentError, FragmentJob, FragmentName, FragmentOptions,
+    FragmentWorker, open_fragments,
 };
 
 use crate::checkers::p17_fragment_gc;
@@ -59,6 +59,8 @@ pub(crate) struct BulkProcess {
     pub(crate) check_requests: BTreeMap<u16, CheckRequests>,
     /// Counts the changes of the machine's status and its failed disk jobs.
     pub(crate) disturbances: u64,
+    /// The stored fragments whose last scrub has failed with an I/O error.
+    unreadable: BTreeSet<FragmentName>,
     /// The last startup check that each peer has requested.
     requested: BTreeMap<NodeId, u64>,
     /// The uploads that were held at the last new request, and for which no visit has begun since.
@@ -81,6 +83,22 @@ impl BulkProcess {
     /// Whether the node reports that its values can survive the loss of another node.
     pub(crate) fn is_safe(&self) -> bool {
         self.machine.status().is_safe() && !self.is_stale
+    }
+
+    fn note_readability(&mut self, job: &FragmentJob, done: &FragmentDone) {
+        match (job, done) {
+            (FragmentJob::Scrub { name }, FragmentDone::Failed(FragmentError::Disk(_))) => {
+                self.unreadable.insert(*name);
+            }
+            (FragmentJob::Scrub { name }, _) => drop(self.unreadable.remove(name)),
+            (FragmentJob::Remove { names }, _) => self.unreadable.retain(|it| !names.contains(it)),
+            _ => {}
+        }
+    }
+
+    /// A fragment that the machine has failed to read, and has not dropped.
+    pub(crate) fn first_unreadable(&self) -> Option<FragmentName> {
+        self.unreadable.iter().find(|name| !self.removes(name)).copied()
     }
 
     /// Whether the removal of a fragment is queued. Such a fragment does not count, even if it is sealed meanwhile.
@@ -202,6 +220,7 @@ impl World {
             was_safe: false,
             check_requests: BTreeMap::new(),
             disturbances: 0,
+            unreadable: BTreeSet::new(),
             requested: BTreeMap::new(),
             unvisited: BTreeSet::new(),
             checks: BTreeSet::new(),
@@ -499,7 +518,8 @@ impl World {
         let Some(what) = bulk.jobs.remove(&job) else { return };
         self.note_fragment_job(number, &what);
         let Some(bulk) = self.bulk(number) else { return };
-        let done = bulk.workers[worker_of(&what)].run(what);
+        let done = bulk.workers[worker_of(&what)].run(what.clone());
+        bulk.note_readability(&what, &done);
         if let FragmentDone::Sealed(sealed) = &done {
             bulk.partitions.insert(sealed.head.name().part, sealed.head.partition);
         }
