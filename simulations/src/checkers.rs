@@ -21,6 +21,7 @@ pub mod p24_explanations;
 pub mod p25_expiry;
 pub mod p26_linearizability;
 pub mod p27_votes;
+pub mod p28_notices;
 pub mod p28_watches;
 pub mod p29_readiness;
 pub mod p2_convergence;

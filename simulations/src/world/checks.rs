@@ -13,6 +13,7 @@ pub(super) mod fragment_upkeep;
 pub(super) mod fragments;
 pub(super) mod last_write;
 pub(super) mod machine_loss;
+pub(super) mod notices;
 pub(super) mod offers;
 pub(super) mod rebuilds;
 pub(super) mod redundancy;

@@ -35,7 +35,7 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
 pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
-    if other.is_some_and(|other| other > 5) {
+    if other.is_some_and(|other| other > 6) {
         return false;
     }
     calm(plan);
@@ -48,6 +48,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
         _ if other == Some(1) => script.outlives_outages(),
         _ if other == Some(4) => script.replaces_a_disk_during_an_outage(),
         _ if other == Some(5) => script.cleans_up_and_inspects(),
+        _ if other == Some(6) => script.replaces_a_disk_among_many(),
         _ if other.is_some() => script.fails_before_the_end(),
         None => script.loses_an_owner_that_has_answered(),
         Some(0 | 1) => script.ends_too_late(),
@@ -190,6 +191,30 @@ impl Episode<'_> {
         let (nodes, for_us) = (vec![next], 15_000_000);
         self.fault(10, Fault::ReplaceDisksWhenReady { nodes, down_us: 1_000, for_us });
         self.ask(15_000, away, READ);
+    }
+
+    /// On six nodes or more, a value still has its minimum tolerance after one loss. A new disk is too slow or too full to get its
+    /// fragments back at once, and an operator replaces the next disk as soon as that seems safe.
+    fn replaces_a_disk_among_many(&mut self) {
+        let count = self.own.between(6, 7) as u16;
+        self.plan.topology.nodes = count;
+        self.plan.large = Some(LargePlan { round_ms: 200, zones: self.own.pick(&[0, 3]), ..LARGE });
+        self.ask(200, 0, upload(UploadEnd::Finished, false));
+        let (node, for_us) = (self.own.below(count.into()) as u16, 1_500_000);
+        self.fault(500, Fault::Wipe { node, down_us: 20_000 });
+        let delay = match self.own.below(2) {
+            0 => Fault::FullDisk { node, for_us },
+            _ => Fault::SlowDisk { node, factor: 100, for_us },
+        };
+        self.fault(21, delay);
+        let nodes = vec![(node + 1) % count, (node + 2) % count];
+        let (down_us, for_us) = (1_000, 4_000_000);
+        let replacement = match self.own.below(2) {
+            0 => Fault::ReplaceDisks { nodes, down_us, for_us },
+            _ => Fault::ReplaceDisksWhenReady { nodes, down_us, for_us },
+        };
+        self.fault(10, replacement);
+        self.ask(4_000, 0, READ);
     }
 
     fn inspect(&mut self, ms: u64, node: u16, key: u16, kind: InspectionKind) {

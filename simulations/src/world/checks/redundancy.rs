@@ -14,7 +14,6 @@ use kvorum_protocol::message::FinishUpload;
 use kvorum_ring::{Layout, NodeId};
 
 use crate::checkers::p15_large_values::{self, Promise, Zones};
-use crate::checkers::p16_reconstruction;
 use crate::checkers::p17_fragment_gc::Need;
 use crate::fragments::{Count, Fragment, PartName};
 use crate::reached::Rare;
@@ -233,7 +232,7 @@ impl World {
         };
         let is_safe = bulk.is_safe();
         let was_safe = std::mem::replace(&mut bulk.was_safe, is_safe);
-        let checked = p16_reconstruction::check_read_errors(is_safe, bulk.first_unreadable());
+        let checked = bulk.check_claims();
         self.report(checked, Some(number), None);
         if !was_safe && is_safe && self.is_healthy() {
             self.check_values("when the status turns healthy");

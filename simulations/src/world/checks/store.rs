@@ -41,6 +41,7 @@ impl World {
     pub(crate) fn note_request(&mut self, number: u16, request: &StoreRequest) {
         self.digest_request(number, request);
         self.note_machine(request);
+        self.note_poll(number, request);
         let (token, key, change) = match request {
             StoreRequest::Write { token, key, write, .. } => (token, key, Some(write)),
             StoreRequest::EndHint { token, key, .. }
@@ -97,6 +98,7 @@ impl World {
             key,
             write,
             is_of_upload,
+            is_copy: matches!(change, Some(StoreWrite::Copy { .. })),
             heals: matches!(change, Some(StoreWrite::Heal { .. })),
             covered,
             minted,
@@ -183,6 +185,7 @@ impl World {
             StoreEvent::Records { result: Ok(page), .. } if page.fingerprinted > 0 => {
                 self.reached.mark(Rare::Fingerprinted)
             }
+            StoreEvent::Recent { token, page } => self.check_poll(number, *token, page),
             StoreEvent::HintDropped { key } => self.check_drop(number, key),
             StoreEvent::HintReadable { .. } => self.reached.mark(Rare::HintReadable),
             StoreEvent::Refused { token, reason } => {
@@ -233,7 +236,10 @@ impl World {
         let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
         let is_waiting = |one: &Pending| one.token == token && one.covered.is_none();
         let Some(index) = process.pending.iter().position(is_waiting) else { return };
-        let Pending { key, write, is_of_upload, .. } = process.pending[index];
+        let Pending { key, write, is_of_upload, is_copy, shelf, .. } = process.pending[index];
+        if changed && !is_copy && shelf == Shelf::Owned {
+            process.notices.changes.note(key);
+        }
         process.served = true;
         minted.filter(|_| is_of_upload).inspect(|begun| self.note_upload(key, begun.dot.actor));
         let minted = minted.filter(|_| !is_of_upload);

@@ -23,8 +23,9 @@ use kvorum_store::{
     FragmentWorker, open_fragments,
 };
 
-use crate::checkers::p17_fragment_gc;
 use crate::checkers::p29_readiness::{self, CheckRequests};
+use crate::checkers::{p16_reconstruction, p17_fragment_gc};
+use crate::fragments::Fragment;
 use crate::network::Arrival;
 use crate::plan::{LargePlan, Operation, Plan, Rule};
 use crate::streams::Purpose;
@@ -63,8 +64,10 @@ pub(crate) struct BulkProcess {
     unreadable: BTreeSet<FragmentName>,
     /// The last startup check that each peer has requested.
     requested: BTreeMap<NodeId, u64>,
-    /// The uploads that were held at the last new request, and for which no visit has begun since.
+    /// The uploads that were held or being written at the last new request, and for which no visit has begun since.
     unvisited: BTreeSet<u64>,
+    /// The fragments that are being written, each with whether a new request has arrived since its first piece.
+    unsealed: BTreeMap<FragmentName, bool>,
     /// The task numbers of this machine's startup checks.
     checks: BTreeSet<u64>,
     /// The machine's current cluster view.
@@ -96,8 +99,16 @@ impl BulkProcess {
         }
     }
 
+    /// Checks the machine's status against the read errors and the requests for a check that it has seen.
+    pub(crate) fn check_claims(&self) -> Result<(), Violation> {
+        if self.machine.status().unchecked == 0 {
+            p29_readiness::check_visited(self.unvisited.first().copied())?;
+        }
+        p16_reconstruction::check_read_errors(self.is_safe(), self.first_unreadable())
+    }
+
     /// A fragment that the machine has failed to read, and has not dropped.
-    pub(crate) fn first_unreadable(&self) -> Option<FragmentName> {
+    fn first_unreadable(&self) -> Option<FragmentName> {
         self.unreadable.iter().find(|name| !self.removes(name)).copied()
     }
 
@@ -223,6 +234,7 @@ impl World {
             unreadable: BTreeSet::new(),
             requested: BTreeMap::new(),
             unvisited: BTreeSet::new(),
+            unsealed: BTreeMap::new(),
             checks: BTreeSet::new(),
             view,
             ending: BTreeMap::new(),
@@ -313,6 +325,7 @@ impl World {
         if is_heard && bulk.requested.insert(*from, *task) != Some(*task) {
             bulk.jobs.values().for_each(|job| forget_visited(&mut held, job));
             bulk.unvisited = held;
+            bulk.unsealed.values_mut().for_each(|is_requested| *is_requested = true);
         }
     }
 
@@ -420,10 +433,6 @@ impl World {
         if frame.message == BulkMessage::Check {
             self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));
         }
-        if matches!(&frame.message, BulkMessage::Checked(backlog) if backlog.unchecked == 0) {
-            let unvisited = self.bulk(number).and_then(|bulk| bulk.unvisited.first().copied());
-            self.report(p29_readiness::check_visited(unvisited), Some(number), None);
-        }
         if let BulkMessage::Vouch { name, .. } = &frame.message {
             let me = self.nodes[usize::from(number)].id;
             let absent = self.bulk(number).and_then(|bulk| bulk.absent(me, name));
@@ -488,17 +497,31 @@ impl World {
         }
     }
 
+    fn holds(&self, number: u16, name: FragmentName) -> bool {
+        let fragment = Fragment { upload: name.upload.0, part: name.part.0, index: name.index };
+        self.fragments.of(number).any(|held| held == fragment)
+    }
+
     fn begin_fragment_job(&mut self, number: u16, job: u64, what: FragmentJob) {
         let (now_ns, mean_us) = (self.schedule.now_ns(), self.plan.disk.load_us);
         let node = &mut self.nodes[usize::from(number)];
         let usual_ns = node.fragment_latency.exponential(5_000, mean_us * 1_000);
         let took_ns = node.slowed(usual_ns, now_ns, self.plan.heal_at_us * 1_000);
         let run = node.run;
+        let is_new =
+            matches!(&what, FragmentJob::Write { head, .. } if !self.holds(number, head.name()));
         let Some(bulk) = self.bulk(number) else { return };
         let free_ns = &mut bulk.free_ns[worker_of(&what)];
         *free_ns = (*free_ns).max(now_ns) + took_ns;
         let done_ns = *free_ns;
         forget_visited(&mut bulk.unvisited, &what);
+        match &what {
+            FragmentJob::Write { head, .. } if is_new => {
+                bulk.unsealed.entry(head.name()).or_insert(false);
+            }
+            FragmentJob::Remove { names } => bulk.unsealed.retain(|name, _| !names.contains(name)),
+            _ => {}
+        }
         bulk.jobs.insert(job, what);
         self.after(done_ns - now_ns, Event::FragmentJob { node: number, run, job });
     }
@@ -522,6 +545,9 @@ impl World {
         bulk.note_readability(&what, &done);
         if let FragmentDone::Sealed(sealed) = &done {
             bulk.partitions.insert(sealed.head.name().part, sealed.head.partition);
+            if bulk.unsealed.remove(&sealed.head.name()) == Some(true) {
+                bulk.unvisited.insert(sealed.head.name().upload.0);
+            }
         }
         let is_given_up =
             matches!(&done, FragmentDone::Sealed(it) if bulk.removes(&it.head.name()));

@@ -39,6 +39,7 @@ use crate::plan::{ClockPlan, IndexDamage, Plan};
 use crate::reached::Rare;
 use crate::streams::{Purpose, Stream};
 use crate::violation::{Property, Violation};
+use crate::world::checks::notices::Notices;
 use crate::world::checks::rebuilds::Rebuild;
 use crate::world::checks::tombstone_gc::Rounds;
 use crate::world::{Event, Packet, World};
@@ -63,6 +64,8 @@ pub(crate) struct Pending {
     pub(crate) is_of_upload: bool,
     /// Whether it repairs a corrupt record.
     pub(crate) heals: bool,
+    /// Whether it belongs to a rebuild or a layout change, whose keys watches are not told.
+    pub(crate) is_copy: bool,
     /// The versions that the record's clock covered after the change; `None` until a write is applied.
     pub(crate) covered: Option<Bits>,
     pub(crate) minted: Option<Dot>,
@@ -96,6 +99,7 @@ pub(crate) struct Process {
     /// The epoch file that is being written.
     pub(crate) epoch_write: Option<Arc<Kept>>,
     pub(crate) rounds: Rounds,
+    pub(crate) notices: Notices,
     /// Present from the store's report of lost records until the end of the rebuild.
     pub(crate) rebuild: Option<Rebuild>,
     /// The first epoch of the last layout change phase that this process reported as done.
@@ -125,6 +129,7 @@ impl Process {
             pending: VecDeque::new(),
             epoch_write: None,
             rounds: Rounds::default(),
+            notices: Notices::default(),
             rebuild: None,
             done: 0,
             served: false,
