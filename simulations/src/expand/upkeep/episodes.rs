@@ -35,6 +35,7 @@ pub(super) fn replace_plan(mut own: Stream, plan: &mut Plan) {
         5 => script.compares_unknown_fingerprints(),
         6 => script.corrupts_the_last_tombstone(),
         7 => script.leaves_with_a_hint(),
+        8 => script.lists_with_a_stale_owner(),
         _ => script.takes_random_steps(),
     }
     script.plan.heal_at_us = script.at_us + 1_000_000;
@@ -130,6 +131,30 @@ impl Episode<'_> {
 
     fn rot(&mut self, node: u16, key: u16) -> Action {
         Action::Fault(Fault::Rot { node, key, bit: self.own.below(1 << 20) as u32 })
+    }
+
+    /// An owner misses the deletes of keys that represent a common prefix, and clients list the keys in every manner.
+    fn lists_with_a_stale_owner(&mut self) {
+        let [first, second, stale] = self.members;
+        // The keys 1 and 10 to 19 share a prefix.
+        (self.plan.topology.keys, self.plan.topology.partitions) = (22, self.own.pick(&[1, 4]));
+        self.after(100, put_all(first, 0..22, 16));
+        for key in [1, 10, 11] {
+            self.after(200, isolate(stale, 50));
+            self.after(10, delete(second, key));
+            self.at_us += 50_000;
+            for _ in 0..2 {
+                let list = OperationKind::List {
+                    limit: self.own.pick(&[2, 3, 30]),
+                    after: self.own.pick(&[None, None, Some(0)]),
+                    partial: false,
+                    rolls_up: self.own.below(4) > 0,
+                    quorum: self.own.below(4) > 0,
+                };
+                let node = self.own.pick(&self.members);
+                self.after(5, Action::Operation(operation(node, list)));
+            }
+        }
     }
 
     /// Operations, lost data, manual repairs and layout changes in any order, under any merge rule.
