@@ -515,7 +515,8 @@ impl Holder {
             FragmentDone::Sealed(fragment) => {
                 let name = fragment.head.name();
                 self.held.insert(name);
-                if self.unsealed.remove(&name).is_some_and(|unsealed| unsealed.needs_check) {
+                let needs_check = self.unsealed.remove(&name).is_some_and(|it| it.needs_check);
+                if needs_check && !Planted::LateSealUnchecked.is_armed(self.planted) {
                     self.unsettled.mark(UploadName::of(&name));
                 }
                 BulkMessage::Sealed(fragment)

@@ -287,8 +287,6 @@ planted_bugs! {
     OneFingerprintSuffices = "214-one-fingerprint-suffices",
     /// Bug 220: a starting node trusts a member that has found nothing missing so far, although its check is unfinished.
     ReadyAfterSample = "220-ready-after-a-sample",
-    /// Bug 340: a fragment that cannot be read still counts towards its value's redundancy.
-    ReadErrorIgnored = "340-read-error-ignored",
     /// Bug 221: a starting node requests the check of its fragments only once.
     OneCheck = "221-one-check",
     /// Bug 222: a node with a new disk does not wait for absent members, or for the values that wait for them.
@@ -331,6 +329,10 @@ planted_bugs! {
     LostOwnersHintDropped = "270-lost-owners-hint-dropped",
     /// Bug 271: a strict delete without a context does not read the key first.
     StrictDeleteUnread = "271-strict-delete-unread",
+    /// Bug 340: a fragment that cannot be read still counts towards its value's redundancy.
+    ReadErrorIgnored = "340-read-error-ignored",
+    /// Bug 341: a fragment that was being written when a node requested a check is never checked.
+    LateSealUnchecked = "341-late-seal-unchecked",
     /// Bug 300: a change of settings ignores the revision that the client has read.
     BlindSet = "300-blind-set",
     /// Bug 301: an owner votes for a coordinator whose settings are outdated.

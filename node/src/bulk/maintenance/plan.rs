@@ -149,7 +149,7 @@ fn lacking(
     let quotas = row.iter().zip(policy.quotas(coding.fragments(), row));
     let absent = quotas.filter(|(node, _)| !turn.reaches(**node));
     let on_absent_nodes: usize = absent.map(|(_, quota)| quota.max(1)).sum();
-    if left(held, &[]).len() + on_absent_nodes >= coding.fragments() {
+    if on_absent_nodes > 0 && left(held, &[]).len() + on_absent_nodes >= coding.fragments() {
         return Vec::new();
     }
     let share = (coding.fragments() / row.len().max(1)).max(1);

@@ -146,7 +146,6 @@ impl VisitUpload {
         let holds = turn.holder.holds(upload);
         let unsettled = turn.holder.unsettled_mut();
         unsettled.update(upload, |entry| entry.has_unreported_loss = false);
-        unsettled.begin_check(upload);
         match self.key {
             // The fragment headers are unreadable at the moment.
             None if holds => unsettled.end_check(upload, |entry| entry.risk = Risk::Waiting),
@@ -341,6 +340,8 @@ impl VisitUpload {
 
 impl Task for VisitUpload {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        // The check covers only the parts that are held now, so a fragment that is sealed later must mark the upload again.
+        turn.holder.unsettled_mut().begin_check(self.visit.upload);
         turn.ask(turn.me, 0, BulkMessage::Describe(self.visit.upload));
         turn.wait_long();
         Progress::Waiting
