@@ -149,6 +149,8 @@ pub enum BulkInput {
         /// The upload's state.
         verdict: Verdict,
     },
+    /// The engine has completed the [`BulkEffect::FullSync`] with this number.
+    FullySynced(u64),
     /// Members or layout changed.
     View(Arc<ClusterView>),
     /// Time passed.
@@ -185,6 +187,8 @@ pub enum BulkEffect {
     },
     /// Ask the engine for the state of an upload.
     Judge(Judged),
+    /// Ask the engine for a full sync, under this number.
+    FullSync(u64),
     /// Report this node's fragment counts to the engine: once it is ready, and whenever they change.
     Fragments(FragmentCount),
     /// Send to a peer on the bulk connection.
@@ -377,6 +381,7 @@ impl Bulk {
             fragments: self.holder.len() as u64,
             bytes: 0,
             is_starting: self.startup.is_open(),
+            has_new_disk: self.startup.needs_full_sync(&self.view),
             unchecked: unsettled.unchecked(),
             at_risk: unsettled.count(&[Risk::Waiting, Risk::Repairing]),
             lost: unsettled.count(&[Risk::Lost]),
@@ -385,8 +390,13 @@ impl Bulk {
     }
 
     /// Whether the peers have confirmed since the start that this node lacks no fragments.
+    pub fn has_its_fragments(&self) -> bool {
+        self.startup.has_its_fragments() || !self.heeds_fragments()
+    }
+
+    /// Whether the startup check has passed. With a new disk, that includes the full syncs.
     pub fn is_ready(&self) -> bool {
-        self.startup.is_ready() || !self.heeds_fragments()
+        self.has_its_fragments() && !self.startup.is_in_full_sync()
     }
 
     fn heeds_fragments(&self) -> bool {
@@ -442,6 +452,7 @@ impl Bulk {
             BulkInput::Judged { task, verdict } => {
                 self.turn(now, task, Event::Verdict(verdict));
             }
+            BulkInput::FullySynced(number) => self.startup.end_full_sync(number),
             BulkInput::View(view) => self.set_view(now, view),
             BulkInput::Tick => {}
         }
@@ -467,15 +478,21 @@ impl Bulk {
         let polled = loop {
             self.startup.handle_report(self.me, self.backlog(self.me));
             match self.startup.advance(now, &self.view, &self.peers) {
+                Step::CheckAgain if self.startup.is_in_full_sync() => self.begin_full_sync(self.me),
                 Step::CheckAgain => self.holder.mark_all_unchecked(),
                 Step::Poll(peers) => break peers,
             }
         };
         for to in polled {
-            let frame =
-                BulkFrame { task: self.startup.check, number: 0, message: BulkMessage::Check };
+            let message = BulkMessage::Check { is_full_sync: self.startup.is_in_full_sync() };
+            let frame = BulkFrame { task: self.startup.check, number: 0, message };
             self.effects.push_back(BulkEffect::Send { to, frame });
         }
+    }
+
+    fn begin_full_sync(&mut self, requester: NodeId) {
+        let number = self.startup.begin_full_sync(requester);
+        self.effects.push_back(BulkEffect::FullSync(number));
     }
 
     /// This node's report to a node that has requested a check.
@@ -488,6 +505,7 @@ impl Bulk {
             repairing: unsettled.count(&[Risk::Repairing]).known,
             lacking: unsettled.lacked_by(requester),
             waiting: if waits_for_node { waiting } else { 0 },
+            is_syncing: self.startup.is_syncing_for(requester),
         }
     }
 
@@ -496,9 +514,9 @@ impl Bulk {
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
         let count = FragmentCount { since: self.view.epoch.since, to_move, held };
-        // Before this node is ready, other holders may not have counted the fragments that it lacks. A leaving node reports anyway: the
+        // Until this node has its fragments, other holders may not have counted the fragments that it lacks. A leaving node reports anyway: the
         // others recount once it has left, and some of their checks cannot finish before that.
-        let is_known = self.is_ready() || is_leaving(&self.view, self.me);
+        let is_known = self.has_its_fragments() || is_leaving(&self.view, self.me);
         if is_known && self.reported_count.replace(count) != Some(count) {
             self.effects.push_back(BulkEffect::Fragments(count));
         }
@@ -627,10 +645,12 @@ impl Bulk {
                 return self.handle_answer(now, from, task, number, message);
             }
             // Wait until the sender is known to be up, or the checks would treat it as down.
-            BulkMessage::Check if !self.peers.up.contains(&from) => return,
-            BulkMessage::Check => {
-                if self.startup.is_new_check(from, task) {
-                    self.holder.on_node_restart(from);
+            BulkMessage::Check { .. } if !self.peers.up.contains(&from) => return,
+            BulkMessage::Check { is_full_sync } => {
+                match (self.startup.is_new_check(from, task), is_full_sync) {
+                    (true, true) => self.begin_full_sync(from),
+                    (true, false) => self.holder.on_node_restart(from),
+                    (false, _) => {}
                 }
                 return self.answer(now, requester, BulkMessage::Checked(self.backlog(from)));
             }

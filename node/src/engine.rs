@@ -72,6 +72,7 @@ use crate::engine::request::resumed_write::{Restart, ResumedWrite};
 use crate::engine::request::route::{Arrival, RequestContext};
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::engine::sync::corruption_repair::DamagedRecords;
+use crate::engine::sync::full_sync::FullSync;
 use crate::engine::sync::rebalance::Rebalancing;
 use crate::engine::sync::rebuild::Rebuild;
 use crate::epoch::Kept;
@@ -103,6 +104,7 @@ pub struct Engine {
     child_results: VecDeque<(Token, usize, ToParent)>,
     /// The machines that deliver the hints for each owner. Some may have ended.
     hint_deliveries: BTreeMap<NodeId, Token>,
+    full_sync: Option<FullSync>,
     scheduler: Scheduler,
     anti_entropy: AntiEntropy,
     damaged: DamagedRecords,
@@ -144,6 +146,7 @@ impl Engine {
             effects: VecDeque::new(),
             child_results: VecDeque::new(),
             hint_deliveries: BTreeMap::new(),
+            full_sync: None,
             scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
             anti_entropy: AntiEntropy::new(options.exchange_every_ms, options.missed_keys_bytes),
             damaged: DamagedRecords::new(options.shrink),
@@ -197,6 +200,7 @@ impl Engine {
             }
             Input::TaskPaused { kind, paused } => self.pause(now, kind, paused),
             Input::TasksFloor { bytes_per_s } => self.scheduler.pace.set_floor(bytes_per_s),
+            Input::FullSync(number) => self.request_full_sync(number),
             Input::Judge(judged) => self.look_up_upload(now, judged),
             Input::ExchangeEvery(every_ms) => self.anti_entropy.set_every(
                 now,
@@ -237,6 +241,7 @@ impl Engine {
         }
         self.keep(now);
         self.notify_parents(now);
+        self.advance_full_sync(now);
         self.update_store_limits(now);
         // Keeps the reported limit current while no work asks for it.
         self.scheduler.pace.check_idle(now);

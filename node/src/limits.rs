@@ -163,6 +163,9 @@ pub const EXCHANGE_EVERY_MS: u64 = 10_000;
 /// Divides that interval after an exchange that found differences or was aborted, and when the peer comes up.
 pub const EXCHANGES_SOONER: u64 = 10;
 
+/// The pause after an incomplete exchange, while a node with a new disk waits for it.
+pub const REQUIRED_EXCHANGE_RETRY_MS: u64 = 250;
+
 /// How long concurrent writes have to arrive before a difference is examined, in milliseconds: longer than a replica's disk takes, and
 /// a small part of the interval between exchanges.
 pub const EXCHANGE_SETTLE_MS: u64 = 500;

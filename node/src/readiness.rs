@@ -86,8 +86,10 @@ pub struct NodeCondition {
     pub is_rebuilding: bool,
     /// The result of [`Quorums::count`].
     pub quorums: Quorums,
-    /// The result of [`Bulk::is_ready`](crate::bulk::Bulk::is_ready).
+    /// The result of [`Bulk::has_its_fragments`](crate::bulk::Bulk::has_its_fragments).
     pub has_fragments: bool,
+    /// The result of [`Bulk::is_ready`](crate::bulk::Bulk::is_ready).
+    pub has_passed_startup: bool,
 }
 
 /// Why a node is not ready.
@@ -105,6 +107,8 @@ pub enum Unready {
     BelowQuorum,
     /// It may lack fragments of large values.
     CheckingFragments,
+    /// Its lost disk may have left writes with a single copy.
+    AwaitingFullSync,
 }
 
 impl NodeCondition {
@@ -126,6 +130,8 @@ impl NodeCondition {
             Err(Unready::BelowQuorum)
         } else if !self.has_fragments {
             Err(Unready::CheckingFragments)
+        } else if !self.has_passed_startup {
+            Err(Unready::AwaitingFullSync)
         } else {
             Ok(())
         }

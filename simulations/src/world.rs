@@ -620,7 +620,7 @@ impl World {
             Input::TaskPaused { .. } | Input::TasksFloor { .. } => self.digest_place(number, 19),
             Input::Kept => self.digest_place(number, 35),
             Input::Fragments { .. } => self.digest_place(number, 36),
-            Input::Judge(_) => self.digest_place(number, 28),
+            Input::Judge(_) | Input::FullSync(_) => self.digest_place(number, 28),
         }
     }
 

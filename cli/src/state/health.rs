@@ -223,6 +223,7 @@ impl Health {
         let behind = behind(&answers);
         let has_fragments =
             answers.values().flatten().filter_map(|it| it.large).any(|it| it.fragments > 0);
+        let has_data = answers.values().flatten().any(|it| it.node.keys + it.node.hinted_keys > 0);
         let told = answers.keys().map(|node| {
             if is_gone(node) {
                 return (*node, (Vec::new(), vec![Trouble::Lost]));
@@ -237,6 +238,9 @@ impl Health {
             troubles.extend(
                 large.into_iter().flat_map(|it| Trouble::of_large_values(it, has_fragments)),
             );
+            // A new cluster has nothing to lose.
+            let has_new_disk = has_data && large.is_some_and(|it| it.has_new_disk);
+            troubles.extend(has_new_disk.then_some(Trouble::NewDisk));
             troubles.extend(is_unlisted(node).then_some(Trouble::UnlistedVoter));
             let catalog = answers[node].as_ref().ok().and_then(|status| status.catalog.as_ref());
             if let Some(catalog) = catalog.filter(|catalog| !catalog.conflicts.is_empty()) {
@@ -431,6 +435,8 @@ pub(crate) enum Trouble {
     NotHandedOver { keys: u64 },
     /// It has just started, and may lack fragments of large values.
     MayLackFragments,
+    /// Its lost disk may have left writes with a single copy.
+    NewDisk,
     /// It has yet to check the redundancy of large values.
     CheckingValues { values: u64 },
     /// It knows of large values that are below full redundancy.
@@ -565,6 +571,7 @@ impl Trouble {
             Trouble::CatchingUp { .. } => "catching_up",
             Trouble::NotHandedOver { .. } => "not_handed_over",
             Trouble::MayLackFragments => "may_lack_fragments",
+            Trouble::NewDisk => "new_disk",
             Trouble::CheckingValues { .. } => "checking_values",
             Trouble::ValuesAtRisk { .. } => "values_at_risk",
             Trouble::ValuesLost { .. } => "values_lost",
@@ -595,6 +602,7 @@ impl Trouble {
             Trouble::CatchingUp { .. } => "catching up",
             Trouble::NotHandedOver { .. } => "waiting for hints",
             Trouble::MayLackFragments => "may lack fragments",
+            Trouble::NewDisk => "new disk",
             Trouble::CheckingValues { .. } => "checking large values",
             Trouble::ValuesAtRisk { .. } => "large values at risk, seen by",
             Trouble::ValuesLost { .. } => "large values lost, seen by",
@@ -638,6 +646,7 @@ impl Trouble {
                 format!("hints for {} are not delivered yet", units::plural(*keys, "key"))
             }
             Trouble::MayLackFragments => "may lack fragments".to_owned(),
+            Trouble::NewDisk => "new disk: waiting for hinted handoff and anti-entropy".to_owned(),
             Trouble::CheckingValues { values } => format!("{} to check", large(values)),
             Trouble::ValuesAtRisk { values } => format!("{} below full redundancy", large(values)),
             Trouble::ValuesLost { values } => format!("{} LOST", large(values)),

@@ -156,7 +156,10 @@ wire_enum! {
             key: Option<RecordKey>,
         },
         /// I have started: check all values of which you hold fragments. A new task number begins a new check, and the same one polls it.
-        13 = Check,
+        13 = Check {
+            /// My disk is new: run a full sync instead. A release that lacks this field checks its values once more.
+            is_full_sync: bool = false,
+        },
         /// I could not write a fragment: place new ones elsewhere for a while. Not answered.
         14 = CannotWrite,
         /// The upload will never be finished: remove its fragments. Not answered.
@@ -212,6 +215,8 @@ wire_struct! {
         pub lacking: u64 = 0,
         /// Values that are below full redundancy, and wait for a node that the sender cannot reach.
         pub waiting: u64 = 0,
+        /// The full sync that the requester has asked for is not complete.
+        pub is_syncing: bool = false,
     }
 }
 
@@ -441,7 +446,14 @@ mod tests {
             BulkMessage::Confirm { upload: of, part, holders },
             BulkMessage::Abandon { upload: of, part, reason: Some(Refusal::Full) },
             BulkMessage::Doubt { upload: of, key: Some(key.clone()) },
-            BulkMessage::Checked(Backlog { unchecked: 1, repairing: 2, lacking: 3, waiting: 4 }),
+            BulkMessage::Check { is_full_sync: true },
+            BulkMessage::Checked(Backlog {
+                unchecked: 1,
+                repairing: 2,
+                lacking: 3,
+                waiting: 4,
+                is_syncing: true,
+            }),
             BulkMessage::Written,
             BulkMessage::Sealed(SealedFragment { head, length, hash }),
             BulkMessage::Range { bytes: "four".into() },

@@ -45,6 +45,8 @@ pub enum Effect {
         /// The state of the upload.
         verdict: Verdict,
     },
+    /// The [`Input::FullSync`](crate::engine::Input::FullSync) with this number is complete.
+    FullySynced(u64),
     /// Set the store's limits for compaction and scrubbing.
     KeepUp(Upkeep),
     /// Durably replace the saved epoch state, then send [`Input::Kept`](crate::engine::Input::Kept). At most one such write is in flight.

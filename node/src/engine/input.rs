@@ -78,6 +78,9 @@ pub enum Input {
     ExchangeEvery(u64),
     /// A query for the state of an upload. Answered by [`Effect::Judged`](crate::engine::Effect::Judged).
     Judge(Judged),
+    /// Delivers all hints, and then runs anti-entropy with all peers. Answered by
+    /// [`Effect::FullySynced`](crate::engine::Effect::FullySynced) with this number, unless a later request replaces it.
+    FullSync(u64),
     /// Members or buckets have changed. The view's epoch and catalog are ignored once an epoch has been chosen by Paxos.
     View(Arc<ClusterView>),
     /// The last [`Effect::Keep`](crate::engine::Effect::Keep) is on disk.

@@ -333,6 +333,10 @@ planted_bugs! {
     ReadErrorIgnored = "340-read-error-ignored",
     /// Bug 341: a fragment that was being written when a node requested a check is never checked.
     LateSealUnchecked = "341-late-seal-unchecked",
+    /// Bug 342: a full sync does not wait for the delivery of hints.
+    FullSyncSkipsHints = "342-full-sync-skips-hints",
+    /// Bug 343: a full sync does not wait for anti-entropy.
+    FullSyncSkipsExchanges = "343-full-sync-skips-exchanges",
     /// Bug 300: a change of settings ignores the revision that the client has read.
     BlindSet = "300-blind-set",
     /// Bug 301: an owner votes for a coordinator whose settings are outdated.

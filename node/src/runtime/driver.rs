@@ -234,6 +234,9 @@ impl Driver {
             BulkEffect::Judge(judged) => {
                 return self.parts.engine.handle(now, Input::Judge(judged));
             }
+            BulkEffect::FullSync(number) => {
+                return self.parts.engine.handle(now, Input::FullSync(number));
+            }
             BulkEffect::Fragments(count) => return self.parts.engine.handle(now, count.into()),
             BulkEffect::Pass { client, request_id, request } => (client, request_id, request),
             BulkEffect::Ask { task, request } => (ClientId::BULK, task, request),
@@ -593,6 +596,7 @@ impl Driver {
             Effect::Judged { number, verdict } => {
                 self.parts.bulk.reply(BulkInput::Judged { task: number, verdict });
             }
+            Effect::FullySynced(number) => self.parts.bulk.reply(BulkInput::FullySynced(number)),
             Effect::Send { to, frame } => self.send(now, to, &frame),
             Effect::Store(request) => {
                 let Parts { workers, shard, engine, .. } = &mut self.parts;

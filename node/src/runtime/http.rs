@@ -241,7 +241,8 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         is_serving: snapshot.is_serving,
         is_rebuilding: snapshot.node.refilling,
         quorums: snapshot.quorums,
-        has_fragments: snapshot.large().is_ready,
+        has_fragments: snapshot.large().has_fragments,
+        has_passed_startup: snapshot.large().is_ready,
     };
     let Quorums { reached, partitions } = snapshot.quorums;
     let Err(unready) = condition.decide(handicap::planted()) else {
@@ -267,6 +268,10 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
             format!(
                 "below quorum: it reaches a quorum for only {reached} of {partitions} partitions"
             )
+        }
+        Unready::AwaitingFullSync => {
+            "new disk: it waits until all nodes have delivered their hints and run anti-entropy"
+                .to_owned()
         }
         Unready::CheckingFragments => {
             "checking fragments: its large values are not known to have their full redundancy"

@@ -143,7 +143,7 @@ impl World {
                     self.tokens.extend(is_question(&message).then_some(token));
                 }
                 Effect::Store(request) => self.store.push_back(request),
-                Effect::KeepUp(_) | Effect::Judged { .. } => {}
+                Effect::KeepUp(_) | Effect::FullySynced(_) | Effect::Judged { .. } => {}
                 Effect::Keep(_) | Effect::Adopted(_) | Effect::Catalog(_) => {
                     unreachable!("nobody speaks of epochs")
                 }

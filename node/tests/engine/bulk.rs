@@ -131,6 +131,7 @@ impl Nodes {
                     let response = self.engine_says(&request);
                     self.tell(node, BulkInput::Answered { task, response });
                 }
+                BulkEffect::FullSync(number) => self.tell(node, BulkInput::FullySynced(number)),
                 BulkEffect::Fragments(count) => self.nodes[node].count = Some(count),
                 BulkEffect::Judge(judged) if self.is_paused && is_for(&judged, TaskKind::Moves) => {
                     self.postponed.push((node, judged.number));

@@ -280,6 +280,7 @@ impl Cluster {
                         self.in_flight.push(Flight { from: index, to, token, epoch, message });
                     }
                     Effect::Store(request) => node.disk.submit(node.engine.time(now), request),
+                    Effect::FullySynced(_) => {}
                     Effect::Judged { number, verdict } => {
                         self.verdicts.insert(number, verdict);
                     }

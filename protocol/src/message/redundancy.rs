@@ -35,6 +35,8 @@ crate::wire_struct! {
         pub at_risk: ValueCount,
         /// Values with too few fragments left to be read.
         pub lost: ValueCount,
+        /// Its disk is new, and the other nodes have not yet confirmed that every write has its copies again.
+        pub has_new_disk: bool = false,
     }
 }
 

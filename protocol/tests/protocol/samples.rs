@@ -639,6 +639,7 @@ pub(crate) fn status() -> StatusDone {
         unchecked: 7,
         at_risk: ValueCount { known: 3, counted: 2 },
         lost: ValueCount { known: 1, counted: 0 },
+        has_new_disk: true,
     };
     let (peers, tasks) = (vec![peer], vec![task]);
     let catalog =

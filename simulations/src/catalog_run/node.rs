@@ -387,7 +387,7 @@ impl CatalogRun<'_> {
             }
             Effect::Adopted(epoch) => self.adopt_epoch(number, &epoch),
             Effect::Catalog(catalog) => self.adopt_catalog(number, &catalog),
-            Effect::Judged { .. } => {}
+            Effect::Judged { .. } | Effect::FullySynced(_) => {}
         }
     }
 

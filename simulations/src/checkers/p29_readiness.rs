@@ -1,10 +1,12 @@
 //! P29: a node that reports itself ready after the loss of its disk lacks nothing.
 //!
-//! Its records are rebuilt, and every large value that had fragments on the lost disk has its guaranteed redundancy without them.
+//! Its records are rebuilt, every write on the lost disk has two copies again, and every large value that had fragments there has its
+//! guaranteed redundancy without them.
 
 use std::collections::BTreeMap;
 
 use super::p15_large_values::{Holdings, Promise, Zones};
+use crate::oracle::WriteId;
 use crate::violation::{Property, Violation};
 
 /// When one peer first received each of a node's startup checks, by the check's number.
@@ -13,6 +15,11 @@ pub type CheckRequests = BTreeMap<u64, u64>;
 /// Checks that a ready node is not rebuilding its records.
 pub fn check_records(is_rebuilding: bool) -> Result<(), Violation> {
     Property::P29.check(!is_rebuilding, || "the node is ready while it lacks records".to_owned())
+}
+
+/// Checks a live write that had one of its copies on the ready node's lost disk. It must survive the loss of the next disk.
+pub fn check_copies(write: WriteId, copies: usize) -> Result<(), Violation> {
+    Property::P29.check(copies > 1, || format!("the node is ready, but write {write} has one copy"))
 }
 
 /// Checks that a part has its guarantee again. `held` omits the fragments that the ready node has lost.

@@ -193,7 +193,10 @@ impl Node {
             Effect::Keep(_) => return Some(Output::Keep),
             Effect::Store(request) => self.store.shard.submit(now, request),
             Effect::KeepUp(upkeep) => self.store.shard.keep_up(now, upkeep),
-            Effect::Adopted(_) | Effect::Catalog(_) | Effect::Judged { .. } => {}
+            Effect::Adopted(_)
+            | Effect::Catalog(_)
+            | Effect::FullySynced(_)
+            | Effect::Judged { .. } => {}
         }
         None
     }

@@ -1366,6 +1366,7 @@ class LargeValueStatus:
     unchecked: int
     at_risk: ValueCount
     lost: ValueCount
+    has_new_disk: bool = False
 
 
 class CatalogState(OpenEnum):

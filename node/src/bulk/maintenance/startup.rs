@@ -1,4 +1,4 @@
-//! The startup check: proves that this node lacks no fragments.
+//! The startup check: proves that this node lacks no fragments, and that its new disk leaves no write short of a copy.
 //!
 //! A node cannot tell by itself, because no record lists its fragments. It therefore requests a check from every member, including itself.
 //! Each member checks all values of which it holds fragments, and reports its [`Backlog`]. The node polls until every member is done.
@@ -14,6 +14,8 @@
 //!
 //! A new disk waits for absent members, because they may be the only ones that know of a value. Other nodes must be able to restart during
 //! an outage. Lost values never count, because this node cannot help them.
+//!
+//! **An owner with a new disk then requests a full sync, also twice** (`engine/sync/full_sync.rs`). A node that joins has lost nothing.
 //!
 //! A member that returns later is still asked to check. This node stays ready meanwhile, unless that member finds its share missing.
 //! Otherwise, a returning node would take all nodes that started in its absence out of the load balancer.
@@ -35,6 +37,8 @@ use crate::limits;
 enum Stage {
     FirstCheck,
     SecondCheck,
+    FirstSync,
+    SecondSync,
     Passed,
 }
 
@@ -68,6 +72,9 @@ pub(crate) struct Startup {
     greetings: BTreeMap<NodeId, Features>,
     /// The last check that each peer has requested.
     requested: BTreeMap<NodeId, u64>,
+    /// The number of the last full sync that this node has begun, and the unfinished one that each node waits for.
+    last_sync: u64,
+    syncing: BTreeMap<NodeId, u64>,
     planted: Option<Planted>,
 }
 
@@ -87,6 +94,8 @@ impl Startup {
             awaited: Vec::new(),
             greetings: BTreeMap::new(),
             requested: BTreeMap::new(),
+            last_sync: 0,
+            syncing: BTreeMap::new(),
             planted,
         }
     }
@@ -100,10 +109,37 @@ impl Startup {
         self.began_with_new_disk && self.stage != Stage::Passed
     }
 
-    /// Whether the node is known to have its fragments, so that the next node may be restarted or wiped.
-    pub(crate) fn is_ready(&self) -> bool {
+    /// Whether this node is an owner whose disk has never passed a check.
+    pub(crate) fn needs_full_sync(&self, view: &ClusterView) -> bool {
+        self.has_new_disk() && (self.is_in_full_sync() || view.layout().member(self.me).is_some())
+    }
+
+    /// Whether the current check is a full sync.
+    pub(crate) fn is_in_full_sync(&self) -> bool {
+        matches!(self.stage, Stage::FirstSync | Stage::SecondSync)
+    }
+
+    /// Whether the node is known to have its fragments.
+    pub(crate) fn has_its_fragments(&self) -> bool {
         let misses_share = |node| self.reports.get(node).is_some_and(|report| report.lacking > 0);
-        self.stage == Stage::Passed && !self.awaited.iter().any(misses_share)
+        self.is_in_full_sync()
+            || self.stage == Stage::Passed && !self.awaited.iter().any(misses_share)
+    }
+
+    /// Records a node's request for a full sync, and returns the number for the engine.
+    pub(crate) fn begin_full_sync(&mut self, requester: NodeId) -> u64 {
+        self.last_sync += 1;
+        self.syncing.insert(requester, self.last_sync);
+        self.last_sync
+    }
+
+    /// A full sync also serves the earlier requests.
+    pub(crate) fn end_full_sync(&mut self, number: u64) {
+        self.syncing.retain(|_, awaited| *awaited > number);
+    }
+
+    pub(crate) fn is_syncing_for(&self, requester: NodeId) -> bool {
+        self.syncing.contains_key(&requester)
     }
 
     /// Whether a member has yet to confirm that nothing is missing.
@@ -129,11 +165,15 @@ impl Startup {
 
     pub(crate) fn handle_report(&mut self, member: NodeId, backlog: Backlog) {
         self.reports.insert(member, backlog);
-        let Backlog { unchecked, repairing, lacking, waiting } = backlog;
+        let Backlog { unchecked, repairing, lacking, waiting, is_syncing } = backlog;
         let is_checked = unchecked == 0 || Planted::ReadyAfterSample.is_armed(self.planted);
         let has_share = lacking == 0 && (waiting == 0 || !self.has_new_disk())
             || Planted::WaitingCountsAsDone.is_armed(self.planted);
-        if is_checked && repairing == 0 && has_share {
+        let is_done = match self.is_in_full_sync() {
+            true => !is_syncing,
+            false => is_checked && repairing == 0 && has_share,
+        };
+        if is_done {
             self.done.insert(member);
         }
     }
@@ -166,6 +206,18 @@ impl Startup {
         self.awaited.clear();
     }
 
+    /// The stage after the current one.
+    fn next_stage(&self, view: &ClusterView) -> Stage {
+        match self.stage {
+            Stage::FirstCheck if !Planted::OneCheck.is_armed(self.planted) => Stage::SecondCheck,
+            Stage::FirstCheck | Stage::SecondCheck if self.needs_full_sync(view) => {
+                Stage::FirstSync
+            }
+            Stage::FirstSync => Stage::SecondSync,
+            _ => Stage::Passed,
+        }
+    }
+
     /// Whether a member is known to run a release that does not understand `Check`.
     ///
     /// Features that have not arrived yet look like those of the first release. Only the member's greeting tells the two apart.
@@ -191,8 +243,9 @@ impl Startup {
         let is_complete =
             self.awaited.is_empty() && (absent.is_empty() || has_waited && !needs_all);
         if is_complete {
-            if self.stage == Stage::FirstCheck && !Planted::OneCheck.is_armed(self.planted) {
-                self.begin(Stage::SecondCheck);
+            let next = self.next_stage(view);
+            if next != Stage::Passed {
+                self.begin(next);
                 return Step::CheckAgain;
             }
             self.stage = Stage::Passed;

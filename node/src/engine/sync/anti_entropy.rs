@@ -54,6 +54,7 @@ impl Engine {
                 continue;
             }
             self.anti_entropy.behind.begin(peer, class);
+            self.anti_entropy.required.begin(peer, class);
             let shared = self.anti_entropy.shared(&self.view, class, (self.me, peer));
             if shared.is_empty() {
                 self.anti_entropy.compared(peer, class, &[]);
@@ -118,6 +119,8 @@ pub(crate) struct AntiEntropy {
     /// Partitions that no exchange has compared since the peer came up.
     uncompared: Uncompared,
     behind: Behind,
+    /// The exchanges that a full sync waits for.
+    required: Behind,
     /// The partition that each locally initiated exchange is comparing in detail.
     own_claims: BTreeMap<(NodeId, ClassId), ClassPartition>,
     /// The partition that each peer is comparing with this node in detail.
@@ -187,7 +190,7 @@ impl AntiEntropy {
 
     /// Schedules an early exchange with a peer that has come up, because either node may have missed writes.
     pub(crate) fn on_peer_up(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
-        if self.every_ms == 0 || node < me {
+        if self.is_disabled_for(node) || node < me {
             return self.schedule_catching_up(now, view, node);
         }
         let next_ns = now.after_ms(self.soon_ms());
@@ -196,6 +199,28 @@ impl AntiEntropy {
             self.uncompared.add(node, class.id());
         }
         self.update_next();
+    }
+
+    fn is_disabled_for(&self, peer: NodeId) -> bool {
+        self.every_ms == 0 && !self.required.is_behind(peer)
+    }
+
+    /// Requires a new exchange with each owner for which this node is the initiator, and schedules them at once.
+    pub(crate) fn require_exchanges(&mut self, now: Now, me: NodeId, view: &ClusterView) {
+        let owners = view.layout().members().iter().map(|member| member.id);
+        let mut pairs = Vec::new();
+        for peer in owners.filter(|peer| *peer > me && !view.epoch.gone.contains(peer)) {
+            pairs.extend(view.layout().classes().map(|class| (peer, class.id())));
+        }
+        for pair in &pairs {
+            self.times.entry(*pair).or_default().next_ns = now.mono_ns;
+        }
+        self.required.reset(pairs);
+        self.update_next();
+    }
+
+    pub(crate) fn has_required_exchanges(&self) -> bool {
+        self.required.is_behind_any()
     }
 
     /// Schedules exchanges with a peer that otherwise initiates them, if this node is behind it.
@@ -265,6 +290,7 @@ impl AntiEntropy {
     pub(crate) fn compared(&mut self, peer: NodeId, class: ClassId, passed_over: &[PartitionId]) {
         self.uncompared.compared(peer, class, passed_over);
         self.behind.compared(peer, class, passed_over);
+        self.required.compared(peer, class, passed_over);
     }
 
     /// Whether some partition has not been compared with a peer since it came up. Only the initiator of the pair tracks this.
@@ -291,7 +317,10 @@ impl AntiEntropy {
             // Two exchanges of one pair would otherwise keep meeting, and skip each other's claimed partitions.
             pause_ms += self.soon_ms() / 2;
         }
-        if self.every_ms == 0 {
+        if self.required.is_behind(peer) {
+            pause_ms = limits::REQUIRED_EXCHANGE_RETRY_MS;
+        }
+        if self.is_disabled_for(peer) {
             self.times.remove(&(peer, class));
         } else {
             let time =

@@ -26,6 +26,8 @@ struct Logged {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LargeValues {
     pub(crate) status: LargeValueStatus,
+    /// As [`Bulk::has_its_fragments`].
+    pub(crate) has_fragments: bool,
     /// As [`Bulk::is_ready`].
     pub(crate) is_ready: bool,
     /// The number of fragments found corrupt or missing since startup.
@@ -35,10 +37,11 @@ pub(crate) struct LargeValues {
 impl FragmentCounts {
     /// Stores the bulk machine's current status, and logs any change.
     pub(crate) fn set(&self, bulk: &Bulk, now: Now) {
-        let (status, is_ready, damaged) =
-            (bulk.status(), bulk.is_ready(), bulk.damaged_fragments());
+        let (status, damaged) = (bulk.status(), bulk.damaged_fragments());
+        let (has_fragments, is_ready) = (bulk.has_its_fragments(), bulk.is_ready());
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = logged.latest.replace(LargeValues { status, is_ready, damaged });
+        let before =
+            logged.latest.replace(LargeValues { status, has_fragments, is_ready, damaged });
         let (values, lost) = (status.at_risk.known, status.lost.known);
         logged.due_ns =
             (values > 0).then(|| logged.due_ns.unwrap_or(now.after_ms(LOGGED_AFTER_MS)));
@@ -70,7 +73,12 @@ impl FragmentCounts {
     pub(crate) fn get(&self, mean_bytes: u64) -> LargeValues {
         let status = LargeValueStatus { is_starting: true, ..LargeValueStatus::default() };
         let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).latest;
-        let mut latest = latest.unwrap_or(LargeValues { status, is_ready: false, damaged: 0 });
+        let mut latest = latest.unwrap_or(LargeValues {
+            status,
+            has_fragments: false,
+            is_ready: false,
+            damaged: 0,
+        });
         latest.status.bytes = latest.status.fragments.saturating_mul(mean_bytes);
         latest
     }
@@ -78,8 +86,12 @@ impl FragmentCounts {
     /// The counts of a ready node without fragments.
     #[cfg(test)]
     pub(crate) fn ready() -> FragmentCounts {
-        let latest =
-            LargeValues { status: LargeValueStatus::default(), is_ready: true, damaged: 0 };
+        let latest = LargeValues {
+            status: LargeValueStatus::default(),
+            has_fragments: true,
+            is_ready: true,
+            damaged: 0,
+        };
         FragmentCounts(Mutex::new(Logged { latest: Some(latest), ..Logged::default() }))
     }
 }

@@ -466,7 +466,7 @@ fn paused_migration_does_not_block_reconstruction() {
 fn a_wiped_node_is_not_ready_while_a_holder_may_act_on_its_earlier_promise() {
     // Node 0 moves its fragment to node 6, and waits for the promise of node 1. Node 6 has promised already, and then loses its disk.
     let is_promise = |flight: &Flight| matches!(flight, Flight::Frame { from: 1, to: 0, frame } if frame.message == BulkMessage::Vouched);
-    let is_check = |flight: &Flight| matches!(flight, Flight::Frame { from: 6, to: 0, frame } if frame.message == BulkMessage::Check);
+    let is_check = |flight: &Flight| matches!(flight, Flight::Frame { from: 6, to: 0, frame } if matches!(frame.message, BulkMessage::Check { .. }));
     for is_promise_first in [true, false] {
         let mut nodes = Nodes::of(7, 0..6);
         let part = nodes.store_value(1)[0];

@@ -35,7 +35,7 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
 pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
-    if other.is_some_and(|other| other > 6) {
+    if other.is_some_and(|other| other > 7) {
         return false;
     }
     calm(plan);
@@ -49,6 +49,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
         _ if other == Some(4) => script.replaces_a_disk_during_an_outage(),
         _ if other == Some(5) => script.cleans_up_and_inspects(),
         _ if other == Some(6) => script.replaces_a_disk_among_many(),
+        _ if other == Some(7) => script.replaces_a_disk_that_holds_a_hint(),
         _ if other.is_some() => script.fails_before_the_end(),
         None => script.loses_an_owner_that_has_answered(),
         Some(0 | 1) => script.ends_too_late(),
@@ -215,6 +216,25 @@ impl Episode<'_> {
         };
         self.fault(10, replacement);
         self.ask(4_000, 0, READ);
+    }
+
+    /// A write during an outage has one copy on a fallback, and the other on an owner or a second fallback. The first loses its disk
+    /// as the owners return, while the node with the other copy loses its messages to them for a while.
+    fn replaces_a_disk_that_holds_a_hint(&mut self) {
+        let [first, second, third, wiped, fallback] = self.cast();
+        let holder = self.own.pick(&[third, fallback]);
+        for node in [first, second, third, fallback].into_iter().filter(|node| *node != holder) {
+            self.fault(1, Fault::restart(node, 700_000));
+        }
+        self.ask(300, holder, PUT);
+        self.fault(300, Fault::Wipe { node: wiped, down_us: 150_000 });
+        let for_us = self.own.between(500_000, 1_500_000);
+        for node in [first, second, third].into_iter().filter(|node| *node != holder) {
+            self.fault(0, lossy(holder, node, for_us));
+        }
+        let (nodes, down_us, for_us) = (vec![holder], 1_000, 12_000_000);
+        self.fault(10, Fault::ReplaceDisksWhenReady { nodes, down_us, for_us });
+        self.ask(12_000, first, READ);
     }
 
     fn inspect(&mut self, ms: u64, node: u16, key: u16, kind: InspectionKind) {

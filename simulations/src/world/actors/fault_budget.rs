@@ -32,6 +32,8 @@ pub(crate) struct FaultBudget {
     pub(crate) is_forced: bool,
     /// The last wiped node, and the highest epoch at the time of the wipe.
     wiped: Option<(u16, u64)>,
+    /// The node whose wipe was the last loss of any kind, with the keys and versions that it held.
+    pub(crate) last_wipe: Option<(u16, Vec<(u16, usize)>)>,
     /// Nodes that have reported a finished copy, with the epoch. Their disk may not show that yet, or may have been wiped since.
     reported_done: BTreeSet<(u16, u64)>,
     /// Those of them that were wiped afterwards.
@@ -101,6 +103,7 @@ impl World {
 
     /// Stops counting a node's records and fragments as copies.
     pub(crate) fn write_off(&mut self, number: u16) {
+        self.budget.last_wipe = None;
         self.holders.write_off(number);
         self.acceptors.lose(number, None);
         self.fragments.wipe(number);

@@ -269,6 +269,7 @@ impl World {
         self.die(node, death, down_ns);
         self.nodes[usize::from(node)].wipe();
         self.epochs.name_store(self.nodes[usize::from(node)].id, None);
+        self.note_wiped_writes(node);
         self.holders.wipe(node);
         self.acceptors.lose(node, None);
         self.forget_corrupted(node);
@@ -358,6 +359,7 @@ impl World {
             .any(|kind| node.files.flip(&format!("{}.{kind}", place.segment), offset, mask));
         if flipped {
             self.excuse_rotted(number, key);
+            self.budget.last_wipe = None;
             self.holders.rot(number, key);
             self.acceptors.lose(number, Some(key));
             self.note_corrupted(number, key, place);

@@ -36,6 +36,9 @@ use crate::world::{Event, World};
 /// The directory of the fragments on a node's disk.
 const DIRECTORY: &str = "fragments";
 
+/// The request for a check of the fragments.
+const CHECK: BulkMessage = BulkMessage::Check { is_full_sync: false };
+
 /// Free space reserved for the log. A `FullDisk` fault leaves less than this.
 pub(crate) const KEPT_FREE_BYTES: u64 = 4 << 20;
 
@@ -314,11 +317,12 @@ impl World {
 
     /// Records the uploads that a machine has to visit, if this input is a new request for a check.
     fn note_check(&mut self, number: u16, input: &BulkInput) {
-        let BulkInput::Peer { from, frame: BulkFrame { task, message: BulkMessage::Check, .. } } =
-            input
-        else {
+        let BulkInput::Peer { from, frame: BulkFrame { task, message, .. } } = input else {
             return;
         };
+        if *message != CHECK {
+            return;
+        }
         let mut held: BTreeSet<u64> = self.fragments.of(number).map(|it| it.upload).collect();
         let Some(bulk) = self.bulk(number) else { return };
         let is_heard = bulk.up.contains(from) && !bulk.view.epoch.gone.contains(from);
@@ -401,6 +405,7 @@ impl World {
                 let (client, request_id) = (ClientId::BULK, task);
                 self.give_input(number, Input::Client { client, request_id, request });
             }
+            BulkEffect::FullSync(sync) => self.give_input(number, Input::FullSync(sync)),
             BulkEffect::Judge(judged) => {
                 let (upload, task) = (judged.upload, judged.number);
                 let unable = self.unable(number, upload);
@@ -430,7 +435,7 @@ impl World {
         if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
             self.check_confirmation(number, (upload.upload.0, part.0), holders);
         }
-        if frame.message == BulkMessage::Check {
+        if frame.message == CHECK {
             self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));
         }
         if let BulkMessage::Vouch { name, .. } = &frame.message {
@@ -476,7 +481,7 @@ impl World {
         self.trace.hash.word(digest);
         match decode::<BulkFrame>(frame) {
             Ok(frame) => {
-                if frame.message == BulkMessage::Check
+                if frame.message == CHECK
                     && let Some(sender) = self.bulk(from)
                     && sender.checks.contains(&frame.task)
                 {

@@ -600,6 +600,7 @@ impl World {
                 self.send(number, self.number_of(to), frame);
             }
             // Without fragments, the simulator has made the lookup itself.
+            Effect::FullySynced(sync) => self.give_bulk_input(number, BulkInput::FullySynced(sync)),
             Effect::Judged { number: task, verdict } if self.plan.large.is_none() => {
                 self.check_lookup(task, &verdict)
             }

@@ -36,7 +36,7 @@ impl Uncompared {
     }
 }
 
-/// The comparisons that this node needs after a refusal.
+/// The comparisons that this node needs after a refusal. A full sync tracks its own in the same way.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Behind {
     left: Uncompared,

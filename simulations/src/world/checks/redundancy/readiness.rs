@@ -22,13 +22,15 @@ impl World {
             true => OwnerState::Up,
             false => OwnerState::Down,
         };
+        let bulk = process.bulk.as_ref();
         let condition = NodeCondition {
             is_stopping: false,
             has_valid_certificate: true,
             is_serving: true,
             is_rebuilding: readiness::is_rebuilding(&process.shard.stats()),
             quorums: Quorums::count(&view, state),
-            has_fragments: process.bulk.as_ref().is_none_or(|bulk| bulk.machine.is_ready()),
+            has_fragments: bulk.is_none_or(|bulk| bulk.machine.has_its_fragments()),
+            has_passed_startup: bulk.is_none_or(|bulk| bulk.machine.is_ready()),
         };
         condition.decide(self.plan.planted.as_deref().and_then(Planted::named)).is_ok()
     }
@@ -58,6 +60,43 @@ impl World {
             let is_rebuilding = self.process(number).is_some_and(|it| it.rebuild.is_some());
             self.report(p29_readiness::check_records(is_rebuilding), Some(number), None);
             self.check_restored(number);
+            self.check_wiped_writes(number);
+        }
+    }
+
+    /// Records the acknowledged writes that have a copy on a disk that is about to be wiped, and another one elsewhere.
+    pub(crate) fn note_wiped_writes(&mut self, number: u16) {
+        let (nodes, mut writes) = (self.plan.topology.nodes, Vec::new());
+        for (oracle, key) in self.oracle.iter().zip(0..) {
+            for version in self.holders.now(number, key).iter() {
+                let write = oracle.versions()[version].write;
+                if oracle.acknowledged().contains(write as usize)
+                    && self.holders.copies(key, oracle, write, nodes, Some(number)) > 0
+                {
+                    writes.push((key, version));
+                }
+            }
+        }
+        self.budget.last_wipe = Some((number, writes));
+    }
+
+    /// Checks that the writes on a node's lost disk have two copies again, unless another loss has followed.
+    fn check_wiped_writes(&mut self, number: u16) {
+        // Only plans with large values run the startup check.
+        let is_due = |wipe: &mut (u16, _)| wipe.0 == number && self.plan.large.is_some();
+        let Some((_, writes)) = self.budget.last_wipe.take_if(is_due) else { return };
+        for (key, version) in writes {
+            let oracle = &self.oracle[usize::from(key)];
+            let is_live = oracle.is_undeleted(version)
+                && !oracle.is_replaced(version)
+                && !oracle.reclaimed().contains(version)
+                && oracle.expires_at_ms(version).is_none();
+            let owners = self.remaining_owners(&self.view.epoch, self.view.layout(), key);
+            let write = oracle.versions()[version].write;
+            let copies = self.holders.copies(key, oracle, write, self.plan.topology.nodes, None);
+            if is_live && owners.len() > 1 {
+                self.report(p29_readiness::check_copies(write, copies), Some(number), Some(key));
+            }
         }
     }
 
