@@ -176,6 +176,17 @@ impl CatalogRun<'_> {
             }
             Property::P19.check(!is_busy, || format!("node {node} keeps a revocation"))?;
         }
+        let has_accepted = |node: &u16| {
+            let kept = self.nodes[usize::from(*node)].kept.as_ref();
+            kept.is_some_and(|kept| kept.vote.accepted.is_some())
+        };
+        if nodes.iter().any(has_accepted) {
+            // The proposal may still be chosen, and close a bucket. A read barrier makes its node complete it.
+            for node in &nodes {
+                self.list_buckets(*node);
+            }
+            return Err(Violation::new(Property::P19, "a proposal stays undecided".to_owned()));
+        }
         let is_resting = self.epoch.is_resting() && self.epoch.leaving.is_empty();
         Property::P19.check(is_resting && !has_closed_bucket(&newest), || {
             "a layout change or a bucket's deletion does not end".to_owned()
