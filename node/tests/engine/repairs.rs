@@ -339,6 +339,24 @@ fn an_owner_that_is_busy_with_the_partition_is_asked_again() {
     assert!(are_equal(&mut cluster, &keys));
 }
 
+#[test]
+fn a_claim_from_an_earlier_epoch_does_not_hold_a_repair_up() {
+    let mut cluster = Cluster::new(3);
+    let partition = PartitionId(3);
+    let (scope, leaves) = (scope_of(&mut cluster, partition), bytes::Bytes::from(vec![0; 256]));
+    let question = Box::new(Question::Leaves { class: CLASS, partition, scope, leaves });
+    let message = PeerMessage::Ask { number: 1, question };
+    cluster.tell(1, Input::Peer { from: node_id(2), frame: PeerFrame::new(1, 0, message) });
+    cluster.order(0, ChangeStep::AllowConsensus);
+    cluster.settle();
+
+    let request = step(&mut cluster, partition, KeyHash(0));
+    let request = cluster.ask(0, request);
+    cluster.settle();
+    let told = done(cluster.reply(request).cloned().expect("it does not wait"));
+    assert!(told.all_agree(), "{told:?}");
+}
+
 /// The anti-entropy scope, captured from the first message of a partition repair.
 fn scope_of(cluster: &mut Cluster, partition: PartitionId) -> u64 {
     let request = step(cluster, partition, KeyHash(0));

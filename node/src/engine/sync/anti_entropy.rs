@@ -190,6 +190,8 @@ impl AntiEntropy {
 
     /// Schedules an early exchange with a peer that has come up, because either node may have missed writes.
     pub(crate) fn on_peer_up(&mut self, now: Now, me: NodeId, view: &ClusterView, node: NodeId) {
+        // A new connection or epoch has ended the peer's exchange. Its claim would keep a manual repair waiting until that times out.
+        self.release(node);
         if self.is_disabled_for(node) || node < me {
             return self.schedule_catching_up(now, view, node);
         }
