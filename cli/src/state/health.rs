@@ -238,8 +238,9 @@ impl Health {
             troubles.extend(
                 large.into_iter().flat_map(|it| Trouble::of_large_values(it, has_fragments)),
             );
-            // A new cluster has nothing to lose.
-            let has_new_disk = has_data && large.is_some_and(|it| it.has_new_disk);
+            // While an empty cluster waits for a member, only that member is worth a remark.
+            let is_relevant = has_data || answers.values().all(Result::is_ok);
+            let has_new_disk = is_relevant && large.is_some_and(|it| it.has_new_disk);
             troubles.extend(has_new_disk.then_some(Trouble::NewDisk));
             troubles.extend(is_unlisted(node).then_some(Trouble::UnlistedVoter));
             let catalog = answers[node].as_ref().ok().and_then(|status| status.catalog.as_ref());

@@ -67,11 +67,18 @@ async fn probe(cluster: &LocalCluster, nodes: &[usize]) -> Result<(), String> {
     let health = Health::ask(&client).await;
     let wanted: Vec<&str> = nodes.iter().map(|node| cluster.nodes()[*node].name.as_str()).collect();
     let whole = wanted.len() == cluster.present().len();
+    let mut statuses = health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let is_empty = statuses.all(|status| status.node.keys == 0);
     for name in wanted {
         let Some(node) = health.nodes.iter().find(|node| node.name == name) else {
             return Err(format!("{name} is not a member yet"));
         };
         check_ready(node, if whole { nodes.len() } else { 1 })?;
+        // A new cluster confirms its disks within a moment, and is not healthy before.
+        let large = node.status.as_ref().ok().and_then(|status| status.large);
+        if whole && is_empty && large.is_some_and(|large| large.has_new_disk) {
+            return Err(format!("{name} waits for the others to confirm its new disk"));
+        }
     }
     Ok(())
 }
