@@ -15,6 +15,9 @@ const NOT_FOUND: i32 = 1;
 const UNAVAILABLE: i32 = 3;
 const CONFLICT: i32 = 4;
 const REFUSED: i32 = 5;
+const UNKNOWN: i32 = 6;
+const DEGRADED: i32 = 10;
+const BELOW_QUORUM: i32 = 11;
 
 /// Runs `kv` with these space-separated arguments, and enough time for a busy machine.
 fn run(site: &Site, words: &str) -> Run {
@@ -137,7 +140,9 @@ fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
         listed.stderr.contains("may be stale") && !listed.text().contains("orders"),
         "{listed:?}"
     );
-    run(&site, "auth revoke leaked").expect(0);
+    let revoked = run(&site, "auth revoke leaked --json").expect(UNKNOWN).json();
+    let id = revoked["tokens"][0]["id"].as_str().expect("an id");
+    run(&site, &format!("auth revoke {id}")).expect(0);
     run_with(&site, &leaked, "get greeting -r 1").expect(REFUSED);
     cannot_check(&site, &new);
     for words in [

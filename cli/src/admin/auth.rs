@@ -83,6 +83,8 @@ const REVOKE_EXAMPLES: &str = "\
 Examples:
   kv auth revoke orders
   kv auth revoke 0123456789abcdef
+
+Without a majority of the members, a name revokes only the tokens that one node knows, and the exit code is 6.
 ";
 
 #[derive(Debug, Clone)]
@@ -239,12 +241,8 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
         revoked.extend(done.answer.tokens);
     }
-    match unconfirmed {
-        Some(error) if revoked.is_empty() => return Err(failed(client, "find the token", &error)),
-        Some(_) if revoked.iter().all(|token| token.id.to_string() != wanted) => output.warn(&format!(
-            "no majority of the members confirms the list of tokens, so a newer token named {wanted} may still be valid. Repeat the command when they are back."
-        )),
-        _ => {}
+    if let Some(error) = unconfirmed.as_ref().filter(|_| revoked.is_empty()) {
+        return Err(failed(client, "find the token", error));
     }
     if revoked.is_empty() {
         let message = format!("there is no token {wanted} that could be revoked");
@@ -252,7 +250,19 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
             Failure::new(ExitCode::NotFound, message).advise("kv auth ls shows the tokens.")
         );
     }
-    print(&revoked, output)
+    let is_by_name = revoked.iter().all(|token| token.id.to_string() != wanted);
+    if unconfirmed.is_none() || !is_by_name {
+        return print(&revoked, output);
+    }
+    // A closed pipe must not turn the incomplete revocation into a success.
+    let _ = print(&revoked, output);
+    let message = format!(
+        "revoked {}, but a newer token named {wanted} may still be valid: no majority of the members confirms the list of tokens",
+        units::plural(revoked.len() as u64, "token")
+    );
+    Err(Failure::new(ExitCode::Unknown, message).advise(
+        "Repeat the command when a majority is reachable. kv status shows which nodes are down.",
+    ))
 }
 
 fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
