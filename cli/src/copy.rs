@@ -7,6 +7,7 @@ pub(crate) mod backup;
 mod buckets;
 mod history;
 pub(crate) mod mirror;
+mod salvage;
 mod scan;
 mod target;
 

@@ -43,6 +43,20 @@ class Cluster(Site):
         self.await_token(f"{name}.token")
         return "--to", config, "--state", f"{name}-state", "--timeout", "10s"
 
+    def put_losable(self, *words):
+        """Puts a large value. Returns its bytes, what the command has printed, and a function that destroys the value."""
+        before, value = set(self.dir.glob("cluster/*/log/fragments/*")), os.urandom(2 * MIB)
+        printed = self.kv("put", *words, stdin=value).decode().strip()
+        files = set(self.dir.glob("cluster/*/log/fragments/*")) - before
+        return value, printed, lambda: [file.unlink() for file in files]
+
+    def history(self, key, bucket):
+        """The values of a key's versions, the oldest first."""
+        revisions = sorted(
+            it["revision"] for it in self.doc("versions", "ls", key, "-b", bucket)["keys"][0]["versions"]
+        )
+        return [self.kv("get", key, "-b", bucket, "--revision", it) for it in revisions]
+
     def eventually(self, *words, exits=0):
         until(lambda: self.run(KV, *words, exits=None).returncode == exits)
 

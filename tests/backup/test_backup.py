@@ -123,6 +123,26 @@ def test_a_lost_value_keeps_its_previous_state(cluster):
     assert site.kv("get", "film") == film
 
 
+def test_a_lost_version_keeps_no_other_out(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    saved, _, lose_saved = site.put_losable("plan", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    _, revision, lose = site.put_losable("plan", "-b", "docs")
+    site.kv("put", "plan", "current", "-b", "docs")
+    lose_saved()
+    lose()
+    for options in [], [], ["--full"]:
+        said = site.run(KV, "backup", "create", "repo", *options, exits=7).stderr.decode()
+        assert said.count("left out") == 1
+        assert f"revision {revision} of plan of bucket docs" in said
+    for backup in 3, 4:
+        site.kv("restore", "repo", "--backup", backup, "-b", "docs", "--into", f"copy{backup}")
+        assert site.history("plan", f"copy{backup}") == [saved, b"current"]
+    site.kv("versions", "delete", "plan", "-b", "docs", "--revision", revision)
+    site.kv("backup", "create", "repo")
+
+
 def test_damage_is_named_before_anything_is_restored(cluster):
     site, dice = cluster(1), random.Random(SEED)
     for name in "one", "two":

@@ -1,6 +1,7 @@
 """The mirror on real processes."""
 
 import contextlib
+import json
 import os
 import signal
 
@@ -150,3 +151,46 @@ def test_fail_over_and_fail_back(cluster):
     os.kill(east.nodes["n2"]["pid"], signal.SIGKILL)
     mirror["process"].send_signal(signal.SIGINT)
     assert stop(mirror) == 6, "a node that is down may have unreported writes"
+
+
+def test_a_lost_version_keeps_no_other_out_and_its_copy_stays(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    source.kv("put", "plan", "first", "-b", "docs")
+    copied, _, lose_copied = source.put_losable("plan", "-b", "docs")
+    source.kv("mirror", *to, "--once")
+    _, revision, lose = source.put_losable("plan", "-b", "docs")
+    source.kv("put", "plan", "current", "-b", "docs")
+    lose_copied()
+    lose()
+    # The target gets its oldest version back only if the newer ones are written again.
+    oldest = target.doc("versions", "ls", "plan", "-b", "docs")["keys"][0]["versions"][-1]["revision"]
+    target.kv("versions", "delete", "plan", "-b", "docs", "--revision", oldest)
+    for written in 1, 0:
+        done = source.run(KV, "mirror", *to, "--once", "--json", exits=7)
+        assert f"revision {revision} of plan of bucket docs" in done.stderr.decode()
+        assert json.loads(done.stdout)["written"] == written
+        assert target.history("plan", "docs") == [b"first", copied, b"current"]
+
+    mirror = source.start("mirror", *to, "--admin", "127.0.0.1:0")
+    until(lambda: metrics(mirror["admin"])["kvorum_mirror_incomplete_keys"] == 1)
+    source.kv("versions", "delete", "plan", "-b", "docs", "--revision", revision)
+    assert stop(mirror) == 0
+
+
+def test_the_copy_of_a_lost_sibling_stays(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("put", "film", "older")
+    _, _, lose = source.put_losable("film", "--sibling")
+    source.kv("mirror", *to, "--once")
+    lose()
+    source.kv("put", "film", "newer", "--sibling")
+    source.kv("mirror", *to, "--once")
+    assert target.doc("export", "all")["values"] == 3
+
+    source.put_losable("film", "--sibling")[2]()
+    source.kv("put", "film", "newest", "--sibling")
+    assert "of film of bucket default" in source.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
+    assert target.doc("export", "again")["values"] == 4

@@ -142,6 +142,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
     if output.is_json() {
         output.json(&status.counts())?;
     }
+    status.check_complete()?;
     Ok(ExitCode::Success)
 }
 

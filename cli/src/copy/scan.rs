@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvorum_client::{Client, OperationError};
-use kvorum_protocol::message::{DigestPage, KeyDigest, KeyState};
+use kvorum_protocol::message::{DigestPage, KeyDigest, KeyState, KeyVersion};
 use kvorum_protocol::{BucketName, Key};
 use tokio::task::JoinSet;
 
@@ -80,6 +80,19 @@ impl KeyRange {
                 &self.client.topology(),
             )
         })
+    }
+
+    /// Names one of a key's `count` versions or siblings, as in `revision 7 of report of bucket docs`.
+    pub(super) fn name_version(&self, key: &Key, version: &KeyVersion, count: usize) -> String {
+        let bucket = self.bucket.plain();
+        let key = format!("{} of bucket {bucket}", key_text(key));
+        match count {
+            _ if self.client.topology().is_consensus(&bucket) => {
+                format!("revision {} of {key}", version.revision())
+            }
+            1 => key,
+            _ => format!("sibling {} of {key}", version.value.dot),
+        }
     }
 
     pub(super) async fn is_empty(&self) -> Outcome<bool> {

@@ -170,16 +170,25 @@ impl Target {
     }
 
     /// A mirror may read a key's first versions before it learns that the bucket has versioning.
-    fn copies_history(&self, wanted: &KeyVersions) -> bool {
+    pub(super) fn copies_history(&self, wanted: &KeyVersions) -> bool {
         self.has_history || wanted.versions.iter().any(|it| !it.is_null || it.is_marker)
     }
 
-    async fn write_one(&self, wanted: &KeyVersions) -> Outcome<Done> {
+    pub(super) async fn write_one(&self, wanted: &KeyVersions) -> Outcome<Done> {
         let _permit = self.single_writes.acquire().await;
         if self.copies_history(wanted) {
             return history::write(self, wanted).await;
         }
-        let (bucket, key, policy) = (&self.range.keys(), &wanted.key, &self.policy);
+        self.write_values(wanted, &self.policy).await
+    }
+
+    /// Writes the values of a key that has no history.
+    pub(super) async fn write_values(
+        &self,
+        wanted: &KeyVersions,
+        policy: &WritePolicy,
+    ) -> Outcome<Done> {
+        let (bucket, key) = (&self.range.keys(), &wanted.key);
         let (mut held, mut incoming) = (Vec::new(), Vec::new());
         for KeyVersion { value, .. } in &wanted.versions {
             held.push(Held::of(
@@ -218,7 +227,10 @@ impl Target {
         let other = Failure::usage(format!("cannot {doing}: {error}"));
         match error {
             PutError::Operation(error) => failed(&doing, &error, &self.range.client),
-            PutError::Source(error) => error.downcast().unwrap_or(other),
+            PutError::Source(error) => match error.downcast::<Failure>() {
+                Ok(unread) => unread.prefix(&format!("cannot {doing}. ")),
+                Err(_) => other,
+            },
             PutError::TooLarge => other,
         }
     }
@@ -226,6 +238,11 @@ impl Target {
     /// The bytes of a value of the source, if it is large.
     pub(super) fn incoming(&self, key: &Key, value: &GetValue) -> Option<Incoming> {
         value.large.is_some().then(|| Incoming::new(value.size(), (self.open)(key, value)))
+    }
+
+    /// Whether a version is large, and the source can no longer read it. This reads the whole value.
+    pub(super) async fn is_lost_in_source(&self, key: &Key, version: &KeyVersion) -> Outcome<bool> {
+        Ok(version.value.large.is_some() && is_lost((self.open)(key, &version.value)).await?)
     }
 
     /// The fingerprint of a large value. It is read only if its manifest does not suffice, as after an S3 multipart upload.
@@ -278,8 +295,15 @@ impl Target {
         if ours.large.is_none() && theirs.large.is_none() {
             return Ok(ours.value == theirs.value);
         }
-        let source = self.fingerprint(ours, || (self.open)(key, ours)).await?;
-        let target = self.fingerprint(theirs, || self.pieces(key, theirs)).await?;
+        let source = match self.fingerprint(ours, || (self.open)(key, ours)).await {
+            // The bytes are lost, so their size and write time must identify the copy.
+            Err(failure) if failure.code() == ExitCode::Damaged => return Ok(has_time),
+            source => source?,
+        };
+        let target = match self.fingerprint(theirs, || self.pieces(key, theirs)).await {
+            Err(failure) if failure.code() == ExitCode::Damaged => return Ok(false),
+            target => target?,
+        };
         Ok(source.unwrap_or_else(|| Fingerprint::of(&ours.value))
             == target.unwrap_or_else(|| Fingerprint::of(&theirs.value)))
     }
@@ -305,6 +329,14 @@ impl Target {
             return Ok(false);
         }
         Ok(left.is_empty())
+    }
+}
+
+/// Reads a value to its end. A manifest outlives the loss of its fragments, so only that shows whether the value is lost.
+pub(super) async fn is_lost(pieces: Pieces) -> Outcome<bool> {
+    match pieces.try_for_each(|_| async { Ok(()) }).await {
+        Err(failure) if failure.code() == ExitCode::Damaged => Ok(true),
+        read => read.map(|()| false),
     }
 }
 

@@ -63,6 +63,13 @@ impl Failure {
         self
     }
 
+    /// Puts `text` before the message.
+    #[must_use]
+    pub(crate) fn prefix(mut self, text: &str) -> Failure {
+        self.message.insert_str(0, &without_secrets(text.to_owned()));
+        self
+    }
+
     /// Adds a field for `--json`.
     #[must_use]
     pub(crate) fn detail(mut self, name: &str, value: impl Into<Value>) -> Failure {

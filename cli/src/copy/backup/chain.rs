@@ -59,7 +59,7 @@ pub(super) struct SavedBucket {
     /// In key order.
     pub(super) chunks: Vec<Chunk>,
     pub(super) parts: Option<File>,
-    /// Keys that could not be read. They have the state of the previous backup.
+    /// Keys that could not be read in full. They have their intact versions, or else the state of the previous backup.
     #[serde(with = "encoded")]
     pub(super) left_out: Vec<Key>,
 }

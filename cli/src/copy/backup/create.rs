@@ -12,7 +12,7 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use kvorum_client::Client;
-use kvorum_protocol::codec::{Wire, Writer};
+use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, GetValue, KeyState, KeyVersions};
 use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Key};
 use object_store::PutMode;
@@ -166,9 +166,9 @@ fn report(
     worst.map_or(Ok(()), |code| {
         Err(Failure::new(
             code,
-            format!("Backup {number} is complete except for {count} that could not be read."),
+            format!("Backup {number} is complete except for {count} that could not be read in full."),
         )
-        .advise("Such a key has its state from the previous backup, if any."))
+        .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup."))
     })
 }
 
@@ -282,7 +282,14 @@ async fn commit(repository: &Repository, manifest: &Manifest) -> Outcome<()> {
 }
 
 /// A key, its digest in the previous backup, and its state now.
-type Read = (Key, u128, Outcome<KeyState>);
+type Read = (Key, u128, Outcome<Stored>);
+
+/// The versions of a key whose parts are all in the repository.
+struct Stored {
+    state: KeyState,
+    /// The name of each other version, and why it could not be read.
+    lost: Vec<(String, Failure)>,
+}
 
 /// Reads keys, and stores the parts of their large values.
 struct Source {
@@ -307,36 +314,42 @@ impl Source {
     async fn read(self: Arc<Self>, batch: Vec<(Key, u128)>) -> Outcome<Vec<Read>> {
         let keys = Vec::from_iter(batch.iter().map(|(key, _)| key.clone()));
         let mut reads = Vec::new();
-        for ((key, before), mut state) in batch.into_iter().zip(self.range.read(&keys).await) {
-            if !state.as_ref().is_ok_and(|it| !has_large(&it.versions)) {
-                state = Box::pin(self.complete(&key, state.ok())).await;
-            }
-            match state {
+        for ((key, before), state) in batch.into_iter().zip(self.range.read(&keys).await) {
+            let stored = match state {
+                Ok(state) if !has_large(&state.versions) => Ok(Stored { state, lost: Vec::new() }),
+                state => Box::pin(self.complete(&key, state.ok())).await,
+            };
+            match stored {
                 Err(failure)
                     if !matches!(failure.code(), ExitCode::Conflict | ExitCode::Damaged) =>
                 {
                     return Err(failure);
                 }
-                state => reads.push((key, before, state)),
+                stored => reads.push((key, before, stored)),
             }
         }
         Ok(reads)
     }
 
-    /// Reads a key unless its state is known, and stores its parts.
-    async fn complete(&self, key: &Key, mut known: Option<KeyState>) -> Outcome<KeyState> {
+    /// Reads a key unless its state is known, and stores its parts. A lost value counts as stored if an earlier backup has its parts.
+    async fn complete(&self, key: &Key, mut known: Option<KeyState>) -> Outcome<Stored> {
         'attempts: for _ in 0..KEY_ATTEMPTS {
             let state = match known.take() {
                 Some(state) => state,
                 None => self.range.read_one(key).await?,
             };
-            for version in &state.versions {
+            let (count, mut versions, mut lost) = (state.versions.len(), Vec::new(), Vec::new());
+            for version in state.versions {
                 match retry(self.range.patience, || self.store_parts(key, &version.value)).await {
                     Err(failure) if failure.code() == ExitCode::Conflict => continue 'attempts,
-                    stored => stored?,
+                    Err(failure) if failure.code() == ExitCode::Damaged => {
+                        lost.push((self.range.name_version(key, &version, count), failure));
+                    }
+                    Err(failure) => return Err(failure),
+                    Ok(()) => versions.push(version),
                 }
             }
-            return Ok(state);
+            return Ok(Stored { state: KeyState { versions, ..state }, lost });
         }
         Err(Failure::new(
             ExitCode::Conflict,
@@ -479,10 +492,20 @@ impl Backup {
     }
 
     async fn add(&mut self, draft: &mut Draft, reads: Vec<Read>) -> Outcome<()> {
-        for (key, before, state) in reads {
-            let (digest, entry) = match state {
-                Ok(state) => (state.digest, KeyVersions { key, versions: state.versions }),
-                Err(failure) => self.leave_out(draft, key, failure).await?,
+        for (key, before, stored) in reads {
+            let (digest, entry) = match stored {
+                Ok(Stored { state, lost }) => {
+                    let entry = KeyVersions { key, versions: state.versions };
+                    match lost.is_empty() {
+                        true => (state.digest, entry),
+                        false => self.leave_out(draft, entry, lost).await?,
+                    }
+                }
+                Err(failure) => {
+                    let name = format!("{} of bucket {}", key_text(&key), draft.saved.bucket.name);
+                    let nothing = KeyVersions { key, versions: Vec::new() };
+                    self.leave_out(draft, nothing, vec![(name, failure)]).await?
+                }
             };
             self.counts.keys += u64::from(digest != 0);
             self.progress.advance();
@@ -503,23 +526,28 @@ impl Backup {
         Ok(())
     }
 
-    /// Returns the key's previous entry: one busy or damaged key must not block all backups.
+    /// Returns the entry for a key that could not be read in full: its intact versions, or else its previous entry. One busy or damaged key
+    /// must not block all backups.
     async fn leave_out(
         &mut self,
         draft: &mut Draft,
-        key: Key,
-        failure: Failure,
+        intact: KeyVersions,
+        unread: Vec<(String, Failure)>,
     ) -> Outcome<(u128, KeyVersions)> {
-        if draft.saved.left_out.len() >= LEFT_OUT_KEYS {
-            return Err(failure);
+        for (name, failure) in unread {
+            if draft.saved.left_out.len() >= LEFT_OUT_KEYS {
+                return Err(failure);
+            }
+            self.output.warn(&format!("left out {name}. {failure}"));
+            self.worst = self.worst.filter(|it| *it == ExitCode::Damaged).or(Some(failure.code()));
         }
-        self.output.warn(&format!(
-            "left out {} of bucket {}. {failure}",
-            key_text(&key),
-            draft.saved.bucket.name
-        ));
-        self.worst = self.worst.filter(|it| *it == ExitCode::Damaged).or(Some(failure.code()));
+        let key = intact.key.clone();
         draft.saved.left_out.push(key.clone());
+        if !intact.versions.is_empty() {
+            // Under the cluster's digest, the next backup would take the key as complete. A digest of 0 would mean a deletion.
+            let digest = u128::from_be_bytes(ContentHash::of_piece(&encode(&intact)).0).max(1);
+            return Ok((digest, intact));
+        }
         while let Some(earlier) = draft.previous.peek().await?.filter(|it| *it < key) {
             draft.previous.take(&earlier);
         }

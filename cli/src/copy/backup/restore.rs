@@ -230,7 +230,7 @@ impl Restore<'_> {
         );
         for SavedBucket { bucket: Bucket { name, .. }, left_out, .. } in chosen {
             for key in left_out.iter().filter(|it| it.as_bytes().starts_with(&self.prefix)) {
-                output.warn(&format!("{} of bucket {name} could not be read for this backup, and has an older state or none.", key_text(key)));
+                output.warn(&format!("{} of bucket {name} could not be read in full for this backup. It lacks a version or sibling, or has an older state or none.", key_text(key)));
             }
             let (parts, mut cursor, mut checked) = (
                 self.chain.parts(name).await?,

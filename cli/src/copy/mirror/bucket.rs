@@ -22,6 +22,7 @@ use crate::connect::explain;
 use crate::copy::mirror::MirrorArguments;
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
 use crate::copy::mirror::status::Status;
+use crate::copy::salvage::{self, Salvaged};
 use crate::copy::scan::{BATCH_KEYS, Batch, KeyRange, RETRY_PAUSE, Scan, lower};
 use crate::copy::target::{Open, Target, has_large};
 use crate::keys::dump::missing::{Done, Existing};
@@ -145,6 +146,7 @@ impl BucketMirror {
                     let wanted = KeyVersions { key, versions };
                     if self.target.is_equal(&wanted, &theirs).await == Ok(true) {
                         self.status.count(|it| &mut it.unchanged);
+                        self.status.note_complete(&self.source.bucket, &wanted.key);
                         self.changes.queue().finish(&wanted.key, true);
                         copied.equal.push((wanted.key, [digest, theirs.digest]));
                     } else {
@@ -155,12 +157,13 @@ impl BucketMirror {
             }
         }
         for ((done, (wanted, _)), digest) in
-            self.target.write(&writes).await.into_iter().zip(writes).zip(digests)
+            self.write(&writes, with_large).await.into_iter().zip(writes).zip(digests)
         {
-            match done {
+            match done.and_then(|salvaged| self.note_lost(&wanted, salvaged)) {
                 Ok(Done::Written) if digest == 0 => self.status.count(|it| &mut it.deleted),
                 Ok(Done::Written) => self.status.count(|it| &mut it.written),
-                Ok(_) => self.status.count(|it| &mut it.unchanged),
+                Ok(Done::Unchanged) => self.status.count(|it| &mut it.unchanged),
+                Ok(Done::Kept) => {}
                 Err(failure) => {
                     failed.push((wanted.key, failure));
                     continue;
@@ -174,6 +177,35 @@ impl BucketMirror {
             failed.iter().for_each(|(key, _)| self.changes.queue().finish(key, false));
         }
         copied
+    }
+
+    async fn write(
+        &self,
+        keys: &[(KeyVersions, Option<KeyState>)],
+        with_large: bool,
+    ) -> Vec<Outcome<Salvaged>> {
+        if with_large {
+            let mut written = Vec::new();
+            for (wanted, _) in keys {
+                written.push(Box::pin(salvage::write(&self.target, wanted)).await);
+            }
+            return written;
+        }
+        let written = self.target.write(keys).await;
+        written.into_iter().map(|done| done.map(Salvaged::complete)).collect()
+    }
+
+    /// Reports the versions that could not be copied. Retrying would not help, so the key waits for its next change or the next scan.
+    fn note_lost(&self, wanted: &KeyVersions, salvaged: Salvaged) -> Outcome<Done> {
+        let (bucket, key) = (&self.source.bucket, &wanted.key);
+        let name = |version| self.source.name_version(key, version, wanted.versions.len());
+        match salvaged.lost.is_empty() {
+            true => self.status.note_complete(bucket, key),
+            false => {
+                self.status.note_lost(bucket, key, salvaged.lost.iter().map(name).collect())?
+            }
+        }
+        Ok(salvaged.done)
     }
 
     async fn copy_large(self: Arc<Self>, key: Key) -> Copied {

@@ -10,13 +10,14 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use kvorum_client::changes::Changes;
-use kvorum_protocol::BucketName;
+use kvorum_protocol::{BucketName, Key};
 use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::scan::RETRY_PAUSE;
+use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
 
@@ -25,6 +26,9 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// Once the buckets have not been compared for this long, that counts as lag: a new one may be missing.
 const BUCKETS_LATE: Duration = Duration::from_secs(30);
+
+/// The most keys with lost versions to remember. Further ones count as failures, and are retried.
+const INCOMPLETE_KEYS: usize = 10_000;
 
 /// The metrics endpoint serves this many connections at once, each for at most this long.
 const SCRAPES: usize = 16;
@@ -51,6 +55,8 @@ struct Progress {
     /// The times of the first and the latest failure since the last success, and that failure.
     failing: Option<([Instant; 2], Failure)>,
     warned_at: Option<Instant>,
+    /// For each key, the names of the versions that could not be copied because the source has lost them.
+    lost: BTreeMap<(BucketName, Key), Vec<String>>,
 }
 
 impl Status {
@@ -61,6 +67,7 @@ impl Status {
             counts: Counts::default(),
             failing: None,
             warned_at: None,
+            lost: BTreeMap::new(),
         };
         Status { output, progress: Mutex::new(progress) }
     }
@@ -70,11 +77,14 @@ impl Status {
     }
 
     pub(super) fn add(&self, bucket: BucketName, changes: Arc<Changes>) {
+        // The bucket may be a new one of that name. If not, its first scan finds the lost versions again.
+        self.progress().lost.retain(|(other, _), _| *other != bucket);
         self.progress().buckets.insert(bucket, changes);
     }
 
     pub(super) fn remove(&self, bucket: &BucketName) {
         self.progress().buckets.remove(bucket);
+        self.progress().lost.retain(|(other, _), _| other != bucket);
         self.output
             .warn(&format!("the source no longer has bucket {bucket}. The target keeps it."));
     }
@@ -99,6 +109,47 @@ impl Status {
         }
         progress.failing =
             Some(([progress.failing.as_ref().map_or(now, |([first, _], _)| *first), now], failure));
+    }
+
+    /// Records the versions of a key that the source has lost, and warns of each once.
+    pub(super) fn note_lost(
+        &self,
+        bucket: &BucketName,
+        key: &Key,
+        names: Vec<String>,
+    ) -> Outcome<()> {
+        let (mut progress, place) = (self.progress(), (bucket.plain().detached(), key.detached()));
+        let known = progress.lost.remove(&place).unwrap_or_default();
+        let message = |name: &str| format!("cannot copy {name}: it is lost in the source");
+        if progress.lost.len() >= INCOMPLETE_KEYS {
+            return Err(Failure::new(ExitCode::Damaged, message(&names.join(", "))));
+        }
+        for name in names.iter().filter(|name| !known.contains(name)) {
+            self.output.warn(&message(name));
+        }
+        progress.lost.insert(place, names);
+        Ok(())
+    }
+
+    /// Records that the target has all versions of a key.
+    pub(super) fn note_complete(&self, bucket: &BucketName, key: &Key) {
+        let mut progress = self.progress();
+        if !progress.lost.is_empty() {
+            progress.lost.remove(&(bucket.plain().into_owned(), key.clone()));
+        }
+    }
+
+    /// Fails if the target lacks a version that the source has lost.
+    pub(super) fn check_complete(&self) -> Outcome<()> {
+        let lost = Vec::from_iter(self.progress().lost.values().flatten().cloned());
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let count = units::plural(lost.len() as u64, "value");
+        let message = format!("The copy is complete except for {count} that the source has lost.");
+        Err(Failure::new(ExitCode::Damaged, message)
+            .detail("lost", lost)
+            .advise("kv repair ls, run against the source, says how to remove a lost value."))
     }
 
     /// The latest failure, if there has been nothing but failures for this long.
@@ -168,6 +219,7 @@ impl Status {
     fn metrics(&self) -> String {
         let Counts { written, deleted, scans, errors, .. } = self.counts();
         let pending: usize = self.progress().buckets.values().map(|it| it.queue().len()).sum();
+        let incomplete = self.progress().lost.len();
         let metrics = [
             (
                 "lag_seconds",
@@ -175,6 +227,11 @@ impl Status {
                 self.lag().as_secs_f64(),
             ),
             ("pending_keys", "Keys that wait to be copied.", pending as f64),
+            (
+                "incomplete_keys",
+                "Keys that lack a value because the source has lost it.",
+                incomplete as f64,
+            ),
             ("written_total", "Keys written to the target.", written as f64),
             ("deleted_total", "Keys deleted from the target.", deleted as f64),
             ("scans_total", "Completed comparisons of a whole bucket.", scans as f64),
