@@ -1,5 +1,6 @@
 //! Collects and interprets the state of a running cluster: its health, its metrics, and the progress of rebalancing.
 
+pub(crate) mod classes;
 pub(crate) mod cost;
 pub(crate) mod health;
 pub(crate) mod large_values;

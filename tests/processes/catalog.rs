@@ -320,3 +320,21 @@ fn a_bucket_whose_only_key_is_in_hints_is_not_empty() {
         (run(&site, "get ann --bucket carts").text() == "milk").then_some(())
     });
 }
+
+#[test]
+fn the_replication_factor_of_a_deleted_bucket_no_longer_affects_the_status() {
+    let mut site = Site::start(3);
+    run(&site, "bucket create scratch --n 1").expect(0);
+    site.is_healthy();
+    site.stop("n3");
+    until("the only owner of some partitions is down", || {
+        (site.kv(&["status"]).code == Some(BELOW_QUORUM)).then_some(())
+    });
+    site.start_node("n3");
+    site.is_healthy();
+    run(&site, "bucket delete scratch").expect(0);
+    site.stop("n3");
+    until("the cluster is only degraded", || {
+        (site.kv(&["status"]).code == Some(DEGRADED)).then_some(())
+    });
+}

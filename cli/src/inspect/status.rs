@@ -149,7 +149,7 @@ fn machine_tolerance(topology: &Topology, health: &Health) -> Option<MachineTole
 fn survival(topology: &Topology, health: &Health) -> Vec<Survival> {
     let mut answers = health.nodes.iter().filter_map(|node| node.status.as_ref().ok());
     match answers.all(|status| status.large.is_some()) {
-        true => Survival::of(&topology.layout, |node| is_lost(health, node)),
+        true => Survival::of(&topology.layout, &topology.buckets, |node| is_lost(health, node)),
         false => Vec::new(),
     }
 }

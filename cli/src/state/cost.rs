@@ -9,9 +9,10 @@ use std::time::Duration;
 use kvorum_node::bulk::Policy;
 use kvorum_node::limits::STEPS_LEAST_PER_S;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
-use kvorum_ring::{ClassId, Layout, NodeId, PartitionId};
+use kvorum_ring::{ClassId, Layout, NodeId, PartitionId, ReplicationClass};
 use serde::Serialize;
 
+use crate::state::classes::classes_in_use;
 use crate::state::survey::{Load, Survey};
 
 /// Records per second that a node receives or hands over: the rate of small records at the default floor.
@@ -71,7 +72,7 @@ pub(crate) struct Cost {
     pub(crate) moved_bytes: u64,
     pub(crate) time: Duration,
     pub(crate) rates: Rates,
-    /// The replica counts of each replication class.
+    /// The replica counts of each replication class that a bucket uses.
     pub(crate) copies: Vec<Copies>,
 }
 
@@ -126,9 +127,9 @@ type Holders = BTreeMap<NodeId, f64>;
 
 impl Shares {
     /// Each owner holds all records of a partition.
-    fn of_records(before: &Layout, after: &Layout) -> Shares {
+    fn of_records(before: &Layout, after: &Layout, classes: &[ReplicationClass]) -> Shares {
         let mut shares = Shares::default();
-        for class in before.classes() {
+        for class in classes {
             shares.add(before, after, |layout, partition| {
                 let row = layout.preference(class.id(), partition);
                 row.iter().flat_map(|row| row.owners()).map(|node| (node, 1.0)).collect()
@@ -214,7 +215,7 @@ impl Cost {
     /// The cost of going from the current layout to `target`.
     pub(crate) fn of(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) -> Cost {
         let layout = &survey.cluster.layout;
-        let shares = Shares::of_records(layout, target);
+        let shares = Shares::of_records(layout, target, &classes_in_use(layout, &survey.buckets));
         let records = shares.flows(survey, |load| load.records);
         let bytes = shares.flows(survey, |load| load.record_bytes);
         let index = shares.flows(survey, |load| load.index_bytes);
@@ -282,14 +283,14 @@ fn copies(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) ->
     let is_complete = |node: &NodeId| {
         !is_lost(*node) && !survey.loads.get(node).is_some_and(|load| load.is_refilling)
     };
-    let of_class = |class: kvorum_ring::ReplicationClass| {
+    let of_class = |class: ReplicationClass| {
         let partitions = layout.partitions().partitions();
         let rows = partitions.filter_map(|partition| layout.preference(class.id(), partition));
         let now = rows.map(|row| row.owners().filter(is_complete).count()).min().unwrap_or(0);
         let after = usize::from(class.n()).min(target.members().len());
         Copies { n: class.n(), lowest: now.min(after), after }
     };
-    layout.classes().map(of_class).collect()
+    classes_in_use(layout, &survey.buckets).into_iter().map(of_class).collect()
 }
 
 #[cfg(test)]

@@ -13,11 +13,12 @@ use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{
     CatalogState, DiskFault, DiskRoom, LargeValueStatus, NodeStatus, PeerStatus, StatusDone,
 };
-use kvorum_ring::{Layout, NodeId};
+use kvorum_ring::{Layout, NodeId, ReplicationClass};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::state::classes::classes_in_use;
 use crate::state::large_values::Totals;
 use crate::state::progress::Progress;
 use crate::state::survey::{is_gone, members_if_available};
@@ -75,13 +76,17 @@ pub(crate) struct Partitions {
 type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
-    /// Classifies every partition by the connectivity of its owners, taking the worst of its replication classes.
-    fn judge(layout: &Layout, target: Option<&Layout>, reachability: &Reachability) -> Partitions {
+    /// Classifies every partition by the connectivity of its owners, taking the worst of these replication classes.
+    fn judge(
+        (layout, target): (&Layout, Option<&Layout>),
+        classes: &[ReplicationClass],
+        reachability: &Reachability,
+    ) -> Partitions {
         let mut judged = Partitions::default();
         for partition in layout.partitions().partitions() {
             let layouts = [layout].into_iter().chain(target);
             let rows = layouts.flat_map(|layout| {
-                layout.classes().filter_map(move |class| layout.preference(class.id(), partition))
+                classes.iter().filter_map(move |class| layout.preference(class.id(), partition))
             });
             let counts = rows.map(|row| {
                 let owners: Vec<NodeId> = row.owners().collect();
@@ -204,12 +209,13 @@ impl Health {
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
         let is_rebuilding =
             |node: &NodeId| matches!(answers.get(node), Some(Ok(it)) if it.node.refilling);
+        let layouts = (layout, cluster.as_ref().and_then(Cluster::target));
         let judge = |counts_rebuilding: bool| {
             let mut reachability = Reachability::of(&answers);
             reachability
                 .taking
                 .retain(|node| !is_gone(node) && (counts_rebuilding || !is_rebuilding(node)));
-            Partitions::judge(layout, cluster.as_ref().and_then(Cluster::target), &reachability)
+            Partitions::judge(layouts, &classes_in_use(layout, &topology.buckets), &reachability)
         };
         // A node does not vote in `consensus` buckets until it is rebuilt.
         let mut partitions =

@@ -1,12 +1,16 @@
 //! Cluster-wide statistics on large values: their disk usage, how many are at risk or lost, and which failures they survive.
 
+use std::collections::BTreeMap;
+
 use kvorum_node::bulk::{Policy, Tolerance};
 use kvorum_protocol::limits::{LARGE_VALUE_COPIES, PIECE_BYTES};
 use kvorum_protocol::message::{LargeValueStatus, ValueCount};
+use kvorum_protocol::{BucketName, BucketSettings};
 use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, Layout, NodeId};
 use serde::Serialize;
 
+use crate::state::classes::classes_in_use;
 use crate::terminal::output::units;
 
 /// Large-value totals over all nodes that report them.
@@ -87,9 +91,14 @@ pub(crate) struct Survival {
 }
 
 impl Survival {
-    /// One entry for each of the layout's replication factors that supports large values.
-    pub(crate) fn of(layout: &Layout, is_gone: impl Fn(NodeId) -> bool) -> Vec<Survival> {
-        let copies = layout.classes().map(|class| class.n()).filter(|n| *n >= LARGE_VALUE_COPIES);
+    /// One entry for each of the buckets' replication factors that supports large values.
+    pub(crate) fn of(
+        layout: &Layout,
+        buckets: &BTreeMap<BucketName, BucketSettings>,
+        is_gone: impl Fn(NodeId) -> bool,
+    ) -> Vec<Survival> {
+        let classes = classes_in_use(layout, buckets);
+        let copies = classes.iter().map(|class| class.n()).filter(|n| *n >= LARGE_VALUE_COPIES);
         let survival = |n| {
             let policy = Policy::new(layout, &is_gone, n);
             let rows =
@@ -150,8 +159,12 @@ mod tests {
 
     #[test]
     fn the_tolerance_is_that_of_the_nodes_that_are_left() {
-        let layout = survey(6, 0).cluster.layout;
-        let lines = |gone: u128| Survival::lines(&Survival::of(&layout, |node| node.0 <= gone));
+        let survey = survey(6, 0);
+        let lines = |gone: u128| {
+            Survival::lines(&Survival::of(&survey.cluster.layout, &survey.buckets, |node| {
+                node.0 <= gone
+            }))
+        };
         assert!(lines(0)[0].ends_with("loss of any two nodes; new ones take 1.5 times their size"));
         assert!(lines(4)[0].ends_with("loss of any one node; new ones take 2 times their size"));
     }

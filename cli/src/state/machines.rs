@@ -103,7 +103,7 @@ mod tests {
             let layout = &survey.cluster.layout;
             let found = MachineTolerance::of(layout, &survey.buckets, |node| node.0 == lost)
                 .expect("machines");
-            let large = Survival::of(layout, |node| node.0 == lost)[0];
+            let large = Survival::of(layout, &survey.buckets, |node| node.0 == lost)[0];
             assert!(!large.zone);
             (found.buckets_at_risk.is_empty(), found.keeps_majority, large.machine)
         };

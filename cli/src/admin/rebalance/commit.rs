@@ -161,7 +161,7 @@ fn lines(survey: &Survey, plan: &Plan, style: Style) -> Vec<String> {
     lines.extend(machines.map(|it| format!("afterwards {}", it.line())));
     if survey.has_large_values() {
         lines.extend(
-            Survival::lines(&Survival::of(target, |_| false))
+            Survival::lines(&Survival::of(target, &survey.buckets, |_| false))
                 .iter()
                 .map(|it| format!("afterwards {it}")),
         );
@@ -238,7 +238,7 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
         "layout": survey.cluster.layout.name().to_string(), "target": target.name().to_string(),
         "nodes": nodes.iter().map(node).collect::<Vec<_>>(), "moved_records": moved_records, "moved_bytes": moved_bytes,
         "seconds": time.as_secs(), "assumes": rates,
-        "copies": copies, "large_value_tolerance": Survival::of(target, |_| false), "warnings": warnings,
+        "copies": copies, "large_value_tolerance": Survival::of(target, &survey.buckets, |_| false), "warnings": warnings,
         "machine_tolerance": MachineTolerance::of(target, &survey.buckets, |_| false),
     })
 }

@@ -9,6 +9,7 @@ use kvorum_protocol::message::{ChangePhase, ClusterMember, MemberState};
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, Weight, Zone};
 
 use crate::admin::machine::in_zone;
+use crate::state::classes::classes_in_use;
 use crate::state::cost::Cost;
 use crate::state::progress::Role;
 use crate::state::refusal::Refusal;
@@ -420,7 +421,8 @@ fn zone_warnings(survey: &Survey, target: &Layout) -> Vec<String> {
         layout.members().iter().filter_map(|member| member.zone.with_machine(None)).collect()
     };
     let (before, after) = (zones(&survey.cluster.layout), zones(target));
-    let most = target.classes().map(|class| usize::from(class.n())).max().unwrap_or(0);
+    let classes = classes_in_use(target, &survey.buckets);
+    let most = classes.iter().map(|class| usize::from(class.n())).max().unwrap_or(0);
     let copies = most.min(target.members().len());
     let mut warnings = Vec::new();
     if before.len().max(after.len()) > 1 && after.len() < copies {
