@@ -68,6 +68,13 @@ impl Call {
         if public.contains(by_acl) { Ok(bucket) } else { Err(self.denied()) }
     }
 
+    /// Like [`Call::bucket`], for a call that reads only the gateways' own records. Those outlive a deleted bucket, so no node would refuse
+    /// the call, as it does a call on the bucket's objects.
+    pub(crate) async fn current_bucket(&self, name: &str, need: Need<'_>) -> S3Result<S3Bucket> {
+        self.gateway.catalog.confirm_bucket(name).await?;
+        self.bucket(name, need).await
+    }
+
     /// Whether a token allows this.
     pub(crate) fn is_granted(&self, bucket: &str, need: Need<'_>) -> bool {
         let Ok(bucket) = bucket.parse() else { return false };

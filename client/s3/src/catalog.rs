@@ -297,6 +297,20 @@ impl Catalog {
         found.ok_or_else(|| s3_error!(NoSuchBucket, "The bucket does not exist."))
     }
 
+    /// Refreshes unless a majority confirms that the known bucket of this name still exists.
+    pub(crate) async fn confirm_bucket(&self, name: &str) -> S3Result<()> {
+        let Some(known) = self.known()?.buckets.get(name).cloned() else { return Ok(()) };
+        let is_known =
+            |it: &BucketDescription| configuration_key(&it.name, &it.settings) == known.state_key();
+        match self.client.show_bucket(known.name.clone()).await {
+            Ok(shown) if shown.buckets.iter().any(is_known) => Ok(()),
+            Err(error) if error.refusal() != Some(&RequestError::NoSuchBucket) => {
+                Err(translate(error))
+            }
+            _ => self.refresh().await.map_err(translate),
+        }
+    }
+
     /// A configuration that is at most a second old.
     pub(crate) async fn configuration(&self, bucket: &S3Bucket) -> S3Result<Arc<Configuration>> {
         match self.cached(bucket).filter(|(at, _)| at.elapsed() < limits::REFRESH) {

@@ -70,7 +70,14 @@ pub(crate) fn translate(error: OperationError) -> S3Error {
         (ErrorClass::Damaged, _) => S3ErrorCode::InternalError,
         _ => S3ErrorCode::ServiceUnavailable,
     };
-    S3Error::with_message(code, error.to_string())
+    let mut translated = S3Error::with_message(code, error.to_string());
+    translated.set_source(Box::new(error));
+    translated
+}
+
+/// The refusal that [`translate`] has turned into this error.
+pub(crate) fn refusal(error: &S3Error) -> Option<&RequestError> {
+    error.source()?.downcast_ref::<OperationError>()?.refusal()
 }
 
 /// An error whose code `s3s` does not know, or maps to another status than S3 does.

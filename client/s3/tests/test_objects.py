@@ -8,7 +8,7 @@ import zlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import MIB, client, code, metrics, until
+from harness import MIB, Site, client, code, metrics, until
 
 import kvorum
 
@@ -204,3 +204,47 @@ def test_tls_carries_checksums_in_trailers_and_is_required_beyond_loopback(site,
     s3.put_object(**at, Body=data, ChecksumAlgorithm="SHA256")
     got = s3.get_object(**at, ChecksumMode="ENABLED")
     assert (got["Body"].read(), base64.b64decode(got["ChecksumSHA256"])) == (data, hashlib.sha256(data).digest())
+
+
+def test_a_bucket_that_is_created_again_shows_nothing_of_the_old_one(site, s3, bucket, at):
+    def create_again():
+        site.kv("bucket", "delete", bucket, "--force")
+        site.kv("bucket", "create", bucket, "--rule", "consensus")
+
+    s3.create_multipart_upload(**at)
+    create_again()
+    assert "Uploads" not in s3.list_multipart_uploads(Bucket=bucket)
+    upload = s3.create_multipart_upload(**at)["UploadId"]
+    create_again()
+    assert code(s3.list_parts, **at, UploadId=upload) == "NoSuchUpload"
+    s3.put_bucket_tagging(Bucket=bucket, Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
+    create_again()
+    assert code(s3.get_bucket_tagging, Bucket=bucket) == "NoSuchTagSet"
+    s3.put_bucket_acl(Bucket=bucket, ACL="public-read")
+    create_again()
+    assert len(s3.get_bucket_acl(Bucket=bucket)["Grants"]) == 1
+
+
+def test_a_lost_part_is_named_and_can_be_uploaded_again():
+    with Site() as site:
+        s3 = client(site.cluster(1).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="films")
+        upload = {"Bucket": "films", "Key": "film"}
+        upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+        bodies = {3: random.randbytes(5 * MIB), 7: b"the end"}
+
+        def send(number):
+            return {
+                "PartNumber": number,
+                "ETag": s3.upload_part(**upload, PartNumber=number, Body=bodies[number])["ETag"],
+            }
+
+        last = send(7)
+        for file in site.dir.glob("cluster/n1/log/fragments/*"):
+            file.unlink()
+        parts = {"Parts": [send(3), last]}
+        with pytest.raises(s3.exceptions.ClientError, match=r"\(InvalidPart\).*Part 7 has lost"):
+            s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+        send(7)
+        s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+        assert s3.get_object(Bucket="films", Key="film")["Body"].read() == bodies[3] + bodies[7]

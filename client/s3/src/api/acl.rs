@@ -77,7 +77,7 @@ pub(super) async fn get_bucket_acl(
     call: Call,
     input: dto::GetBucketAclInput,
 ) -> S3Result<dto::GetBucketAclOutput> {
-    let bucket = call.bucket(&input.bucket, Need::See).await?;
+    let bucket = call.current_bucket(&input.bucket, Need::See).await?;
     let public = call.gateway.catalog.read_configuration(&bucket).await?.public;
     Ok(dto::GetBucketAclOutput { grants: grants(&call, public), owner: object::owner() })
 }
@@ -86,7 +86,7 @@ pub(super) async fn put_bucket_acl(
     call: Call,
     input: dto::PutBucketAclInput,
 ) -> S3Result<dto::PutBucketAclOutput> {
-    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
     let public = requested(&call, input.access_control_policy)?;
     if public != call.gateway.catalog.read_configuration(&bucket).await?.public {
         call.gateway.catalog.configure(&bucket, |it| it.public = public).await?;

@@ -35,7 +35,8 @@ pub(super) async fn create_bucket(
             Err(error) if error.refusal() != Some(&RequestError::BucketExists) => {
                 return Err(translate(error));
             }
-            created => is_new = created.is_ok(),
+            Err(_) => catalog.confirm_bucket(name).await?,
+            Ok(()) => is_new = true,
         }
     }
     // Some clients create their bucket before each upload, even without the right to.

@@ -4,18 +4,20 @@
 //! the key holds this upload's object with the ETag of its own parts.
 
 use bytes::Bytes;
-use kvorum_protocol::message::GetValue;
-use kvorum_protocol::{About, ContentHash, Part, codec};
+use futures_util::future::join_all;
+use kvorum_client::Client;
+use kvorum_protocol::message::{GetValue, StatusDone};
+use kvorum_protocol::{About, ContentHash, Part, RequestError, codec};
 use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{self, ChecksumType, CompletedPart};
-use s3s::{S3ErrorCode, S3Result, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::lifecycle;
 use super::multipart::{Open, StoredPart, Upload};
 use super::write::{Payload, Target};
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, checksum_fields, with_checksum};
-use crate::error::{require, translate};
+use crate::error::{refusal, require, translate};
 use crate::{limits, object};
 
 pub(super) async fn complete_multipart_upload(
@@ -93,7 +95,11 @@ async fn complete(
     etag: &str,
 ) -> S3Result<GetValue> {
     let open = upload.open().await?;
-    let parts = chosen_parts(upload, listed).await?;
+    let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
+    let parts = chosen_parts(upload, listed, &numbers).await?;
+    // The S3 part number of each native part.
+    let numbered = numbers.iter().zip(&parts);
+    let numbers = Vec::from_iter(numbered.flat_map(|(number, it)| vec![*number; it.parts.len()]));
     let size: u64 = parts.iter().map(|it| it.size).sum();
     require!(
         call.header("x-amz-mp-object-size").is_none_or(|it| it.parse() == Ok(size)),
@@ -110,11 +116,54 @@ async fn complete(
     } else {
         Payload::Uploaded(upload.native, parts)
     };
-    target.commit(&payload, about, size).await
+    match target.commit(&payload, about, size).await {
+        Err(error) => Err(name_missing_parts(&call.gateway.catalog.client, &numbers, error).await),
+        stored => stored,
+    }
 }
 
-async fn chosen_parts(upload: &Upload, listed: Vec<CompletedPart>) -> S3Result<Vec<StoredPart>> {
-    let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
+/// Explains a finish that failed because parts lack fragments. Clients retry a 503, which helps only if a node with fragments may return.
+async fn name_missing_parts(client: &Client, numbers: &[i32], error: S3Error) -> S3Error {
+    let Some(RequestError::PartsMissing { numbers: native }) = refusal(&error) else {
+        return error;
+    };
+    let mut missing = Vec::from_iter(native.iter().filter_map(|it| numbers.get(*it as usize)));
+    missing.dedup();
+    let parts = match &missing[..] {
+        [] => return error,
+        [only] => format!("Part {only} has"),
+        _ => format!(
+            "Parts {} have",
+            Vec::from_iter(missing.iter().map(ToString::to_string)).join(", ")
+        ),
+    };
+    match are_all_nodes_up(client).await {
+        true => {
+            s3_error!(InvalidPart, "{parts} lost too many fragments, and must be uploaded again.")
+        }
+        false => s3_error!(
+            ServiceUnavailable,
+            "{parts} too few reachable fragments, and a node is down."
+        ),
+    }
+}
+
+/// Whether all members answer and reach each other. A node's peers do not include those that were declared lost.
+async fn are_all_nodes_up(client: &Client) -> bool {
+    let reaches_all = |status: &StatusDone| status.peers.iter().all(|peer| peer.up);
+    let Ok(topology) = client.refresh_topology().await else { return false };
+    let Some(first) = client.status_of(topology.told_by).await.ok().filter(reaches_all) else {
+        return false;
+    };
+    let others = join_all(first.peers.iter().map(|peer| client.status_of(peer.node))).await;
+    others.iter().all(|status| status.as_ref().is_ok_and(reaches_all))
+}
+
+async fn chosen_parts(
+    upload: &Upload,
+    listed: Vec<CompletedPart>,
+    numbers: &[i32],
+) -> S3Result<Vec<StoredPart>> {
     require!(
         numbers.is_sorted_by(|left, right| left < right),
         InvalidPartOrder,
@@ -122,7 +171,7 @@ async fn chosen_parts(upload: &Upload, listed: Vec<CompletedPart>) -> S3Result<V
     );
     let mut parts: Vec<StoredPart> = Vec::new();
     for ((mut listed, found), number) in
-        listed.into_iter().zip(upload.parts(&numbers).await?).zip(&numbers)
+        listed.into_iter().zip(upload.parts(numbers).await?).zip(numbers)
     {
         let found = found.map(|it| it.0).filter(|it| md5_of(&listed) == Some(it.md5));
         let part = found.ok_or_else(|| {

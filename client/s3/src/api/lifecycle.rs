@@ -149,7 +149,7 @@ pub(super) async fn get_bucket_lifecycle_configuration(
     call: Call,
     input: dto::GetBucketLifecycleConfigurationInput,
 ) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
-    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
     let rules = call.gateway.catalog.read_configuration(&bucket).await?.lifecycle.clone();
     require!(!rules.is_empty(), NoSuchLifecycleConfiguration, "The bucket has no lifecycle rules.");
     Ok(dto::GetBucketLifecycleConfigurationOutput { rules: Some(rules), ..Default::default() })

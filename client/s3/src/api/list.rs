@@ -317,6 +317,7 @@ pub(super) async fn list_multipart_uploads(
     call: Call,
     input: dto::ListMultipartUploadsInput,
 ) -> S3Result<dto::ListMultipartUploadsOutput> {
+    call.gateway.catalog.confirm_bucket(&input.bucket).await?;
     let (query, marker) = (query!(call, input, max_uploads), input.key_marker.unwrap_or_default());
     let (start, id) =
         (multipart::open_prefix(&query.bucket), input.upload_id_marker.unwrap_or_default());

@@ -311,6 +311,7 @@ pub(super) async fn list_parts(
     call: Call,
     input: dto::ListPartsInput,
 ) -> S3Result<dto::ListPartsOutput> {
+    call.gateway.catalog.confirm_bucket(&input.bucket).await?;
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
     let (open, most) = (upload.open().await?, page_size(input.max_parts)?);
     let after = input.part_number_marker.unwrap_or(0).clamp(0, limits::PARTS);

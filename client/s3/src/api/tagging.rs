@@ -123,7 +123,7 @@ pub(super) async fn get_bucket_tagging(
     call: Call,
     input: dto::GetBucketTaggingInput,
 ) -> S3Result<dto::GetBucketTaggingOutput> {
-    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
     let tag_set = call.gateway.catalog.read_configuration(&bucket).await?.tags.clone();
     require!(!tag_set.is_empty(), NoSuchTagSet, "The bucket has no tags.");
     Ok(dto::GetBucketTaggingOutput { tag_set })
