@@ -159,7 +159,7 @@ fn an_interrupted_upload_can_be_aborted() {
     // A listing reads one replica, which may be behind.
     until("it is listed no more", || open().is_none().then_some(()));
     drop(stdin);
-    assert_ne!(child.wait().expect("it ends").code(), Some(0), "its upload is gone");
+    assert_eq!(child.wait().expect("it ends").code(), Some(4), "its upload is gone");
     dev.kv(&["get", "film"]).expect(1);
 }
 

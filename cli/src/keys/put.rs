@@ -356,10 +356,10 @@ pub(super) fn failed(
         && error.is_not_applied()
     {
         let what = format!("cannot {doing}: its upload was aborted, so the key is unchanged");
-        return Failure::new(ExitCode::NotFound, what)
+        return Failure::new(ExitCode::Conflict, what)
             .detail("operation", error.operation.to_string())
             .detail("attempts", error.attempts)
-            .advise("Put the value again.");
+            .advise("kv uploads abort and the deletion of the bucket both abort an upload. If the bucket still exists, put the value again.");
     }
     let failure = explain::write(doing, error, &client.topology());
     let bytes = source.and_then(Source::bytes);
