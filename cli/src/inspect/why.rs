@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use kvorum_client::Topology;
+use kvorum_protocol::Dot;
 use kvorum_protocol::explain::{
     Behind, Explanation, Finding, Forgotten, Hint, Lack, Mending, Outage, Reason, Suspect, Verdict,
     WaitsFor, explain,
@@ -19,6 +20,7 @@ use kvorum_ring::NodeId;
 use crate::connect::{connect, explain};
 use crate::inspect::tasks;
 use crate::inspect::why::history::History;
+use crate::inspect::why::large::LargeValues;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
@@ -30,9 +32,10 @@ Examples:
   kv key why cart/17                    a summary, then each node's record and its recent history
   kv key why cart/17 --bucket shop --json
 
-Values are not read. Nodes keep a limited history, and report how far back it goes. Exit 0: all owners answered
-and store the same versions, 1: no node has the key, 4: the owners agree on siblings, 7: their records contradict
-each other or a difference is unexplained, 12: an owner did not answer or its state is unknown, 16: an owner is behind.
+Nodes keep a limited history, and report how far back it goes. If the owners agree, the fragments of large values
+are checked too. Exit 0: all owners answered and store the same versions, 1: no node has the key, 4: the owners
+agree on siblings, 7: a large value is lost, the records contradict each other or a difference is unexplained,
+12: an owner did not answer or its state is unknown, 16: an owner is behind.
 ";
 
 /// The subcommands of `kv key`. They need the right to read the bucket.
@@ -50,6 +53,7 @@ pub(crate) enum KeyVerb {
 
 mod document;
 mod history;
+mod large;
 mod pauses;
 
 /// A key, its replica reports and their analysis.
@@ -62,6 +66,7 @@ struct KeyReport<'a> {
     pauses: &'a [(NodeId, Vec<TaskKind>)],
     /// Set in a `consensus` bucket.
     history: Option<History>,
+    large: LargeValues,
 }
 
 impl KeyReport<'_> {
@@ -71,6 +76,13 @@ impl KeyReport<'_> {
 
     fn has_siblings(&self) -> bool {
         self.history.is_none() && self.explanation.siblings.are_several()
+    }
+
+    /// Whether an owner has reported this version.
+    fn holds(&self, node: NodeId, dot: Dot) -> bool {
+        let report = self.done.testimonies.iter().find(|report| report.node == node);
+        let Some(KeptCopy::Record(record)) = report.map(|it| &it.owned) else { return false };
+        record.versions.iter().any(|version| version.dot == dot)
     }
 
     /// Lists the nodes' names, as in `n1, n2 and n3`.
@@ -119,6 +131,7 @@ pub(crate) async fn run(
         explanation: &explanation,
         pauses: &pauses,
         history,
+        large: LargeValues::check(&client, key, &explanation).await,
     };
     if output.is_json() {
         output.json(&document::of(&report))?;
@@ -131,6 +144,7 @@ pub(crate) async fn run(
         print(&report, output)?;
     }
     Ok(match code(&explanation) {
+        _ if report.large.lost() > 0 => ExitCode::Damaged,
         ExitCode::Conflict if !report.has_siblings() => ExitCode::Success,
         code => code,
     })
@@ -163,9 +177,14 @@ fn code(explanation: &Explanation) -> ExitCode {
 /// The verdict in one line, and the nodes that did not answer.
 fn verdict(report: &KeyReport<'_>) -> String {
     let silent: Vec<NodeId> = report.done.silent.iter().map(|silent| silent.node).collect();
-    match silent.is_empty() {
-        true => known(report),
-        false => format!("{}; {} did not answer", known(report), report.names(&silent)),
+    let mut line = known(report);
+    if !silent.is_empty() {
+        line += &format!("; {} did not answer", report.names(&silent));
+    }
+    match report.large.lost() {
+        0 => line,
+        1 => line + "; 1 large value is lost",
+        lost => format!("{line}; {lost} large values are lost"),
     }
 }
 
@@ -225,6 +244,7 @@ fn findings(report: &KeyReport<'_>) -> Vec<String> {
     if report.has_siblings() {
         lines.extend(sibling_lines(report));
     }
+    lines.extend(report.large.lines());
     for (node, kinds) in report.pauses {
         let tasks: Vec<&str> = kinds.iter().map(|kind| tasks::label(*kind)).collect();
         let (name, tasks) = (report.name(*node), tasks.join(", "));
@@ -293,7 +313,15 @@ fn behind_lines(report: &KeyReport<'_>, behind: &Behind) -> Vec<String> {
         .lacks
         .iter()
         .map(|lack| {
-            format!("{name} lacks {}: {}", event(report, lack), reason(report, lack, &name))
+            let reason = reason(report, lack, &name);
+            match report.history.is_some() && report.holds(behind.node, lack.dot) {
+                true => format!(
+                    "{name} still holds revision {}, and lacks its removal (known to {}): {reason}",
+                    lack.dot.counter,
+                    report.names(&lack.holders)
+                ),
+                false => format!("{name} lacks {}: {reason}", event(report, lack)),
+            }
         })
         .collect();
     let mending: Vec<String> = behind.mending.iter().map(|one| remedy(report, *one)).collect();

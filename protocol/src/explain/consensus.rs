@@ -1,7 +1,7 @@
 //! Explains the records of a `consensus` bucket. Their ballots tell which is newest, not their vector clocks.
 
-use super::{Behind, Lack, Mending, Merged, Reason, Reports, record, shown};
-use crate::message::why::{KeptCopy, Testimony};
+use super::{Behind, Lack, Mending, Merged, Reason, Reports, holds, record, shown};
+use crate::message::why::{KeptCopy, KeptRecord, Testimony};
 use crate::version::{Actor, Clock, Dot};
 
 impl Reports<'_> {
@@ -12,7 +12,8 @@ impl Reports<'_> {
             records.filter_map(|(node, record)| Some((record.ballots.as_ref()?, node, record)));
         let (ballots, source, newest) = ranked.max_by_key(|(it, ..)| (it.accepted, it.count))?;
         let value = shown(&newest.versions).next().map(|version| version.dot);
-        let dot = value.unwrap_or(Dot::new(Actor(ballots.accepted.actor), ballots.count.max(1)));
+        let change = Dot::new(Actor(ballots.accepted.actor), ballots.count.max(1));
+        let dot = value.unwrap_or(change);
         let versions =
             |report: &Testimony| record(&report.owned).map_or(Vec::new(), |it| it.versions.clone());
         let read = self.owners().filter(|report| !matches!(report.owned, KeptCopy::Unread { .. }));
@@ -24,11 +25,23 @@ impl Reports<'_> {
                 _ if report.refilling => Reason::Refilling,
                 _ => Reason::NotVoted,
             };
-            let holders = holders.iter().map(|holder| holder.node).collect();
+            let holders = Vec::from_iter(holders.iter().map(|holder| holder.node));
+            let lack = |(dot, live)| Lack {
+                dot,
+                live,
+                holders: holders.clone(),
+                ago_ms: None,
+                reason: reason.clone(),
+            };
+            let mut missed = missed(record(&report.owned), newest);
+            if missed.is_empty() {
+                // The difference is an open upload, or among the versions that the reports omit.
+                missed.push((change, false));
+            }
             let sight = report.peers.iter().find(|peer| peer.node == source);
             Behind {
                 node: report.node,
-                lacks: vec![Lack { dot, live: value.is_some(), holders, ago_ms: None, reason }],
+                lacks: missed.into_iter().map(lack).collect(),
                 shows: !shown(&versions(report)).eq(shown(&newest.versions)),
                 mending: vec![Mending::Exchange {
                     with: source,
@@ -41,4 +54,16 @@ impl Reports<'_> {
         let live = newest.versions.clone();
         Some((Merged { clock, live, deletions: Vec::new() }, behind.collect()))
     }
+}
+
+/// The versions that an owner lacks, marked as live. If it lacks none, the versions whose removal it has missed. Both are sorted by revision.
+fn missed(owned: Option<&KeptRecord>, newest: &KeptRecord) -> Vec<(Dot, bool)> {
+    let lacked = shown(&newest.versions).filter(|it| !owned.is_some_and(|own| holds(own, it.dot)));
+    let mut missed = Vec::from_iter(lacked.map(|version| (version.dot, true)));
+    if let Some(owned) = owned.filter(|_| missed.is_empty()) {
+        let removed = shown(&owned.versions).filter(|version| !holds(newest, version.dot));
+        missed.extend(removed.map(|version| (version.dot, false)));
+    }
+    missed.sort_by_key(|(dot, _)| dot.counter);
+    missed
 }

@@ -360,3 +360,22 @@ fn a_promise_without_a_state_is_not_a_delete() {
         assert_eq!(explain(&WhyDone { testimonies, ..one_behind() }).verdict, verdict);
     }
 }
+
+#[test]
+fn a_stale_owner_of_a_history_is_told_by_the_revisions_that_differ() {
+    let state = |count: u64, revisions: &[u64]| {
+        let accepted = Ballot { round: count, actor: 7 };
+        let ballots = Some(Box::new(KeptBallots { promised: accepted, accepted, count }));
+        let live = Vec::from_iter(revisions.iter().map(|revision| dot(1, *revision)));
+        KeptRecord { ballots, ..record(&[], &live) }
+    };
+    let missed = |stale: &[u64], newest: &[u64]| {
+        let findings =
+            explain(&done([state(9, newest), state(9, newest), state(8, stale)])).findings;
+        let [Finding::Behind(behind)] = &findings[..] else { panic!("{findings:?}") };
+        Vec::from_iter(behind.lacks.iter().map(|lack| (lack.dot.counter, lack.live)))
+    };
+    assert_eq!(missed(&[1, 2, 3], &[1, 3]), [(2, false)]);
+    assert_eq!(missed(&[1], &[1, 2, 3]), [(2, true), (3, true)]);
+    assert_eq!(missed(&[1], &[2]), [(2, true)]);
+}

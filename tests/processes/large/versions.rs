@@ -75,8 +75,9 @@ fn a_lost_older_version_is_found_named_and_removed_as_advised() {
     }
     for (key, says) in [("film", format!("revision {current}")), ("clip", "delete marker".into())] {
         let why = until("the owners agree", || {
-            Some(on(&site, &format!("key why {key}"))).filter(|run| run.code == Some(0))
+            Some(on(&site, &format!("key why {key}"))).filter(|run| run.code == Some(7))
         });
+        assert!(why.text().contains("(noncurrent) is lost"), "{}", why.text());
         assert!(why.text().contains(&says) && !why.text().contains("sibling"), "{}", why.text());
     }
 

@@ -32,6 +32,7 @@ pub(super) fn of(report: &KeyReport<'_>) -> Value {
         "siblings": current.map(|one| sibling(report, one)).collect::<Vec<_>>(),
         "revision": report.history.and_then(|history| history.newest),
         "findings": report.explanation.findings.iter().map(|one| finding(report, one)).collect::<Vec<_>>(),
+        "large_values": report.large.json(),
         "sentences": why::findings(report),
         "testimonies": report.done.testimonies.iter().map(|one| replica(report, one)).collect::<Vec<_>>(),
         "silent": silent.collect::<Vec<_>>(),
