@@ -105,3 +105,35 @@ fn the_advice_for_a_lost_sibling_keeps_the_other_one() {
     is_healthy_after_a_check(&mut site);
     assert_eq!(site.kv(&["get", "film"]).expect(0).text(), "intact");
 }
+
+#[test]
+fn a_lost_value_stays_listed_when_its_last_fragments_are_gone() {
+    let mut site = Site::start(3);
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    site.kv(&["put", "film", "--file", "film", "--timeout", "60s"]).expect(0);
+    site.is_healthy();
+    // The node with the lowest id has to list a value without fragments, and it forgets the value in its restart.
+    let mut nodes = NODES;
+    nodes.sort_by_key(|name| site.id(name));
+    let remove_fragments = |site: &Site, name: &str| {
+        let files = fragment_files(site).into_iter();
+        let files = files.filter(|file| file.starts_with(site.directory(name)));
+        files.for_each(|file| fs::remove_file(file).expect("removed"));
+    };
+    let is_listed = |site: &Site| {
+        until("all values are checked, and the lost one is listed", || {
+            let listed = site.kv(&["repair", "ls", "--json"]).json();
+            (listed["unchecked"] == 0 && listed["values"][0]["state"] == "lost").then_some(())
+        });
+    };
+    nodes[1..].iter().for_each(|name| remove_fragments(&site, name));
+    site.kv(&["repair", "key", "film", "--timeout", "60s"]).expect(7);
+    is_listed(&site);
+
+    site.stop(nodes[0]);
+    remove_fragments(&site, nodes[0]);
+    site.start_node(nodes[0]);
+    site.patiently(&["ls", "--endpoint", &site.endpoint(nodes[0])]);
+    is_listed(&site);
+    site.kv(&["status"]).expect(10);
+}

@@ -198,35 +198,43 @@ impl VisitUpload {
             return Progress::Done;
         }
         let lowest = found.values().filter_map(|holdings| holdings.keys().next()).min().copied();
-        if lowest.is_some() && !turn.holder.holds(upload) {
+        let Findings { due, left, awaits, mut risk, lacking, is_unreadable } =
+            self.examine(turn, &key, &found);
+        let before = turn.holder.unsettled().get(upload).map(|entry| entry.risk);
+        let is_undecided = !self.is_value && !self.is_ending;
+        let stays_lost = before == Some(Risk::Lost) && (is_unreadable || is_undecided);
+        let seems_lost = is_unreadable && turn.reaches_all();
+        if lowest.is_some() && !turn.holder.holds(upload) && !seems_lost && !stays_lost {
             // Only other nodes hold fragments of this upload, so they track it.
             turn.holder.unsettled_mut().forget(upload);
             return Progress::Done;
         }
-        let Findings { mut due, left, awaits, mut risk, lacking, is_unreadable } =
-            self.examine(turn, &key, &found);
         if self.visit.is_repeated() {
             // Prompt the awaited holders. They may see nothing wrong locally, and would otherwise wait for their next round.
             awaits.into_iter().for_each(|node| turn.notify(node, BulkMessage::Tend(upload)));
         }
-        let unsettled = turn.holder.unsettled();
-        let before = unsettled.get(upload).map(|entry| entry.risk);
-        let is_undecided = !self.is_value && !self.is_ending;
-        if is_unreadable && turn.reaches_all() {
+        if seems_lost {
             // Survey again: the value may have been replaced since its owners were asked, or its fragments may be migrating.
             let is_same = self.unreadable.as_ref() == Some(&found);
             if !is_same && self.unreadable.replace(found).is_none() {
                 return self.judge(turn, false);
             }
             risk = if is_same { Risk::Lost } else { Risk::Repairing };
-        } else if before == Some(Risk::Lost) && (is_unreadable || is_undecided) {
+        } else if stays_lost {
             risk = Risk::Lost;
         }
         // The parts of an open upload lack fragments while they are being sealed.
-        if !self.is_value && !unsettled.is_unchecked(upload) && before <= Some(Risk::None) {
+        if !self.is_value
+            && !turn.holder.unsettled().is_unchecked(upload)
+            && before <= Some(Risk::None)
+        {
             risk = Risk::None;
         }
-        let mut is_counted = lowest.or(self.asked.first().copied()) == Some(turn.me);
+        let counter = lowest.or(self.asked.first().copied());
+        if risk == Risk::Lost {
+            self.announce_loss(turn, &key, before, counter);
+        }
+        let mut is_counted = counter == Some(turn.me);
         if risk == Risk::None && turn.holder.has_unreadable(upload) {
             // The other holders do not know of the read error, so this node counts the value.
             (risk, is_counted) = (Risk::Waiting, true);
@@ -245,6 +253,33 @@ impl VisitUpload {
         if risk == Risk::Repairing {
             turn.round.ensure_retry(turn.now);
         }
+        self.begin_work(turn, due)
+    }
+
+    /// Makes all members remember a lost value, because the disks with its last fragments may be replaced.
+    fn announce_loss(
+        &self,
+        turn: &mut Turn<'_>,
+        key: &RecordKey,
+        before: Option<Risk>,
+        counter: Option<NodeId>,
+    ) {
+        let upload = self.visit.upload;
+        if turn.holder.holds(upload) {
+            if before != Some(Risk::Lost) {
+                turn.doubt(upload, Some(key));
+            }
+        } else if let Some(counter) = counter.filter(|node| *node != turn.me)
+            && turn.holder.unsettled().is_unchecked(upload)
+        {
+            // This check may follow a restart of the node that has to count and list the value.
+            turn.notify(counter, BulkMessage::Doubt { upload, key: Some(key.clone()) });
+        }
+    }
+
+    /// Starts the work that this visit may do, and defers the rest.
+    fn begin_work(&mut self, turn: &mut Turn<'_>, mut due: Vec<Due>) -> Progress {
+        let upload = self.visit.upload;
         let is_unasked = Planted::MendedUnasked.is_armed(turn.options.planted);
         let is_later = |due: &mut Due| Some(due.margin) > self.visit.reconstructs && !is_unasked;
         due.extract_if(.., is_later).for_each(|later| turn.round.defer(upload, later.margin));
