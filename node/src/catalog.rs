@@ -372,3 +372,26 @@ impl Wire for Catalog {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::{Catalog, Edit};
+    use crate::limits::RECENT_EDITS;
+
+    #[test]
+    fn one_update_brings_a_copy_up_to_date_however_far_it_lags() {
+        let mut copies = vec![Arc::new(Catalog::new(7, 1))];
+        for revision in 2..RECENT_EDITS as u64 + 5 {
+            let mut next = Catalog::clone(copies.last().unwrap());
+            next.apply(&Arc::new(Edit { revision, proposer: 1, changes: Vec::new() }));
+            copies.push(Arc::new(next));
+        }
+        let newest = copies.last().unwrap();
+        for copy in &copies {
+            let updated = newest.update_from(copy.position).applied_to(Some(copy));
+            assert_eq!(updated.as_ref(), Some(newest), "from {:?}", copy.position);
+        }
+    }
+}

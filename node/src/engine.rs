@@ -319,6 +319,7 @@ impl Engine {
             view,
             peers,
             clocks,
+            epochs: &self.epochs,
             may_be_outdated,
             was_full,
             is_from_client,
@@ -555,7 +556,9 @@ impl Engine {
             | PeerMessage::ScanDeleted { .. } => self.serve(now, (from, token), revision, message),
             PeerMessage::Confirm { bucket } => self.confirm((from, token), &bucket, revision),
             PeerMessage::AskPosition => self.report_position(now, (from, token)),
-            PeerMessage::AskFloor { bucket } => self.report_floor(now, (from, token), &bucket),
+            PeerMessage::AskFloor { bucket } => {
+                self.report_floor(now, (from, token), &bucket, revision)
+            }
             PeerMessage::Ask { number, question } => {
                 self.answer_question(now, from, (token, number), *question);
             }
@@ -592,6 +595,7 @@ impl Engine {
             | PeerMessage::Position { .. }
             | PeerMessage::Confirmed { .. }
             | PeerMessage::Floor { .. }
+            | PeerMessage::Stalled
             | PeerMessage::Scanned { .. } => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, from, message));
             }

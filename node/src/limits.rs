@@ -455,6 +455,12 @@ pub const STEWARD_MEMBER_MS: u64 = 2;
 /// Milliseconds between greetings of the change coordinator during a change. They only compensate for lost messages.
 pub const GREET_STEWARD_MS: u64 = 1_000;
 
+/// A node counts as stalled once a write of its epoch file has taken this many milliseconds. Clients then have time to try another node.
+pub const STALLED_SAVE_MS: u64 = 1_000;
+
+/// Each further voter waits this many times longer before it takes over a deletion, so that few nodes repeat a slow one.
+pub const TAKEOVER_FACTOR: u64 = 4;
+
 /// Edits of the catalog that a node keeps for peers that lag. A peer that lacks more gets the whole catalog.
 pub const RECENT_EDITS: usize = 128;
 
@@ -476,7 +482,7 @@ pub const BUCKET_DELETION_MS: u64 = 55_000;
 /// How long a change of a bucket waits for responsive members beyond those that it needs, in milliseconds.
 pub const FENCE_PATIENCE_MS: u64 = 250;
 
-/// Milliseconds between checks while the catalog has unfinished work. A bucket that is closed at two checks has its deletion taken over.
+/// Milliseconds between checks while the catalog has unfinished work. The change coordinator takes over a deletion that lasts as long.
 pub const CATALOG_UPKEEP_MS: u64 = 1_000;
 
 /// Records of a closed or removed bucket that are read or dropped at once.

@@ -366,7 +366,11 @@ wire_enum! {
             /// The revision; `None` if the node has lost records or cannot read them. Outside `consensus` buckets it is 0, or `None` if the
             /// node has yet to deliver quorum hints of the bucket, or has values of it during a layout change.
             count: Option<u64>,
+            /// The revision that the node has adopted. A stalled node checks its hints without adopting the frame's position.
+            revision: u64,
         },
+        /// The answer to [`PeerMessage::AskFloor`] from a node that would first have to save the frame's epoch or position, and cannot.
+        87 = Stalled,
     }
 }
 
@@ -384,6 +388,8 @@ wire_struct! {
         pub is_gossiped: bool,
         /// A digest of its gossiped buckets and tokens, once it has stopped changing them.
         pub frozen: Option<[u8; 32]>,
+        /// It has no catalog, but its log has had one.
+        pub has_lost_catalog: bool,
     }
 }
 
@@ -543,6 +549,7 @@ impl PeerMessage {
             | PeerMessage::Position { .. }
             | PeerMessage::Confirmed { .. }
             | PeerMessage::AskFloor { .. }
+            | PeerMessage::Stalled
             | PeerMessage::Floor { .. } => false,
         }
     }
@@ -560,6 +567,7 @@ impl PeerMessage {
                 | PeerMessage::Explain { .. }
                 | PeerMessage::Explained { .. }
                 | PeerMessage::NotExplained { .. }
+                | PeerMessage::Stalled
                 | PeerMessage::Epoch { .. }
         )
     }

@@ -82,6 +82,8 @@ pub struct NodeCondition {
     pub has_valid_certificate: bool,
     /// The node accepts clients, because its peers have confirmed its layout.
     pub is_serving: bool,
+    /// The result of [`Engine::is_stalled_behind`](crate::engine::Engine::is_stalled_behind).
+    pub is_stalled_behind: bool,
     /// The result of [`is_rebuilding`].
     pub is_rebuilding: bool,
     /// The result of [`Quorums::count`].
@@ -101,6 +103,8 @@ pub enum Unready {
     CertificateRefused,
     /// It does not accept clients yet.
     Starting,
+    /// It cannot save a change that the other members have made.
+    Stalled,
     /// It may lack records.
     Rebuilding,
     /// It reaches no quorum for most partitions.
@@ -124,6 +128,8 @@ impl NodeCondition {
             Err(Unready::CertificateRefused)
         } else if !self.is_serving {
             Err(Unready::Starting)
+        } else if self.is_stalled_behind {
+            Err(Unready::Stalled)
         } else if self.is_rebuilding && !Planted::ReadyWhileRebuilding.is_armed(planted) {
             Err(Unready::Rebuilding)
         } else if 2 * reached < partitions {

@@ -337,6 +337,8 @@ pub struct Proposal {
     pub bucket_revision: u64,
     /// Cluster time, in milliseconds since 1970.
     pub wall_ms: u64,
+    /// The latest time that it may be, which limits the time in the operation's id. It is later if half of the known clocks are wrong.
+    pub latest_ms: u64,
 }
 
 impl StoreWrite {

@@ -1,5 +1,6 @@
 //! Buckets and tokens, which a majority of the members decides: concurrent changes, stale and wiped nodes, deletion and upgrades.
 
+mod disks;
 mod upgrade;
 
 use std::fs;

@@ -113,6 +113,8 @@ fn catalog_name(state: CatalogState) -> &'static str {
         CatalogState::Missing => "missing",
         CatalogState::Gossiped => "upgrade_unfinished",
         CatalogState::Importing => "importing",
+        CatalogState::Stalled => "stalled",
+        CatalogState::Lost => "lost",
         CatalogState::Other(_) => "other",
     }
 }
@@ -128,7 +130,13 @@ fn catalog_notice(health: &Health) -> Option<&'static str> {
         CatalogState::Importing => Some(
             "buckets and tokens cannot be changed until they are imported into the catalog, which needs every member",
         ),
-        CatalogState::Missing | CatalogState::Active | CatalogState::Other(_) => None,
+        CatalogState::Lost => Some(
+            "the buckets and tokens are lost unless a member still has them. Start all members, or restore the old directory of one. To give up every bucket except default, run: kv cluster upgrade finish",
+        ),
+        CatalogState::Missing
+        | CatalogState::Active
+        | CatalogState::Stalled
+        | CatalogState::Other(_) => None,
     }
 }
 

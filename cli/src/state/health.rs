@@ -253,6 +253,7 @@ impl Health {
             if let Some(catalog) = catalog.filter(|catalog| !catalog.conflicts.is_empty()) {
                 troubles.push(Trouble::OtherCatalog { than: names(catalog.conflicts.clone()) });
             }
+            troubles.extend(catalog.and_then(|catalog| Trouble::of_catalog(catalog.state)));
             (*node, (doubted_by, troubles))
         });
         let mut told: BTreeMap<NodeId, (Vec<String>, Vec<Trouble>)> = told.collect();
@@ -303,10 +304,12 @@ impl Health {
             answers.map(|it| Some(it.catalog.as_ref()?.state)).collect();
         let states = states?;
         let steps = [
+            CatalogState::Lost,
             CatalogState::Gossiped,
             CatalogState::Importing,
             CatalogState::Missing,
             CatalogState::Active,
+            CatalogState::Stalled,
         ];
         steps.into_iter().find(|step| states.contains(step))
     }
@@ -429,6 +432,10 @@ pub(crate) enum Trouble {
     CutOff { from: Vec<String> },
     /// Its buckets and tokens are from another catalog than those of these nodes, so it treats them as down.
     OtherCatalog { than: Vec<String> },
+    /// It cannot save changes of the catalog or the epoch.
+    Stalled,
+    /// It has the log of a catalog that it has lost.
+    CatalogLost,
     /// It lost records and is being rebuilt from the other replicas.
     Refilling,
     /// The epoch does not list its store, so it does not count towards the majority that a change needs.
@@ -548,6 +555,14 @@ impl Trouble {
         troubles.into_iter().flatten().collect()
     }
 
+    fn of_catalog(state: CatalogState) -> Option<Trouble> {
+        match state {
+            CatalogState::Stalled => Some(Trouble::Stalled),
+            CatalogState::Lost => Some(Trouble::CatalogLost),
+            _ => None,
+        }
+    }
+
     fn of_memory(figures: &NodeStatus) -> Option<Trouble> {
         let (bytes, limit) = (figures.index_bytes, figures.index_limit_bytes);
         let is_low = u128::from(bytes) * 100 >= u128::from(limit) * MEMORY_LOW_PERCENT;
@@ -573,6 +588,8 @@ impl Trouble {
             Trouble::NoAnswer { .. } => "no_answer",
             Trouble::CutOff { .. } => "cut_off",
             Trouble::OtherCatalog { .. } => "other_catalog",
+            Trouble::Stalled => "stalled",
+            Trouble::CatalogLost => "catalog_lost",
             Trouble::Refilling => "refilling",
             Trouble::UnlistedVoter => "unlisted_voter",
             Trouble::CatchingUp { .. } => "catching_up",
@@ -604,6 +621,8 @@ impl Trouble {
             Trouble::NoAnswer { .. } => "unreachable from this client",
             Trouble::CutOff { .. } => "cut off from others",
             Trouble::OtherCatalog { .. } => "conflicting catalogs",
+            Trouble::Stalled => "cannot save the catalog",
+            Trouble::CatalogLost => "catalog lost",
             Trouble::Refilling => "rebuilding",
             Trouble::UnlistedVoter => "no vote on changes",
             Trouble::CatchingUp { .. } => "catching up",
@@ -644,6 +663,10 @@ impl Trouble {
                 "has other buckets and tokens than {}: empty the directories of the side that had lost its disks",
                 than.join(", ")
             ),
+            Trouble::Stalled => {
+                "cannot save the catalog: its directory's disk is full or stalled".to_owned()
+            }
+            Trouble::CatalogLost => "has lost the catalog of its records".to_owned(),
             Trouble::Refilling => "rebuilding".to_owned(),
             Trouble::UnlistedVoter => "no vote on changes: its store is not listed yet".to_owned(),
             Trouble::CatchingUp { with } => {

@@ -536,6 +536,14 @@ fn may_be_removed(outcome: &Outcome) -> bool {
     matches!(error.of_attempt(), RequestError::Unavailable { .. } | RequestError::Stopping)
 }
 
+/// Whether the request needs another node that cannot save the catalog. Like a full disk, that is unlikely to end soon.
+fn needs_stalled_node(outcome: &Outcome) -> bool {
+    let Outcome::Answered(asked, RequestError::Unavailable { causes, .. }) = outcome else {
+        return false;
+    };
+    matches!(causes[..], [only] if only.cause == OwnerCause::Stalled && only.node != *asked)
+}
+
 /// Whether too few fragment holders are available. Holders that are merely overloaded are retried.
 fn lacks_holders(outcome: &Outcome) -> bool {
     match outcome {
@@ -644,7 +652,8 @@ impl Attempts {
             Outcome::Answered(node, error) => Outcome::Answered(node, error.of_attempt().clone()),
             other => other,
         };
-        let is_full = matches!(&outcome, Outcome::Answered(_, RequestError::DiskFull));
+        let is_full = matches!(&outcome, Outcome::Answered(_, RequestError::DiskFull))
+            || needs_stalled_node(&outcome);
         self.full += u32::from(is_full);
         let (node, kind) = self.kind(outcome);
         if self.is_write && class_of(&kind) == ErrorClass::Unknown {

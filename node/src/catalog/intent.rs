@@ -58,6 +58,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) tokens: &'a TokenTable,
     /// Cluster time.
     pub(crate) wall_ms: u64,
+    /// The latest time that it may be. It differs from `wall_ms` only if half of the known clocks are wrong.
+    pub(crate) latest_ms: u64,
     pub(crate) shrink: Shrink,
     pub(crate) planted: Option<Planted>,
 }
@@ -164,7 +166,8 @@ impl Planner<'_> {
         }
         let is_too_old = Some(terms.created_at_ms) <= self.catalog.token_horizon_ms
             && !Planted::NoTokenHorizon.is_armed(self.planted);
-        if is_too_old || terms.created_at_ms > self.wall_ms.saturating_add(bounds::TOKEN_AHEAD_MS) {
+        if is_too_old || terms.created_at_ms > self.latest_ms.saturating_add(bounds::TOKEN_AHEAD_MS)
+        {
             return Err(invalid(ArgumentKind::TokenTime));
         }
         let revision = self.next_revision();
@@ -219,7 +222,12 @@ pub(crate) fn described(stored: &BucketName, settings: &BucketSettings) -> Respo
 
 /// The refusal of a request for a closed bucket. Clients retry it, and the deletion soon ends either way.
 pub(crate) fn bucket_closed(node: NodeId) -> RequestError {
-    let causes = vec![OwnerFailure { node, cause: OwnerCause::BucketClosed }];
+    unavailable(node, OwnerCause::BucketClosed)
+}
+
+/// A refusal that is due to one node. Clients retry it on another.
+pub(crate) fn unavailable(node: NodeId, cause: OwnerCause) -> RequestError {
+    let causes = vec![OwnerFailure { node, cause }];
     RequestError::Unavailable { needed: 1, got: 0, causes }
 }
 

@@ -10,6 +10,7 @@
 //! | `fence` | waits until the owners have a change, and refuses coordinators that lack it |
 //! | `records` | reads the records of a closed bucket, and drops those of a removed one |
 //! | `hints` | checks that no write to a closed bucket is still on its way to the owners |
+//! | `stall` | holds requests while an edit is saved, and refuses them if the disk is full |
 //! | `start` | starts the catalog of a new or upgraded cluster |
 //! | `upkeep` | starts the work that no request asks for |
 //!
@@ -24,6 +25,7 @@ mod fence;
 mod hints;
 mod lookup;
 pub(crate) mod records;
+pub(crate) mod stall;
 pub(crate) mod start;
 mod upkeep;
 
@@ -109,8 +111,10 @@ impl Engine {
     }
 
     /// The state of this node's catalog, for operators.
-    pub fn catalog_status(&self) -> CatalogStatus {
+    pub fn catalog_status(&self, now: Now) -> CatalogStatus {
         let state = match self.view.epoch.catalog {
+            _ if self.epochs.is_stalled(now) => CatalogState::Stalled,
+            _ if self.epochs.has_lost_catalog() => CatalogState::Lost,
             CatalogPhase::Active => CatalogState::Active,
             CatalogPhase::Frozen => CatalogState::Importing,
             CatalogPhase::Absent if self.view.uses_gossip() => CatalogState::Gossiped,
@@ -144,6 +148,16 @@ impl RequestContext<'_> {
         &self,
         request: Request,
     ) -> Result<Box<dyn Machine>, RequestError> {
+        let is_change = matches!(
+            request,
+            Request::BucketCreate(_)
+                | Request::BucketSet(_)
+                | Request::BucketDelete(_)
+                | Request::TokenCreate(_)
+        );
+        if is_change && self.epochs.is_stalled(self.now) {
+            return Err(stall::stalled(self.me));
+        }
         let intent = match request {
             Request::BucketCreate(set) => Intent::CreateBucket(set.bucket),
             Request::BucketSet(set) => Intent::SetBucket(set.bucket),

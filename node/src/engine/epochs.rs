@@ -62,6 +62,10 @@ pub(crate) struct Epochs {
     floor_change: u64,
     /// The snapshot that is being written, with its number of changes.
     keeping: Option<(u64, Arc<Kept>)>,
+    /// When that write began, in monotonic nanoseconds.
+    keeping_since_ns: u64,
+    /// The node's log has had a catalog, even if `kept` has none.
+    has_had_catalog: bool,
     owed: Vec<Owed>,
     /// Requests from a newer epoch or catalog, which wait until it is adopted.
     parked: VecDeque<(NodeId, PeerFrame)>,
@@ -84,6 +88,8 @@ impl Epochs {
             durable: 0,
             floor_change: 0,
             keeping: None,
+            keeping_since_ns: 0,
+            has_had_catalog: false,
             owed: Vec::new(),
             parked: VecDeque::new(),
             told: BTreeMap::new(),
@@ -196,8 +202,19 @@ impl Epochs {
     }
 
     /// Whether a decree is known to be chosen, and is being written.
-    fn is_ahead_of(&self, view: &ClusterView) -> bool {
+    pub(crate) fn is_ahead_of(&self, view: &ClusterView) -> bool {
         self.kept.epoch.number > view.epoch.number || self.kept.position() != view.position()
+    }
+
+    /// Whether the pending write of the epoch file takes so long that nothing should wait for it.
+    pub(crate) fn is_stalled(&self, now: Now) -> bool {
+        let pending_ms = now.mono_ns.saturating_sub(self.keeping_since_ns) / NS_PER_MS;
+        self.keeping.is_some() && pending_ms >= limits::STALLED_SAVE_MS
+    }
+
+    /// Whether this node may have records of a catalog that it no longer has.
+    pub(crate) fn has_lost_catalog(&self) -> bool {
+        self.has_had_catalog && self.kept.catalog.is_none()
     }
 
     /// A read barrier waits for the outcome of the accepted proposal, so this node completes it soon if its proposer does not.
@@ -300,6 +317,13 @@ impl Engine {
         self
     }
 
+    /// Says whether the node's log has had a catalog. Call this after [`Engine::resume`], and before the first input.
+    pub fn with_earlier_catalog(mut self, has_had_catalog: bool) -> Engine {
+        let is_ignored = Planted::LostCatalogReplaced.is_armed(self.options.planted);
+        self.epochs.has_had_catalog = has_had_catalog && !is_ignored;
+        self
+    }
+
     /// The epoch that this node has adopted.
     pub fn epoch(&self) -> &Arc<Epoch> {
         &self.view.epoch
@@ -385,6 +409,7 @@ impl Engine {
         if epochs.changes > epochs.durable && epochs.keeping.is_none() {
             let kept = Arc::new(epochs.kept.clone());
             epochs.keeping = Some((epochs.changes, kept.clone()));
+            epochs.keeping_since_ns = now.mono_ns;
             self.effects.push_back(Effect::Keep(kept));
         }
     }

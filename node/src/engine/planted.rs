@@ -401,6 +401,24 @@ planted_bugs! {
     ReplacedStoreUnnoticed = "331-replaced-store-unnoticed",
     /// Bug 332: a put ignores the bucket's versioning, and destroys the previous value.
     PutUnversioned = "332-put-unversioned",
+    /// Bug 350: a node coordinates with a bucket's old settings while it saves the new ones.
+    UsesOutdatedSettings = "350-uses-outdated-settings",
+    /// Bug 351: nodes that have lost their catalog, but not their logs, start a new one.
+    LostCatalogReplaced = "351-lost-catalog-replaced",
+    /// Bug 352: of two clocks that disagree, the earlier one limits the time in an operation's id.
+    SlowClockLimitsOperations = "352-slow-clock-limits-operations",
+    /// Bug 353: a deletion takes an empty page with a cursor for an empty bucket.
+    EmptyPageEndsDeletionCheck = "353-empty-page-ends-deletion-check",
+    /// Bug 354: a walk over the records of a closed or removed bucket ends after its first page.
+    WalkEndsAfterPage = "354-walk-ends-after-page",
+    /// Bug 355: a deletion checks only the first page of a node's hints.
+    HintCheckEndsAfterPage = "355-hint-check-ends-after-page",
+    /// Bug 356: a deletion continues although a member reports hints of the bucket.
+    FenceIgnoresFailure = "356-fence-ignores-failure",
+    /// Bug 357: a node that lacks one edit more than its peers remember gets no snapshot.
+    NoSnapshotAtEdge = "357-no-snapshot-at-edge",
+    /// Bug 358: an owner counts for a deletion's fence before it has adopted the closing of the bucket.
+    FencedBeforeAdoption = "358-fenced-before-adoption",
 }
 
 impl Planted {

@@ -220,6 +220,7 @@ fn cataloguing() -> Vec<PeerFrame> {
         is_deciding: true,
         is_gossiped: false,
         frozen: Some([7; 32]),
+        has_lost_catalog: false,
     });
     let ballot = vote().promised.unwrap();
     let accepted = Some(Accepted { ballot, epoch: None, catalog: Some(Update::clone(&edits)) });
@@ -243,7 +244,8 @@ fn cataloguing() -> Vec<PeerFrame> {
         PeerMessage::Confirm { bucket: bucket.clone() },
         PeerMessage::Confirmed { refusal: Some(ReplicaRefusal::Outdated) },
         PeerMessage::AskFloor { bucket },
-        PeerMessage::Floor { count: Some(8) },
+        PeerMessage::Floor { count: Some(8), revision: 2 },
+        PeerMessage::Stalled,
     ];
     let catalog = Position { id: 6, revision: 2 };
     messages.map(|message| PeerFrame { token: 15, epoch: 1, catalog, message }).into()

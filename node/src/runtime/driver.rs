@@ -48,7 +48,7 @@ use crate::epoch::Kept;
 use crate::limits::RETRY_AFTER_MS;
 use crate::lost_stores::LostStores;
 use crate::peer_message::{PeerFrame, PeerMessage};
-use crate::runtime::access::AccessTokens;
+use crate::runtime::access::{AccessTokens, Caller};
 use crate::runtime::admission::Admission;
 use crate::runtime::bulk::BulkThread;
 use crate::runtime::clock::{Clock, ClockOff};
@@ -288,6 +288,11 @@ impl Driver {
         }
         let wall_ms = self.parts.engine.time(now).wall_ms;
         if let Err(error) = self.parts.cluster.access().check(caller, &request, wall_ms) {
+            return self.refuse(now, (client, request_id), &request, error);
+        }
+        if let Caller::Token(id) = caller
+            && let Err(error) = self.parts.engine.check_token_is_current(now, id)
+        {
             return self.refuse(now, (client, request_id), &request, error);
         }
         let knows_bucket = match self.resolve_bucket(client, &mut request) {

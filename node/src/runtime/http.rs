@@ -239,6 +239,7 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         is_stopping: snapshot.is_stopping,
         has_valid_certificate: errors.in_use.is_none(),
         is_serving: snapshot.is_serving,
+        is_stalled_behind: snapshot.is_stalled_behind,
         is_rebuilding: snapshot.node.refilling,
         quorums: snapshot.quorums,
         has_fragments: snapshot.large().has_fragments,
@@ -260,6 +261,10 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         }
         Unready::Starting => {
             "starting: it waits for other members to confirm its layout".to_owned()
+        }
+        Unready::Stalled => {
+            "stalled: it cannot save the catalog, because its directory's disk is full or stalled"
+                .to_owned()
         }
         Unready::Rebuilding => {
             "refilling: it is rebuilding lost records from other replicas".to_owned()

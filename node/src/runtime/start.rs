@@ -51,7 +51,7 @@ use crate::runtime::peers::{
 use crate::runtime::resume::Known;
 use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::disk_space::{DiskSpace, Disks};
-use crate::runtime::storage::epoch_file::EpochFile;
+use crate::runtime::storage::epoch_file::{self, EpochFile};
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
 use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::saver::Saver;
@@ -158,7 +158,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         me: config.node.id,
         clock,
         clock_off,
-        engine: engine(config, &cluster).resume(resumed),
+        engine: engine(directory, config, &cluster, resumed),
         shard,
         workers: start_workers(store_workers, &reports, directory, config)?,
         bulk: bulk_thread,
@@ -217,7 +217,8 @@ async fn pass_on(stop: impl Future<Output = ()>, driver: watch::Sender<bool>) {
     let _ = driver.send(true);
 }
 
-fn engine(config: &Config, cluster: &Cluster) -> Engine {
+fn engine(directory: &Directory, config: &Config, cluster: &Cluster, kept: Kept) -> Engine {
+    let has_had_catalog = epoch_file::has_had_catalog(&directory.path(&config.paths.log));
     let view = cluster.view().clone();
     let least_per_s = config.store.background_floor_mib_per_s * MIB / STEP_BYTES;
     let options = EngineOptions {
@@ -233,6 +234,8 @@ fn engine(config: &Config, cluster: &Cluster) -> Engine {
         ..EngineOptions::default()
     };
     Engine::new(config.node.id, options, rand::random(), view)
+        .resume(kept)
+        .with_earlier_catalog(has_had_catalog)
 }
 
 fn home(directory: &Directory, config: &Config) -> Home {

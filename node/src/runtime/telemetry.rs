@@ -84,6 +84,7 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         | PeerMessage::Confirmed { .. }
         | PeerMessage::AskFloor { .. }
         | PeerMessage::Floor { .. }
+        | PeerMessage::Stalled
         | PeerMessage::Voted { .. }
         | PeerMessage::AskDuty
         | PeerMessage::Duty { .. }

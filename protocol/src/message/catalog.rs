@@ -45,6 +45,10 @@ crate::wire_enum! {
         3 = Gossiped,
         /// They are being moved from gossip to the catalog, which needs every member. They cannot be changed meanwhile.
         4 = Importing,
+        /// The node cannot save their changes, because its disk is full or stalled.
+        5 = Stalled,
+        /// The node has the log of an earlier catalog, but not that catalog. No new one starts unless the operator asks for it.
+        6 = Lost,
     } else {
         /// A state that a later version added.
         Other

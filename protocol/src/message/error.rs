@@ -464,6 +464,12 @@ crate::wire_enum! {
         /// The bucket is closed while a deletion checks that it is empty.
         #[error("the bucket is being deleted")]
         15 = BucketClosed,
+        /// It cannot save the catalog or the epoch, so it cannot follow their changes.
+        #[error("cannot save the catalog: its disk is full or stalled")]
+        16 = Stalled,
+        /// It has lost the catalog of its records, and no member has supplied it.
+        #[error("has lost the catalog")]
+        17 = CatalogLost,
     } else {
         /// A cause that a later version added.
         #[error("cause {0}")]

@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use kvorum_node::catalog::{Catalog, Update};
 use kvorum_node::epoch::{CatalogPhase, Epoch};
+use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::{BucketName, BucketSettings};
+use kvorum_ring::NodeId;
 
 use super::admin::{IMPORTED_SETTINGS, settings_in};
 use super::gossip::valid_tokens;
@@ -23,6 +25,21 @@ impl CatalogRun<'_> {
     pub(super) fn knows_closed_bucket(&self, node: u16) -> bool {
         self.view_of(node)
             .is_some_and(|view| view.catalog.as_deref().is_some_and(has_closed_bucket))
+    }
+
+    /// Records the catalog that a node can derive from a peer's frame, whether or not it can save it.
+    pub(super) fn note_announcement(&mut self, node: u16, from: NodeId, frame: &PeerFrame) {
+        let PeerMessage::Edits { catalog: update } = &frame.message else { return };
+        let (Some(view), now_ns) = (self.view_of(node), self.now_ns()) else { return };
+        let Some(adopted) = &view.catalog else { return };
+        if frame.epoch != view.epoch.number || view.epoch.gone.contains(&from) {
+            return;
+        }
+        let announced = &mut self.process(node).expect("it has a view").announced;
+        let newest = announced.last().map(|(_, catalog)| catalog);
+        let known = newest.filter(|it| it.position.revision > adopted.position.revision);
+        let catalog = update.applied_to(Some(known.unwrap_or(adopted)));
+        announced.extend(catalog.map(|catalog| (now_ns, catalog)));
     }
 
     pub(super) fn adopt_epoch(&mut self, node: u16, epoch: &Arc<Epoch>) {

@@ -1,7 +1,7 @@
 //! The end of a catalog run.
 //!
 //! After healing, the cluster must come to rest by itself, and drop the records of removed buckets. Every bucket must then accept a change,
-//! and every key is read once more. A forced recovery ends the run earlier, because it may lose data.
+//! and every key is read once more. A forced recovery ends the run earlier, because it may lose data, and so does the loss of the catalog.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +22,9 @@ use crate::violation::{Property, Violation};
 const SETTLE_EVERY_US: u64 = 500_000;
 const SETTLE_ROUNDS: u32 = 300;
 
+/// How many looks a cluster without its catalog gets.
+const LOST_ROUNDS: u32 = 6;
+
 /// The token of the simulator's own reads. An engine's tokens are far lower.
 const OWN_READ: Token = Token(u64::MAX);
 
@@ -31,6 +34,8 @@ enum Stage {
     Faults,
     /// All nodes but this one are lost.
     Recovering(u16),
+    /// No node has the catalog any more.
+    CatalogLost,
     Settling,
     /// The last requests were sent at this time.
     LastRequests(u64),
@@ -93,6 +98,22 @@ impl CatalogRun<'_> {
         self.after_us(SETTLE_EVERY_US, Event::Settle);
     }
 
+    /// Loses the catalog on all nodes. Their logs remain, so they must neither deny a bucket nor start another catalog.
+    pub(super) fn lose_directories(&mut self) {
+        let has_catalog = |node: &Node| node.kept.as_ref().is_some_and(|it| it.catalog.is_some());
+        if self.epoch.since > 0 || !self.nodes.iter().all(has_catalog) {
+            return;
+        }
+        self.ending.stage = Stage::CatalogLost;
+        for node in 0..self.plan.nodes() {
+            self.crash(node);
+            self.node(node).lose_directory();
+            self.after_us(SETTLE_EVERY_US, Event::Start(node));
+        }
+        self.check_histories();
+        self.after_us(SETTLE_EVERY_US, Event::Settle);
+    }
+
     pub(super) fn heal(&mut self) {
         if self.ending.is_healed() {
             return;
@@ -118,6 +139,7 @@ impl CatalogRun<'_> {
                 self.ask(survivor, request, Asked::Admin(AdminRequest::Other));
                 Violation::new(Property::P19, "the forced recovery does not succeed".to_owned())
             }
+            Stage::CatalogLost => return self.use_lost_catalog(),
             Stage::Settling => match self.check_at_rest() {
                 Ok(()) => return self.send_last_requests(),
                 Err(violation) => violation,
@@ -133,6 +155,17 @@ impl CatalogRun<'_> {
         if self.ending.rounds > SETTLE_ROUNDS {
             self.report(Err(unfinished), None);
         }
+        self.after_us(SETTLE_EVERY_US, Event::Settle);
+    }
+
+    fn use_lost_catalog(&mut self) {
+        self.ending.rounds += 1;
+        if self.ending.rounds > LOST_ROUNDS {
+            self.ending.stage = Stage::Over;
+        }
+        let node = self.wrapped(self.ending.rounds as u16);
+        self.list_buckets(node);
+        self.create_bucket(node, 0, 3);
         self.after_us(SETTLE_EVERY_US, Event::Settle);
     }
 

@@ -71,6 +71,8 @@ struct KeyHistory {
 pub(super) struct Keys {
     last_id: WriteId,
     histories: BTreeMap<CatalogKey, KeyHistory>,
+    /// The bucket of every request, and when it began.
+    began: BTreeMap<WriteId, (u8, u64)>,
     /// The settings of every value that any store has held.
     stored: BTreeMap<(WriteId, Dot), SettingsId>,
 }
@@ -85,15 +87,18 @@ impl Keys {
         self.histories.keys().copied().collect()
     }
 
-    /// Records the values of a stored record. Returns whether any is new.
-    pub(super) fn note_values(&mut self, set: &VersionSet) -> bool {
-        let before = self.stored.len();
+    /// Records the values of a stored record. Returns the new ones.
+    pub(super) fn note_values(&mut self, set: &VersionSet) -> Vec<(WriteId, SettingsId)> {
+        let mut new = Vec::new();
         // Delete markers and the values of the bucket `default` have no expiry.
         for (dot, version) in set.values().filter(|(_, it)| it.expires_at_ms.is_some()) {
             let write = p13_integrity::write_of(&version.value).expect("a client wrote it");
-            self.stored.insert((write, *dot), settings_of_expiry(version.expires_at_ms));
+            let settings = settings_of_expiry(version.expires_at_ms);
+            if self.stored.insert((write, *dot), settings).is_none() {
+                new.push((write, settings));
+            }
         }
-        self.stored.len() > before
+        new
     }
 
     /// Records that a bucket is removed now. That counts as a read that finds each of its keys empty, and without versions.
@@ -120,6 +125,7 @@ impl CatalogRun<'_> {
         self.keys.last_id += 1;
         self.keys.histories.entry(key).or_default();
         let (id, bucket, name) = (self.keys.last_id, bucket_name(key.bucket), key_name(key));
+        self.keys.began.insert(id, (key.bucket, self.now_ns()));
         let operation = OperationId(u128::from(id) << 64);
         let mut options = RequestOptions::new(operation.at(self.true_time_us()));
         options.deadline_ms = DEADLINE_MS;
@@ -173,10 +179,10 @@ impl CatalogRun<'_> {
             Some(&Response::Error { error: RequestError::ConditionFailed { revision } }) => {
                 Answer::Saw(revision)
             }
-            // A coordinator with a slow clock refuses the time in the operation's id.
+            // A coordinator whose cluster time is slow refuses the time in the operation's id.
             Some(Response::Error {
                 error: RequestError::InvalidArgument { argument: ArgumentKind::OperationTime },
-            }) if self.plan.has_slow_clock() => return Ok(()),
+            }) if self.plan.may_have_slow_time() => return Ok(()),
             Some(Response::Error { error: error @ RequestError::InvalidArgument { .. } })
                 if action != KeyAction::Delete =>
             {
@@ -194,6 +200,23 @@ impl CatalogRun<'_> {
         let write = (!is_read).then(|| Write { deletes, marks, ..Write::default() });
         self.history_of(key).calls.push(Call { id, began, ended, write, answer });
         Ok(())
+    }
+
+    /// Checks the settings of a new value against the catalog that had been announced to its coordinator when its put began.
+    pub(super) fn check_coordinator(
+        &self,
+        node: u16,
+        write: WriteId,
+        used: SettingsId,
+    ) -> Result<(), Violation> {
+        let (bucket, began_ns) = self.keys.began[&write];
+        let process = self.nodes[usize::from(node)].process.as_ref().expect("it has a store");
+        let announced = process.announced.iter().rfind(|(at_ns, _)| *at_ns < began_ns);
+        let (Some((_, catalog)), Some(origin)) = (announced, self.history.origin(used)) else {
+            return Ok(());
+        };
+        let has_them = settings_in(&catalog.buckets).get(&bucket) == Some(&used);
+        p34_bucket_changes::check_announced(write, origin, (catalog.position.revision, has_them))
     }
 
     fn note_acknowledged(&mut self, KeyRequest { id, key, action, .. }: KeyRequest, dot: Dot) {

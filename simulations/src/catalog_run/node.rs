@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_node::catalog::{Gossiped, TokenTable, Update};
+use kvorum_node::catalog::{Catalog, Gossiped, TokenTable, Update};
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{
     ClusterView, Effect, Engine, EngineOptions, Input, MemberView, Now, Shrink,
@@ -48,6 +48,8 @@ pub(super) struct Node {
     run: u32,
     /// Its directory shows that it has had a store.
     has_started: bool,
+    /// Its log shows that it has had a catalog.
+    has_had_catalog: bool,
     pub(super) process: Option<Process>,
     /// It has left the cluster, or is lost.
     pub(super) is_off: bool,
@@ -68,6 +70,8 @@ pub(super) struct Process {
     /// The epoch file that is being written.
     saving: Option<Arc<Kept>>,
     tick_ns: Option<u64>,
+    /// The catalogs that peers have announced to it, in ascending order, each with the time of its arrival.
+    pub(super) announced: Vec<(u64, Arc<Catalog>)>,
     /// For each peer that it considers up, the number of their connection.
     pub(super) peers: Vec<Option<u32>>,
 }
@@ -107,6 +111,7 @@ pub(super) fn cluster(whole: &Plan, plan: &CatalogPlan) -> (ClusterView, Vec<Nod
         accepted: Vec::new(),
         run: 0,
         has_started: false,
+        has_had_catalog: false,
         process: None,
         is_off: false,
         stalled_until_ns: 0,
@@ -159,6 +164,12 @@ impl Node {
     /// Replaces its whole directory. The node must be down.
     pub(super) fn wipe(&mut self) {
         (self.files, self.index) = (SimFiles::new(), MemoryDisk::new());
+        self.has_had_catalog = false;
+        self.lose_directory();
+    }
+
+    /// Replaces everything but its store. The node must be down.
+    pub(super) fn lose_directory(&mut self) {
         (self.kept, self.metadata) = (None, Metadata::default());
         self.accepted.clear();
         self.has_started = false;
@@ -175,6 +186,7 @@ impl Node {
         if accepted != self.accepted.last() {
             self.accepted.extend(accepted.cloned());
         }
+        self.has_had_catalog |= kept.catalog.is_some();
         self.kept = Some(kept);
     }
 }
@@ -236,7 +248,11 @@ impl CatalogRun<'_> {
         let consensus = self.node(number).metadata.is_upgraded.then_some(0);
         let first_epoch = Arc::new(Epoch { consensus, ..Epoch::clone(&self.first_view.epoch) });
         let kept = self.node(number).kept.as_deref().cloned();
-        let kept = kept.unwrap_or_else(|| Kept::new(store.shard.store_id(), first_epoch));
+        let mut kept = kept.unwrap_or_else(|| Kept::new(store.shard.store_id(), first_epoch));
+        if seed.is_multiple_of(2) {
+            // The epoch file has just got a new snapshot, so it lists no recent edits.
+            kept = decode(encode(&kept)).expect("the state can be decoded");
+        }
         let (epoch, catalog) = (kept.epoch.clone(), kept.catalog.clone());
         let view = self.gossiped_view(number, &epoch);
         let node = self.node(number);
@@ -244,7 +260,9 @@ impl CatalogRun<'_> {
         node.has_started = true;
         let saved = node.metadata.saved_stores.clone();
         let startup = Startup::new(node.id, saved, node.options.planted);
-        let engine = Engine::new(node.id, node.options, seed, view).resume(kept);
+        let engine = Engine::new(node.id, node.options, seed, view)
+            .resume(kept)
+            .with_earlier_catalog(node.has_had_catalog);
         let commits = VecDeque::new();
         node.process = Some(Process {
             engine,
@@ -254,6 +272,7 @@ impl CatalogRun<'_> {
             committed_ns: 0,
             saving: None,
             tick_ns: None,
+            announced: Vec::new(),
             peers,
         });
         self.log(Some(number), || "starts".to_owned());
@@ -397,10 +416,11 @@ impl CatalogRun<'_> {
     }
 
     fn receive_store(&mut self, number: u16, event: StoreEvent) {
-        if let StoreEvent::Applied { set, .. } | StoreEvent::Voted { set, .. } = &event
-            && self.keys.note_values(set.set())
-        {
-            self.fire_triggers(CatalogMoment::Written, number);
+        if let StoreEvent::Applied { set, .. } | StoreEvent::Voted { set, .. } = &event {
+            for (write, settings) in self.keys.note_values(set.set()) {
+                self.report(self.check_coordinator(number, write, settings), Some(number));
+                self.fire_triggers(CatalogMoment::Written, number);
+            }
         }
         if !self.ending.takes(&event) {
             self.give(number, Input::Store(event));
@@ -450,6 +470,7 @@ impl CatalogRun<'_> {
                 process.startup.config_check.note_stamp(frame.epoch, frame.catalog.revision);
             }
             let from = self.node(from).id;
+            self.note_announcement(to, from, &frame);
             self.feed(to, Input::Peer { from, frame });
         }
     }

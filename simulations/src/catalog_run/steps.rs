@@ -128,6 +128,7 @@ impl CatalogRun<'_> {
                 self.after_us(down_us.into(), Event::Start(node));
             }
             CatalogStep::LoseMajority => self.lose_majority(node),
+            CatalogStep::LoseDirectories => self.lose_directories(),
             _ => {}
         }
     }

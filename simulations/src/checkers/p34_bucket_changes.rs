@@ -4,6 +4,8 @@
 //! effect before every request that begins after that acknowledgement, or never. In every bucket, a value stays in its generation.
 //!
 //! So a write that begins after versioning was acknowledged destroys no version, and its own version stays.
+//!
+//! In every bucket, a write does not use settings whose change had been announced to its coordinator before the write began.
 
 use std::ops::RangeInclusive;
 
@@ -51,6 +53,17 @@ pub fn check_put(
         })?;
     }
     Ok(())
+}
+
+/// Checks a write's settings against a revision that its coordinator knew, given whether that revision has those settings.
+pub fn check_announced(
+    write: WriteId,
+    used: Origin,
+    (revision, has_them): (u64, bool),
+) -> Result<(), Violation> {
+    Property::P34.check(has_them || used.revision > revision, || {
+        format!("write {write} uses {used:?}, although its coordinator knew revision {revision}")
+    })
 }
 
 /// The versions that a key had at some moment between two times.

@@ -58,11 +58,12 @@ impl CatalogPlan {
         })
     }
 
-    /// Whether any clock may be slow.
-    pub(crate) fn has_slow_clock(&self) -> bool {
-        self.events
-            .iter()
-            .any(|event| matches!(event.step, CatalogStep::SetClock { ahead_s } if ahead_s < 0))
+    /// Whether a node may know only slow clocks, or mostly slow ones. A single slow clock is corrected by any peer that is polled.
+    pub(crate) fn may_have_slow_time(&self) -> bool {
+        let is_slow = |event: &&CatalogEvent| matches!(event.step, CatalogStep::SetClock { ahead_s } if ahead_s < 0);
+        let slow = self.events.iter().filter(is_slow).map(|event| 1 + usize::from(event.repeats));
+        let tolerated = usize::from(self.ask_clock_every_ms > 0 && self.members > 1);
+        slow.sum::<usize>() > tolerated
     }
 
     pub(super) fn is_valid(&self) -> bool {
@@ -229,7 +230,7 @@ pub enum CatalogStep {
         /// The duration.
         for_us: u32,
     },
-    /// Delays writes of the epoch file. The node keeps serving with the catalog that it has.
+    /// Delays writes of the epoch file, as a full disk does.
     StallSaves {
         /// The duration.
         for_us: u32,
@@ -256,6 +257,8 @@ pub enum CatalogStep {
     },
     /// Loses all other nodes, and forces a recovery. That ends the run.
     LoseMajority,
+    /// Replaces the directories of all nodes, but not their logs. That ends the run.
+    LoseDirectories,
 }
 
 /// A key in a catalog run.

@@ -144,9 +144,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("270-lost-owners-hint-dropped", 239),
     ("271-strict-delete-unread", 651),
     ("300-blind-set", 1),
-    ("301-no-acceptor-check", 177),
+    ("301-no-acceptor-check", 181),
     ("302-no-confirmation", 37),
-    ("303-no-restart", 489),
+    ("303-no-restart", 377),
     ("304-get-ignores-revision", 13),
     ("305-get-trusts-handover", 21),
     ("306-no-fence", 5),
@@ -157,25 +157,34 @@ const SEEDS: &[(&str, u64)] = &[
     ("311-joiner-votes-unnamed", 45),
     ("312-no-barrier", 1),
     ("313-barrier-counts-wiped", 37),
-    ("314-barrier-ignores-accepted", 33),
+    ("314-barrier-ignores-accepted", 81),
     ("315-barrier-keeps-voters", 53),
     ("316-no-generation", 9),
-    ("317-no-closing", 113),
+    ("317-no-closing", 105),
     ("318-blind-delete", 61),
     ("319-revocation-dropped-early", 81),
     ("320-no-token-horizon", 121),
     ("321-floor-not-raised", 65),
     ("322-recovery-drops-accepted", 77),
     ("323-stores-unknown-bucket", 85),
-    ("324-stores-removed-bucket", 685),
+    ("324-stores-removed-bucket", 269),
     ("325-deletion-ignores-hints", 93),
     ("326-stale-delete-unmarked", 101),
     ("327-created-by-own-clock", 457),
-    ("328-deletion-ignores-moves", 333),
+    ("328-deletion-ignores-moves", 645),
     ("329-serves-alone", 109),
     ("330-serves-behind", 109),
-    ("331-replaced-store-unnoticed", 237),
-    ("332-put-unversioned", 1),
+    ("331-replaced-store-unnoticed", 301),
+    ("332-put-unversioned", 33),
+    ("350-uses-outdated-settings", 125),
+    ("351-lost-catalog-replaced", 173),
+    ("352-slow-clock-limits-operations", 165),
+    ("353-empty-page-ends-deletion-check", 141),
+    ("354-walk-ends-after-page", 141),
+    ("355-hint-check-ends-after-page", 149),
+    ("356-fence-ignores-failure", 93),
+    ("357-no-snapshot-at-edge", 157),
+    ("358-fenced-before-adoption", 133),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -246,7 +255,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 203, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 212, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

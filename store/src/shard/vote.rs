@@ -67,7 +67,7 @@ impl Shard {
         mark: &mut Option<Mark>,
         proposal: Proposal,
     ) -> Option<Decision> {
-        let Proposal { won, write, floor, bucket_revision, wall_ms } = proposal;
+        let Proposal { won, write, floor, bucket_revision, wall_ms, latest_ms } = proposal;
         let (promised, run) = (set.promised(), self.run);
         #[cfg(feature = "planted")]
         if self.options.planted == Some(crate::Planted::ActorContinued) {
@@ -90,7 +90,7 @@ impl Shard {
             Some(crate::Planted::StaleDeleteUnmarked) => write.map(|write| unmarked(set, write)),
             _ => write,
         };
-        write.map(|write| set.decide(write, floor, wall_ms))
+        write.map(|write| set.decide(write, floor, latest_ms))
     }
 }
 

@@ -52,8 +52,14 @@ fn remove_version(store: &mut Store, name: &str) -> Token {
         is_retry: false,
         may_be_applied: false,
     });
-    let proposal =
-        Proposal { won: None, write, floor: Default::default(), bucket_revision: 0, wall_ms: 0 };
+    let proposal = Proposal {
+        won: None,
+        write,
+        floor: Default::default(),
+        bucket_revision: 0,
+        wall_ms: 0,
+        latest_ms: 0,
+    };
     store.apply(name, StoreWrite::Vote { set: None, proposal: Some(proposal.into()) })
 }
 

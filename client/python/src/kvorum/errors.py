@@ -62,6 +62,8 @@ class OwnerCause(OpenEnum):
     CLOCK_SKEW = 11
     DISK_ERROR = 12
     BUCKET_CLOSED = 15
+    STALLED = 16
+    CATALOG_LOST = 17
 
 
 class ContextReason(OpenEnum):

@@ -1376,6 +1376,8 @@ class CatalogState(OpenEnum):
     MISSING = 2
     GOSSIPED = 3
     IMPORTING = 4
+    STALLED = 5
+    LOST = 6
 
 
 @dataclass(frozen=True)

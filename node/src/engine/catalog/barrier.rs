@@ -16,6 +16,7 @@ use kvorum_store::{Now, Token};
 use crate::catalog::Gossiped;
 use crate::engine::Engine;
 use crate::engine::catalog::CatalogWork;
+use crate::engine::catalog::stall::stalled;
 use crate::engine::catalog::start::gossiped_digest;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::planted::Planted;
@@ -33,6 +34,7 @@ impl Engine {
             is_deciding: self.epochs.is_deciding(&self.view),
             is_gossiped: lacks_catalog && self.view.gossiped != Gossiped::No,
             frozen: is_frozen.then(|| gossiped_digest(&self.view)),
+            has_lost_catalog: self.epochs.has_lost_catalog(),
         };
         self.epochs.hurry(now);
         self.send_to_any(now, to, token, PeerMessage::Position { report: Box::new(report) });
@@ -98,8 +100,12 @@ impl Barrier {
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         let is_current = turn.has_planted(Planted::NoBarrier)
             || self.is_quorum(turn, |node| self.has_caught_up(turn, node));
-        if is_current && turn.view.catalog.is_some() || turn.view.is_new_and_alone() {
+        let is_new = turn.view.is_new_and_alone() && !turn.epochs.has_lost_catalog();
+        if is_current && turn.view.catalog.is_some() || is_new {
             return self.end(turn, Response::Done(Nothing {}));
+        }
+        if turn.epochs.is_stalled(turn.now) && turn.epochs.is_ahead_of(turn.view) {
+            return self.end(turn, Response::Error { error: stalled(turn.me) });
         }
         let can_count = |node| turn.reaches(node) || self.has_caught_up(turn, node);
         if turn.now.mono_ns < self.deadline_ns && self.is_quorum(turn, can_count) {
@@ -114,6 +120,9 @@ impl Barrier {
         let failure = |node: &NodeId| {
             let cause = match *node {
                 node if !turn.reaches(node) => OwnerCause::Unreachable,
+                node if self.reports.get(&node).is_some_and(|it| it.has_lost_catalog) => {
+                    OwnerCause::CatalogLost
+                }
                 node if !self.is_named(turn, node) => OwnerCause::Refilling,
                 node if self.reports.contains_key(&node) || node == turn.me => return None,
                 _ => OwnerCause::TimedOut,

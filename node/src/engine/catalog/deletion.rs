@@ -20,6 +20,7 @@ use kvorum_store::Now;
 use crate::catalog::intent::{Intent, bucket_closed, check_deletable};
 use crate::catalog::{find_bucket, revision_of};
 use crate::engine::catalog::fence::{self, Fence};
+use crate::engine::catalog::stall::stalled;
 use crate::engine::catalog::{OUTCOME_UNKNOWN, editor, fail};
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, SubRequest, Turn};
 use crate::engine::planted::Planted;
@@ -140,7 +141,10 @@ impl Deletion {
         let is_closed = self.closed > 0;
         let error = match response {
             Response::VersionPage(page) if !page.items.is_empty() => RequestError::BucketNotEmpty,
-            Response::VersionPage(page) if page.next.is_some() => {
+            Response::VersionPage(page)
+                if page.next.is_some()
+                    && !turn.has_planted(Planted::EmptyPageEndsDeletionCheck) =>
+            {
                 return self.list(turn, self.step.clone(), page.next);
             }
             Response::VersionPage(_) if is_closed => return self.remove(turn),
@@ -188,6 +192,7 @@ impl Machine for Deletion {
                 self.floor = floor;
                 self.list(turn, Step::SecondListing, None)
             }
+            (_, ChildOutcome::Stalled(node)) => self.reopen(turn, stalled(node)),
             _ => self.reopen(turn, RequestError::DeadlineExceeded),
         }
     }

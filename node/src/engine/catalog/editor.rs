@@ -9,11 +9,13 @@ use kvorum_ring::NodeId;
 
 use crate::catalog::intent::{Intent, Plan, Planner};
 use crate::catalog::{Edit, Update};
+use crate::engine::catalog::stall::stalled;
 use crate::engine::catalog::{CatalogWork, OUTCOME_UNKNOWN, fail};
 use crate::engine::epochs::paxos::Proposal;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
 use crate::epoch::Decree;
+use crate::limits;
 use crate::peer_message::PeerMessage;
 
 /// Plans an intent for the catalog that this node has adopted.
@@ -23,6 +25,7 @@ pub(super) fn plan(turn: &Turn<'_>, intent: &Intent) -> Result<Plan, RequestErro
         catalog: turn.view.catalog.as_ref().expect("a node never loses its catalog while it runs"),
         tokens: &turn.view.tokens,
         wall_ms: turn.now.wall_ms,
+        latest_ms: turn.clocks.written_ms(turn.now),
         shrink: turn.shrink,
         planted: turn.planted,
     };
@@ -80,7 +83,12 @@ impl Editor {
     ) -> Progress {
         let Some(Attempt { proposal, .. }) = &mut self.attempt else { return Progress::Waiting };
         match call(proposal, turn) {
-            Progress::Waiting => Progress::Waiting,
+            Progress::Waiting => {
+                // A chosen proposal would wait for its adoption until the deadline.
+                let check_ns = turn.now.after_ms(limits::STALLED_SAVE_MS);
+                turn.wake_at(turn.alarm_ns.unwrap_or(self.deadline_ns).min(check_ns));
+                Progress::Waiting
+            }
             Progress::Done if proposal.is_out() => fail(turn, OUTCOME_UNKNOWN),
             Progress::Done => fail(turn, RequestError::DeadlineExceeded),
         }
@@ -133,7 +141,10 @@ impl Machine for Editor {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match self.attempt {
+        let is_stalled = turn.epochs.is_stalled(turn.now);
+        match &self.attempt {
+            Some(attempt) if is_stalled && attempt.proposal.is_out() => fail(turn, OUTCOME_UNKNOWN),
+            _ if is_stalled => fail(turn, stalled(turn.me)),
             Some(_) => self.drive(turn, |proposal, turn| proposal.on_deadline(turn)),
             None => fail(turn, RequestError::DeadlineExceeded),
         }

@@ -6,7 +6,7 @@
 //!
 //! The change also waits briefly for the other responsive members, so that the next request usually meets no stale node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::{OwnerCause, OwnerFailure};
 use kvorum_protocol::{BucketName, RequestError};
@@ -103,7 +103,8 @@ pub(super) fn check_reachable(turn: &Turn<'_>, class: ClassId) -> Result<(), Req
     Err(RequestError::Unavailable { needed, got, causes })
 }
 
-/// Waits until the members have adopted a revision. It ends with [`ChildOutcome::Fenced`], or else with [`ChildOutcome::Failed`].
+/// Waits until the members have adopted a revision. It ends with [`ChildOutcome::Fenced`], [`ChildOutcome::Stalled`] or
+/// [`ChildOutcome::Failed`].
 #[derive(Clone)]
 pub(super) struct Fence {
     revision: u64,
@@ -117,6 +118,8 @@ pub(super) struct Fence {
     confirmed: BTreeSet<NodeId>,
     /// Nodes that could not read that bucket, or hold hints of it.
     failed: BTreeSet<NodeId>,
+    /// Nodes that have answered without adopting the revision, each with whether it could check its hints.
+    stalled: BTreeMap<NodeId, bool>,
     /// When to stop waiting for the nodes that are not needed.
     patience_ns: u64,
     deadline_ns: u64,
@@ -133,6 +136,7 @@ impl Fence {
             needs_all: false,
             confirmed: BTreeSet::new(),
             failed: BTreeSet::new(),
+            stalled: BTreeMap::new(),
             patience_ns: 0,
             deadline_ns,
         }
@@ -153,7 +157,10 @@ impl Fence {
     }
 
     fn is_awaited(&self, turn: &Turn<'_>, node: NodeId) -> bool {
-        turn.reaches(node) && !self.confirmed.contains(&node) && !self.failed.contains(&node)
+        turn.reaches(node)
+            && !self.confirmed.contains(&node)
+            && !self.failed.contains(&node)
+            && !self.stalled.contains_key(&node)
     }
 
     fn ask(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -178,8 +185,14 @@ impl Fence {
         let members = turn.view.members.iter().map(|member| member.id);
         let awaited: Vec<NodeId> = members.filter(|node| self.is_awaited(turn, *node)).collect();
         let is_late = turn.now.mono_ns >= self.deadline_ns;
-        if self.needs_all && (!self.failed.is_empty() || is_late && !awaited.is_empty()) {
+        let has_failed = !self.failed.is_empty() && !turn.has_planted(Planted::FenceIgnoresFailure);
+        if self.needs_all && (has_failed || is_late && !awaited.is_empty()) {
             return turn.finish(ChildOutcome::Failed);
+        }
+        if self.needs_all
+            && let Some((node, _)) = self.stalled.iter().find(|(_, is_checked)| !**is_checked)
+        {
+            return turn.finish(ChildOutcome::Stalled(*node));
         }
         let is_patient = turn.now.mono_ns < self.patience_ns;
         if awaited.iter().any(|node| self.needs_all || is_patient && turn.prefers(*node)) {
@@ -192,10 +205,11 @@ impl Fence {
             return turn.finish(ChildOutcome::Fenced { floor: self.floor });
         }
         let can_confirm = |node| self.confirmed.contains(&node) || self.is_awaited(turn, node);
-        match turn.now.mono_ns < self.deadline_ns && suffice(&can_confirm) {
-            true => Progress::Waiting,
-            false => turn.finish(ChildOutcome::Failed),
+        if !is_late && suffice(&can_confirm) {
+            return Progress::Waiting;
         }
+        let stalled = self.stalled.keys().find(|node| !self.confirmed.contains(node));
+        turn.finish(stalled.map_or(ChildOutcome::Failed, |node| ChildOutcome::Stalled(*node)))
     }
 }
 
@@ -211,11 +225,17 @@ impl Machine for Fence {
             PeerMessage::Position { report } if report.revision >= self.revision => {
                 self.confirmed.insert(from);
             }
-            PeerMessage::Floor { count: Some(count) } => {
+            PeerMessage::Floor { count: Some(_), revision }
+                if revision < self.revision && !turn.has_planted(Planted::FencedBeforeAdoption) =>
+            {
+                self.stalled.insert(from, true);
+            }
+            PeerMessage::Stalled => _ = self.stalled.insert(from, false),
+            PeerMessage::Floor { count: Some(count), .. } => {
                 self.floor = self.floor.max(count);
                 self.confirmed.insert(from);
             }
-            PeerMessage::Floor { count: None } => _ = self.failed.insert(from),
+            PeerMessage::Floor { count: None, .. } => _ = self.failed.insert(from),
             _ => {}
         }
         self.advance(turn)
@@ -230,6 +250,7 @@ impl Machine for Fence {
         turn.enter_current_epoch();
         self.confirmed.clear();
         self.failed.clear();
+        self.stalled.clear();
         self.ask(turn)
     }
 

@@ -33,7 +33,8 @@ impl HintCheck {
 
     fn report(&self, turn: &mut Turn<'_>, is_clear: bool) -> Progress {
         let (node, token) = self.asker;
-        turn.send_to_any(node, token, PeerMessage::Floor { count: is_clear.then_some(0) });
+        let (count, revision) = (is_clear.then_some(0), turn.view.position().revision);
+        turn.send_to_any(node, token, PeerMessage::Floor { count, revision });
         Progress::Done
     }
 }
@@ -55,7 +56,7 @@ impl Machine for HintCheck {
         if hints.iter().any(is_due) && !turn.has_planted(Planted::DeletionIgnoresHints) {
             return self.report(turn, false);
         }
-        match hints.pop().filter(|_| more) {
+        match hints.pop().filter(|_| more && !turn.has_planted(Planted::HintCheckEndsAfterPage)) {
             Some((last, _)) => HintCheck::list(turn, Some(last)),
             None if turn.view.epoch.is_resting()
                 || turn.has_planted(Planted::DeletionIgnoresMoves) =>

@@ -18,23 +18,42 @@ use crate::engine::catalog::hints::HintCheck;
 use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
 impl Engine {
     /// Answers [`PeerMessage::AskFloor`]. A peer asks again until it has the answer, so one walk at a time is enough for it.
+    ///
+    /// Only a stalled node is asked at a `revision` that it has not adopted. It can check its hints, but its floor may still rise.
     pub(in crate::engine) fn report_floor(
         &mut self,
         now: Now,
         (node, token): (NodeId, u64),
         bucket: &BucketName,
+        revision: u64,
     ) {
         if self.catalog.floor_walks.get(&node).is_some_and(|walk| self.machines.has(*walk)) {
             return;
         }
+        let adopted = self.view.position().revision;
         let Some(settings) = self.view.buckets.get(bucket).filter(|_| !self.stopped) else {
-            return self.send_to_any(now, node, token, PeerMessage::Floor { count: None });
+            // A node stores no records of a bucket that it has yet to adopt.
+            let is_later = bucket.generation() > Some(adopted) && self.view.catalog.is_some();
+            let count = (is_later && !self.stopped).then_some(0);
+            return self.send_to_any(
+                now,
+                node,
+                token,
+                PeerMessage::Floor { count, revision: adopted },
+            );
         };
+        if settings.rule == MergeRule::Consensus
+            && adopted < revision
+            && !Planted::FencedBeforeAdoption.is_armed(self.options.planted)
+        {
+            return self.send_to_any(now, node, token, PeerMessage::Stalled);
+        }
         let bucket = bucket.detached();
         let walk: Box<dyn Machine> = if settings.rule == MergeRule::Consensus {
             Box::new(Walk::new(bucket, settings.class, Purpose::Floor { node, token, count: 0 }))
@@ -150,7 +169,7 @@ impl Walk {
 
     fn visit(&mut self, turn: &mut Turn<'_>, page: ScanPage) {
         let last = page.through.or_else(|| Some(page.keys.last()?.key.clone()));
-        self.next = last.filter(|_| page.more);
+        self.next = last.filter(|_| page.more && !turn.has_planted(Planted::WalkEndsAfterPage));
         let (token, partitions) = (turn.token, turn.view.layout().partitions());
         for scanned in page.keys {
             let key = RecordKey::new(self.class, partitions, self.bucket.clone(), scanned.key);
@@ -187,7 +206,8 @@ impl Walk {
 
     fn report(&self, turn: &mut Turn<'_>, count: Option<u64>) -> Progress {
         if let Purpose::Floor { node, token, .. } | Purpose::Values { node, token } = self.purpose {
-            turn.send_to_any(node, token, PeerMessage::Floor { count });
+            let revision = turn.view.position().revision;
+            turn.send_to_any(node, token, PeerMessage::Floor { count, revision });
         }
         Progress::Done
     }

@@ -3,6 +3,8 @@
 //! - **A new cluster** gets an empty catalog once all members are connected. A majority is enough only if a client creates a bucket or a
 //!   token. Members that have lost their disks therefore wait for the one that still has the catalog, instead of denying its buckets. A
 //!   sole member always waits for such a client, because it may have lost its disk and forgotten the nodes that had joined it.
+//! - **A cluster that has lost its catalog,** but not its logs, gets a new one only when the operator asks for it. The old one may still be
+//!   restored, and a new one would hide the records of its buckets.
 //! - **An upgraded cluster** keeps buckets and tokens in gossip until the operator finishes the upgrade. A first epoch then freezes them.
 //!   A second one imports them once **every** member reports the same, because a single member may have acknowledged a change.
 //!
@@ -11,11 +13,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kvorum_protocol::message::{ChangeAsk, ChangeRefusal, Features, LimitKind, MergeRule};
+use kvorum_protocol::message::{
+    ChangeAsk, ChangeRefusal, Features, LimitKind, MergeRule, OwnerCause,
+};
 use kvorum_protocol::{Request, RequestError, codec, limits as bounds};
 use kvorum_ring::NodeId;
 
-use crate::catalog::intent::check_count;
+use crate::catalog::intent::{check_count, unavailable};
 use crate::catalog::{Catalog, Update};
 use crate::engine::catalog::barrier::ask_position;
 use crate::engine::catalog::fail;
@@ -98,6 +102,8 @@ impl StartCatalog {
     /// The decree that the reports allow.
     fn decree(&self, turn: &Turn<'_>) -> Result<Decree, RequestError> {
         let (view, random) = (turn.view, random_number(turn.token.0, "catalog") as u32);
+        let lost_by =
+            self.reports.iter().find(|(_, it)| it.has_lost_catalog).map(|(node, _)| *node);
         let catalog = if view.uses_gossip() && self.order.is_some() {
             let bytes = view.tokens.entries.values().map(|entry| entry.bytes()).sum();
             check_count(LimitKind::TokenBytes, bytes, bounds::TOKENS_BYTES)?;
@@ -113,9 +119,11 @@ impl StartCatalog {
         } else if view.uses_gossip() || self.reports.values().any(|report| report.is_gossiped) {
             // Gossip will soon tell this node that the cluster is not new.
             return Err(RequestError::WrongLayout);
+        } else if let Some(node) = lost_by.filter(|_| self.order.is_none() || self.is_for_edit) {
+            return Err(unavailable(node, OwnerCause::CatalogLost));
         } else {
             // The records of a catalog that this node has lost must be neither dropped nor inherited, so the generations start far higher.
-            let has_lost_one = turn.epochs.kept().lacks;
+            let has_lost_one = turn.epochs.kept().lacks || lost_by.is_some();
             Some(Catalog::new(random, if has_lost_one { turn.now.wall_ms.max(1) } else { 1 }))
         };
         let mut epoch = view.epoch.next();

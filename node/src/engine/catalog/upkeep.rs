@@ -2,10 +2,13 @@
 //!
 //! The change coordinator does it. Two nodes that both take themselves for that only slow each other down. Every node checks periodically
 //! while there is such work, so that it can take over. Otherwise no timer runs.
+//!
+//! A stalled change coordinator is up, but never sees that a bucket is closed. So the next voters take over a deletion too, each much later.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use kvorum_protocol::Response;
+use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, Token};
 
 use crate::catalog::intent::Intent;
@@ -25,9 +28,8 @@ pub(super) struct Upkeep {
     /// The last machine that starts the catalog or retires tokens, and the last that finishes a deletion. They may have ended.
     editing: Option<Token>,
     deleting: Option<Token>,
-    /// The revisions that had closed buckets at an earlier check, and when their deletions count as interrupted.
-    closed: BTreeSet<u64>,
-    interrupted_ns: u64,
+    /// For each revision that keeps a bucket closed, the first check that saw it, in monotonic nanoseconds.
+    closed: BTreeMap<u64, u64>,
 }
 
 impl CatalogWork {
@@ -54,7 +56,7 @@ impl Engine {
         }
         let is_coordinator = self.change_coordinator() == Some(self.me);
         let has_edit = self.start_due_edit(now, is_coordinator);
-        if self.finish_deletion(now, is_coordinator) || has_edit {
+        if self.finish_deletion(now) || has_edit {
             let pause_ms = self.options.shrink.interval_ms(limits::CATALOG_UPKEEP_MS);
             self.catalog.upkeep.next_ns.get_or_insert(now.after_ms(pause_ms));
         }
@@ -82,22 +84,27 @@ impl Engine {
         true
     }
 
+    /// How long a bucket stays closed before this node takes over its deletion. The change coordinator is the first voter that is up.
+    fn takeover_ns(&self) -> u64 {
+        let voters = self.view.epoch.voters().into_iter();
+        let mut up = voters.filter(|node| *node == self.me || self.peers.is_up(*node));
+        let Some(rank) = up.position(|node| node == self.me) else { return u64::MAX };
+        let first_ns = self.options.shrink.interval_ms(limits::CATALOG_UPKEEP_MS) * NS_PER_MS;
+        first_ns.saturating_mul(limits::TAKEOVER_FACTOR.saturating_pow(rank as u32))
+    }
+
     /// Takes over a deletion that has kept its bucket closed for a while. Returns whether any bucket is closed.
-    fn finish_deletion(&mut self, now: Now, is_coordinator: bool) -> bool {
-        let (view, upkeep) = (self.view.clone(), &mut self.catalog.upkeep);
+    fn finish_deletion(&mut self, now: Now) -> bool {
+        let (view, patience_ns) = (self.view.clone(), self.takeover_ns());
+        let upkeep = &mut self.catalog.upkeep;
         let closed = view.buckets.iter().filter(|(_, settings)| is_closed(settings));
         let closed: Vec<_> = closed.map(|(name, settings)| (name, revision_of(settings))).collect();
-        if now.mono_ns < upkeep.interrupted_ns {
-            return !closed.is_empty();
-        }
-        let interrupted = closed.iter().find(|(_, revision)| upkeep.closed.contains(revision));
-        upkeep.closed = closed.iter().map(|(_, revision)| *revision).collect();
-        if !closed.is_empty() {
-            upkeep.interrupted_ns =
-                now.after_ms(self.options.shrink.interval_ms(limits::CATALOG_UPKEEP_MS));
-        }
+        let seen_ns = |revision| upkeep.closed.get(revision).copied().unwrap_or(now.mono_ns);
+        upkeep.closed = closed.iter().map(|(_, revision)| (*revision, seen_ns(revision))).collect();
+        let interrupted = closed
+            .iter()
+            .find(|(_, revision)| now.mono_ns - upkeep.closed[revision] >= patience_ns);
         if let Some((name, revision)) = interrupted
-            && is_coordinator
             && !upkeep.deleting.is_some_and(|machine| self.machines.has(machine))
         {
             let deletion = Deletion::new(now, (*name).clone(), *revision);

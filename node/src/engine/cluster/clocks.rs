@@ -9,7 +9,7 @@
 //! - **A reply** is taken as the time at the middle of its round trip. It is ignored if the round trip exceeded the skew limit.
 //! - **An even number** of clocks has two medians. They are far apart only if half of the clocks are wrong, and it is unknown which half.
 //!   Then the later one sets the expiry of new values, and the earlier one decides whether a value has expired. So a value may stay visible
-//!   for too long, but is not lost.
+//!   for too long, but is not lost. The later one also decides whether a client's clock is too fast, so a slow node refuses no correct client.
 //!
 //! # Guarantee
 //! While fewer than half of the known clocks are wrong, by any amount, cluster time is within 1.5 times the skew limit of the true time. A
@@ -133,13 +133,18 @@ impl Clocks {
         self.others_ms.len()
     }
 
+    /// Whether this node has peers, but none has told it the time yet.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        !self.peers.is_empty() && self.others_ms.is_empty()
+    }
+
     /// Converts the local time `now` to the cluster time that decides whether a value has expired.
     pub(crate) fn time(&self, now: Now) -> Now {
         let own_ms = ahead_ms(now);
         Now { wall_ms: wall_ms(now, unless_near(own_ms, self.middle(own_ms).0)), ..now }
     }
 
-    /// The time at which a new value's TTL starts.
+    /// The latest time that it may be. A new value's TTL starts then, and the times in clients' requests are checked against it.
     pub(crate) fn written_ms(&self, now: Now) -> u64 {
         wall_ms(now, unless_near(self.own_ms, self.middle(self.own_ms).1))
     }

@@ -54,13 +54,30 @@ impl Engine {
         let is_gone = epoch.gone.contains(&from);
         let is_telling = matches!(frame.message, PeerMessage::Epoch { .. });
         let is_ahead = frame.epoch > epoch.number && !is_gone;
-        let is_news = !is_ahead || frame.epoch > self.epochs.kept.epoch.number;
+        let is_stalled = is_ahead && self.epochs.is_stalled(now);
+        let has_edits = is_stalled && frame.catalog.revision > self.epochs.kept.position().revision;
+        let is_news = !is_ahead || frame.epoch > self.epochs.kept.epoch.number || has_edits;
         if is_news && !is_telling && self.epochs.may_tell(now, from) {
             let message = match is_ahead {
                 true => PeerMessage::Hello,
                 false => PeerMessage::Epoch { epoch, catalog: self.update_from(frame.catalog) },
             };
             self.send(from, 0, message);
+        }
+        match &frame.message {
+            PeerMessage::AskFloor { .. } if is_stalled => {
+                self.send(from, frame.token, PeerMessage::Stalled);
+                return None;
+            }
+            // It is refused, so that its sender can try another owner.
+            PeerMessage::Forward { request, .. }
+                if is_stalled
+                    && request.bucket().is_some()
+                    && self.epochs.kept.epoch.number > self.view.epoch.number =>
+            {
+                return Some(frame);
+            }
+            _ => {}
         }
         if is_ahead && frame.message.awaits_epoch() {
             return self.park(from, frame);
@@ -78,7 +95,7 @@ impl Engine {
             if is_news && !is_telling && self.epochs.may_tell(now, from) {
                 self.send(from, 0, PeerMessage::Hello);
             }
-            return match self.awaits_catalog(&frame.message) {
+            return match self.awaits_catalog(now, &frame.message) {
                 true => self.park(from, frame),
                 false => Some(frame),
             };
@@ -95,9 +112,15 @@ impl Engine {
     }
 
     /// Whether this node must adopt the sender's catalog before it handles a message.
-    fn awaits_catalog(&self, message: &PeerMessage) -> bool {
+    fn awaits_catalog(&self, now: Now, message: &PeerMessage) -> bool {
         let is_unknown = |bucket| !self.view.buckets.contains_key(bucket);
         match message {
+            // Their senders would wait until their deadlines. Both handlers allow for a catalog that lags.
+            PeerMessage::AskFloor { .. } | PeerMessage::Forward { .. }
+                if self.epochs.is_stalled(now) =>
+            {
+                false
+            }
             PeerMessage::Propose { .. }
             | PeerMessage::AskPosition
             | PeerMessage::AskFloor { .. }
@@ -127,7 +150,15 @@ impl Engine {
     }
 
     fn update_from(&self, position: Position) -> Option<Box<Update>> {
-        Some(Box::new(self.view.catalog.as_ref()?.update_from(position)))
+        let catalog = self.view.catalog.as_ref()?;
+        let update = catalog.update_from(position);
+        if Planted::NoSnapshotAtEdge.is_armed(self.options.planted)
+            && matches!(update, Update::Snapshot { .. })
+        {
+            let revision = position.revision + 1;
+            return Some(Box::new(catalog.update_from(Position { revision, ..position })));
+        }
+        Some(Box::new(update))
     }
 
     /// Records a chosen decree, or asks its sender for the edits that precede it.

@@ -212,6 +212,13 @@ impl Proposal {
         self.agreed.iter().filter(is_named).count()
     }
 
+    /// A voter proposes an edit only once it has saved its own promise. If its disk is full, the edit then fails without being applied.
+    fn awaits_own_promise(&self, turn: &Turn<'_>) -> bool {
+        self.wanted.epoch.is_none()
+            && self.voters.all.contains(&turn.me)
+            && !self.agreed.contains_key(&turn.me)
+    }
+
     fn receive(
         &mut self,
         turn: &mut Turn<'_>,
@@ -239,6 +246,9 @@ impl Proposal {
             return Progress::Waiting;
         }
         if self.stage == Stage::Preparing {
+            if self.awaits_own_promise(turn) {
+                return Progress::Waiting;
+            }
             if is_forced {
                 self.recover_catalog(turn);
             }

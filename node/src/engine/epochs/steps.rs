@@ -34,7 +34,11 @@ impl RequestContext<'_> {
                 return Ok(Box::new(StartCatalog::for_edit(order, deadline_ns)));
             }
             // A sole member has no upgrade to finish, and may have forgotten the nodes that have its catalog.
-            ChangeStep::StartCatalog if self.view.is_new_and_alone() => Ok(None),
+            ChangeStep::StartCatalog
+                if self.view.is_new_and_alone() && !self.epochs.has_lost_catalog() =>
+            {
+                Ok(None)
+            }
             ChangeStep::StartCatalog => {
                 return Ok(Box::new(StartCatalog::new(Some(order), deadline_ns)));
             }

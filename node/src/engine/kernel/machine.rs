@@ -67,6 +67,8 @@ pub(crate) enum ChildOutcome {
     Repaired { merged: RepairHolding, lacking: Option<NodeId>, floor: Floor },
     /// Enough owners have synced a change of a bucket. `floor` is the highest revision of its keys, if that was asked for.
     Fenced { floor: u64 },
+    /// A fence needs this node, which cannot save the change.
+    Stalled(NodeId),
 }
 
 /// The state machine of one request or background job. Any event may be late, duplicated, or meant for an earlier phase.

@@ -20,6 +20,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
 
 use self::paxos::{Chosen, Ended, Paxos};
+use crate::catalog::intent::unavailable;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
@@ -243,6 +244,10 @@ impl Consensus {
         else {
             return Ok(self.read(turn, &chosen));
         };
+        if decision == Decision::Premature && turn.clocks.is_unconfirmed() {
+            // This node's clock may be the wrong one, so another owner decides.
+            return Err(unavailable(turn.me, OwnerCause::ClockSkew));
+        }
         let revision = revision_of(decision, turn.now.wall_ms)?;
         let dot = set.dot_of(write.operation, revision);
         let is_value = matches!(write.change, Change::Value { .. } | Change::Finish(_));

@@ -1,6 +1,7 @@
 //! Validates a request, and routes it to the machine that coordinates or forwards it.
 //!
-//! A request for an unknown bucket first waits for a read barrier (`catalog/lookup.rs`).
+//! A request for an unknown bucket first waits for a read barrier (`catalog/lookup.rs`). One for a bucket whose new settings are
+//! being saved waits for them (`catalog/stall.rs`).
 //!
 //! Validation rejects requests that do not fit the bucket's merge rule, quorums out of range, oversized values, and
 //! contexts that this cluster did not seal for this key. A request that is refused here has changed nothing and sent no message. For a
@@ -22,10 +23,12 @@ use kvorum_ring::{KeyHash, NodeId, PartitionId};
 use kvorum_store::{Now, Wanted};
 
 use crate::engine::catalog;
+use crate::engine::catalog::stall::AwaitAdoption;
 use crate::engine::cluster::clocks::Clocks;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::{ClusterView, Place};
+use crate::engine::epochs::Epochs;
 use crate::engine::epochs::status::Status;
 use crate::engine::kernel::machine::{Machine, small};
 use crate::engine::planted::Planted;
@@ -58,6 +61,7 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) view: &'a Arc<ClusterView>,
     pub(crate) peers: &'a Peers,
     pub(crate) clocks: &'a Clocks,
+    pub(crate) epochs: &'a Epochs,
     /// This node has lost its disk, and no peer has confirmed its epoch since.
     pub(crate) may_be_outdated: bool,
     /// This node may lack a write that its full disk has refused.
@@ -91,6 +95,9 @@ impl RequestContext<'_> {
         }
         let deadline_ns = self.deadline_ns(&arrival)?;
         let Arrival { request, hops, .. } = arrival;
+        if self.must_await_adoption(&request)? {
+            return Ok(Box::new(AwaitAdoption { request, deadline_ns }));
+        }
         if !self.knows_bucket(&request)? {
             return self.await_bucket(request, hops, deadline_ns);
         }

@@ -93,6 +93,8 @@ pub(crate) struct Snapshot {
     pub(crate) quorums: Quorums,
     /// The node accepts clients.
     pub(crate) is_serving: bool,
+    /// The node knows of an edit or an epoch that it cannot save.
+    pub(crate) is_stalled_behind: bool,
     /// A graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
 }
@@ -176,6 +178,7 @@ impl Snapshot {
                 conflicts: Vec::new(),
             },
             is_serving: true,
+            is_stalled_behind: false,
             is_stopping: false,
         }
     }

@@ -58,7 +58,7 @@ impl Driver {
             node,
             peers: others.map(|peer| self.peers.state(peer, engine.peer_stats(peer))).collect(),
             engine: stats,
-            catalog: engine.catalog_status(),
+            catalog: engine.catalog_status(now),
             store,
             disks,
             hinted: shard.hint_targets(),
@@ -77,6 +77,7 @@ impl Driver {
             partitions: cluster.partitions(is_up),
             quorums: Quorums::count(cluster.view(), owner_state),
             is_serving: *self.parts.serves.borrow(),
+            is_stalled_behind: engine.is_stalled_behind(now),
             is_stopping: self.stopping.is_some(),
         }
     }

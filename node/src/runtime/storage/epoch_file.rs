@@ -5,11 +5,14 @@
 //! a snapshot (`catalog_file.rs`), and lists the edits since then.
 //!
 //! A voter that has forgotten its promises must not vote under the same store id. If the file or its snapshot is damaged, or missing
-//! although the facts file records one, the node therefore takes a random id and rebuilds, as after a lost disk. A sole voter has no peer
-//! that could supply the catalog, so it keeps a second copy beside its log, which may be on another disk.
+//! although the facts file records one, the node therefore takes a random id and rebuilds, as after a lost disk.
+//!
+//! Records are useless without their catalog. A node therefore keeps a second copy beside its log if it is the sole voter, or if the log
+//! may outlive its directory. Every log also gets a marker, so that no new catalog silently takes the place of a lost one.
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -22,6 +25,9 @@ use crate::runtime::error::RunError;
 use crate::runtime::storage::{catalog_file, directory};
 
 const SPARE_FILE: &str = "epoch-copy";
+const MARKER_FILE: &str = "HAD_CATALOG";
+const MARKER_TEXT: &[u8] =
+    b"The records of this log belong to the catalog in the node's file `epoch`.\n";
 const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
 const FORMAT: u8 = 1;
 /// The same encoding, for an epoch with machines. A release that would take them for zones refuses to start.
@@ -78,28 +84,53 @@ fn encode(store: u128, content: &Content) -> Vec<u8> {
 pub(crate) struct EpochFile {
     store: u128,
     main: Writer,
-    /// The second copy of a sole voter.
+    /// The second copy, beside the log.
     spare: Writer,
+    /// The log is outside the node's directory, or on another file system.
+    is_log_apart: bool,
+    marker: PathBuf,
 }
 
 impl EpochFile {
     /// `log` is the directory of the store's log.
     pub(crate) fn new(path: PathBuf, log: &Path, store: u128) -> EpochFile {
         let spare = Writer { path: log.join(SPARE_FILE), snapshot: None };
-        EpochFile { store, main: Writer { path, snapshot: None }, spare }
+        let is_log_apart = !path.parent().is_some_and(|directory| contains(directory, log));
+        let (main, marker) = (Writer { path, snapshot: None }, log.join(MARKER_FILE));
+        EpochFile { store, main, spare, is_log_apart, marker }
     }
 
     /// Replaces the state durably. The second copy goes first, so it is never older than what the node has acted on.
     pub(crate) fn save(&mut self, kept: &Kept) -> io::Result<()> {
-        if kept.catalog.is_some() && kept.epoch.voters().len() == 1 {
+        if kept.catalog.is_some() && (self.is_log_apart || kept.epoch.voters().len() == 1) {
             self.spare.save(self.store, kept)?;
         } else if self.spare.path.exists() {
             fs::remove_file(&self.spare.path)?;
             self.spare.snapshot = None;
             catalog_file::remove_others(&self.spare.path, None)?;
         }
-        self.main.save(self.store, kept)
+        self.main.save(self.store, kept)?;
+        if kept.catalog.is_some() && !self.marker.exists() {
+            directory::replace(&self.marker, MARKER_TEXT)?;
+        }
+        Ok(())
     }
+}
+
+/// Whether `log` is known to be inside `directory`, and on its file system.
+fn contains(directory: &Path, log: &Path) -> bool {
+    let locate = |path: &Path| Some((path.canonicalize().ok()?, path.metadata().ok()?.dev()));
+    match (locate(directory), locate(log)) {
+        (Some((outer, outer_device)), Some((inner, inner_device))) => {
+            inner.starts_with(outer) && inner_device == outer_device
+        }
+        _ => false,
+    }
+}
+
+/// Whether a catalog was ever saved for the records in this log directory.
+pub(crate) fn has_had_catalog(log: &Path) -> bool {
+    log.join(MARKER_FILE).exists()
 }
 
 /// Writes one copy of the state.
@@ -137,7 +168,7 @@ impl Writer {
 /// [`RunError::File`] if the file cannot be read, or was written by a later release.
 pub(crate) fn load(path: &Path, log: &Path, has_been: bool) -> Result<Found, RunError> {
     let (trouble, is_lost) = match load_copy(path).map_err(RunError::file(path))? {
-        Found::Nothing => ("missing", has_been),
+        Found::Nothing => ("missing", has_been || has_had_catalog(log)),
         Found::Lost => ("damaged", true),
         found @ Found::Kept { .. } => return Ok(found),
     };
@@ -281,7 +312,7 @@ mod tests {
             kept = edited(kept, 50);
             file.save(&kept).unwrap();
             assert_eq!(loaded(&path).as_ref(), Some(&kept));
-            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 4);
+            assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 5);
             snapshots.insert(file.main.snapshot.unwrap().1);
         }
         assert_eq!(snapshots.len(), 3);
@@ -304,6 +335,28 @@ mod tests {
             fs::remove_file(snapshot).unwrap();
         }
         assert_eq!(loaded(&path), None);
+    }
+
+    #[test]
+    fn a_log_that_outlives_its_directory_has_the_catalog_or_shows_that_it_is_lost() {
+        let mut kept = edited(kept(), 3);
+        let members = [1, 2].map(|id| Member::new(NodeId(id))).into();
+        let (partitions, classes) =
+            (PartitionCount::new(1).unwrap(), vec![ReplicationClass::default()]);
+        let input = LayoutInput { lineage: 0, version: 1, partitions, classes, members };
+        Arc::make_mut(&mut kept.epoch).layout = Arc::new(Layout::plan(input, None).unwrap());
+        for (log, is_apart) in [("node/log", false), ("node/../log", true)] {
+            let root = tempfile::tempdir().unwrap();
+            let (path, log) = (root.path().join("node/epoch"), root.path().join(log));
+            fs::create_dir(root.path().join("node")).unwrap();
+            fs::create_dir(&log).unwrap();
+            EpochFile::new(path.clone(), &log, 7).save(&kept).unwrap();
+            fs::remove_file(&path).unwrap();
+            match load(&path, &log, false).unwrap() {
+                Found::Kept { kept: found, .. } => assert!(is_apart && *found == kept),
+                found => assert!(!is_apart && matches!(found, Found::Lost), "{found:?}"),
+            }
+        }
     }
 
     #[test]

@@ -50,6 +50,14 @@ impl Draft {
             Self::stale_versioning,
             Self::new_directory,
             Self::get_forwarded_to_new_directory,
+            Self::stalled_coordinator,
+            Self::stalled_owner_of_closed_bucket,
+            Self::deleted_keys_before_live_one,
+            Self::hint_on_later_page,
+            Self::edge_of_recent_edits,
+            Self::slow_clock_after_restart,
+            Self::lost_directories,
+            Self::unaware_coordinator,
         ];
         self.add(20_000, CatalogStep::CreateBucket { bucket: 0, copies: 3 }).at(0);
         self.add(200_000, PUT).at(0);
@@ -65,12 +73,19 @@ impl Draft {
         }
     }
 
+    /// Leaves node 0 only its link to node 1. While that one is stalled, node 0 learns of no edit.
+    fn isolate_with_node_1(&mut self, for_ms: u32) {
+        for peer in 2..self.plan.nodes() {
+            self.add(ms(0), cut(peer, for_ms)).at(0);
+        }
+    }
+
     /// A majority of the voters changes the settings, while two of the three owners cannot learn of it.
     fn stale_owners(&mut self) {
         self.plan.members = self.stream.pick(&[5, 7]);
         self.add(ms(0), stall(2_000)).at(0);
         self.add(ms(0), stall(2_000)).at(1);
-        self.add(ms(0), cut(2, 2_000)).at(0);
+        self.isolate_with_node_1(2_000);
         let hedge_us = Some(self.stream.pick(&[50_000, 300_000]));
         self.add(ms(20), CatalogStep::SetBucket { bucket: 0, hedge_us }).at(3);
         self.add(ms(100), PUT).at(0).repeated(12, 150_000);
@@ -258,5 +273,108 @@ impl Draft {
         self.add(ms(0), cut(1, 800)).at(0);
         self.add(ms(0), cut(2, 800)).at(0);
         self.add(ms(0), CatalogStep::GetFromOneOwner).at(3).repeated(40, 300);
+    }
+
+    /// An owner learns of changes that it cannot save, while it gets puts from clients and from a node that is no owner.
+    fn stalled_coordinator(&mut self) {
+        self.plan.members = 4;
+        let bucket = self.stream.pick(&[0, 2]);
+        let create = CatalogStep::CreateBucket { bucket, copies: 3 };
+        self.add(100_000, create.clone()).at(1);
+        self.add(ms(0), stall(4_000)).at(0);
+        self.add(ms(50), CatalogStep::SetBucket { bucket, hedge_us: None }).repeated(3, 400_000);
+        let key = CatalogKey { bucket, number: 0 };
+        self.add(ms(100), CatalogStep::DefaultPut { key }).repeated(12, 150_000);
+        self.add(ms(2_000), CatalogStep::Delete { key }).repeated(3, 100_000);
+        self.add(ms(2_400), CatalogStep::DeleteBucket { bucket }).repeated(2, 200_000);
+        self.add(ms(3_200), create).repeated(2, 200_000);
+    }
+
+    /// A deletion needs an owner that cannot save the closing of the bucket. The third owner is cut off, and writes with that one.
+    fn stalled_owner_of_closed_bucket(&mut self) {
+        (self.plan.members, self.plan.detect_us) = (5, 1_000);
+        self.add(260_000, CatalogStep::Delete { key: KEY }).at(0);
+        self.isolate_with_node_1(4_000);
+        self.add(ms(0), stall(4_000)).at(1);
+        self.add(ms(50), CatalogStep::DeleteBucket { bucket: 0 }).at(3);
+        self.add(ms(2_000), CatalogStep::CreateBucket { bucket: 0, copies: 3 }).at(3);
+        self.add(ms(2_200), PUT).at(0).repeated(3, 200_000);
+    }
+
+    /// An owner has missed the deletes of several pages of keys, which sort before a live one. Its listings begin with empty pages.
+    fn deleted_keys_before_live_one(&mut self) {
+        const LIVE: u8 = 8;
+        (self.plan.detect_us, self.plan.shrink) = (1_000, self.stream.word());
+        for number in 1..=LIVE {
+            let key = CatalogKey { number, ..KEY };
+            self.add(200_000, CatalogStep::DefaultPut { key }).at(0);
+        }
+        self.add(ms(0), partition(&[], 300)).at(0);
+        for number in 0..LIVE {
+            self.add(ms(50), CatalogStep::Delete { key: CatalogKey { number, ..KEY } }).at(1);
+        }
+        self.add(ms(400), CatalogStep::DeleteBucket { bucket: 0 }).at(0);
+        self.add(ms(1_000), CatalogStep::Delete { key: CatalogKey { number: LIVE, ..KEY } }).at(0);
+        self.add(ms(1_200), CatalogStep::DeleteBucket { bucket: 0 });
+    }
+
+    /// Only fallbacks have an acknowledged write when its bucket is to be deleted. Its hint follows a page of another bucket's.
+    fn hint_on_later_page(&mut self) {
+        (self.plan.members, self.plan.detect_us) = (5, 1_000);
+        self.add(ms(0), partition(&[4], 400)).at(3);
+        for node in [3, 4] {
+            self.add(ms(0), CatalogStep::PauseHints { paused: true }).at(node);
+        }
+        for (bucket, keys) in [(2, 3), (3, 1)] {
+            self.add(100_000, CatalogStep::CreateBucket { bucket, copies: 3 }).at(1);
+            for number in 0..keys {
+                let key = CatalogKey { bucket, number };
+                self.add(ms(100), CatalogStep::DefaultPut { key }).at(3);
+            }
+        }
+        self.add(ms(500), CatalogStep::DeleteBucket { bucket: 3 }).repeated(2, 200_000);
+    }
+
+    /// A node misses some edits before its peers restart, and some afterwards. The peers may remember only the latter.
+    fn edge_of_recent_edits(&mut self) {
+        self.plan.detect_us = 1_000;
+        self.add(ms(0), partition(&[], 1_200)).at(0);
+        for edit in 0..self.stream.pick(&[0, 1, 1, 2]) {
+            self.add(ms(50 + edit * 100), SET).at(1);
+        }
+        for node in [1, 2] {
+            self.add(ms(400), CatalogStep::Crash { down_us: 10_000 }).at(node);
+        }
+        for edit in 0..self.below(3) {
+            self.add(ms(700 + edit * 100), SET).at(1);
+        }
+    }
+
+    /// All nodes lose power, and only a majority returns. One of its two clocks is slow.
+    fn slow_clock_after_restart(&mut self) {
+        (self.plan.ask_clock_every_ms, self.plan.detect_us) = (10_000, 1_000);
+        let slow = self.below(2) as u16;
+        self.add(0, CatalogStep::SetClock { ahead_s: -3_600 }).at(slow);
+        for (node, down_us) in [(0, 10_000), (1, 10_000), (2, 2_500_000)] {
+            self.add(ms(0), CatalogStep::Crash { down_us }).at(node);
+        }
+        // A key that was written recently accepts a slightly later time by any clock.
+        let key = CatalogKey { number: 1, ..KEY };
+        self.add(ms(10), CatalogStep::DefaultPut { key }).repeated(15, 150_000);
+    }
+
+    /// The coordinator misses the announcement of a change. It learns of it only from an owner's reply, and cannot save it in time.
+    fn unaware_coordinator(&mut self) {
+        self.plan.detect_us = 1_000;
+        self.add(ms(0), cut(1, 1_500)).at(0);
+        self.add(ms(0), stall(1_000)).at(0);
+        self.add(ms(50), SET).at(1);
+        self.add(ms(400), PUT).at(0).repeated(3, 300_000);
+    }
+
+    /// All nodes get new directories, and keep their logs.
+    fn lost_directories(&mut self) {
+        self.plan.members = self.stream.pick(&[1, 2, 3, 5]);
+        self.add(ms(100), CatalogStep::LoseDirectories);
     }
 }

@@ -95,7 +95,9 @@ impl Engine {
             | PeerMessage::Propose { .. }
             | PeerMessage::AskDuty => self.handle_epoch_message(now, (to, token), message),
             PeerMessage::AskPosition => self.report_position(now, (to, token)),
-            PeerMessage::AskFloor { bucket } => self.report_floor(now, (to, token), &bucket),
+            PeerMessage::AskFloor { bucket } => {
+                self.report_floor(now, (to, token), &bucket, self.view.position().revision)
+            }
             message => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, to, message));
             }

@@ -185,8 +185,20 @@ impl Paxos {
     fn step(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
         let (won, floor, wall_ms) = (self.won, turn.epochs.floor(), turn.now.wall_ms);
         let (write, bucket_revision) = (&self.write, self.revision);
-        let proposal =
-            || Box::new(Proposal { won, write: write.clone(), floor, bucket_revision, wall_ms });
+        let latest_ms = match turn.has_planted(Planted::SlowClockLimitsOperations) {
+            true => wall_ms,
+            false => turn.clocks.written_ms(turn.now),
+        };
+        let proposal = || {
+            Box::new(Proposal {
+                won,
+                write: write.clone(),
+                floor,
+                bucket_revision,
+                wall_ms,
+                latest_ms,
+            })
+        };
         let proposal = self.proposes.then(proposal);
         let write = StoreWrite::Vote { set: self.learned.clone(), proposal };
         let (token, key) = (turn.token, self.place.key.clone());

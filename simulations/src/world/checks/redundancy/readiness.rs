@@ -27,6 +27,7 @@ impl World {
             is_stopping: false,
             has_valid_certificate: true,
             is_serving: true,
+            is_stalled_behind: false,
             is_rebuilding: readiness::is_rebuilding(&process.shard.stats()),
             quorums: Quorums::count(&view, state),
             has_fragments: bulk.is_none_or(|bulk| bulk.machine.has_its_fragments()),

@@ -1,0 +1,101 @@
+//! What a node does between learning of a chosen edit and adopting it, which it may do only once the edit is on disk.
+//!
+//! It coordinates no request with settings that it knows to be outdated: requests for that bucket wait for the adoption. If the disk is
+//! full, that may never come. After [`limits::STALLED_SAVE_MS`] the node is *stalled*, and refuses whatever would wait, so that clients try
+//! another node. It keeps serving the other buckets, because deletes may be the only way to free space.
+
+use kvorum_protocol::message::OwnerCause;
+use kvorum_protocol::{Request, RequestError, TokenId};
+use kvorum_ring::NodeId;
+use kvorum_store::Now;
+
+use crate::catalog::intent::unavailable;
+use crate::engine::Engine;
+use crate::engine::catalog::fail;
+use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::planted::Planted;
+use crate::engine::request::route::RequestContext;
+use crate::limits;
+
+/// The refusal that names a stalled node.
+pub(super) fn stalled(node: NodeId) -> RequestError {
+    unavailable(node, OwnerCause::Stalled)
+}
+
+impl Engine {
+    /// Whether this node is stalled, and knows of an edit or an epoch that it cannot adopt.
+    pub fn is_stalled_behind(&self, now: Now) -> bool {
+        self.epochs.is_stalled(now) && self.epochs.is_ahead_of(&self.view)
+    }
+
+    /// Checks that a token's revocation is not among the edits that this node cannot adopt. Gossip no longer spreads such a revocation.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`] if it is.
+    pub fn check_token_is_current(&self, now: Now, id: TokenId) -> Result<(), RequestError> {
+        let Some(learned) = &self.epochs.kept().catalog else { return Ok(()) };
+        if self.is_stalled_behind(now)
+            && learned.tokens.get(&id) != self.view.tokens.entries.get(&id)
+        {
+            return Err(stalled(self.me));
+        }
+        Ok(())
+    }
+}
+
+impl RequestContext<'_> {
+    /// Whether this node is saving new settings for the request's bucket. Fails if it is stalled, and the request would have to wait.
+    pub(crate) fn must_await_adoption(&self, request: &Request) -> Result<bool, RequestError> {
+        let Some(name) = request.bucket().filter(|_| self.epochs.is_ahead_of(self.view)) else {
+            return Ok(false);
+        };
+        let kept = self.epochs.kept();
+        let is_outdated = match (&self.view.catalog, &kept.catalog) {
+            _ if Planted::UsesOutdatedSettings.is_armed(self.planted) => false,
+            (Some(adopted), Some(learned)) => {
+                adopted.buckets.get(name).is_some_and(|it| learned.buckets.get(name) != Some(it))
+            }
+            _ => false,
+        };
+        // In an earlier epoch, the request would reach no other owner.
+        let lacks_epoch = kept.epoch.number > self.view.epoch.number;
+        if (is_outdated || lacks_epoch) && self.epochs.is_stalled(self.now) {
+            return Err(stalled(self.me));
+        }
+        Ok(is_outdated)
+    }
+}
+
+/// Restarts a request after the next adoption, or refuses it once the node is stalled.
+#[derive(Clone)]
+pub(crate) struct AwaitAdoption {
+    pub(crate) request: Request,
+    pub(crate) deadline_ns: u64,
+}
+
+impl Machine for AwaitAdoption {
+    fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.wake_at(turn.now.after_ms(limits::ASK_AGAIN_MS).min(self.deadline_ns));
+        Progress::Waiting
+    }
+
+    fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.on_catalog(turn)
+    }
+
+    fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
+        turn.restart(self.request.clone(), self.deadline_ns)
+    }
+
+    fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let error = if turn.epochs.is_stalled(turn.now) {
+            stalled(turn.me)
+        } else if turn.now.mono_ns >= self.deadline_ns {
+            RequestError::DeadlineExceeded
+        } else {
+            return self.start(turn);
+        };
+        turn.stats.refused += 1;
+        fail(turn, self.request.refused(error))
+    }
+}

@@ -1,0 +1,118 @@
+//! The catalog on bad disks: a node that cannot save it, and logs that outlive their directories.
+
+use std::fs;
+
+use super::{UNAVAILABLE, copy, is_unavailable, run};
+use crate::site::{NODES, Site};
+use crate::until::until;
+
+/// Waits until `kv status` reports this kind of trouble.
+#[track_caller]
+fn reports(site: &Site, kind: &str) {
+    until(kind, || {
+        let status = site.kv(&["status", "--json"]);
+        (status.code != Some(0) && status.text().contains(&format!("\"{kind}\""))).then_some(())
+    });
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_node_that_cannot_save_the_catalog_uses_no_old_settings_and_blocks_no_change() {
+    let site = Site::start(3);
+    run(&site, "bucket create carts --ttl 1d").expect(0);
+    run(&site, "bucket create empty").expect(0);
+    run(&site, "bucket create later").expect(0);
+    let on = |node: &str, words: &str| format!("{words} --endpoint {}", site.endpoint(node));
+    let leaked = run(&site, "auth create leaked --bucket default:read,write").expect(0).text();
+    run(&site, &on("n1", "auth ls")).expect(0);
+    // Every write of the epoch file now finds a full disk.
+    let next = site.directory("n1").join("epoch.next");
+    until("n1 is saving nothing", || std::os::unix::fs::symlink("/dev/full", &next).ok());
+
+    run(&site, &on("n1", "bucket set carts --ttl never")).expect(0);
+    reports(&site, "stalled");
+    for number in 0..8 {
+        run(&site, &on("n1", &format!("put k{number} v --bucket carts"))).expect(0);
+        let read = run(&site, &format!("get k{number} --bucket carts --all --json")).expect(0);
+        assert!(read.json().to_string().contains("\"expires_at_ms\":null"), "{read:?}");
+    }
+    run(&site, &on("n2", "auth revoke leaked")).expect(0);
+    until("no node accepts the token", || {
+        (super::run_with(&site, &leaked, &on("n1", "put k v")).code != Some(0)).then_some(())
+    });
+    run(&site, &on("n1", "bucket create new")).expect(0);
+    for bucket in ["empty", "new"] {
+        run(&site, &on("n1", &format!("bucket delete {bucket}"))).expect(0);
+    }
+
+    // The first `consensus` bucket takes an epoch. A node in an earlier one cannot check its hints.
+    run(&site, &on("n1", "bucket create jobs --rule consensus")).expect(0);
+    run(&site, &on("n1", "put lock ann --bucket jobs")).expect(0);
+    until("the deletion names the node", || {
+        let refused = site.kv(&["bucket", "delete", "later"]);
+        (refused.code == Some(UNAVAILABLE) && refused.stderr.contains("cannot save")).then_some(())
+    });
+    run(&site, "put k v --bucket later").expect(0);
+
+    fs::remove_file(next).expect("removed");
+    site.is_healthy();
+}
+
+/// Starts three nodes with logs at this path, which is relative to a node's directory, and stores a value. Then gives all nodes new
+/// directories with their old logs.
+fn lose_directories(log: &str) -> Site {
+    let mut site = Site::make(3);
+    for name in NODES {
+        let path = site.directory(name).join("kvorum.toml");
+        let settings = fs::read_to_string(&path).expect("read");
+        let log = format!("log = \"{}\"", log.replace("NAME", name));
+        fs::write(path, settings.replace("log = \"log\"", &log)).expect("written");
+        copy(&site, name, &format!("{name}.new"));
+        site.start_node(name);
+    }
+    site.is_healthy();
+    run(&site, "bucket create orders").expect(0);
+    run(&site, "put first paid --bucket orders -w 3").expect(0);
+    NODES.iter().for_each(|name| site.stop(name));
+    for name in NODES {
+        let (old, new) = (site.directory(&format!("{name}.old")), site.directory(name));
+        fs::rename(&new, &old).expect("moved");
+        copy(&site, &format!("{name}.new"), name);
+        if old.join("log").exists() {
+            fs::rename(old.join("log"), new.join("log")).expect("moved");
+        }
+        site.start_node(name);
+    }
+    site
+}
+
+#[test]
+fn logs_on_other_disks_keep_the_catalog_when_all_directories_are_lost() {
+    let site = lose_directories("../NAME.log");
+    site.is_healthy();
+    assert_eq!(run(&site, "get first --bucket orders").expect(0).text(), "paid");
+}
+
+#[test]
+fn only_the_operator_starts_a_new_catalog_over_the_records_of_a_lost_one() {
+    let site = lose_directories("log");
+    reports(&site, "catalog_lost");
+    is_unavailable(&site, "get first --bucket orders");
+    is_unavailable(&site, "bucket create orders");
+    site.patiently(&["cluster", "upgrade", "finish"]);
+    site.patiently(&["bucket", "create", "orders"]);
+    site.is_healthy();
+    run(&site, "get first --bucket orders").expect(super::NOT_FOUND);
+}
+
+#[test]
+fn one_restored_directory_brings_a_lost_catalog_back() {
+    let mut site = lose_directories("log");
+    reports(&site, "catalog_lost");
+    site.stop("n1");
+    fs::rename(site.directory("n1/log"), site.directory("n1.old/log")).expect("moved");
+    fs::remove_dir_all(site.directory("n1")).expect("removed");
+    fs::rename(site.directory("n1.old"), site.directory("n1")).expect("moved");
+    site.start_node("n1");
+    assert_eq!(site.patiently(&["get", "first", "--bucket", "orders"]).text(), "paid");
+}
