@@ -450,7 +450,10 @@ impl Driver {
         let belongs = self.accepts_from(node) && self.parts.cluster.view().member(node).is_some();
         let Some(change) = self.peers.change(node, belongs) else { return };
         tracing::info!(peer = %node, ?change, "peer");
-        self.parts.bulk.set_alive(node, change == Change::Up);
+        // A peer's first frame can reveal a conflict before the peer counts as up. The conflict lasts until the peer goes down.
+        if change == Change::Down || !self.parts.engine.has_catalog_conflict(node) {
+            self.parts.bulk.set_alive(node, change == Change::Up);
+        }
         let input = match change {
             Change::Up => {
                 let store = self.parts.shard.stats();
