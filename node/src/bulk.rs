@@ -514,8 +514,8 @@ impl Bulk {
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
         let count = FragmentCount { since: self.view.epoch.since, to_move, held };
-        // Until this node has its fragments, other holders may not have counted the fragments that it lacks. A leaving node reports anyway: the
-        // others recount once it has left, and some of their checks cannot finish before that.
+        // Until this node has its fragments, other holders may not have counted the fragments that it lacks. A leaving node reports
+        // anyway: the others recount once it has left, and some of their checks cannot finish before that.
         let is_known = self.has_its_fragments() || is_leaving(&self.view, self.me);
         if is_known && self.reported_count.replace(count) != Some(count) {
             self.effects.push_back(BulkEffect::Fragments(count));

@@ -93,10 +93,11 @@ async fn append(
     };
     let source = incoming.map_or_else(|| value.value.clone().into(), Source::stream);
     let put = target.range.keys().put_from(key.to_bytes(), source).version(*is_null, *is_marker);
-    let put = put.about(value.about.clone()).ttl(Default::default());
-    // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
-    let put =
-        value.expires_at_ms.into_iter().fold(put, |put, at_ms| put.expires_at_ms(at_ms).retry());
+    let mut put = put.about(value.about.clone()).ttl(Default::default());
+    if let Some(at_ms) = value.expires_at_ms {
+        // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
+        put = put.expires_at_ms(at_ms).retry();
+    }
     put.send().await.map_err(|error| target.failure(key, error))?;
     edit(target, key, Vec::from_iter(copy.map(|it| (it.revision(), VersionEdit::Remove)))).await
 }

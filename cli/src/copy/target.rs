@@ -23,7 +23,7 @@ use crate::keys::dump::fingerprint::{Fingerprint, Hasher};
 use crate::keys::dump::line::Held;
 use crate::keys::dump::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
 use crate::keys::dump::pieces::{self, Incoming, Pieces};
-use crate::keys::transfer::{failed, read_quorum};
+use crate::keys::transfer::{failed, has_large, read_quorum};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -338,10 +338,6 @@ pub(super) async fn is_lost(pieces: Pieces) -> Outcome<bool> {
         Err(failure) if failure.code() == ExitCode::Damaged => Ok(true),
         read => read.map(|()| false),
     }
-}
-
-pub(super) fn has_large(versions: &[KeyVersion]) -> bool {
-    versions.iter().any(|it| it.value.large.is_some())
 }
 
 /// Drops what has expired. As in a cluster, an expired current version becomes a delete marker, so that no older value takes its place.

@@ -214,7 +214,7 @@ fn value_lines(
     topology: &Topology,
     style: Style,
 ) -> Vec<String> {
-    let lost = values.iter().filter(|value| value.unreadable > 0 && value.silent.is_empty());
+    let lost = values.iter().filter(|value| value.is_lost());
     let lost: Vec<Actor> = lost.map(|value| value.dot.actor).collect();
     let mut values = values.to_vec();
     values.sort_by_key(|value| value.dot.counter);
@@ -234,10 +234,10 @@ fn value_lines(
 
 /// The exit code of `kv repair key`. An unreadable large value counts as lost only if every node answered.
 fn code_of_key(all_agree: bool, values: &[RepairedValue]) -> ExitCode {
-    let unreadable = || values.iter().filter(|value| value.unreadable > 0);
-    match unreadable().any(|value| value.silent.is_empty()) {
+    let are_readable = values.iter().all(|value| value.unreadable == 0);
+    match values.iter().any(RepairedValue::is_lost) {
         true => ExitCode::Damaged,
-        false => code(all_agree && unreadable().next().is_none()),
+        false => code(all_agree && are_readable),
     }
 }
 

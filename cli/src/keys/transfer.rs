@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, OperationError};
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
-use kvorum_protocol::message::{ListDone, ListItem};
+use kvorum_protocol::message::{KeyVersion, ListDone, ListItem};
 use kvorum_protocol::{BucketSettings, Key};
 use tokio::task::JoinHandle;
 
@@ -25,6 +25,11 @@ pub(crate) const BYTES_IN_FLIGHT: u64 = 32 * 1024 * 1024;
 /// The deadline of a pipelined request. It is a multiple of `--timeout`, because the request queues behind earlier ones.
 pub(crate) fn deadline(options: &ConnectionArguments) -> Duration {
     (options.timeout * 6).min(Duration::from_millis(DEADLINE_MAX_MS.into()))
+}
+
+/// Whether any of a key's versions is stored as fragments.
+pub(crate) fn has_large(versions: &[KeyVersion]) -> bool {
+    versions.iter().any(|version| version.value.large.is_some())
 }
 
 /// The strict read quorum that overlaps every write acknowledged by W owners: N - W + 1, regardless of the bucket's own R.

@@ -148,23 +148,17 @@ impl RequestContext<'_> {
         &self,
         request: Request,
     ) -> Result<Box<dyn Machine>, RequestError> {
-        let is_change = matches!(
-            request,
-            Request::BucketCreate(_)
-                | Request::BucketSet(_)
-                | Request::BucketDelete(_)
-                | Request::TokenCreate(_)
-        );
-        if is_change && self.epochs.is_stalled(self.now) {
-            return Err(stall::stalled(self.me));
-        }
         let intent = match request {
             Request::BucketCreate(set) => Intent::CreateBucket(set.bucket),
             Request::BucketSet(set) => Intent::SetBucket(set.bucket),
             Request::TokenCreate(create) => Intent::CreateToken(create),
-            Request::BucketDelete(bucket) => return Deletion::admit(self.now, &bucket.name),
+            Request::BucketDelete(bucket) => {
+                self.check_not_stalled()?;
+                return Deletion::admit(self.now, &bucket.name);
+            }
             request => return Ok(Box::new(Lookup(request))),
         };
+        self.check_not_stalled()?;
         Ok(Box::new(ChangeRequest::new(intent, self.now.after_ms(limits::CATALOG_CHANGE_MS))))
     }
 }

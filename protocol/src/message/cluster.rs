@@ -621,6 +621,13 @@ crate::wire_struct! {
     }
 }
 
+impl RepairedValue {
+    /// Whether a part cannot be read, and no member may still hold its missing fragments.
+    pub fn is_lost(&self) -> bool {
+        self.unreadable > 0 && self.silent.is_empty()
+    }
+}
+
 crate::wire_struct! {
     /// What a repair found and did.
     pub struct RepairDone {

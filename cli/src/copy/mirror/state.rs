@@ -49,11 +49,13 @@ impl State {
                 return Err(Failure::new(ExitCode::Refused, format!("{} belongs to a mirror with another source or target", directory.display()))
                     .advise("Check that source and target are not swapped. For a new mirror, give --state a new directory."));
             }
-            let files = fs::read_dir(directory).map_err(unusable)?.flatten().map(|it| it.path());
-            files
-                .filter(|it| it.extension().is_some_and(|it| it == "pairs" || it == "generation"))
-                .try_for_each(fs::remove_file)
-                .map_err(unusable)?;
+            for entry in fs::read_dir(directory).map_err(unusable)?.flatten() {
+                let file = entry.path();
+                let extension = file.extension().unwrap_or_default();
+                if extension == "pairs" || extension == "generation" {
+                    fs::remove_file(&file).map_err(unusable)?;
+                }
+            }
         }
         Ok(State { directory: directory.into(), _lock: lock })
     }

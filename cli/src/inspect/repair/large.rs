@@ -306,8 +306,7 @@ async fn repair(
         if value.unreadable == 0 && value.silent.is_empty() {
             lacking.entry((bucket.clone(), key.clone())).or_default().push(value.clone());
         } else {
-            let is_lost = value.unreadable > 0 && value.silent.is_empty();
-            damaged.add(bucket.clone(), key.clone(), Some(value.dot.actor), is_lost);
+            damaged.add(bucket.clone(), key.clone(), Some(value.dot.actor), value.is_lost());
         }
     }
     Ok(values.len() as u64)

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::keys::get::merge;
 use crate::keys::lost::{KeyValues, Role};
+use crate::keys::transfer::has_large;
 use crate::terminal::args::KeyArguments;
 use crate::terminal::encoding::key_arguments;
 
@@ -35,13 +36,13 @@ impl LargeValues {
     ) -> LargeValues {
         let KeyArguments { key, bucket } = key;
         let live = &explanation.siblings.0;
-        let mut has_large = live.iter().any(|it| it.version.bytes > INLINE_VALUE_BYTES as u64);
-        if !has_large && !live.is_empty() && explanation.verdict == Verdict::Agree {
+        let mut has_fragments = live.iter().any(|it| it.version.bytes > INLINE_VALUE_BYTES as u64);
+        if !has_fragments && !live.is_empty() && explanation.verdict == Verdict::Agree {
             // A small value has fragments too after a multipart upload, or in a long history.
             let state = client.bucket_named(bucket.clone()).state(key.clone(), true).await;
-            has_large = state.is_ok_and(|it| it.versions.iter().any(|it| it.value.large.is_some()));
+            has_fragments = state.is_ok_and(|state| has_large(&state.versions));
         }
-        if !has_large {
+        if !has_fragments {
             return LargeValues::Checked(Vec::new());
         }
         let unchecked = |why: &str| {
@@ -62,12 +63,12 @@ impl LargeValues {
         };
         values.retain(|value| value.lacking > 0);
         values.sort_by_key(|value| value.dot.counter);
-        let is_lost = |value: &RepairedValue| value.unreadable > 0 && value.silent.is_empty();
-        let lost = Vec::from_iter(values.iter().filter(|it| is_lost(it)).map(|it| it.dot.actor));
+        let lost_values = values.iter().filter(|value| value.is_lost());
+        let lost = Vec::from_iter(lost_values.map(|value| value.dot.actor));
         let of_key = KeyValues::read(client, bucket, key).await;
         let incomplete = |value: &RepairedValue| Incomplete {
             role: of_key.role(value.dot.actor),
-            advice: is_lost(value).then(|| of_key.advice(value.dot.actor, &lost)),
+            advice: value.is_lost().then(|| of_key.advice(value.dot.actor, &lost)),
         };
         LargeValues::Checked(values.iter().map(incomplete).collect())
     }

@@ -128,7 +128,7 @@ impl RepairValues {
         let done = done.clone();
         let reports: Vec<RepairedValue> = self.values.iter().map(Found::told).collect();
         self.earlier_requests += (self.values.len() * self.asked.len()) as u32;
-        let seems_lost = reports.iter().any(|it| it.unreadable > 0 && it.silent.is_empty());
+        let seems_lost = reports.iter().any(RepairedValue::is_lost);
         if seems_lost && self.previous != self.values {
             self.previous = std::mem::take(&mut self.values);
             return self.read(turn, done);

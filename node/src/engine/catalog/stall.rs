@@ -44,6 +44,14 @@ impl Engine {
 }
 
 impl RequestContext<'_> {
+    /// Refuses a request that needs this node to save something, if it is stalled.
+    pub(super) fn check_not_stalled(&self) -> Result<(), RequestError> {
+        match self.epochs.is_stalled(self.now) {
+            true => Err(stalled(self.me)),
+            false => Ok(()),
+        }
+    }
+
     /// Whether this node is saving new settings for the request's bucket. Fails if it is stalled, and the request would have to wait.
     pub(crate) fn must_await_adoption(&self, request: &Request) -> Result<bool, RequestError> {
         let Some(name) = request.bucket().filter(|_| self.epochs.is_ahead_of(self.view)) else {
@@ -59,8 +67,8 @@ impl RequestContext<'_> {
         };
         // In an earlier epoch, the request would reach no other owner.
         let lacks_epoch = kept.epoch.number > self.view.epoch.number;
-        if (is_outdated || lacks_epoch) && self.epochs.is_stalled(self.now) {
-            return Err(stalled(self.me));
+        if is_outdated || lacks_epoch {
+            self.check_not_stalled()?;
         }
         Ok(is_outdated)
     }

@@ -29,7 +29,7 @@ impl Engine {
         let Some(FullSync { number, exchanging_in }) = self.full_sync else { return };
         let epoch = self.view.epoch.number;
         if exchanging_in != Some(epoch) {
-            if !self.has_delivered_hints() {
+            if !self.can_begin_exchanges() {
                 return;
             }
             self.full_sync = Some(FullSync { number, exchanging_in: Some(epoch) });
@@ -42,8 +42,9 @@ impl Engine {
         }
     }
 
-    /// A delivery runs for as long as its owner is up and has a readable hint here. A layout change hands over the other hints.
-    fn has_delivered_hints(&self) -> bool {
+    /// Whether all hints are delivered, and no rebuild runs. A delivery runs for as long as its owner is up and has a readable hint here. A
+    /// layout change hands over the other hints.
+    fn can_begin_exchanges(&self) -> bool {
         let epoch = &self.view.epoch;
         let mut owners = epoch.layout.members().iter().map(|member| member.id);
         let reaches_all =
