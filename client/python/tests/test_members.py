@@ -74,6 +74,22 @@ def test_nodes_that_were_removed_lead_a_request_to_the_new_ones(error: errors.Re
     play(work, refuse)
 
 
+def test_a_batch_that_one_node_cannot_read_at_all_goes_to_another_one() -> None:
+    unavailable, too_large = errors.Unavailable(2, 1, ()), errors.LargeValue()
+    answers = [unavailable, too_large]
+
+    async def answer(_request: Any) -> Any:
+        return messages.BatchGetDone((messages.Failed(answers.pop(0) if answers else unavailable),))
+
+    async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
+        (outcome,) = await client.bucket().get_batch([b"k"])
+        assert isinstance(outcome, errors.LargeValue)
+        (outcome,) = await client.bucket().get_batch([b"k"], deadline=1)
+        assert isinstance(outcome, errors.Unavailable)
+
+    play(work, answer)
+
+
 def test_the_connection_to_a_former_member_ends_when_its_requests_have(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "HEDGES_SAVED", 0)
     may_answer = asyncio.Event()

@@ -23,7 +23,8 @@ use kvorum_protocol::OperationId;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
-    ArgumentKind, ErrorClass, GetValue, OwnerCause, Request, RequestError, Response,
+    ArgumentKind, ErrorClass, GetOutcome, GetValue, OwnerCause, Request, RequestError, Response,
+    StateOutcome,
 };
 use kvorum_ring::NodeId;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -168,6 +169,8 @@ impl Shared {
         let mut in_flight = InFlight::default();
         // When the next attempt begins, if there is to be one.
         let mut next = Some(begun);
+        // The caller gets this reply if no other node does better.
+        let mut failed_batch = None;
         loop {
             let ended = tokio::select! {
                 biased;
@@ -188,20 +191,22 @@ impl Shared {
                     Outcome::Answered(node, RequestError::LargeValue)
                 }
                 Ok(response) => {
-                    let is_read = is_read(&response);
-                    match accept(response) {
-                        Some(answer) => {
+                    let (is_read, unavailable) = (is_read(&response), batch_failure(&response));
+                    match (accept(response), unavailable) {
+                        (Some(answer), Some(error)) => {
+                            failed_batch = Some(state.reply(node, answer));
+                            Outcome::Answered(node, error)
+                        }
+                        (Some(answer), None) => {
                             nodes.hedging().note(ended.took);
                             in_flight.silent().for_each(|silent| nodes.abandon(silent));
-                            let (attempts, operation) =
-                                (state.attempts.made(), state.call.operation);
-                            return Ok(Reply { answer, node, attempts, operation });
+                            return Ok(state.reply(node, answer));
                         }
                         // This type of read does not match the bucket's merge rule.
-                        None if is_read && !state.call.is_write => {
+                        (None, _) if is_read && !state.call.is_write => {
                             Outcome::Answered(node, WRONG_RULE)
                         }
-                        None => Outcome::Unexpected(node),
+                        (None, _) => Outcome::Unexpected(node),
                     }
                 }
                 Err(no_answer) => {
@@ -225,7 +230,7 @@ impl Shared {
                 again => next = state.pause(again),
             }
         }
-        Err(state.verdict())
+        failed_batch.ok_or_else(|| state.verdict())
     }
 
     /// Waits until `at`, then connects to the best node that can be reached; `None` when there is none.
@@ -332,6 +337,10 @@ impl CallState {
             can_be_hedged: false,
             unreachable: Vec::new(),
         }
+    }
+
+    fn reply<T>(&self, node: NodeId, answer: T) -> Reply<T> {
+        Reply { answer, node, attempts: self.attempts.made(), operation: self.call.operation }
     }
 
     /// The candidates for the next attempt, best first.
@@ -484,6 +493,28 @@ fn is_read(response: &Response) -> bool {
     match response {
         Response::InSession { response, .. } => is_read(response),
         response => matches!(response, Response::Get(_) | Response::Merged(_)),
+    }
+}
+
+/// The error of a batch of reads in which every key was unavailable. Its node may be cut off, so the batch is retried like a single read.
+fn batch_failure(response: &Response) -> Option<RequestError> {
+    fn shared<'a>(errors: impl Iterator<Item = Option<&'a RequestError>>) -> Option<RequestError> {
+        let mut last = None;
+        for error in errors {
+            last = Some(error.filter(|it| matches!(it, RequestError::Unavailable { .. }))?);
+        }
+        last.cloned()
+    }
+    match response.bare() {
+        Response::BatchGet(done) => shared(done.outcomes.iter().map(|outcome| match outcome {
+            GetOutcome::Failed { error } => Some(error),
+            GetOutcome::Done(_) | GetOutcome::Merged(_) => None,
+        })),
+        Response::BatchState(done) => shared(done.outcomes.iter().map(|outcome| match outcome {
+            StateOutcome::Failed { error } => Some(error),
+            StateOutcome::Done(_) => None,
+        })),
+        _ => None,
     }
 }
 

@@ -517,6 +517,8 @@ class _Operation:
     async def run(self, kind: type[T]) -> T:
         """Returns the response, which must have the type ``kind``."""
         next_at = await self._ask_next()
+        # The caller gets this answer if no other node does better.
+        failed_batch: T | None = None
         try:
             while next_at is not None or self._in_flight:
                 ended = await self._first_to_end(next_at)
@@ -525,6 +527,9 @@ class _Operation:
                     continue
                 attempt = self._in_flight.pop(ended)
                 answer = self._outcome(ended, attempt.connection)
+                batch_failure = _batch_failure(answer)
+                if batch_failure is not None and isinstance(answer, kind):
+                    failed_batch, answer = answer, batch_failure
                 if isinstance(answer, kind):
                     self._cluster.hedging.note(_now() - attempt.at)
                     for other in self._in_flight.values():
@@ -554,6 +559,8 @@ class _Operation:
         finally:
             for task in self._in_flight:
                 task.cancel()
+        if failed_batch is not None:
+            return failed_batch
         raise self._attempts.verdict()
 
     async def _first_to_end(self, until: float | None) -> asyncio.Task[messages.Response] | None:
@@ -673,6 +680,14 @@ class _Operation:
 def extended(deadline_s: float) -> float:
     """The longer deadline that a transfer uses after a timeout."""
     return min(deadline_s * DEADLINE_GROWTH, messages.DEADLINE_MAX_MS / 1000)
+
+
+def _batch_failure(answer: object) -> messages.Failed | None:
+    """The failure of a batch of reads in which every key was unavailable. Its node may be cut off, so the batch is retried."""
+    if not isinstance(answer, messages.BatchGetDone | messages.BatchStateDone):
+        return None
+    failures = [it for it in answer.outcomes if isinstance(it, messages.Failed) and isinstance(it.error, Unavailable)]
+    return failures[0] if failures and len(failures) == len(answer.outcomes) else None
 
 
 def _can_be_hedged(request: messages.Request, topology: Topology) -> bool:

@@ -29,6 +29,24 @@ async fn any_endpoint_that_answers_leads_to_the_whole_cluster() {
 }
 
 #[tokio::test]
+async fn a_batch_that_one_node_cannot_read_at_all_goes_to_another_one() {
+    let cluster = Cluster::start(3).await;
+    let client = cluster.client().await;
+    let bucket = client.bucket_named("default".parse().expect("a name"));
+    let keys = vec![Key::new("a").expect("a key"), Key::new("b").expect("a key")];
+    let cut_off = || std::iter::repeat_n(Reaction::FailKeys(unavailable()), 100);
+    cluster.nodes[..2].iter().for_each(|node| node.script(cut_off()));
+    for _ in 0..3 {
+        let read = bucket.get_batch(keys.clone()).send().await.expect("read");
+        assert!(matches!(read.outcomes[..], [GetOutcome::Done(_), GetOutcome::Done(_)]));
+    }
+
+    cluster.nodes[2].script(cut_off());
+    let read = bucket.get_batch(keys).deadline(Duration::from_secs(1)).send().await.expect("read");
+    assert_eq!(read.outcomes, vec![GetOutcome::Failed { error: unavailable() }; 2]);
+}
+
+#[tokio::test]
 async fn a_node_that_greets_and_tells_nothing_more_is_passed_over() {
     let cluster = Cluster::start(3).await;
     cluster.nodes[0].mute(1);

@@ -38,6 +38,8 @@ pub(crate) enum Reaction {
     Fail(RequestError),
     /// Respond to a batch of puts with these errors, and with a success where there is none.
     Items(Vec<Option<RequestError>>),
+    /// Respond to a batch of gets with this error for every key.
+    FailKeys(RequestError),
     /// Wait for the notification, then respond with the error, or normally without one.
     Await(Arc<Notify>, Option<RequestError>),
     /// Never respond.
@@ -318,6 +320,11 @@ pub(crate) async fn speak(
             send(&mut writer, id, &batch_done(errors)).await;
             continue;
         }
+        if let (Reaction::FailKeys(error), Request::BatchGet(batch)) = (&reaction, &request) {
+            let outcomes = vec![GetOutcome::Failed { error: error.clone() }; batch.keys.len()];
+            send(&mut writer, id, &Response::BatchGet(BatchGetDone { outcomes })).await;
+            continue;
+        }
         let answer = match &shape.model {
             Some(model) => model.answer(request),
             None => Some(usual(&request)),
@@ -329,7 +336,11 @@ pub(crate) async fn speak(
                 gathered.push((id, answer));
                 missing -= 1;
             }
-            Reaction::Hang | Reaction::Fail(_) | Reaction::Items(_) | Reaction::Await(..) => {}
+            Reaction::Hang
+            | Reaction::Fail(_)
+            | Reaction::Items(_)
+            | Reaction::FailKeys(_)
+            | Reaction::Await(..) => {}
             Reaction::Hangup => return,
             Reaction::Gather(more) => {
                 gathered.push((id, answer));
