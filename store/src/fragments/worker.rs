@@ -81,9 +81,18 @@ impl<F: Files> FragmentWorker<F> {
         read: impl Fn(Sealed<F>) -> Result<T, FragmentError>,
     ) -> Result<T, FragmentError> {
         let read = || read(Sealed::open(&*self.files, name)?);
-        read().or_else(|first| {
+        let retried = read().or_else(|first| {
             read().map_err(|second| if second == FragmentError::Damaged { first } else { second })
+        });
+        retried.map_err(|error| match error {
+            FragmentError::Missing => self.directory_error().map_or(error, FragmentError::Disk),
+            error => error,
         })
+    }
+
+    /// The error for a missing directory. It may return with all its files, so they count as unreadable and not as missing.
+    fn directory_error(&self) -> Option<FileError> {
+        self.files.free_bytes().err().filter(|error| error.kind == FileErrorKind::NotFound)
     }
 
     fn write(

@@ -56,7 +56,10 @@ fn correct_one_bit(bytes: &mut [u8], key: &SegmentKey, offset: u32) {
     let end = known.map_or(KEY_END, |(_, end)| FRAME_HEADER_BYTES + end);
     for bit in 0..8 * end.min(bytes.len()) {
         bytes[bit / 8] ^= 1 << (bit % 8);
-        if parse_frame(bytes, key, offset).is_some() {
+        // A checksum reads the whole frame. Beyond the header, only a flip that gives a readable key is worth that.
+        let is_candidate = bit < 8 * FRAME_HEADER_BYTES
+            || parse_unverified(bytes, key, offset).is_some_and(|frame| key_of(&frame).is_some());
+        if is_candidate && parse_frame(bytes, key, offset).is_some() {
             return;
         }
         bytes[bit / 8] ^= 1 << (bit % 8);

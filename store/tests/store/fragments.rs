@@ -436,4 +436,11 @@ fn a_missing_directory_is_a_fault_of_the_disk() {
     assert!(matches!(holder.store(&part), Err(FragmentError::Disk(_))));
     std::fs::create_dir(&directory).unwrap();
     assert_eq!(holder.store(&part), Ok(()));
+
+    // A fragment must not count as missing while its directory is away.
+    let away = root.path().join("away");
+    std::fs::rename(&directory, &away).unwrap();
+    assert!(matches!(holder.describe(&part), Err(FragmentError::Disk(_))));
+    std::fs::rename(&away, &directory).unwrap();
+    holder.check(&part).unwrap();
 }
