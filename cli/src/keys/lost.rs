@@ -4,7 +4,7 @@
 //! replaces the intact siblings along with the lost one.
 
 use kvorum_client::{Client, OperationError};
-use kvorum_protocol::{Actor, BucketName, Dot, Key};
+use kvorum_protocol::{Actor, BucketName, Dot, Key, MergeRule};
 use serde_json::{Value, json};
 
 use crate::terminal::encoding::key_arguments;
@@ -37,7 +37,13 @@ pub(crate) struct KeyValues {
 
 impl KeyValues {
     pub(crate) async fn read(client: &Client, bucket: &BucketName, key: &Key) -> KeyValues {
-        let has_revisions = client.topology().is_consensus(bucket);
+        let has_revisions = match client.topology().place_of(bucket, key) {
+            Some(_) => client.topology().is_consensus(bucket),
+            // The topology came from a node that lags.
+            None => client.show_bucket(bucket.clone()).await.is_ok_and(|shown| {
+                shown.buckets.iter().any(|it| it.settings.rule == MergeRule::Consensus)
+            }),
+        };
         let handle = client.bucket_named(bucket.clone());
         let dots: Result<Vec<Dot>, OperationError> = if has_revisions {
             let read = handle.versions(key.to_bytes(), None).await;

@@ -120,7 +120,7 @@ impl Partitions {
 /// Which nodes reach each other, according to those that answered.
 #[derive(Debug, Default)]
 struct Reachability {
-    /// Nodes that take writes: they answer this client or a peer, and their disk is not full.
+    /// Nodes that take writes: they answer this client or a peer, their disk is not full, and they are not stalled.
     taking: BTreeSet<NodeId>,
     /// Pairs of nodes in which at least one sees the other as down. The lower id comes first.
     apart: BTreeSet<(NodeId, NodeId)>,
@@ -129,12 +129,14 @@ struct Reachability {
 impl Reachability {
     fn of(answers: &Answers) -> Reachability {
         let mut reachability = Reachability::default();
-        let mut full = BTreeSet::new();
+        let mut refusing = BTreeSet::new();
         for (node, status) in answers {
             let Ok(status) = status else { continue };
             reachability.taking.insert(*node);
-            if status.node.disk == DiskRoom::Full {
-                full.insert(*node);
+            let is_stalled =
+                status.catalog.as_ref().is_some_and(|it| it.state == CatalogState::Stalled);
+            if status.node.disk == DiskRoom::Full || is_stalled {
+                refusing.insert(*node);
             }
             for peer in others(*node, status) {
                 if peer.up {
@@ -144,7 +146,7 @@ impl Reachability {
                 }
             }
         }
-        reachability.taking.retain(|node| !full.contains(node));
+        reachability.taking.retain(|node| !refusing.contains(node));
         reachability
     }
 
@@ -708,8 +710,8 @@ pub(crate) mod tests {
     use kvorum_client::{ErrorKind, OperationError, Topology};
     use kvorum_protocol::OperationId;
     use kvorum_protocol::message::{
-        ChangePhase, DiskFault, DiskRoom, MemberState, NodeStatus, PeerStatus, StatusDone,
-        TopologyNode,
+        CatalogState, CatalogStatus, ChangePhase, DiskFault, DiskRoom, MemberState, NodeStatus,
+        PeerStatus, StatusDone, TopologyNode,
     };
     use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 
@@ -1004,6 +1006,10 @@ pub(crate) mod tests {
         status(&mut answers, 1).node.disk = DiskRoom::Full;
         assert_eq!(judged(answers.clone()).0, ExitCode::Degraded);
         status(&mut answers, 3).node.disk = DiskRoom::Full;
+        assert_eq!(judged(answers.clone()).0, ExitCode::BelowQuorum);
+        status(&mut answers, 3).node.disk = DiskRoom::Enough;
+        let (state, conflicts) = (CatalogState::Stalled, Vec::new());
+        status(&mut answers, 3).catalog = Some(CatalogStatus { state, revision: 1, conflicts });
         assert_eq!(judged(answers).0, ExitCode::BelowQuorum);
     }
 }

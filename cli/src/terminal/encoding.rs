@@ -2,6 +2,8 @@
 //! padding).
 
 use std::borrow::Cow;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
@@ -41,16 +43,33 @@ pub(crate) fn key_argument(key: &Key) -> String {
     }
 }
 
-/// A key as a positional argument of a printed command, with its bucket.
+/// A key as a positional argument of a printed command, with its bucket and its cluster.
 pub(crate) fn key_arguments(key: &Key, bucket: &BucketName) -> String {
     let key = match key.as_bytes().starts_with(b"-") {
         true => format!("{} --base64-key", base64(key.as_bytes())),
         false => key_argument(key),
     };
-    match bucket.as_str() {
-        DEFAULT_BUCKET => key,
-        bucket => format!("{key} --bucket {bucket}"),
+    let mut words = vec![key];
+    if bucket.as_str() != DEFAULT_BUCKET {
+        words.push(format!("--bucket {bucket}"));
     }
+    words.extend(cluster_options(std::env::args_os().skip(1)));
+    words.join(" ")
+}
+
+/// The options that choose the cluster, quoted for a shell. Without them, a printed command could change the same key in another cluster.
+fn cluster_options(arguments: impl Iterator<Item = OsString>) -> Vec<String> {
+    const OPTIONS: [&[u8]; 3] = [b"--config", b"--endpoint", b"--token-file"];
+    let (mut words, mut is_value) = (Vec::new(), false);
+    for argument in arguments.map(OsString::into_vec).take_while(|argument| argument != b"--") {
+        let name = argument.split(|byte| *byte == b'=').next().unwrap_or_default();
+        let is_option = !is_value && OPTIONS.contains(&name);
+        if is_option || is_value {
+            words.push(quoted(&argument));
+        }
+        is_value = is_option && name.len() == argument.len();
+    }
+    words
 }
 
 /// A key as JSON: always in base64, and also as text if it is UTF-8.
@@ -133,6 +152,14 @@ pub(crate) fn from_base64(text: &[u8]) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::{base64, from_base64};
+
+    #[test]
+    fn a_printed_command_keeps_the_options_that_choose_the_cluster() {
+        let words =
+            ["repair", "--config", "the west.toml", "-v", "--endpoint=a:1", "--", "--config"];
+        let kept = super::cluster_options(words.into_iter().map(Into::into));
+        assert_eq!(kept.join(" "), "--config 'the west.toml' --endpoint=a:1");
+    }
 
     #[test]
     fn the_vectors_of_rfc_4648_hold() {
