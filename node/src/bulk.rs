@@ -214,7 +214,7 @@ pub struct FragmentCount {
     pub since: u64,
     /// Fragments that still await migration, reconstruction or a check.
     pub to_move: u64,
-    /// Fragments that are stored or being written. On a leaving node, 0 is final.
+    /// Fragments that are stored or being written, and at least 1 until those of a lost disk are replaced. On a leaving node, 0 is final.
     pub held: u64,
 }
 
@@ -510,7 +510,11 @@ impl Bulk {
     }
 
     fn report_count(&mut self) {
-        let (to_move, held) = (self.holder.unsettled().fragments(), self.holder.relied_on());
+        let (to_move, mut held) = (self.holder.unsettled().fragments(), self.holder.relied_on());
+        // Only this node's readiness shows that the fragments of its lost disk are missing. It must not leave until they are replaced.
+        if self.has_new_disk() && !self.has_its_fragments() {
+            held = held.max(1);
+        }
         let is_early = Planted::OffEarly.is_armed(self.options.planted);
         let held = if is_early && is_leaving(&self.view, self.me) { 0 } else { held };
         let count = FragmentCount { since: self.view.epoch.since, to_move, held };

@@ -15,6 +15,7 @@
 //!
 //! This module defines the values. The engine chooses epochs and acts on them (`engine/epochs/`).
 
+mod found;
 mod kept;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::ChangePhase;
 use kvorum_ring::{Layout, NodeId};
 
+pub use found::{Found, StoreIds};
 pub use kept::{Accepted, Ballot, Decree, Kept, Vote, Walked};
 
 /// The low bits of an epoch's number count within its generation (lineage).

@@ -84,6 +84,8 @@ pub struct NodeCondition {
     pub is_serving: bool,
     /// The result of [`Engine::is_stalled_behind`](crate::engine::Engine::is_stalled_behind).
     pub is_stalled_behind: bool,
+    /// The node has records of buckets that it no longer knows.
+    pub has_lost_catalog: bool,
     /// The result of [`is_rebuilding`].
     pub is_rebuilding: bool,
     /// The result of [`Quorums::count`].
@@ -105,6 +107,8 @@ pub enum Unready {
     Starting,
     /// It cannot save a change that the other members have made.
     Stalled,
+    /// It has lost the catalog. Replacing the disks would erase the evidence, and the cluster would start an empty one.
+    CatalogLost,
     /// It may lack records.
     Rebuilding,
     /// It reaches no quorum for most partitions.
@@ -130,6 +134,8 @@ impl NodeCondition {
             Err(Unready::Starting)
         } else if self.is_stalled_behind {
             Err(Unready::Stalled)
+        } else if self.has_lost_catalog {
+            Err(Unready::CatalogLost)
         } else if self.is_rebuilding && !Planted::ReadyWhileRebuilding.is_armed(planted) {
             Err(Unready::Rebuilding)
         } else if 2 * reached < partitions {

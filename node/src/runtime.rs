@@ -5,7 +5,7 @@
 //!
 //! - `start`, `resume`: startup. `driver`: the event loop. `bulk`: the threads for large values.
 //! - `listener`: client connections. `peers`: node connections. `http`: the admin port. `net`, `tls`: their shared parts.
-//! - `access`: authorisation. `admission`: load shedding.
+//! - `admission`: load shedding.
 //! - `cluster`: gossiped metadata, such as members, buckets and access tokens.
 //! - `storage`: the node's directory and the store's threads.
 //! - `metrics`, `telemetry`, `recent`: observability. `handicap`: fault injection for `kv chaos`.
@@ -15,7 +15,6 @@
 // The only place in this crate with clocks, tasks and timers: it turns them into arguments and inputs of pure machines.
 #![allow(clippy::disallowed_methods)]
 
-mod access;
 mod admission;
 mod bulk;
 mod clock;
@@ -43,6 +42,8 @@ use std::task::Poll;
 
 use tokio::runtime::{Builder, LocalOptions};
 
+#[cfg(test)]
+pub(crate) use cluster::gossiped_tokens;
 pub use error::{JoinError, Listener, RunError};
 pub use signals::told_to_stop;
 pub use storage::directory::GONE_FILE;

@@ -61,6 +61,11 @@ pub enum Decision {
     Stop,
 }
 
+/// Whether a node has lost its epoch file and is back in epoch 0, whose layout may be outdated. It must wait for another member's epoch.
+pub(crate) fn has_lost_epoch(view: &ClusterView, has_had_epoch: bool) -> bool {
+    has_had_epoch && view.epoch.number == 0 && view.members.len() > 1
+}
+
 impl ConfigCheck {
     /// `is_new` says that the node has no saved metadata. Its peers have `wait_ns` to object.
     pub fn new(me: NodeId, is_new: bool, wait_ns: u64, planted: Option<Planted>) -> ConfigCheck {
@@ -136,8 +141,6 @@ impl ConfigCheck {
             return Some(Decision::Stop);
         }
         let is_doubted = is_outvoted || (self.is_new && against > 0);
-        // The epoch file is lost, and layout 1 is known to be outdated.
-        let has_lost_epoch = own.has_had_epoch && view.epoch.number == 0 && members.len() > 1;
         let has_majority = 2 * with > members.len();
         // A sole initial member waits for nodes that may have joined.
         let has_all = with == members.len() && (with > 1 || own.knows_all_members);
@@ -153,7 +156,7 @@ impl ConfigCheck {
                 has_caught_up && (has_majority || !is_doubted && self.is_remembered(own.facts))
             }
         };
-        let begins = !self.serves && !has_lost_epoch && may_serve;
+        let begins = !self.serves && !has_lost_epoch(view, own.has_had_epoch) && may_serve;
         self.serves |= begins;
         if has_majority && self.serves {
             self.is_new = false;

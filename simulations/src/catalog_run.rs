@@ -11,10 +11,11 @@
 //! | `keys` | puts, gets and deletes |
 //! | `default_bucket` | requests that only a node which serves may get |
 //! | `versions` | follows when versioning is enabled, and checks that versions survive |
-//! | `deletions` | follows which deletions of buckets could see every hint |
+//! | `deletions` | follows the deletions of buckets: what their clients were told, and which could see every hint |
 //! | `admin` | requests about buckets, tokens and members |
 //! | `gossip` | models the cluster metadata: revocations, and the buckets of an earlier release |
 //! | `adoptions` | checks the epochs and catalogs that nodes adopt |
+//! | `votes` | checks the Paxos messages that choose them |
 //! | `ending` | heals the cluster, and checks that it comes to rest |
 
 mod admin;
@@ -28,6 +29,7 @@ mod node;
 mod startup;
 mod steps;
 mod versions;
+mod votes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,6 +46,7 @@ use self::ending::Ending;
 use self::keys::{KeyRequest, Keys};
 use self::node::Node;
 use self::startup::StampedFacts;
+use self::votes::Promises;
 use crate::checkers::p19_liveness;
 use crate::checkers::p33_catalog::History;
 use crate::network::Network;
@@ -152,6 +155,7 @@ struct CatalogRun<'a> {
     /// When the first node adopted each revision.
     adopted_ns: BTreeMap<u64, u64>,
     history: History,
+    promises: Promises,
     /// The events that wait for their triggers.
     armed: Vec<usize>,
     requests: BTreeMap<u64, OpenRequest>,
@@ -200,6 +204,7 @@ impl<'a> CatalogRun<'a> {
             catalogs: BTreeMap::new(),
             adopted_ns: BTreeMap::new(),
             history: History::default(),
+            promises: Promises::new(),
             armed: Vec::new(),
             requests: BTreeMap::new(),
             next_request: 0,

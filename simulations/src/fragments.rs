@@ -115,7 +115,7 @@ impl Fragments {
         let rotten = self.rotten.iter().filter(|(holder, _)| *holder == node);
         let rotten: Vec<Fragment> = rotten.map(|(_, fragment)| *fragment).collect();
         self.rotten.retain(|(holder, _)| *holder != node);
-        self.checked_disks.remove(&node);
+        self.note_new_disk(node);
         self.replaced_disks.insert(node);
         let held = self.held.remove(&node).unwrap_or_default();
         self.missed.extend(&held);
@@ -128,6 +128,10 @@ impl Fragments {
     /// Whether a node's disk has never passed a startup check.
     pub(crate) fn has_new_disk(&self, node: u16) -> bool {
         !self.checked_disks.contains(&node)
+    }
+
+    pub(crate) fn note_new_disk(&mut self, node: u16) {
+        self.checked_disks.remove(&node);
     }
 
     pub(crate) fn note_checked_disk(&mut self, node: u16) {

@@ -218,7 +218,12 @@ fn a_cluster_outlives_its_initial_members_and_a_node_relearns_a_lost_epoch() {
     site.patiently(&["put", "greeting", "again", "-w", "3"]);
 
     // The settings of n1 list none of the remaining peers, so it must learn the epoch when they connect.
-    let tear = |directory: &Path| fs::write(directory.join("epoch"), "torn").expect("written");
+    let tear = |directory: &Path| {
+        for copy in ["epoch", "log/epoch-copy"] {
+            assert!(directory.join(copy).exists(), "a changed layout has a second copy");
+            fs::write(directory.join(copy), "torn").expect("written");
+        }
+    };
     let put_back = |directory: &Path| {
         fs::remove_dir_all(directory).expect("removed");
         fs::rename(directory.with_extension("old"), directory).expect("moved");

@@ -272,8 +272,28 @@ fn a_node_that_has_lost_its_whole_directory_is_not_ready_without_its_fragments()
     until("n1 is ready", || reason().starts_with("ready").then_some(()));
 }
 
+#[test]
+fn a_node_that_has_lost_only_its_segments_is_not_ready_before_the_hints_are_delivered() {
+    let mut site = Site::start(3);
+    site.patiently(&["put", "cart", "milk", "-w", "3"]);
+    site.kv(&["hints", "pause"]).expect(0);
+    site.stop("n1");
+    for entry in fs::read_dir(site.directory("n1").join("log")).expect("a log") {
+        let path = entry.expect("an entry").path();
+        if path.extension().is_some_and(|ending| ending == "main") {
+            fs::remove_file(path).expect("removed");
+        }
+    }
+    site.start_node("n1");
+    site.is_logged("n1", "rebuild finished");
+    assert!(site.directory("n1").join("NEW_DISK").exists());
+    assert!(!readiness(&site, "n1").starts_with("ready"));
+    site.patiently(&["hints", "resume"]);
+    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
+}
+
 /// The line with which a node answers `/readyz`.
-fn readiness(site: &Site, node: &str) -> String {
+pub(crate) fn readiness(site: &Site, node: &str) -> String {
     let ours = site.directory("client");
     let name = ServerName::try_from("metrics.kvorum.internal").expect("a DNS name");
     let client = rustls::ClientConnection::new(tls(&ours, Some(&ours)), name).expect("TLS");

@@ -29,9 +29,12 @@ const PURE: &[&str] = &[
     "protocol/src/",
     "gossip/src/",
     "antientropy/src/",
+    "node/src/access",
     "node/src/catalog",
     "node/src/engine",
     "node/src/bulk",
+    "node/src/epoch",
+    "node/src/readiness",
     "node/src/lost_stores",
     "node/src/serving",
 ];

@@ -417,7 +417,7 @@ impl Holder {
     }
 
     /// Marks an upload so that the next visit asks the other holders to check it.
-    fn report_loss(&mut self, upload: UploadName) {
+    pub(crate) fn report_loss(&mut self, upload: UploadName) {
         self.unsettled.mark(upload);
         self.unsettled.update(upload, |entry| entry.has_unreported_loss = true);
     }
@@ -574,7 +574,9 @@ impl Holder {
             FragmentError::Damaged | FragmentError::Missing => {
                 self.damaged += 1;
                 self.lose(name);
-                self.report_loss(UploadName::of(&name));
+                if !Planted::DamageUnreported.is_armed(self.planted) {
+                    self.report_loss(UploadName::of(&name));
+                }
             }
             FragmentError::Disk(_) if !Planted::ReadErrorIgnored.is_armed(self.planted) => {
                 let is_news = self.scrub.note_unreadable(name);

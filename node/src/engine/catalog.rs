@@ -110,11 +110,16 @@ impl Engine {
         self.catalog.conflicts.contains(&peer)
     }
 
+    /// Whether this node has records of buckets that it no longer knows.
+    pub fn has_lost_catalog(&self) -> bool {
+        self.epochs.has_lost_catalog(&self.view)
+    }
+
     /// The state of this node's catalog, for operators.
     pub fn catalog_status(&self, now: Now) -> CatalogStatus {
         let state = match self.view.epoch.catalog {
             _ if self.epochs.is_stalled(now) => CatalogState::Stalled,
-            _ if self.epochs.has_lost_catalog() => CatalogState::Lost,
+            _ if self.has_lost_catalog() => CatalogState::Lost,
             CatalogPhase::Active => CatalogState::Active,
             CatalogPhase::Frozen => CatalogState::Importing,
             CatalogPhase::Absent if self.view.uses_gossip() => CatalogState::Gossiped,

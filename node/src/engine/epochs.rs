@@ -31,7 +31,7 @@ use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreRequest, Token};
 
-use crate::catalog::{BucketTable, Catalog};
+use crate::catalog::{BucketTable, Catalog, Gossiped};
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClusterView;
 use crate::engine::effect::Effect;
@@ -212,9 +212,9 @@ impl Epochs {
         self.keeping.is_some() && pending_ms >= limits::STALLED_SAVE_MS
     }
 
-    /// Whether this node may have records of a catalog that it no longer has.
-    pub(crate) fn has_lost_catalog(&self) -> bool {
-        self.has_had_catalog && self.kept.catalog.is_none()
+    /// Whether this node may have records of buckets that it no longer knows, neither from a catalog nor from gossip.
+    pub(crate) fn has_lost_catalog(&self, view: &ClusterView) -> bool {
+        self.has_had_catalog && self.kept.catalog.is_none() && view.gossiped == Gossiped::No
     }
 
     /// A read barrier waits for the outcome of the accepted proposal, so this node completes it soon if its proposer does not.

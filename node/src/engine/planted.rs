@@ -419,6 +419,30 @@ planted_bugs! {
     NoSnapshotAtEdge = "357-no-snapshot-at-edge",
     /// Bug 358: an owner counts for a deletion's fence before it has adopted the closing of the bucket.
     FencedBeforeAdoption = "358-fenced-before-adoption",
+    /// Bug 359: a node that has lost its epoch file votes under the same store id.
+    LostVotesKeepId = "359-lost-votes-keep-id",
+    /// Bug 360: a node that has lost its log, but not its epoch file, votes under the same store id.
+    LostLogKeepsId = "360-lost-log-keeps-id",
+    /// Bug 361: the proposer of an epoch keeps its promises after an edit was chosen.
+    PromisesOutliveEdit = "361-promises-outlive-edit",
+    /// Bug 362: a deletion that leaves its bucket closed reports that it has changed nothing.
+    ClosedDeletionFails = "362-closed-deletion-fails",
+    /// Bug 363: a holder drops a corrupt fragment without having its value checked.
+    DamageUnreported = "363-damage-unreported",
+    /// Bug 364: a holder drops the parts that a manifest omits, although the owners may have another manifest.
+    DropsByAnyManifest = "364-drops-by-any-manifest",
+    /// Bug 365: a new disk is ready after one full sync.
+    OneFullSync = "365-one-full-sync",
+    /// Bug 366: a node confirms the fence of a tombstone GC round before its floor is durable.
+    FloorUnsynced = "366-floor-unsynced",
+    /// Bug 367: a value is at risk only below its minimum tolerance.
+    RiskBelowMinimum = "367-risk-below-minimum",
+    /// Bug 368: a conditional write fails for certain while the local store may still apply it.
+    FailsWhileStepping = "368-fails-while-stepping",
+    /// Bug 369: a change of a `consensus` bucket is acknowledged although its fence has failed.
+    FailedFenceAcknowledged = "369-failed-fence-acknowledged",
+    /// Bug 370: a new ballot forgets that a voter may have accepted its decree.
+    BallotForgetsProposal = "370-ballot-forgets-proposal",
 }
 
 impl Planted {

@@ -41,8 +41,8 @@ use std::rc::Rc;
 use kvorum_protocol::{Request, TokenId};
 use kvorum_store::clock::NS_PER_MS;
 
+use crate::access::{Caller, TenantLimits};
 use crate::limits::{MAX_REQUESTS, RETRY_AFTER_MS};
-use crate::runtime::access::Caller;
 use crate::runtime::limits;
 use crate::runtime::net::quota::Source;
 
@@ -412,15 +412,6 @@ impl TenantId {
             Caller::Token(id) => TenantId::Token(id),
         }
     }
-}
-
-/// A tenant's limits on one node. `None` is unlimited.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct TenantLimits {
-    /// Data requests in flight.
-    pub(crate) in_flight: Option<u32>,
-    /// Data requests per second.
-    pub(crate) rate: Option<u32>,
 }
 
 /// The limit that a request exceeds.

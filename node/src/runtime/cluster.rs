@@ -31,11 +31,11 @@ use kvorum_gossip::{FactSet, Facts, FactsMessage, FactsOutput};
 use kvorum_protocol::{ContextKeys, Request, Response};
 use kvorum_ring::{LayoutName, NodeId};
 
+use crate::access::AccessTokens;
 use crate::catalog::Catalog;
 use crate::config::Config;
 use crate::engine::ClusterView;
 use crate::epoch::Epoch;
-use crate::runtime::access::AccessTokens;
 use crate::runtime::listener::ClientNumber;
 use crate::serving::ConfigCheck;
 

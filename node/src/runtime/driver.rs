@@ -41,6 +41,7 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{sleep_until, timeout};
 
+use crate::access::{AccessTokens, Caller};
 use crate::bulk::{Bulk, BulkEffect, BulkInput};
 use crate::engine::pace::Foreground;
 use crate::engine::{ClientId, Effect, Engine, Input, Now};
@@ -48,7 +49,6 @@ use crate::epoch::Kept;
 use crate::limits::RETRY_AFTER_MS;
 use crate::lost_stores::LostStores;
 use crate::peer_message::{PeerFrame, PeerMessage};
-use crate::runtime::access::{AccessTokens, Caller};
 use crate::runtime::admission::Admission;
 use crate::runtime::bulk::BulkThread;
 use crate::runtime::clock::{Clock, ClockOff};
@@ -114,6 +114,8 @@ pub(crate) struct Driver {
     greetings: catalog::Greetings,
     lost_stores: LostStores,
     wrong_clocks: WrongClocks,
+    /// The engine's counter of this name, as last logged.
+    majorities_replaced: u64,
     stopping: Option<Stopping>,
     /// Set when the process must end: after a poisoned store, a dead worker, a second process with this id.
     failed: Option<RunError>,
@@ -132,6 +134,7 @@ impl Driver {
             greetings: catalog::Greetings::default(),
             lost_stores,
             wrong_clocks: WrongClocks::default(),
+            majorities_replaced: 0,
             stopping: None,
             failed: None,
         };

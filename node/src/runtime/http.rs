@@ -240,6 +240,7 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         has_valid_certificate: errors.in_use.is_none(),
         is_serving: snapshot.is_serving,
         is_stalled_behind: snapshot.is_stalled_behind,
+        has_lost_catalog: snapshot.has_lost_catalog,
         is_rebuilding: snapshot.node.refilling,
         quorums: snapshot.quorums,
         has_fragments: snapshot.large().has_fragments,
@@ -265,6 +266,9 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         Unready::Stalled => {
             "stalled: it cannot save the catalog, because its directory's disk is full or stalled"
                 .to_owned()
+        }
+        Unready::CatalogLost => {
+            "catalog lost: no member has supplied the buckets of its records".to_owned()
         }
         Unready::Rebuilding => {
             "refilling: it is rebuilding lost records from other replicas".to_owned()

@@ -235,6 +235,9 @@ pub(crate) const DISK_LOW_SHARE: u64 = 10;
 /// may have room for years.
 pub(crate) const DISK_LOW_BYTES: u64 = 10 * 1024 * 1024 * 1024;
 
+/// The disk of a node's directory is low below this. It holds only small files, and is often a system disk that others fill.
+pub(crate) const DIRECTORY_LOW_BYTES: u64 = 1024 * 1024;
+
 /// A disk with fewer free inodes is out of inodes: one part of a large value and a checkpoint can take this many files.
 pub(crate) const INODES_NEEDED: u64 = 16;
 

@@ -12,13 +12,14 @@ use quinn::Endpoint;
 
 use crate::catalog::Catalog;
 use crate::config::Config;
-use crate::epoch::{Epoch, Kept};
+use crate::epoch::{Epoch, Found, Kept, StoreIds};
 use crate::identity::{parse_context_keys, write_private};
 use crate::runtime::cluster::{Cluster, Marks, own_member, saved_layout};
 use crate::runtime::error::{JoinError, RunError};
+use crate::runtime::handicap;
 use crate::runtime::peers::{Welcome, ask_to_join};
 use crate::runtime::storage::directory::{self, Directory};
-use crate::runtime::storage::epoch_file::{self, EpochFile, Found};
+use crate::runtime::storage::epoch_file::{self, EpochFile};
 use crate::runtime::tls::Current;
 
 /// The state that is loaded before the store opens.
@@ -46,7 +47,9 @@ impl Known {
         let mut facts = directory.load_metadata()?;
         let marks = Marks::of(&facts);
         let log = directory.path(&config.paths.log);
-        let found = epoch_file::load(&directory.epoch_path(), &log, marks.has_kept)?;
+        let has_lost_directory = facts.is_empty() && epoch_file::has_had_catalog(&log);
+        let has_had_file = marks.has_kept || has_lost_directory;
+        let found = epoch_file::load(&directory.epoch_path(), &log, has_had_file)?;
         let is_gone = found.epoch().is_some_and(|epoch| epoch.gone.contains(&config.node.id));
         if is_gone || directory.is_gone() {
             return Err(RunError::Gone { name: config.node.name.clone() });
@@ -91,9 +94,18 @@ impl Known {
         let is_unsaved = matches!(found, Found::Nothing) && given.is_some();
         let cluster = Cluster::resume(config, (facts, marks), context_keys, epoch);
         let mut cluster = cluster.map_err(RunError::derive)?;
-        let kept = found.resume(store, cluster.view().epoch.clone(), given_catalog);
+        let ids = StoreIds { in_use: store, unused: rand::random() };
+        let epoch = cluster.view().epoch.clone();
+        let kept = found.resume(ids, epoch, given_catalog, handicap::planted());
+        let log = directory.path(&config.paths.log);
+        // A node must also start on a full disk.
+        if cluster.view().uses_gossip()
+            && let Err(error) = epoch_file::mark_log(&log)
+        {
+            tracing::warn!(log = %log.display(), %error, "cannot record that this log's buckets are in the facts file");
+        }
         if is_unsaved {
-            let (path, log) = (directory.epoch_path(), directory.path(&config.paths.log));
+            let path = directory.epoch_path();
             EpochFile::new(path.clone(), &log, store).save(&kept).map_err(RunError::file(&path))?;
         }
         if let Some(catalog) = &kept.catalog {

@@ -144,7 +144,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let (bulk_reports, bulk) = mpsc::channel(limits::BULK_ORDERS);
     let view = cluster.view().clone();
     let (bulk_thread, bulk_handle, disks) =
-        start_bulk(directory, config, (clock, view), (bulk_reports, &meters))?;
+        start_bulk(directory, config, &shard, (clock, view), (bulk_reports, &meters))?;
     let rejections = meters.rejections.clone();
     let process =
         Process::new(config, clock, known_members, (peer_events, bulk_handle), rejections);
@@ -384,12 +384,13 @@ fn start_workers(
 fn start_bulk(
     directory: &Directory,
     config: &Config,
+    shard: &Shard,
     (clock, view): (Clock, Arc<ClusterView>),
     (reports, meters): (mpsc::Sender<BulkReport>, &Meters),
 ) -> Result<(BulkThread, BulkHandle, Disks), RunError> {
     let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
     let path = log.join(set_aside::FRAGMENTS);
-    let new_disk = NewDiskMark::open(directory, &path)?;
+    let new_disk = NewDiskMark::open(directory, &path, shard.is_refilling())?;
     let files = Arc::new(FaultInjected(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "opened the fragments of large values");
@@ -404,7 +405,8 @@ fn start_bulk(
     DiskSpace::of(&path).inspect(|disk| fragment_options.fit_to_disk(disk.total_bytes));
     let probed = Arc::clone(&files);
     let probe = move || probe_fragments(&*probed, fragment_options);
-    let disks = Disks::start(log, index, probe).map_err(RunError::Runtime)?;
+    let directories = [log, index, directory.root().to_owned()];
+    let disks = Disks::start(directories, probe).map_err(RunError::Runtime)?;
     let (counts, write_errors) = (Arc::clone(&meters.fragments), disks.write_errors());
     let parts = BulkParts {
         me,

@@ -526,6 +526,23 @@ fn a_holder_that_dies_or_says_nothing_holds_up_neither_writing_nor_reading() {
 }
 
 #[test]
+fn a_node_that_is_cut_off_does_not_call_the_parts_of_an_upload_missing() {
+    let mut nodes = Nodes::new(3);
+    nodes.kill(0);
+    let part = nodes.store(0, &value(PIECE)).unwrap();
+    nodes.nodes[0].is_up = true;
+    for peer in [1, 2] {
+        nodes.tell(0, BulkInput::PeerDown(node_id(peer)));
+    }
+    let refused = nodes.finish(0, &[part]);
+    assert!(
+        matches!(refused, Err(RequestError::Unavailable { needed: 2, got: 1, .. })),
+        "{refused:?}"
+    );
+    nodes.finish(1, &[part]).unwrap();
+}
+
+#[test]
 fn a_part_with_a_missing_piece_is_not_sealed_and_its_upload_does_not_end() {
     let mut nodes = Nodes::new(6);
     let place = nodes.place(0, 0).unwrap();

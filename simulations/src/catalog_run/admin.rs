@@ -125,6 +125,11 @@ pub(super) fn change_request(step: ChangeStep) -> Request {
     Request::Change(ChangeAsk { step, options: RequestOptions::new(OperationId(0)) })
 }
 
+/// The token with this id. All have the same secret.
+pub(super) fn access_token(id: TokenId) -> AccessToken {
+    AccessToken::new(id, [7; 32])
+}
+
 impl CatalogRun<'_> {
     /// Sends a request that only a cluster with a catalog gives to its engine.
     fn ask_catalog(&mut self, node: u16, request: Request, asked: AdminRequest) {
@@ -164,7 +169,7 @@ impl CatalogRun<'_> {
         let id = TokenId(self.admin.tokens.len() as u64 + 1);
         let terms = TokenTerms {
             name: "simulated".parse().expect("the name is valid"),
-            digest: AccessToken::new(id, [7; 32]).digest(),
+            digest: access_token(id).digest(),
             grants: vec!["*:read".parse().expect("the grant is valid")],
             created_at_ms: self.true_time_us() / 1_000,
             expires_at_ms: None,
@@ -217,10 +222,16 @@ impl CatalogRun<'_> {
         response: Option<Response>,
     ) -> Result<(), Violation> {
         use AdminRequest::{CreateToken, DeleteBucket, List, PlanMove, Show, Write};
-        if let Write { settings, .. } = asked {
+        if let Write { bucket, settings, .. } = *asked {
             let is_refused =
                 matches!(&response, Some(Response::Error { error }) if error.is_not_applied());
-            *self.admin.may_be_applied.entry(*settings).or_default() |= !is_refused;
+            *self.admin.may_be_applied.entry(settings).or_default() |= !is_refused;
+            if is_refused {
+                self.check_not_proposed(open.node, bucket, settings)?;
+            }
+        }
+        if let DeleteBucket(bucket) = asked {
+            self.deletions.note_response(*bucket, response.as_ref());
         }
         let Some(response) = response else { return Ok(()) };
         match (asked, response) {

@@ -82,6 +82,7 @@ impl CatalogRun<'_> {
         };
         for bucket in removed {
             self.reached.mark(Rare::CatalogBucketRemoved);
+            self.report(self.check_removal(bucket), Some(node));
             self.keys.note_removal(bucket, self.schedule.now_ns());
         }
         if revision > newest {

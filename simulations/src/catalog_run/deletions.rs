@@ -1,19 +1,24 @@
-//! Follows which deletions of buckets must have noticed the writes with a sloppy quorum.
+//! Follows the deletions of buckets: which may still take effect, and which must have noticed the writes with a sloppy quorum.
 //!
 //! Such a write may be only on fallbacks. A deletion can find it if all nodes are connected from the closing of the bucket to its removal.
 //! It must then fail for every write that was acknowledged before the closing, unless a wipe has taken one of that write's copies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use kvorum_node::catalog::Catalog;
+use kvorum_protocol::Response;
 
-use super::CatalogRun;
+use super::admin::AdminRequest;
 use super::node::Node;
+use super::{Asked, CatalogRun, OpenRequest};
 use crate::checkers::p26_linearizability::Call;
+use crate::violation::{Property, Violation};
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
+    /// The buckets with a deletion whose client has not learned its outcome.
+    undecided: BTreeSet<u8>,
     last_wipe_ns: i64,
     /// For each closed bucket since whose closing all nodes were connected, by generation: the times of the writes that count.
     closed: BTreeMap<u64, Range<i64>>,
@@ -22,6 +27,17 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
+    /// Records how a request to delete a bucket has ended.
+    pub(super) fn note_response(&mut self, bucket: u8, response: Option<&Response>) {
+        let is_decided = match response {
+            Some(Response::Error { error }) => error.is_not_applied(),
+            response => response.is_some(),
+        };
+        if !is_decided {
+            self.undecided.insert(bucket);
+        }
+    }
+
     pub(super) const fn note_wipe(&mut self, now_ns: u64) {
         self.last_wipe_ns = now_ns as i64;
     }
@@ -39,10 +55,20 @@ impl Deletions {
 }
 
 impl CatalogRun<'_> {
+    /// Checks that a bucket is removed only while a client waits for its deletion, or has not learned the outcome.
+    pub(super) fn check_removal(&self, bucket: u8) -> Result<(), Violation> {
+        let is_deletion = |open: &OpenRequest| matches!(open.asked, Asked::Admin(AdminRequest::DeleteBucket(it)) if it == bucket);
+        let is_requested =
+            self.deletions.undecided.contains(&bucket) || self.requests.values().any(is_deletion);
+        Property::P14.check(is_requested, || {
+            format!("bucket {bucket} is removed, although every deletion has ended for certain")
+        })
+    }
+
     /// Call when the first node adopts a catalog.
     pub(super) fn follow_deletions(&mut self, catalog: &Catalog) {
         let (is_connected, now_ns) = (self.is_connected(), self.now_ns() as i64);
-        let Deletions { last_wipe_ns, closed, removed } = &mut self.deletions;
+        let Deletions { last_wipe_ns, closed, removed, .. } = &mut self.deletions;
         let mut before = std::mem::take(closed);
         for revision in catalog.buckets.values().filter_map(|settings| settings.revision) {
             let earlier = before.remove(&revision.generation);

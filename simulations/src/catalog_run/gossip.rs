@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kvorum_gossip::FactSet;
+use kvorum_node::access::{AccessTokens, Shown};
 use kvorum_node::catalog::{Catalog, DEFAULT_BUCKET, Gossiped, TokenRevocation};
 use kvorum_node::engine::{ClusterView, Input};
 use kvorum_node::epoch::{CatalogPhase, Epoch};
-use kvorum_protocol::{BucketSettings, TokenId, Versioning};
+use kvorum_protocol::{BucketSettings, ShownToken, TokenId, Versioning};
 
-use super::admin::{IMPORTED_SETTINGS, bucket_name, settings_of};
+use super::admin::{IMPORTED_SETTINGS, access_token, bucket_name, settings_of};
 use super::{CatalogRun, Event};
 use crate::checkers::p33_catalog;
 
@@ -82,13 +83,25 @@ impl CatalogRun<'_> {
         let Some(view) = self.view_of(number) else { return };
         let node = self.node(number);
         if let Some(catalog) = &view.catalog {
-            let Metadata { revocations, revoked, .. } = &mut node.metadata;
-            revocations.retain(|id, it| !it.is_obsolete(*id, catalog, node.options.planted));
-            let valid = valid_tokens(catalog).filter(|id| !revocations.contains_key(id));
-            let checked = p33_catalog::check_revoked(revoked, &valid.map(|id| id.0).collect());
-            self.report(checked, Some(number));
+            let planted = node.options.planted;
+            node.metadata.revocations.retain(|id, it| !it.is_obsolete(*id, catalog, planted));
         }
         self.give(number, Input::View(self.gossiped_view(number, &view.epoch)));
+        self.check_revocations(number);
+    }
+
+    /// Shows a node every token whose revocation it has received. It must refuse them all.
+    fn check_revocations(&mut self, number: u16) {
+        let Some(view) = self.view_of(number) else { return };
+        let (tokens, now_ms) = (AccessTokens(view.tokens.clone()), self.now_at(number).wall_ms);
+        let is_admitted = |id: &u64| {
+            let token = ShownToken::from(&access_token(TokenId(*id)));
+            tokens.admit(Shown::Nothing, &token, now_ms).is_ok()
+        };
+        let revoked = &self.node(number).metadata.revoked;
+        let admitted = revoked.iter().copied().filter(is_admitted).collect();
+        let checked = p33_catalog::check_revoked(revoked, &admitted);
+        self.report(checked, Some(number));
     }
 
     /// Revokes a token at a node that has it in its catalog.

@@ -8,10 +8,10 @@ use kvorum_protocol::message::{
     ArgumentKind, Delete, Get, GetDone, GetVersions, Put, RequestOptions,
 };
 use kvorum_protocol::{
-    Dot, Key, OperationId, Replaces, Request, RequestError, Response, VersionSet,
+    BucketName, Dot, Key, OperationId, Replaces, Request, RequestError, Response, VersionSet,
 };
 
-use super::admin::{bucket_name, is_consensus, settings_in, settings_of_expiry};
+use super::admin::{bucket_name, bucket_number, is_consensus, settings_in, settings_of_expiry};
 use super::{Asked, CatalogRun, OpenRequest};
 use crate::checkers::p13_integrity;
 use crate::checkers::p26_linearizability::{self, Answer, Call, Write};
@@ -124,7 +124,8 @@ impl CatalogRun<'_> {
         }
         self.keys.last_id += 1;
         self.keys.histories.entry(key).or_default();
-        let (id, bucket, name) = (self.keys.last_id, bucket_name(key.bucket), key_name(key));
+        let (id, name) = (self.keys.last_id, key_name(key));
+        let bucket = self.name_in_request(id, key.bucket);
         self.keys.began.insert(id, (key.bucket, self.now_ns()));
         let operation = OperationId(u128::from(id) << 64);
         let mut options = RequestOptions::new(operation.at(self.true_time_us()));
@@ -153,6 +154,14 @@ impl CatalogRun<'_> {
         self.ask(node, request, Asked::Key(KeyRequest { id, key, action, known }));
     }
 
+    /// Every third request names the bucket's newest generation, which its node may not know yet.
+    fn name_in_request(&self, id: WriteId, bucket: u8) -> BucketName {
+        let newest = self.catalogs.values().next_back().filter(|_| id.is_multiple_of(3));
+        let mut names = newest.into_iter().flat_map(|catalog| catalog.buckets.keys());
+        let stored = names.find(|name| bucket_number(name) == Some(bucket));
+        stored.cloned().unwrap_or_else(|| bucket_name(bucket))
+    }
+
     pub(super) fn receive_for_key(
         &mut self,
         open: &OpenRequest,
@@ -171,7 +180,8 @@ impl CatalogRun<'_> {
             Some(Response::Versions(done)) => {
                 let revisions = done.versions.iter().map(|version| version.revision()).collect();
                 self.history_of(key).version_lists.push(VersionList { began, ended, revisions });
-                return Ok(());
+                let null_versions = done.versions.iter().filter(|version| version.is_null).count();
+                return p34_bucket_changes::check_null_versions(null_versions);
             }
             Some(Response::Error { error: RequestError::NoSuchBucket }) => {
                 return self.check_denial(open, key.bucket);

@@ -9,7 +9,7 @@ use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{
     ClusterView, Effect, Engine, EngineOptions, Input, MemberView, Now, Shrink,
 };
-use kvorum_node::epoch::{Epoch, Kept};
+use kvorum_node::epoch::{Epoch, Found, Kept, StoreIds};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::ContextKeys;
 use kvorum_protocol::codec::{decode, encode};
@@ -25,7 +25,7 @@ use kvorum_store::{CommitJob, Job, Opened, ShardOptions, StoreEvent};
 use super::gossip::Metadata;
 use super::startup::{self, Startup};
 use super::{CatalogRun, Event, Local};
-use crate::checkers::p19_liveness;
+use crate::checkers::{p10_epochs, p19_liveness};
 use crate::limits;
 use crate::plan::{CatalogMoment, CatalogPlan, Plan};
 use crate::streams::{Purpose, Stream};
@@ -42,13 +42,20 @@ pub(super) struct Node {
     index: MemoryDisk,
     /// Its durable epoch file.
     pub(super) kept: Option<Arc<Kept>>,
+    /// The id of the store in use, and of the one that was in use when the epoch file was written.
+    store_id: u128,
+    kept_for: u128,
+    /// The id under which it voted before it lost its votes or its records. Cleared once it has saved another.
+    pub(super) voided_id: Option<u128>,
+    /// Its cluster metadata shows that it has had an epoch above 0.
+    pub(super) has_had_epoch: bool,
     pub(super) metadata: Metadata,
     /// Every change of the catalog that it has durably accepted.
     pub(super) accepted: Vec<Update>,
     run: u32,
     /// Its directory shows that it has had a store.
     has_started: bool,
-    /// Its log shows that it has had a catalog.
+    /// Its log shows that it has had a catalog, or the buckets of an earlier release.
     has_had_catalog: bool,
     pub(super) process: Option<Process>,
     /// It has left the cluster, or is lost.
@@ -107,6 +114,10 @@ pub(super) fn cluster(whole: &Plan, plan: &CatalogPlan) -> (ClusterView, Vec<Nod
         files: SimFiles::new(),
         index: MemoryDisk::new(),
         kept: None,
+        store_id: 0,
+        kept_for: 0,
+        voided_id: None,
+        has_had_epoch: false,
         metadata: Metadata::first(plan.upgraded, number == 0),
         accepted: Vec::new(),
         run: 0,
@@ -163,16 +174,41 @@ fn store_options(_whole: &Plan) -> ShardOptions {
 impl Node {
     /// Replaces its whole directory. The node must be down.
     pub(super) fn wipe(&mut self) {
+        self.lose_log();
+        self.lose_directory();
+    }
+
+    /// Replaces its store. The node must be down.
+    pub(super) fn lose_log(&mut self) {
         (self.files, self.index) = (SimFiles::new(), MemoryDisk::new());
         self.has_had_catalog = false;
-        self.lose_directory();
+        self.void_votes();
     }
 
     /// Replaces everything but its store. The node must be down.
     pub(super) fn lose_directory(&mut self) {
-        (self.kept, self.metadata) = (None, Metadata::default());
+        self.lose_epoch_file();
+        self.metadata = Metadata::default();
+        (self.has_started, self.has_had_epoch) = (false, false);
+    }
+
+    /// The node must be down.
+    pub(super) fn lose_epoch_file(&mut self) {
+        self.void_votes();
+        self.kept = None;
+    }
+
+    fn void_votes(&mut self) {
+        self.voided_id = self.kept.as_ref().map(|kept| kept.store).or(self.voided_id);
         self.accepted.clear();
-        self.has_started = false;
+    }
+
+    fn find_epoch_file(&self) -> Found {
+        match &self.kept {
+            Some(kept) => Found::Kept { store: self.kept_for, kept: Box::new(Kept::clone(kept)) },
+            None if self.has_had_epoch || self.has_had_catalog && !self.has_started => Found::Lost,
+            None => Found::Nothing,
+        }
     }
 
     fn open_store(&self, seed: u64) -> Opened<SimFiles, MemoryIndex> {
@@ -187,7 +223,8 @@ impl Node {
             self.accepted.extend(accepted.cloned());
         }
         self.has_had_catalog |= kept.catalog.is_some();
-        self.kept = Some(kept);
+        self.has_had_epoch |= kept.epoch.number > 0;
+        (self.kept, self.kept_for, self.voided_id) = (Some(kept), self.store_id, None);
     }
 }
 
@@ -244,20 +281,13 @@ impl CatalogRun<'_> {
     fn start_with(&mut self, number: u16, store: Opened<SimFiles, MemoryIndex>) {
         let seed = self.stream(number.into()).word().rotate_left(32);
         let peers = vec![None; self.nodes.len()];
-        // A new directory does not know that the cluster has `consensus` buckets.
-        let consensus = self.node(number).metadata.is_upgraded.then_some(0);
-        let first_epoch = Arc::new(Epoch { consensus, ..Epoch::clone(&self.first_view.epoch) });
-        let kept = self.node(number).kept.as_deref().cloned();
-        let mut kept = kept.unwrap_or_else(|| Kept::new(store.shard.store_id(), first_epoch));
-        if seed.is_multiple_of(2) {
-            // The epoch file has just got a new snapshot, so it lists no recent edits.
-            kept = decode(encode(&kept)).expect("the state can be decoded");
-        }
+        let kept = self.resume_epoch(number, store.shard.store_id(), seed);
         let (epoch, catalog) = (kept.epoch.clone(), kept.catalog.clone());
         let view = self.gossiped_view(number, &epoch);
         let node = self.node(number);
         node.run += 1;
         node.has_started = true;
+        node.has_had_catalog |= view.uses_gossip();
         let saved = node.metadata.saved_stores.clone();
         let startup = Startup::new(node.id, saved, node.options.planted);
         let engine = Engine::new(node.id, node.options, seed, view)
@@ -282,6 +312,26 @@ impl CatalogRun<'_> {
         self.tick_startup(number);
         self.schedule_local(number, self.now_ns() + startup::WAIT_NS, Local::Waited);
         self.notice(number);
+    }
+
+    /// The epoch state with which a node starts.
+    fn resume_epoch(&mut self, number: u16, store_id: u128, seed: u64) -> Kept {
+        // A new directory does not know that the cluster has `consensus` buckets.
+        let consensus = self.node(number).metadata.is_upgraded.then_some(0);
+        let first_epoch = Arc::new(Epoch { consensus, ..Epoch::clone(&self.first_view.epoch) });
+        let node = self.node(number);
+        node.store_id = store_id;
+        let found = node.find_epoch_file();
+        let epoch = found.epoch().cloned().unwrap_or(first_epoch);
+        let ids = StoreIds { in_use: store_id, unused: seed.into() };
+        let kept = found.resume(ids, epoch, None, node.options.planted);
+        let checked = p10_epochs::check_voter_id(kept.store, node.voided_id);
+        self.report(checked, Some(number));
+        if seed.is_multiple_of(2) {
+            // The epoch file has just got a new snapshot, so it lists no recent edits.
+            return decode(encode(&kept)).expect("the state can be decoded");
+        }
+        kept
     }
 
     /// Cuts a node's power.
@@ -455,6 +505,8 @@ impl CatalogRun<'_> {
                 frame.epoch, frame.catalog.revision
             )
         });
+        let checked = self.check_paxos(from, frame);
+        self.report(checked, Some(from));
         let frame = encode(frame);
         self.trace.hash.bytes(&frame);
         for arrival in self.network.send(self.schedule.now_ns(), from, to).into_iter().flatten() {

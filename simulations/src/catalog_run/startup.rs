@@ -80,7 +80,7 @@ impl CatalogRun<'_> {
     pub(super) fn advance_startup(&mut self, number: u16) -> bool {
         let Some(view) = self.view_of(number) else { return false };
         let mut is_changed = self.send_facts(number);
-        let now = self.now_at(number);
+        let (now, has_had_epoch) = (self.now_at(number), self.node(number).has_had_epoch);
         let process = self.process(number).expect("it has a view");
         let (startup, shard) = (&mut process.startup, &mut process.store.shard);
         if is_changed {
@@ -93,7 +93,7 @@ impl CatalogRun<'_> {
             shard.begin_refilling(now);
         }
         let facts = startup.facts.set();
-        let own = OwnState { view: &view, facts, has_had_epoch: false, knows_all_members: false };
+        let own = OwnState { view: &view, facts, has_had_epoch, knows_all_members: false };
         if startup.config_check.decide(own) == Some(Decision::Serve) {
             self.log(Some(number), || "serves clients".to_owned());
             self.fire_triggers(CatalogMoment::Serving, number);

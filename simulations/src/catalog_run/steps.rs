@@ -6,6 +6,7 @@ use kvorum_protocol::message::TaskKind;
 
 use super::admin::SettingsChange;
 use super::keys::{KeyAction, Quorum};
+use super::node::Node;
 use super::{CatalogRun, Event};
 use crate::plan::{CatalogMoment, CatalogStep};
 use crate::reached::Rare;
@@ -120,12 +121,10 @@ impl CatalogRun<'_> {
                 self.crash(node);
                 self.after_us(down_us.into(), Event::Start(node));
             }
-            CatalogStep::Wipe { down_us } if self.may_wipe() => {
-                self.reached.mark(Rare::CatalogWiped);
-                self.crash(node);
-                self.node(node).wipe();
-                self.deletions.note_wipe(self.schedule.now_ns());
-                self.after_us(down_us.into(), Event::Start(node));
+            CatalogStep::Wipe { down_us } => self.destroy(node, Node::wipe, down_us),
+            CatalogStep::LoseLog { down_us } => self.destroy(node, Node::lose_log, down_us),
+            CatalogStep::LoseEpochFile { down_us } => {
+                self.destroy(node, Node::lose_epoch_file, down_us);
             }
             CatalogStep::LoseMajority => self.lose_majority(node),
             CatalogStep::LoseDirectories => self.lose_directories(),
@@ -135,6 +134,18 @@ impl CatalogRun<'_> {
 
     pub(super) fn pause_hints(&mut self, node: u16, paused: bool) {
         self.feed(node, Input::TaskPaused { kind: TaskKind::Hints, paused });
+    }
+
+    /// Restarts a node without some of its files, if the fault budget allows it.
+    fn destroy(&mut self, node: u16, lose_files: fn(&mut Node), down_us: u32) {
+        if !self.may_wipe() {
+            return;
+        }
+        self.reached.mark(Rare::CatalogWiped);
+        self.crash(node);
+        lose_files(self.node(node));
+        self.deletions.note_wipe(self.schedule.now_ns());
+        self.after_us(down_us.into(), Event::Start(node));
     }
 
     /// The fault budget: one lost disk at a time, and only while there are three copies of everything.
@@ -155,6 +166,7 @@ impl CatalogRun<'_> {
         let is_named = |store| self.epoch.names_store(node.id, store);
         let lacks_nothing = |lacks: bool| !lacks || !self.epoch.has_owner(node.id);
         is_rebuilt
+            && node.voided_id.is_none()
             && node.kept.as_ref().is_some_and(|it| lacks_nothing(it.lacks) && is_named(it.store))
     }
 

@@ -50,14 +50,19 @@ pub fn check_next_vote(on_disk: &Vote, written: &Vote) -> Result<(), Violation> 
     check(is_allowed && is_promised, || "a voter breaks its promise, or forgets a vote".to_owned())
 }
 
+/// Checks that a majority of the voters has promised the ballot of a proposal.
+pub fn check_promises(promised: usize, voters: usize) -> Result<(), Violation> {
+    check(2 * promised > voters, || {
+        format!("a proposal has promises from only {promised} of {voters} voters")
+    })
+}
+
 /// Checks a proposal: a majority must have promised, and the proposer must adopt the highest accepted proposal that they reported.
 pub fn check_proposal(
     (promised, voters): (usize, usize),
     is_adopted: bool,
 ) -> Result<(), Violation> {
-    check(2 * promised > voters, || {
-        format!("a proposal has promises from only {promised} of {voters} voters")
-    })?;
+    check_promises(promised, voters)?;
     check(is_adopted, || "a proposal ignores one that a voter has accepted".to_owned())
 }
 
@@ -89,6 +94,11 @@ pub fn check_resumed(acted_by: u64, resumed: u64) -> Result<(), Violation> {
     check(resumed >= acted_by, || {
         format!("a node had adopted epoch {acted_by}, but restarts in epoch {resumed}")
     })
+}
+
+/// Checks that a starting node does not take the id under which it voted before it lost its votes or its records.
+pub fn check_voter_id(id: u128, voided_id: Option<u128>) -> Result<(), Violation> {
+    check(voided_id != Some(id), || "a voter keeps its id after it has lost its state".to_owned())
 }
 
 /// Checks that the serving layout's version does not decrease. A layout that has served alone has writes that earlier ones lack.

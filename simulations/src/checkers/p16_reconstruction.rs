@@ -70,6 +70,13 @@ pub fn check_read_errors(is_safe: bool, unreadable: Option<FragmentName>) -> Res
     Err(Violation::new(Property::P16, what))
 }
 
+/// Checks that a holder does not report its values as safe when it has just found a corrupt fragment.
+pub fn check_damage(is_safe: bool, has_found_damage: bool) -> Result<(), Violation> {
+    Property::P16.check(!(is_safe && has_found_damage), || {
+        "a node reports its values as safe, although it has dropped a corrupt fragment".to_owned()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use kvorum_ring::Zone;

@@ -106,6 +106,13 @@ pub fn check_kept(node: u16, lost: Option<Fragment>) -> Result<(), Violation> {
     }
 }
 
+/// Checks that a holder drops no fragment on a verdict that leaves the upload's state or its manifest open.
+pub fn check_conclusive(has_dropped: bool, is_inconclusive: bool) -> Result<(), Violation> {
+    Property::P17.check(!(has_dropped && is_inconclusive), || {
+        "a fragment is dropped, although the owners may not agree on its upload".to_owned()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Need, check, check_kept, check_replaced, check_resting, check_unanimous};

@@ -17,6 +17,13 @@ pub fn check_records(is_rebuilding: bool) -> Result<(), Violation> {
     Property::P29.check(!is_rebuilding, || "the node is ready while it lacks records".to_owned())
 }
 
+/// Checks that a ready node can serve at least half of the partitions.
+pub fn check_quorums(without_majority: usize, partitions: usize) -> Result<(), Violation> {
+    Property::P29.check(2 * without_majority <= partitions, || {
+        format!("the node is ready, but {without_majority} of {partitions} partitions lack voters")
+    })
+}
+
 /// Checks a live write that had one of its copies on the ready node's lost disk. It must survive the loss of the next disk.
 pub fn check_copies(write: WriteId, copies: usize) -> Result<(), Violation> {
     Property::P29.check(copies > 1, || format!("the node is ready, but write {write} has one copy"))
@@ -36,10 +43,10 @@ pub fn check_fragments(
     Err(Violation::new(Property::P29, what))
 }
 
-/// Checks that every peer began a check after all peers had learned of the restart.
+/// Checks that every peer began a check, or a full sync, after all peers had begun their first.
 ///
-/// Until a peer learns of it, it may drop a fragment that the node vouched for before it lost its disk. An earlier check does not see that.
-/// Faults rarely hit that moment, so the order is checked instead of the loss.
+/// Until then, a peer may drop a fragment that the node vouched for before it lost its disk, or deliver a hint to only one owner. An earlier
+/// check does not see that. Faults rarely hit that moment, so the order is checked instead of the loss.
 pub fn check_order(requests: &BTreeMap<u16, CheckRequests>) -> Result<(), Violation> {
     let told = requests.iter().filter_map(|(peer, times)| Some((*times.values().min()?, *peer)));
     let Some((last_told_ns, last_told)) = told.max() else { return Ok(()) };
@@ -48,7 +55,7 @@ pub fn check_order(requests: &BTreeMap<u16, CheckRequests>) -> Result<(), Violat
         return Ok(());
     };
     let what = format!(
-        "the node is ready, but node {early} began its last check before node {last_told} had learned of the restart"
+        "the node is ready, but node {early} began its last check before node {last_told} began its first"
     );
     Err(Violation::new(Property::P29, what))
 }

@@ -77,6 +77,11 @@ pub struct VersionList {
     pub revisions: Vec<u64>,
 }
 
+/// Checks the versions of a key. A write without versioning replaces the null version, so there is at most one.
+pub fn check_null_versions(count: usize) -> Result<(), Violation> {
+    Property::P34.check(count <= 1, || format!("a key has {count} null versions"))
+}
+
 /// Checks that a list has the version of every earlier put, unless both that put and a later write may have run without versioning.
 /// `periods` are the times in which clients could rely on versioning.
 pub fn check_versions(

@@ -213,7 +213,9 @@ impl Draft {
             18..21 => CatalogStep::Clog { for_us },
             21..28 => CatalogStep::StallSaves { for_us },
             28..35 => CatalogStep::Crash { down_us: for_us },
-            35..40 => CatalogStep::Wipe { down_us: for_us.min(60_000) },
+            35..38 => CatalogStep::Wipe { down_us: for_us.min(60_000) },
+            38 => CatalogStep::LoseLog { down_us: for_us.min(60_000) },
+            39 => CatalogStep::LoseEpochFile { down_us: for_us.min(60_000) },
             _ => CatalogStep::LoseMajority,
         };
         let (at_us, is_aimed) = (self.below(BEGIN_US + span_us), self.below(3) == 0);

@@ -255,6 +255,16 @@ pub enum CatalogStep {
         /// How long the node is down.
         down_us: u32,
     },
+    /// Replaces the log and the index, but not the rest of the directory, if the fault budget allows it.
+    LoseLog {
+        /// How long the node is down.
+        down_us: u32,
+    },
+    /// Damages the epoch file, if the fault budget allows it.
+    LoseEpochFile {
+        /// How long the node is down.
+        down_us: u32,
+    },
     /// Loses all other nodes, and forces a recovery. That ends the run.
     LoseMajority,
     /// Replaces the directories of all nodes, but not their logs. That ends the run.

@@ -19,6 +19,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("3-mark-from-merge", 68),
     ("4-unread-untold", 165),
     ("4-unreadable-untold", 108),
+    ("4-given-unseen", 18),
+    ("5-silent-owner-passed-over", 13),
     ("9-unconfirmed", 45),
     ("18-first-page-alone", 225),
     ("21-unreadable-given-up", 108),
@@ -32,6 +34,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("61-counts-twice", 24),
     ("63-session-forgets-early", 1356),
     ("70-left-behind-untold", 136),
+    ("71-own-clock-trusted", 12),
     ("80-one-word-drops", 144),
     ("81-refilling-counts", 14),
     ("82-owners-first", 34),
@@ -49,6 +52,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("95-ready-without-fragments", 98),
     ("96-finish-with-bare-k", 53),
     ("97-vouches-for-what-it-offers", 532),
+    ("98-aborted-counts-as-replaced", 14),
     ("99-zones-ignored", 98),
     ("100-read-old-epoch", 3),
     ("101-cancel-late", 24),
@@ -74,6 +78,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("136-adopts-first-accepted", 30),
     ("137-handover-skips-unreachable", 1158),
     ("138-missing-watch-is-quiet", 31),
+    ("140-single-hint-pass", 15),
     ("141-peer-read-assumed-synced", 366),
     ("143-longer-row-same-quorum", 61),
     ("144-late-get-unconfirmed", 101),
@@ -116,6 +121,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("204-watch-scans-first", 48),
     ("205-watch-drops-notice", 7),
     ("208-watch-ignores-overflow", 57),
+    ("209-watch-drops-excess", 32),
     ("210-watch-keeps-members", 343),
     ("211-watch-trusts-state", 82),
     ("212-streams-superseded", 26),
@@ -167,14 +173,14 @@ const SEEDS: &[(&str, u64)] = &[
     ("321-floor-not-raised", 65),
     ("322-recovery-drops-accepted", 77),
     ("323-stores-unknown-bucket", 85),
-    ("324-stores-removed-bucket", 269),
+    ("324-stores-removed-bucket", 685),
     ("325-deletion-ignores-hints", 93),
     ("326-stale-delete-unmarked", 101),
     ("327-created-by-own-clock", 457),
-    ("328-deletion-ignores-moves", 645),
+    ("328-deletion-ignores-moves", 693),
     ("329-serves-alone", 109),
     ("330-serves-behind", 109),
-    ("331-replaced-store-unnoticed", 301),
+    ("331-replaced-store-unnoticed", 317),
     ("332-put-unversioned", 33),
     ("340-read-error-ignored", 1191),
     ("341-late-seal-unchecked", 69),
@@ -189,6 +195,15 @@ const SEEDS: &[(&str, u64)] = &[
     ("356-fence-ignores-failure", 93),
     ("357-no-snapshot-at-edge", 157),
     ("358-fenced-before-adoption", 133),
+    ("359-lost-votes-keep-id", 49),
+    ("360-lost-log-keeps-id", 9),
+    ("361-promises-outlive-edit", 49),
+    ("362-closed-deletion-fails", 389),
+    ("363-damage-unreported", 72),
+    ("364-drops-by-any-manifest", 53),
+    ("365-one-full-sync", 14),
+    ("366-floor-unsynced", 1007),
+    ("367-risk-below-minimum", 389),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -259,7 +274,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 212, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 224, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

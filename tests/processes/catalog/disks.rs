@@ -3,12 +3,13 @@
 use std::fs;
 
 use super::{UNAVAILABLE, copy, is_unavailable, run};
+use crate::metrics::readiness;
 use crate::site::{NODES, Site};
 use crate::until::until;
 
 /// Waits until `kv status` reports this kind of trouble.
 #[track_caller]
-fn reports(site: &Site, kind: &str) {
+pub(super) fn reports(site: &Site, kind: &str) {
     until(kind, || {
         let status = site.kv(&["status", "--json"]);
         (status.code != Some(0) && status.text().contains(&format!("\"{kind}\""))).then_some(())
@@ -53,6 +54,9 @@ fn a_node_that_cannot_save_the_catalog_uses_no_old_settings_and_blocks_no_change
         (refused.code == Some(UNAVAILABLE) && refused.stderr.contains("cannot save")).then_some(())
     });
     run(&site, "put k v --bucket later").expect(0);
+    let epoch =
+        |node| run(&site, &on(node, "cluster status --json")).expect(0).json()["epoch"].clone();
+    assert_eq!(epoch("n1"), epoch("n2"));
 
     fs::remove_file(next).expect("removed");
     site.is_healthy();
@@ -97,6 +101,7 @@ fn logs_on_other_disks_keep_the_catalog_when_all_directories_are_lost() {
 fn only_the_operator_starts_a_new_catalog_over_the_records_of_a_lost_one() {
     let site = lose_directories("log");
     reports(&site, "catalog_lost");
+    assert!(readiness(&site, "n1").starts_with("catalog lost"));
     is_unavailable(&site, "get first --bucket orders");
     is_unavailable(&site, "bucket create orders");
     site.patiently(&["cluster", "upgrade", "finish"]);
@@ -115,4 +120,23 @@ fn one_restored_directory_brings_a_lost_catalog_back() {
     fs::rename(site.directory("n1.old"), site.directory("n1")).expect("moved");
     site.start_node("n1");
     assert_eq!(site.patiently(&["get", "first", "--bucket", "orders"]).text(), "paid");
+}
+
+#[test]
+fn nodes_that_have_all_lost_their_epoch_files_say_so_and_serve_after_the_documented_steps() {
+    let mut site = Site::start(3);
+    run(&site, "bucket create orders").expect(0);
+    run(&site, "put first paid -w 3").expect(0);
+    let restart_without = |site: &mut Site, file: &str| {
+        NODES.iter().for_each(|name| site.stop(name));
+        for name in NODES {
+            fs::remove_file(site.directory(name).join(file)).expect("removed");
+            site.start_node(name);
+        }
+    };
+    restart_without(&mut site, "epoch");
+    site.is_logged("n1", "lost its epoch file");
+    restart_without(&mut site, "facts");
+    reports(&site, "catalog_lost");
+    assert_eq!(site.patiently(&["get", "first"]).text(), "paid");
 }

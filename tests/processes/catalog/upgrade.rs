@@ -13,7 +13,8 @@ use kvorum_protocol::access::S3Role;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::catalog::{CONFLICT, NOT_FOUND, REFUSED, UNAVAILABLE, run, run_with};
+use crate::catalog::disks::reports;
+use crate::catalog::{CONFLICT, NOT_FOUND, REFUSED, UNAVAILABLE, is_unavailable, run, run_with};
 use crate::site::{NODES, Site};
 
 /// The most tokens that gossip holds, including revoked ones.
@@ -181,6 +182,28 @@ fn the_buckets_and_tokens_of_21aa19d_are_migrated() {
 #[test]
 fn the_buckets_and_tokens_of_2c35ca4_are_migrated() {
     is_migrated(include_str!("releases/2c35ca4.json"));
+}
+
+#[test]
+fn the_buckets_of_an_unfinished_upgrade_return_by_gossip_or_are_reported_as_lost() {
+    let release = Release::of(include_str!("releases/2c35ca4.json"));
+    let mut site = upgraded(&release.facts());
+    run(&site, "put eu/1 paid --bucket orders -w 3").expect(0);
+    let lose_metadata = |site: &mut Site, names: &[&str]| {
+        names.iter().for_each(|name| site.stop(name));
+        for name in names {
+            fs::remove_file(site.directory(name).join("facts")).expect("removed");
+            site.start_node(name);
+        }
+    };
+    lose_metadata(&mut site, &["n1"]);
+    site.is_healthy();
+    assert_eq!(run(&site, "get eu/1 --bucket orders -r 3").expect(0).text(), "paid");
+
+    lose_metadata(&mut site, &NODES);
+    reports(&site, "catalog_lost");
+    is_unavailable(&site, "get eu/1 --bucket orders");
+    is_unavailable(&site, "bucket create orders");
 }
 
 /// Adds revoked tokens up to the limit.

@@ -95,7 +95,9 @@ impl Plan {
         let is_expected =
             |node: &NodeId| turn.peers.is_expected(*node, turn.now, turn.options.away_ms);
         let is_narrow = !away.is_empty() && held.keys().any(|node| !row.contains(node));
-        if need != Need::No && !policy.survives(policy.full, coding, held) {
+        let is_lenient = Planted::RiskBelowMinimum.is_armed(turn.options.planted);
+        let required = if is_lenient { policy.minimum } else { policy.full };
+        if need != Need::No && !policy.survives(required, coding, held) {
             let is_undecided = need == Need::Perhaps && !turn.reaches_all();
             let waits = !away.is_empty() || is_unreadable || is_undecided || plan.is_retry;
             plan.risk = if waits { Risk::Waiting } else { Risk::Repairing };

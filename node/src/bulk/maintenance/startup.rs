@@ -213,7 +213,7 @@ impl Startup {
             Stage::FirstCheck | Stage::SecondCheck if self.needs_full_sync(view) => {
                 Stage::FirstSync
             }
-            Stage::FirstSync => Stage::SecondSync,
+            Stage::FirstSync if !Planted::OneFullSync.is_armed(self.planted) => Stage::SecondSync,
             _ => Stage::Passed,
         }
     }

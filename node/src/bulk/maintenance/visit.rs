@@ -22,7 +22,7 @@ use kvorum_protocol::message::{Response, TaskKind};
 use kvorum_protocol::{Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
 
-use crate::bulk::maintenance::backlog::Risk;
+use crate::bulk::maintenance::backlog::{Entry, Risk};
 use crate::bulk::maintenance::migrate::Migrate;
 use crate::bulk::maintenance::plan::{Need, Plan};
 use crate::bulk::maintenance::reconstruct::Reconstruct;
@@ -39,6 +39,8 @@ type Found = BTreeMap<PartId, Holdings>;
 
 enum Phase {
     Describing,
+    /// This node has lost its last fragment, and tells the other members.
+    Reporting,
     /// Waiting for the upload's state. A thorough query checks whether all owners agree.
     Judging {
         thoroughly: bool,
@@ -149,12 +151,31 @@ impl VisitUpload {
         match self.key {
             // The fragment headers are unreadable at the moment.
             None if holds => unsettled.end_check(upload, |entry| entry.risk = Risk::Waiting),
+            None if entry.has_unreported_loss => return self.await_receipts(turn),
             None => unsettled.forget(upload),
             Some(_) if Planted::MendedUnasked.is_armed(turn.options.planted) => {
                 self.need_all(Need::Yes);
                 return self.find(turn);
             }
             Some(_) => return self.judge(turn, false),
+        }
+        Progress::Done
+    }
+
+    /// Keeps an upload unchecked until the other members know that this node has lost its last fragment. They answer in order.
+    fn await_receipts(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.phase = Phase::Reporting;
+        for (number, node) in (1..).zip(turn.reachable()) {
+            turn.ask(node, number, BulkMessage::Find(self.visit.upload));
+        }
+        *turn.alarm_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
+        Progress::Waiting
+    }
+
+    /// Ends a visit in which a node has not answered. It may hold fragments, and must not count as empty. The next visit retries.
+    fn abandon(&self, turn: &mut Turn<'_>) -> Progress {
+        if matches!(self.phase, Phase::Reporting) {
+            turn.holder.report_loss(self.visit.upload);
         }
         Progress::Done
     }
@@ -399,8 +420,15 @@ impl Task for VisitUpload {
                 }
                 if turn.open.is_empty() { self.found(turn) } else { Progress::Waiting }
             }
-            // A node that has not reported may hold fragments, and must not count as empty. The next visit retries.
-            (Phase::Describing | Phase::Finding(_), _) => Progress::Done,
+            (Phase::Reporting, BulkMessage::Found { .. }) if turn.open.is_empty() => {
+                let clear = |entry: &mut Entry| {
+                    *entry = Entry { key: entry.key.take(), ..Entry::default() }
+                };
+                turn.holder.unsettled_mut().end_check(self.visit.upload, clear);
+                Progress::Done
+            }
+            (Phase::Reporting, BulkMessage::Found { .. }) => Progress::Waiting,
+            (Phase::Describing | Phase::Reporting | Phase::Finding(_), _) => self.abandon(turn),
             _ => Progress::Waiting,
         }
     }
@@ -422,7 +450,8 @@ impl Task for VisitUpload {
             Verdict::Value { manifest, is_agreed } => {
                 turn.holder.end_upload(turn.now, self.visit.upload, turn.options.round_ms);
                 let has_more = self.compare(&manifest.parts);
-                if has_more && is_agreed {
+                let trusts_any = Planted::DropsByAnyManifest.is_armed(turn.options.planted);
+                if has_more && (is_agreed || trusts_any) {
                     let is_needed =
                         |id| self.held.get(&id).is_none_or(|held| held.need == Need::Yes);
                     turn.drop_fragments(self.visit.upload, |name| !is_needed(name.part));
@@ -456,8 +485,7 @@ impl Task for VisitUpload {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        // A node that has not reported may hold fragments, and must not count as empty. The next visit retries.
         turn.give_up();
-        Progress::Done
+        self.abandon(turn)
     }
 }

@@ -10,7 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_protocol::message::{
-    FinishUpload, Request, RequestError, Response, UploadedPart, UploadedParts,
+    FinishUpload, OwnerCause, OwnerFailure, Request, RequestError, Response, UploadedPart,
+    UploadedParts,
 };
 use kvorum_protocol::{Actor, Part, PartId, RecordKey};
 use kvorum_ring::NodeId;
@@ -135,7 +136,7 @@ impl FindParts {
                 self.full.insert(part.id);
             }
         }
-        self.heard.clear();
+        let heard = std::mem::take(&mut self.heard);
         match std::mem::replace(&mut self.wanted, Wanted::Durable) {
             Wanted::Take(_) | Wanted::Durable | Wanted::Readable => {
                 let parts = self.good.iter();
@@ -156,7 +157,7 @@ impl FindParts {
                     return self.ask(turn, &BulkMessage::Describe(self.upload));
                 }
                 if !numbers.is_empty() {
-                    return turn.fail(RequestError::PartsMissing { numbers });
+                    return turn.fail(refuse_finish(turn, &policy, &heard, numbers));
                 }
                 if finish.parts.iter().any(|part| !self.full.contains(&part.id)) {
                     turn.doubt(self.upload, None);
@@ -168,6 +169,30 @@ impl FindParts {
                 Progress::Done
             }
         }
+    }
+}
+
+/// The error for parts that were not found on the nodes in `heard`. If those are too few to store a part, this node may be cut off. The
+/// client should then try another node, instead of sending the parts again.
+fn refuse_finish(
+    turn: &Turn<'_>,
+    policy: &Policy,
+    heard: &BTreeSet<NodeId>,
+    numbers: Vec<u32>,
+) -> RequestError {
+    let needed = policy.minimum.nodes + 1;
+    if heard.len() >= needed {
+        return RequestError::PartsMissing { numbers };
+    }
+    let members = turn.view.members.iter().map(|member| member.id);
+    let silent = members.filter(|node| !heard.contains(node)).map(|node| {
+        let cause = if turn.reaches(node) { OwnerCause::TimedOut } else { OwnerCause::Unreachable };
+        OwnerFailure { node, cause }
+    });
+    RequestError::Unavailable {
+        needed: needed as u8,
+        got: heard.len() as u8,
+        causes: silent.collect(),
     }
 }
 

@@ -34,7 +34,7 @@ impl Engine {
             is_deciding: self.epochs.is_deciding(&self.view),
             is_gossiped: lacks_catalog && self.view.gossiped != Gossiped::No,
             frozen: is_frozen.then(|| gossiped_digest(&self.view)),
-            has_lost_catalog: self.epochs.has_lost_catalog(),
+            has_lost_catalog: self.has_lost_catalog(),
         };
         self.epochs.hurry(now);
         self.send_to_any(now, to, token, PeerMessage::Position { report: Box::new(report) });
@@ -100,7 +100,7 @@ impl Barrier {
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         let is_current = turn.has_planted(Planted::NoBarrier)
             || self.is_quorum(turn, |node| self.has_caught_up(turn, node));
-        let is_new = turn.view.is_new_and_alone() && !turn.epochs.has_lost_catalog();
+        let is_new = turn.view.is_new_and_alone() && !turn.epochs.has_lost_catalog(turn.view);
         if is_current && turn.view.catalog.is_some() || is_new {
             return self.end(turn, Response::Done(Nothing {}));
         }

@@ -134,8 +134,10 @@ impl Machine for ChangeRequest {
     }
 
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
-        match (&self.step, outcome) {
-            (Step::Fence { response }, ChildOutcome::Fenced { .. }) => {
+        let is_fenced = matches!(outcome, ChildOutcome::Fenced { .. })
+            || turn.has_planted(Planted::FailedFenceAcknowledged);
+        match &self.step {
+            Step::Fence { response } if is_fenced => {
                 turn.answer(Response::clone(response));
                 Progress::Done
             }

@@ -126,6 +126,7 @@ impl Deletion {
     fn conclude(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
         match turn.view.revision_of(&self.name) {
             None => self.spread(turn),
+            Some(_) if turn.has_planted(Planted::ClosedDeletionFails) => fail(turn, error),
             Some(revision) if revision == self.closed => fail(turn, OUTCOME_UNKNOWN),
             Some(_) => fail(turn, error),
         }

@@ -52,6 +52,14 @@ impl RequestContext<'_> {
         }
     }
 
+    /// Refuses a request that needs the newest epoch, if this node knows one that it cannot save.
+    pub(crate) fn check_can_adopt_epoch(&self) -> Result<(), RequestError> {
+        match self.epochs.kept().epoch.number > self.view.epoch.number {
+            true => self.check_not_stalled(),
+            false => Ok(()),
+        }
+    }
+
     /// Whether this node is saving new settings for the request's bucket. Fails if it is stalled, and the request would have to wait.
     pub(crate) fn must_await_adoption(&self, request: &Request) -> Result<bool, RequestError> {
         let Some(name) = request.bucket().filter(|_| self.epochs.is_ahead_of(self.view)) else {
@@ -66,8 +74,8 @@ impl RequestContext<'_> {
             _ => false,
         };
         // In an earlier epoch, the request would reach no other owner.
-        let lacks_epoch = kept.epoch.number > self.view.epoch.number;
-        if is_outdated || lacks_epoch {
+        self.check_can_adopt_epoch()?;
+        if is_outdated {
             self.check_not_stalled()?;
         }
         Ok(is_outdated)

@@ -177,6 +177,7 @@ impl Proposal {
         if stage == Stage::Preparing {
             (self.round, self.found, self.outranked) = (self.round + 1, None, None);
         }
+        self.is_out &= !turn.has_planted(Planted::BallotForgetsProposal);
         self.is_out |= stage == Stage::Proposing && self.proposed() == self.wanted;
         self.stage = stage;
         self.agreed.clear();
@@ -256,6 +257,8 @@ impl Proposal {
             return self.enter(turn, Stage::Proposing);
         }
         self.stage = Stage::Chosen;
+        let new_stores = self.agreed.len() - self.counted(turn);
+        turn.stats.majorities_replaced += u64::from(new_stores >= self.voters.needed());
         let message = announcement(turn, self.proposed());
         for node in turn.peers.all_up().into_iter().chain([turn.me]) {
             turn.send_to_any(node, 0, message.clone());
@@ -341,6 +344,7 @@ impl Machine for Proposal {
     fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.wanted.epoch.is_some() && (self.wanted.catalog.is_none() || self.order.is_some())
         {
+            true if turn.has_planted(Planted::PromisesOutliveEdit) => self.ask(turn),
             true => self.enter(turn, Stage::Preparing),
             false => Progress::Done,
         }

@@ -35,7 +35,7 @@ impl RequestContext<'_> {
             }
             // A sole member has no upgrade to finish, and may have forgotten the nodes that have its catalog.
             ChangeStep::StartCatalog
-                if self.view.is_new_and_alone() && !self.epochs.has_lost_catalog() =>
+                if self.view.is_new_and_alone() && !self.epochs.has_lost_catalog(self.view) =>
             {
                 Ok(None)
             }

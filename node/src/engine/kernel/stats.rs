@@ -111,6 +111,8 @@ pub struct EngineStats {
     pub ballots_outbid: u64,
     /// This node's Paxos ballots that adopted another proposal.
     pub proposals_found: u64,
+    /// Decrees that this node has had chosen although a majority of the voters had lost its votes. Earlier edits may be lost.
+    pub majorities_replaced: u64,
     /// Records that were copied here for a new layout.
     pub copied: u64,
     /// Records that were removed here after their handover to the new owners.

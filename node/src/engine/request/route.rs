@@ -149,7 +149,10 @@ impl RequestContext<'_> {
                 let holders = self.view.holders(place.key.class, place.key.partition);
                 return Ok(Box::new(Why::new(place, holders, deadline_ns)));
             }
-            Request::Cluster(ask) => return Ok(Box::new(Status::new(ask, deadline_ns))),
+            Request::Cluster(ask) => {
+                self.check_can_adopt_epoch()?;
+                return Ok(Box::new(Status::new(ask, deadline_ns)));
+            }
             Request::Change(order) => return self.order(order, deadline_ns),
             // The runtime handles the other administrative requests.
             _ => return Err(invalid(ArgumentKind::UnknownRequest)),

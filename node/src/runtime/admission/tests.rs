@@ -7,8 +7,9 @@ use std::rc::Rc;
 use kvorum_protocol::TokenId;
 
 use super::{Admission, AdmissionStats, Pace, Refused, Ticket, WINDOW_NS};
+use crate::access::TenantLimits;
 use crate::limits::{MAX_REQUESTS, RETRY_AFTER_MS};
-use crate::runtime::admission::{Tenant, TenantId, TenantLimits};
+use crate::runtime::admission::{Tenant, TenantId};
 use crate::runtime::limits::{
     ADMISSION_SAMPLES, ADMITTED_MIN, ADMITTED_WITHIN, EVENTS_PER_TURN, READS_PER_TURN,
     REFUSALS_PER_TURN, SHARED_FOR,

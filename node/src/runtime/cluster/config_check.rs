@@ -11,7 +11,7 @@ use crate::epoch::CatalogPhase;
 use crate::runtime::cluster::initial_layout::current_layout_key;
 use crate::runtime::cluster::{Cluster, ClusterOutput};
 use crate::runtime::{handicap, limits};
-use crate::serving::{ConfigCheck, Decision, OwnState};
+use crate::serving::{ConfigCheck, Decision, OwnState, has_lost_epoch};
 
 /// The check of a node that is starting. `is_new` says that it has no saved metadata.
 pub(super) fn begin(me: NodeId, is_new: bool) -> ConfigCheck {
@@ -55,7 +55,15 @@ impl Cluster {
 
     pub(super) fn tick_config_check(&mut self, now_ns: u64) {
         let was_alone = self.config_check.is_new_and_alone();
+        let was_waiting = self.config_check.deadline_ns().is_some();
         self.config_check.tick(now_ns);
+        let has_waited = was_waiting && self.config_check.deadline_ns().is_none();
+        if has_waited && has_lost_epoch(&self.view, self.marks.has_changed) {
+            tracing::error!(
+                "this node has lost its epoch file, and accepts no clients until another member supplies the layout. Start the other \
+                 members. If all have lost the file, see \"A lost catalog\" in the manual"
+            );
+        }
         if self.config_check.is_new_and_alone() && !was_alone {
             tracing::warn!(
                 "this node has a new directory, and no other member has answered. If the cluster has other members, it accepts clients \

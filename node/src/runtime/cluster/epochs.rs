@@ -5,9 +5,9 @@ use std::sync::Arc;
 use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 
+use crate::access::AccessTokens;
 use crate::engine::MemberView;
 use crate::epoch::{CatalogPhase, Epoch};
-use crate::runtime::access::AccessTokens;
 use crate::runtime::cluster::{Cluster, ClusterOutput, view};
 
 impl Cluster {

@@ -28,9 +28,11 @@ impl Cluster {
             {
                 return Answer::OldMember { name: guest.name.clone() };
             }
-            if let Some(old) =
-                members.iter().find(|it| !it.features.contains(Features::EPOCHS | machines))
-            {
+            // With a catalog, no member is old. But after the loss of their directories, some features may not have arrived yet.
+            let may_be_old = self.view.epoch.catalog == CatalogPhase::Absent;
+            let is_old =
+                |features: Features| may_be_old && !features.contains(Features::EPOCHS | machines);
+            if let Some(old) = members.iter().find(|member| is_old(member.features)) {
                 return Answer::OldMember { name: old.name.clone() };
             }
             // Writing the entry now reserves the name, and tells the peers where to dial.

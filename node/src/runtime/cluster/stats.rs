@@ -95,6 +95,8 @@ pub(crate) struct Snapshot {
     pub(crate) is_serving: bool,
     /// The node knows of an edit or an epoch that it cannot save.
     pub(crate) is_stalled_behind: bool,
+    /// The node has records of buckets that it no longer knows.
+    pub(crate) has_lost_catalog: bool,
     /// A graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
 }
@@ -179,6 +181,7 @@ impl Snapshot {
             },
             is_serving: true,
             is_stalled_behind: false,
+            has_lost_catalog: false,
             is_stopping: false,
         }
     }

@@ -11,8 +11,8 @@ use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::PartitionCount;
 use tracing::Span;
 
+use crate::access::Caller;
 use crate::engine::Now;
-use crate::runtime::access::Caller;
 use crate::runtime::admission::{Pace, Ticket};
 use crate::runtime::listener::{Account, ClientNumber, push_answer};
 use crate::runtime::metrics::{Meters, Operation};
@@ -293,8 +293,8 @@ mod tests {
     use kvorum_ring::PartitionCount;
 
     use super::{Arrival, Clients, without_large_values};
+    use crate::access::Caller;
     use crate::engine::Now;
-    use crate::runtime::access::Caller;
     use crate::runtime::admission::Admission;
     use crate::runtime::listener::{Account, ClientNumber};
     use crate::runtime::net::outgoing::Outgoing;

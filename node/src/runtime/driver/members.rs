@@ -86,6 +86,13 @@ impl Driver {
         if epoch.gone.contains(&self.parts.me) {
             return self.stop_as_removed();
         }
+        let replaced = self.parts.engine.stats().majorities_replaced;
+        if std::mem::replace(&mut self.majorities_replaced, replaced) < replaced {
+            tracing::warn!(
+                "most members have new disks. Changes of buckets and tokens that only their old disks had are lost: check kv bucket \
+                 ls and kv auth ls, and repeat recent revocations"
+            );
+        }
         self.parts.cluster.adopt(epoch);
     }
 

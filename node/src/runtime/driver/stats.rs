@@ -78,6 +78,7 @@ impl Driver {
             quorums: Quorums::count(cluster.view(), owner_state),
             is_serving: *self.parts.serves.borrow(),
             is_stalled_behind: engine.is_stalled_behind(now),
+            has_lost_catalog: engine.has_lost_catalog(),
             is_stopping: self.stopping.is_some(),
         }
     }

@@ -29,8 +29,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::access::{Caller, Shown};
 use crate::limits::RETRY_AFTER_MS;
-use crate::runtime::access::{Caller, Shown};
 use crate::runtime::admission::{Refused, Ticket};
 use crate::runtime::admission::{Tenant, weight};
 use crate::runtime::clock::Clock;

@@ -10,7 +10,7 @@ use quinn::{Connection, Endpoint, Incoming, SendStream, StoppedError, VarInt};
 use tokio::io::AsyncWrite;
 use tokio::task::spawn_local;
 
-use crate::runtime::access::Shown;
+use crate::access::Shown;
 use crate::runtime::listener::conversation;
 use crate::runtime::listener::shared::Revocable;
 use crate::runtime::listener::shared::{ClientEvent, ClientPort};

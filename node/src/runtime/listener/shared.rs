@@ -18,8 +18,8 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use crate::access::{AccessTokens, Caller, Shown};
 use crate::identity::{NameError, PeerName};
-use crate::runtime::access::{AccessTokens, Caller, Shown};
 use crate::runtime::admission::{Admission, Ticket};
 use crate::runtime::admission::{Tenant, TenantId};
 use crate::runtime::clock::{Clock, ClockOff};

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::runtime::access::Shown;
+use crate::access::Shown;
 use crate::runtime::limits;
 use crate::runtime::listener::conversation;
 use crate::runtime::listener::shared::ClientPort;

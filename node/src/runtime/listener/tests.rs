@@ -23,8 +23,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_local, yield_now};
 use tokio::time::{Instant, interval};
 
+use crate::access::Shown;
 use crate::limits::RETRY_AFTER_MS;
-use crate::runtime::access::Shown;
 use crate::runtime::admission::Admission;
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;

@@ -57,7 +57,15 @@ impl Directory {
     pub(crate) fn note_start(&mut self) -> Result<u64, RunError> {
         let starts = self.starts + 1;
         let path = self.root.join(STARTS_FILE);
-        replace(&path, format!("{starts}\n").as_bytes()).map_err(RunError::file(path))?;
+        let text = format!("{starts}\n");
+        let written = match replace(&path, text.as_bytes()) {
+            // A node must start on a full disk. The text fits into the file's first sector, and never gets shorter.
+            Err(error) if error.kind() == io::ErrorKind::StorageFull && self.starts > 0 => {
+                overwrite(&path, text.as_bytes())
+            }
+            replaced => replaced,
+        };
+        written.map_err(RunError::file(path))?;
         self.starts = starts;
         Ok(starts)
     }
@@ -119,6 +127,13 @@ pub(crate) fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     sync_directory(path.parent())
 }
 
+/// Durably overwrites the beginning of a file, which needs no free space.
+fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(content)?;
+    file.sync_all()
+}
+
 /// Makes the names in a directory durable.
 pub(crate) fn sync_directory(directory: Option<&Path>) -> io::Result<()> {
     let named = directory.filter(|directory| !directory.as_os_str().is_empty());
@@ -174,6 +189,17 @@ mod tests {
     use kvorum_gossip::facts::encode_file;
     use kvorum_gossip::{Fact, FactKey, FactSet, FactVersion};
     use kvorum_ring::NodeId;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_start_is_counted_on_a_full_disk() {
+        let root = tempfile::tempdir().unwrap();
+        assert_eq!(Directory::open(root.path()).unwrap().note_start().unwrap(), 1);
+        std::os::unix::fs::symlink("/dev/full", root.path().join("STARTS.next")).unwrap();
+        for starts in 2..12 {
+            assert_eq!(Directory::open(root.path()).unwrap().note_start().unwrap(), starts);
+        }
+    }
 
     #[test]
     fn a_second_user_of_a_directory_is_refused_and_told_who_holds_it() {

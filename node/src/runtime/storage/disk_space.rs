@@ -1,4 +1,4 @@
-//! Monitors the free space on the disks of the log and the index.
+//! Monitors the free space on the disks of the log, the index and the node's directory.
 //!
 //! A separate thread measures every few seconds, because a hung disk would block the caller. The driver passes the results to the store,
 //! the log and the node's status.
@@ -49,6 +49,8 @@ impl DiskSpace {
 pub(crate) struct Measured {
     pub(crate) log: Option<DiskSpace>,
     pub(crate) index: Option<DiskSpace>,
+    /// The disk of the node's directory, which needs little space.
+    directory: Option<DiskSpace>,
     /// The mean size of a fragment of a large value; 0 when there is none.
     pub(crate) mean_fragment_bytes: u64,
     /// The disk of the log, the index or the fragments has almost no free inodes.
@@ -80,7 +82,7 @@ impl Measured {
         let mut disks = [self.log, self.index].into_iter().flatten();
         if store.refuses_clients || store.index_full {
             DiskRoom::Full
-        } else if store.disk_full || disks.any(DiskSpace::is_low) {
+        } else if store.disk_full || disks.any(DiskSpace::is_low) || self.is_directory_low() {
             DiskRoom::Low
         } else if self.log.is_some() {
             DiskRoom::Enough
@@ -89,18 +91,27 @@ impl Measured {
         }
     }
 
-    /// The free bytes to report: those of the log's disk, unless only the index's disk is short of space.
+    fn is_directory_low(&self) -> bool {
+        self.directory.is_some_and(|disk| disk.free_bytes < limits::DIRECTORY_LOW_BYTES)
+    }
+
+    /// The free bytes to report: those of the log's disk, unless only another disk is short of space.
     pub(crate) fn free_bytes(&self, store: &ShardStats) -> u64 {
         let log_is_short = store.refuses_clients || self.log.is_some_and(DiskSpace::is_low);
         let index_is_short = store.index_full || self.index.is_some_and(DiskSpace::is_low);
-        let disk = if index_is_short && !log_is_short { self.index } else { self.log };
+        let disk = match (log_is_short, index_is_short, self.is_directory_low()) {
+            (false, true, _) => self.index,
+            (false, false, true) => self.directory,
+            _ => self.log,
+        };
         disk.map_or(0, |disk| disk.free_bytes)
     }
 }
 
 /// The disks of one node.
 pub(crate) struct Disks {
-    directories: [PathBuf; 2],
+    /// Those of the log, the index and the node.
+    directories: [PathBuf; 3],
     latest: Arc<Mutex<(u64, Measured)>>,
     /// How many measurements the driver has seen.
     seen: u64,
@@ -112,18 +123,16 @@ pub(crate) struct Disks {
 }
 
 impl Disks {
-    /// Starts the thread. `probe` tests whether a fragment can be written.
+    /// Starts the thread, for the directories of the log, the index and the node. `probe` tests whether a fragment can be written.
     ///
     /// # Errors
     /// If the thread cannot be spawned.
     pub(crate) fn start(
-        log: PathBuf,
-        index: PathBuf,
+        directories: [PathBuf; 3],
         probe: impl Fn() -> Result<(), FragmentError> + Send + 'static,
     ) -> io::Result<Disks> {
         let latest = Arc::<Mutex<(u64, Measured)>>::default();
         let (write_errors, reported) = sync_channel(1);
-        let directories = [log, index];
         let (measured, paths) = (Arc::clone(&latest), directories.clone());
         let measure = move || measure(&paths, probe, &measured, &reported);
         thread::Builder::new().name("kv-disks".to_owned()).spawn(measure)?;
@@ -157,12 +166,17 @@ impl Disks {
         }
         let mib = |disk: Option<DiskSpace>| disk.map_or(0, |disk| disk.free_bytes / MIB);
         let (log_free_mib, index_free_mib) = (mib(measured.log), mib(measured.index));
-        let [log, index] = self.directories.each_ref().map(|directory| directory.display());
+        let [log, index, directory] =
+            self.directories.each_ref().map(|directory| directory.display());
         match room {
             DiskRoom::Full => tracing::error!(
                 %log, log_free_mib, %index, index_free_mib,
                 "THE DISK IS FULL. This node refuses writes, and the other owners take them; deletes still work. Add disk space, \
                  or delete data"
+            ),
+            DiskRoom::Low if measured.is_directory_low() => tracing::warn!(
+                %directory,
+                "the disk of this node's directory is full: free some space, so that it can save changes of buckets, tokens and the layout"
             ),
             DiskRoom::Low => tracing::warn!(
                 %log, log_free_mib, %index, index_free_mib,
@@ -197,7 +211,7 @@ fn locked(latest: &Mutex<(u64, Measured)>) -> MutexGuard<'_, (u64, Measured)> {
 }
 
 fn measure(
-    [log, index]: &[PathBuf; 2],
+    [log, index, directory]: &[PathBuf; 3],
     probe: impl Fn() -> Result<(), FragmentError>,
     latest: &Mutex<(u64, Measured)>,
     write_errors: &Receiver<FragmentError>,
@@ -210,6 +224,7 @@ fn measure(
         let measured = Measured {
             log: DiskSpace::of(log),
             index: DiskSpace::of(index),
+            directory: DiskSpace::of(directory),
             mean_fragment_bytes: mean_file_bytes(&fragments),
             lacks_inodes: [log, index, &fragments].into_iter().any(|path| lacks_inodes(path)),
             write_error,
@@ -296,6 +311,16 @@ mod tests {
     }
 
     #[test]
+    fn the_disk_of_the_directory_is_low_only_when_it_is_almost_full() {
+        let disk = |free_bytes| Some(DiskSpace { total_bytes: 1 << 30, free_bytes });
+        let of = |directory| Measured { log: disk(1 << 29), directory, ..Measured::default() };
+        let fine = ShardStats::default();
+        assert_eq!(of(disk(2 << 20)).room(&fine), DiskRoom::Enough);
+        assert_eq!(of(disk(4_096)).room(&fine), DiskRoom::Low);
+        assert_eq!(of(disk(4_096)).free_bytes(&fine), 4_096);
+    }
+
+    #[test]
     fn the_free_bytes_are_those_of_the_disk_that_is_short_of_space() {
         let disk = |free_bytes| Some(DiskSpace { total_bytes: 1_000, free_bytes });
         let of = |log, index, store: ShardStats| {
@@ -360,7 +385,7 @@ mod tests {
         assert!(space.total_bytes >= space.free_bytes && space.total_bytes > 0);
         assert_eq!(DiskSpace::of(&root.path().join("absent")), None);
         let path = root.path().to_owned();
-        let mut disks = Disks::start(path.clone(), path, || Ok(())).unwrap();
+        let mut disks = Disks::start([path.clone(), path.clone(), path], || Ok(())).unwrap();
         let measured = loop {
             if let Some(measured) = disks.news() {
                 break measured;

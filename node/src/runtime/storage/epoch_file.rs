@@ -4,11 +4,11 @@
 //! replaced atomically. It does not exist before the cluster's first vote. In format 4 the catalog is taken out of [`Kept`]: the file names
 //! a snapshot (`catalog_file.rs`), and lists the edits since then.
 //!
-//! A voter that has forgotten its promises must not vote under the same store id. If the file or its snapshot is damaged, or missing
-//! although the facts file records one, the node therefore takes a random id and rebuilds, as after a lost disk.
+//! The file counts as [lost](Found::Lost) if it or its snapshot is damaged, or if it is missing although the facts file records one.
 //!
-//! Records are useless without their catalog. A node therefore keeps a second copy beside its log if it is the sole voter, or if the log
-//! may outlive its directory. Every log also gets a marker, so that no new catalog silently takes the place of a lost one.
+//! Records are useless without their catalog and their layout. A node therefore keeps a second copy beside its log if it is the sole voter,
+//! if the log may outlive its directory, or if the settings no longer give the layout. Every log also gets a marker, so that no new catalog
+//! silently takes the place of a lost one.
 
 use std::fs;
 use std::io;
@@ -19,15 +19,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_protocol::codec;
 
-use crate::catalog::{Catalog, Position, Update};
-use crate::epoch::{CatalogPhase, Epoch, Kept};
+use crate::catalog::{Position, Update};
+use crate::epoch::{CatalogPhase, Found, Kept};
 use crate::runtime::error::RunError;
 use crate::runtime::storage::{catalog_file, directory};
 
 const SPARE_FILE: &str = "epoch-copy";
 const MARKER_FILE: &str = "HAD_CATALOG";
 const MARKER_TEXT: &[u8] =
-    b"The records of this log belong to the catalog in the node's file `epoch`.\n";
+    b"The records of this log belong to the buckets in the node's file `epoch` or `facts`.\n";
 const MAGIC: &[u8; 11] = b"KVORUMEPOCH";
 const FORMAT: u8 = 1;
 /// The same encoding, for an epoch with machines. A release that would take them for zones refuses to start.
@@ -45,21 +45,6 @@ kvorum_protocol::wire_struct! {
         /// The catalog's snapshot, and the edits since then.
         catalog: Option<(catalog_file::Hash, Update)>,
     }
-}
-
-/// The state of the epoch file at startup.
-#[derive(Debug)]
-pub(crate) enum Found {
-    /// There has never been a file.
-    Nothing,
-    /// The file existed, but is missing or damaged.
-    Lost,
-    /// The file is intact.
-    Kept {
-        /// The id of the store at the time of writing.
-        store: u128,
-        kept: Box<Kept>,
-    },
 }
 
 fn encode(store: u128, content: &Content) -> Vec<u8> {
@@ -88,7 +73,7 @@ pub(crate) struct EpochFile {
     spare: Writer,
     /// The log is outside the node's directory, or on another file system.
     is_log_apart: bool,
-    marker: PathBuf,
+    log: PathBuf,
 }
 
 impl EpochFile {
@@ -96,13 +81,15 @@ impl EpochFile {
     pub(crate) fn new(path: PathBuf, log: &Path, store: u128) -> EpochFile {
         let spare = Writer { path: log.join(SPARE_FILE), snapshot: None };
         let is_log_apart = !path.parent().is_some_and(|directory| contains(directory, log));
-        let (main, marker) = (Writer { path, snapshot: None }, log.join(MARKER_FILE));
-        EpochFile { store, main, spare, is_log_apart, marker }
+        let main = Writer { path, snapshot: None };
+        EpochFile { store, main, spare, is_log_apart, log: log.to_owned() }
     }
 
     /// Replaces the state durably. The second copy goes first, so it is never older than what the node has acted on.
     pub(crate) fn save(&mut self, kept: &Kept) -> io::Result<()> {
-        if kept.catalog.is_some() && (self.is_log_apart || kept.epoch.voters().len() == 1) {
+        let has_changed_layout = kept.epoch.since > 0;
+        let is_sole_voter = kept.epoch.voters().len() == 1;
+        if kept.catalog.is_some() && (self.is_log_apart || is_sole_voter || has_changed_layout) {
             self.spare.save(self.store, kept)?;
         } else if self.spare.path.exists() {
             fs::remove_file(&self.spare.path)?;
@@ -110,8 +97,8 @@ impl EpochFile {
             catalog_file::remove_others(&self.spare.path, None)?;
         }
         self.main.save(self.store, kept)?;
-        if kept.catalog.is_some() && !self.marker.exists() {
-            directory::replace(&self.marker, MARKER_TEXT)?;
+        if kept.catalog.is_some() {
+            mark_log(&self.log)?;
         }
         Ok(())
     }
@@ -128,7 +115,15 @@ fn contains(directory: &Path, log: &Path) -> bool {
     }
 }
 
-/// Whether a catalog was ever saved for the records in this log directory.
+/// Marks a log directory whose records belong to the buckets of a catalog, or of an unfinished upgrade.
+pub(crate) fn mark_log(log: &Path) -> io::Result<()> {
+    if has_had_catalog(log) {
+        return Ok(());
+    }
+    directory::replace(&log.join(MARKER_FILE), MARKER_TEXT)
+}
+
+/// Whether a log directory is [marked](mark_log).
 pub(crate) fn has_had_catalog(log: &Path) -> bool {
     log.join(MARKER_FILE).exists()
 }
@@ -162,13 +157,13 @@ impl Writer {
     }
 }
 
-/// Reads the file. `has_been` says whether the facts file records one. A damaged file stays until the next write replaces it.
+/// Reads the file. `has_been` says whether there may have been one. A damaged file stays until the next write replaces it.
 ///
 /// # Errors
 /// [`RunError::File`] if the file cannot be read, or was written by a later release.
 pub(crate) fn load(path: &Path, log: &Path, has_been: bool) -> Result<Found, RunError> {
     let (trouble, is_lost) = match load_copy(path).map_err(RunError::file(path))? {
-        Found::Nothing => ("missing", has_been || has_had_catalog(log)),
+        Found::Nothing => ("missing", has_been),
         Found::Lost => ("damaged", true),
         found @ Found::Kept { .. } => return Ok(found),
     };
@@ -227,34 +222,6 @@ fn decode(bytes: &[u8]) -> io::Result<Option<(u128, Content)>> {
     read.map(Some).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, later))
 }
 
-impl Found {
-    /// The saved epoch.
-    pub(crate) fn epoch(&self) -> Option<&Arc<Epoch>> {
-        match self {
-            Found::Kept { kept, .. } => Some(&kept.epoch),
-            Found::Nothing | Found::Lost => None,
-        }
-    }
-
-    /// The engine's initial state for the store `in_use`. It starts from `epoch` unless there is saved state for that store. `given` is
-    /// the catalog that a joining node has received.
-    pub(crate) fn resume(
-        self,
-        in_use: u128,
-        epoch: Arc<Epoch>,
-        given: Option<Arc<Catalog>>,
-    ) -> Kept {
-        let catalog = match self {
-            Found::Nothing => return Kept { catalog: given, ..Kept::new(in_use, epoch) },
-            Found::Kept { store, kept } if store == in_use => return *kept,
-            Found::Kept { kept, .. } => kept.catalog,
-            Found::Lost => given,
-        };
-        // A restored store may have voted before, so its own id is not safe either.
-        Kept { lacks: true, catalog, ..Kept::new(rand::random(), epoch) }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -264,7 +231,7 @@ mod tests {
 
     use super::{Content, EpochFile, Found, MAGIC, decode, load};
     use crate::catalog::{Catalog, Change, Edit, Update};
-    use crate::epoch::{CatalogPhase, Epoch, Kept};
+    use crate::epoch::{CatalogPhase, Epoch, Kept, StoreIds};
     use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target};
 
     fn kept() -> Kept {
@@ -352,7 +319,7 @@ mod tests {
             fs::create_dir(&log).unwrap();
             EpochFile::new(path.clone(), &log, 7).save(&kept).unwrap();
             fs::remove_file(&path).unwrap();
-            match load(&path, &log, false).unwrap() {
+            match load(&path, &log, super::has_had_catalog(&log)).unwrap() {
                 Found::Kept { kept: found, .. } => assert!(is_apart && *found == kept),
                 found => assert!(!is_apart && matches!(found, Found::Lost), "{found:?}"),
             }
@@ -364,9 +331,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (path, kept) = (directory.path().join("epoch"), kept());
         let resumed = |has_been, store| {
-            load(&path, directory.path(), has_been).unwrap().resume(store, kept.epoch.clone(), None)
+            let found = load(&path, directory.path(), has_been).unwrap();
+            found.resume(StoreIds { in_use: store, unused: 9 }, kept.epoch.clone(), None, None)
         };
-        let is_reset = |resumed: Kept| resumed.store > 8 && resumed.lacks && resumed.done.is_none();
+        let is_reset =
+            |resumed: Kept| resumed.store == 9 && resumed.lacks && resumed.done.is_none();
         assert_eq!(resumed(false, 7), Kept::new(7, kept.epoch.clone()));
         assert!(is_reset(resumed(true, 7)));
         let file = encode(7, &kept);

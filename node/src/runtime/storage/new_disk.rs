@@ -1,7 +1,7 @@
-//! The file `NEW_DISK`, which marks a node that has not yet proved that it has its share of the fragments.
+//! The file `NEW_DISK`, which marks a node that has not yet proved that its lost fragments and records have been replaced.
 //!
-//! It is written before the directory of the fragments is created, and removed when the startup check has passed. A restart in between
-//! therefore cannot make a new disk look like one that has its fragments.
+//! It is written at startup, before the directory of the fragments is created or a rebuild begins, and removed when the startup check has
+//! passed. A restart in between therefore cannot make a new disk look like one that has everything.
 
 use std::fs;
 use std::io;
@@ -21,13 +21,17 @@ pub(crate) struct NewDiskMark {
 }
 
 impl NewDiskMark {
-    /// Reads the mark, and sets it if the directory `fragments` does not exist.
+    /// Reads the mark, and sets it if the directory `fragments` does not exist or the log has lost records.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub(crate) fn open(directory: &Directory, fragments: &Path) -> Result<NewDiskMark, RunError> {
+    pub(crate) fn open(
+        directory: &Directory,
+        fragments: &Path,
+        has_lost_records: bool,
+    ) -> Result<NewDiskMark, RunError> {
         let path = directory.root().join(FILE);
-        if !path.exists() && !fragments.exists() {
+        if !path.exists() && (has_lost_records || !fragments.exists()) {
             replace(&path, TEXT).map_err(RunError::file(&path))?;
         }
         Ok(NewDiskMark { is_set: path.exists(), path })

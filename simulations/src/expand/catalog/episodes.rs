@@ -58,6 +58,10 @@ impl Draft {
             Self::slow_clock_after_restart,
             Self::lost_directories,
             Self::unaware_coordinator,
+            Self::interrupted_deletion,
+            Self::epoch_among_edits,
+            Self::deletion_with_old_versions,
+            Self::preempted_proposer,
         ];
         self.add(20_000, CatalogStep::CreateBucket { bucket: 0, copies: 3 }).at(0);
         self.add(200_000, PUT).at(0);
@@ -83,12 +87,14 @@ impl Draft {
     /// A majority of the voters changes the settings, while two of the three owners cannot learn of it.
     fn stale_owners(&mut self) {
         self.plan.members = self.stream.pick(&[5, 7]);
-        self.add(ms(0), stall(2_000)).at(0);
-        self.add(ms(0), stall(2_000)).at(1);
-        self.isolate_with_node_1(2_000);
+        // The longer time exceeds the deadline of the change.
+        let for_ms = self.stream.pick(&[2_000, 6_000]);
+        self.add(ms(0), stall(for_ms)).at(0);
+        self.add(ms(0), stall(for_ms)).at(1);
+        self.isolate_with_node_1(for_ms);
         let hedge_us = Some(self.stream.pick(&[50_000, 300_000]));
         self.add(ms(20), CatalogStep::SetBucket { bucket: 0, hedge_us }).at(3);
-        self.add(ms(100), PUT).at(0).repeated(12, 150_000);
+        self.add(ms(100), PUT).at(0).repeated(12, for_ms * 75);
     }
 
     /// Only the coordinator holds a write when the settings change. The other owners answer gets, and then it returns.
@@ -370,6 +376,49 @@ impl Draft {
         self.add(ms(0), stall(1_000)).at(0);
         self.add(ms(50), SET).at(1);
         self.add(ms(400), PUT).at(0).repeated(3, 300_000);
+    }
+
+    /// A deletion loses its majority after it has closed the bucket. The other nodes finish it, before or after its client has an answer.
+    fn interrupted_deletion(&mut self) {
+        self.plan.detect_us = self.stream.pick(&[1_000, 200_000]);
+        let deleter = self.any_node();
+        self.add(ms(0), CatalogStep::Delete { key: KEY }).at(0);
+        self.add(ms(100), CatalogStep::DeleteBucket { bucket: 0 }).at(deleter);
+        self.add(ms(0), partition(&[], 6_000)).after(Removing, 0);
+        if self.below(2) == 0 {
+            self.add(ms(0), cut(deleter + 2, 5_000)).at(deleter + 1).after(Removing, 0);
+        }
+        self.add(ms(5_000), GET).repeated(3, 500_000);
+    }
+
+    /// Edits are chosen while the epochs of a layout change are proposed.
+    fn epoch_among_edits(&mut self) {
+        (self.plan.members, self.plan.spares) = (self.stream.pick(&[3, 5]), 1);
+        let join = vec![self.plan.members.into()];
+        self.add(ms(0), CatalogStep::RotateToken).repeated(40, 3_000);
+        self.add(ms(10), CatalogStep::Move { join, leave: Vec::new() });
+    }
+
+    /// A bucket is to be deleted while its only key has a delete marker above older versions.
+    fn deletion_with_old_versions(&mut self) {
+        self.add(ms(0), CatalogStep::SetVersioning { bucket: 0, enabled: true });
+        self.add(ms(100), PUT);
+        self.add(ms(200), CatalogStep::Delete { key: KEY });
+        self.add(ms(300), CatalogStep::DeleteBucket { bucket: 0 }).repeated(2, 100_000);
+    }
+
+    /// Changes compete, and a node is cut off soon after it has accepted one. Its own ballot may have been preempted by then.
+    fn preempted_proposer(&mut self) {
+        let vote_us = self.plan.sync_us + 2 * self.plan.network.mean_us as u32;
+        for round in 0..8 {
+            let at_us = ms(round * 5_000);
+            for node in 0..3 {
+                let delay_us = self.below(2 * vote_us);
+                self.add(at_us + delay_us, SET).at(node);
+            }
+            let delay_us = self.below(2 * vote_us);
+            self.add(at_us, partition(&[], 4_500)).after(Accepted, delay_us);
+        }
     }
 
     /// All nodes get new directories, and keep their logs.

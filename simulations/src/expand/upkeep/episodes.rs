@@ -26,7 +26,7 @@ pub(super) fn replace_plan(mut own: Stream, plan: &mut Plan) {
     let mut members = [0, 1, 2];
     members.rotate_left(own.below(3) as usize);
     let mut script = Episode { own, plan, members, at_us: 0, next_id: 1 };
-    match script.own.below(14) {
+    match script.own.below(15) {
         0 => script.votes_with_a_corrupt_record(),
         1 => script.votes_without_a_listed_store(),
         2 => script.loses_half_of_the_owners(),
@@ -36,6 +36,7 @@ pub(super) fn replace_plan(mut own: Stream, plan: &mut Plan) {
         6 => script.corrupts_the_last_tombstone(),
         7 => script.leaves_with_a_hint(),
         8 => script.lists_with_a_stale_owner(),
+        14 => script.times_out_on_a_slow_read(),
         _ => script.takes_random_steps(),
     }
     script.plan.heal_at_us = script.at_us + 1_000_000;
@@ -205,6 +206,22 @@ impl Episode<'_> {
         self.after(1, Action::Fault(Fault::PowerCut { down_us: 1_000, within_io: false, index }));
         self.after(50, put(other, 0));
         self.after(200, get(corrupt, 0));
+    }
+
+    /// The deadline of a write passes while its coordinator, which holds the ballot, reads the record from a slow disk.
+    fn times_out_on_a_slow_read(&mut self) {
+        const KEYS: u16 = 13;
+        // With buffers this small, the other keys push a record out of memory.
+        (self.plan.rule, self.plan.buggify, self.plan.topology.keys) = (Rule::Consensus, 2, KEYS);
+        for node in self.members {
+            self.after(10, put(node, 0));
+            self.after(50, put_all(node, 1..KEYS, 300));
+            let slow = Fault::SlowDisk { node, factor: 1_000, for_us: 100_000 };
+            self.after(CHECKPOINT_MS, Action::Fault(slow));
+            let brief = Operation { timeout_us: 20_000, ..operation(node, put_kind(0)) };
+            self.after(5, Action::Operation(brief));
+            self.after(2_000, get(node, 0));
+        }
     }
 
     /// A member is rebuilt before the first change, whose epoch therefore lists no store for it. Clients write until the next epoch does.

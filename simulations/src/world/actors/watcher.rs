@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{ClientId, Input};
-use kvorum_protocol::message::{BatchGetState, List, RecentKeys, RecentPage, StateOutcome};
+use kvorum_protocol::message::{
+    BatchGetState, DigestPage, List, RecentKeys, RecentPage, StateOutcome,
+};
 use kvorum_protocol::watch::{ChangeQueue, Delivered};
 use kvorum_protocol::{EncodedSet, Key, OperationId, Request, RequestOptions, Response};
 
@@ -111,6 +113,20 @@ impl Watcher {
             _ => &[],
         });
         keys.cloned().collect()
+    }
+
+    /// The delivered keys that a page of a scan covers, and omits or lists with another digest.
+    fn differing_keys(&self, page: &DigestPage) -> Vec<Key> {
+        let is_covered = |key: &Key| {
+            self.delivered.after.as_ref().is_none_or(|after| after < key)
+                && page.next.as_ref().is_none_or(|last| key <= last)
+        };
+        let is_listed = |key: &Key, digest: u128| {
+            page.items.iter().any(|item| item.key == *key && item.digest == Some(digest))
+        };
+        let delivered = self.delivered.digests.iter();
+        let differing = delivered.filter(|(key, it)| is_covered(key) && !is_listed(key, **it));
+        differing.map(|(key, _)| key.clone()).collect()
     }
 
     /// Whether to request the next page of a scan.
@@ -337,6 +353,7 @@ impl World {
                 watcher.queue.receive(self.nodes[usize::from(node)].id, turn, page);
             }
             (Asked::Page, Some(Response::Digests(page))) => {
+                watcher.obligations.require_reads(watcher.differing_keys(&page));
                 if page.next.is_none() {
                     watcher.obligations.end_scan();
                 }

@@ -1,6 +1,6 @@
-//! Checks that replicas' fetch replies are true, and tracks which of them a coordinator may count.
+//! Checks that replicas' replies to fetches and scans are true, and tracks which of them a coordinator may count.
 
-use kvorum_node::peer_message::{FetchOutcome, PeerFrame, PeerMessage};
+use kvorum_node::peer_message::{FetchOutcome, PeerFrame, PeerMessage, ScanOutcome};
 use kvorum_ring::NodeId;
 
 use super::store::shadow;
@@ -44,6 +44,15 @@ impl World {
         let owners = self.owners_in(self.epoch_of(number), key);
         let silent = self.silent((number, token), &owners, Reply::Given);
         self.report(p14_honest_results::check_all_replied(&silent), Some(number), Some(key));
+    }
+
+    /// Checks that a node sends no page of its keys while it may lack some.
+    pub(crate) fn check_scanned(&mut self, number: u16, frame: &PeerFrame) {
+        if let PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. } = &frame.message {
+            let is_rebuilding = self.process(number).is_some_and(|it| it.rebuild.is_some());
+            let checked = p14_honest_results::check_rebuild_reported(is_rebuilding);
+            self.report(checked, Some(number), None);
+        }
     }
 
     /// Checks an outgoing fetch reply.

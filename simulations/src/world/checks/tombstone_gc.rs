@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 
 use kvorum_node::peer_message::{PeerFrame, PeerMessage, ReclaimAnswer, ReclaimStep};
+use kvorum_protocol::version::Floor;
 use kvorum_ring::{ClassId, PartitionId};
 
 use crate::checkers::p8_resurrection::{self, Answers};
 use crate::holders::Shelf;
+use crate::violation::Property;
 use crate::world::World;
 
 /// One process's view of tombstone GC rounds.
@@ -16,6 +18,8 @@ use crate::world::World;
 pub(crate) struct Rounds {
     /// By leader and token: the watched partition, and whether this process has stored a hint or lost records since the watch began.
     watches: BTreeMap<(u16, u64), (Option<PartitionId>, bool)>,
+    /// By leader and token: the floor that the round has asked for.
+    floors: BTreeMap<(u16, u64), Floor>,
     /// The answers to the rounds that it leads, by token and participant.
     answers: BTreeMap<(u64, u16), Answers>,
 }
@@ -27,6 +31,9 @@ impl World {
         let Some(rounds) = self.process(number).map(|process| &mut process.rounds) else { return };
         match &frame.message {
             PeerMessage::Reclaim { step } => {
+                if let ReclaimStep::Fence { floor, .. } = **step {
+                    rounds.floors.entry((from, frame.token)).or_insert(floor);
+                }
                 if let ReclaimStep::Watch { class, partition, .. } = **step {
                     // A message from a later epoch is deferred until the node adopts it. Other classes have no keys.
                     let begins = frame.epoch == epoch && class == ClassId::default();
@@ -57,11 +64,13 @@ impl World {
         }
     }
 
-    /// Checks an outgoing message that reports an undisturbed watch, or begins the fence or drop step.
+    /// Checks an outgoing message that confirms a fence, or begins the fence or drop step.
     pub(crate) fn check_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         match &frame.message {
             PeerMessage::Reclaimed { answer } => {
-                if matches!(**answer, ReclaimAnswer::Fenced { is_quiet: true }) {
+                let ReclaimAnswer::Fenced { is_quiet } = **answer else { return };
+                self.check_floor(number, (to, frame.token));
+                if is_quiet {
                     self.check_quiet(number, (to, frame.token));
                 }
             }
@@ -76,6 +85,17 @@ impl World {
             },
             _ => {}
         }
+    }
+
+    fn check_floor(&mut self, number: u16, round: (u16, u64)) {
+        let asked = self.process(number).and_then(|it| it.rounds.floors.get(&round).copied());
+        let kept = self.nodes[usize::from(number)].kept.as_ref();
+        let on_disk = kept.map_or_else(Floor::default, |kept| kept.floor);
+        let is_durable = on_disk.join(asked.unwrap_or_default()) == on_disk;
+        let checked = Property::P27.check(is_durable, || {
+            format!("a fence is confirmed for {asked:?}, but the disk has {on_disk:?}")
+        });
+        self.report(checked, Some(number), None);
     }
 
     fn check_quiet(&mut self, number: u16, round: (u16, u64)) {

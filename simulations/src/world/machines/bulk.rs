@@ -61,6 +61,8 @@ pub(crate) struct BulkProcess {
     pub(crate) was_safe: bool,
     /// For each peer, when it received the requests of this machine's startup check.
     pub(crate) check_requests: BTreeMap<u16, CheckRequests>,
+    /// The same for its requests for a full sync.
+    pub(crate) sync_requests: BTreeMap<u16, CheckRequests>,
     /// Counts the changes of the machine's status and its failed disk jobs.
     pub(crate) disturbances: u64,
     /// The stored fragments whose last scrub has failed with an I/O error.
@@ -158,6 +160,14 @@ fn forget_visited(unvisited: &mut BTreeSet<u64>, job: &FragmentJob) {
     }
 }
 
+/// Whether a verdict can justify dropping fragments. Those of an open upload are dropped if its client discards them.
+const fn is_conclusive(verdict: &Verdict) -> bool {
+    !matches!(
+        verdict,
+        Verdict::Unsure | Verdict::Postponed | Verdict::Value { is_agreed: false, .. }
+    )
+}
+
 /// Whether a job has failed, at least for one of its files.
 fn is_failure(done: &FragmentDone) -> bool {
     match done {
@@ -233,6 +243,7 @@ impl World {
             is_stale: false,
             was_safe: false,
             check_requests: BTreeMap::new(),
+            sync_requests: BTreeMap::new(),
             disturbances: 0,
             unreadable: BTreeSet::new(),
             requested: BTreeMap::new(),
@@ -302,17 +313,25 @@ impl World {
             _ => None,
         };
         let before = bulk.machine.status();
+        let damaged_before = bulk.machine.damaged_fragments();
+        let is_inconclusive =
+            matches!(&input, BulkInput::Judged { verdict, .. } if !is_conclusive(verdict));
         let has_failed = matches!(&input, BulkInput::Disk { done, .. } if is_failure(done));
         bulk.machine.handle(now, input);
-        bulk.disturbances += u64::from(has_failed || bulk.machine.status() != before);
-        let offers = p17_fragment_gc::check_offers_end(bulk.machine.has_abandoned_offer());
+        let status = bulk.machine.status();
+        bulk.disturbances += u64::from(has_failed || status != before);
+        let has_found_damage = bulk.machine.damaged_fragments() > damaged_before;
+        let has_dropped = status.fragments < before.fragments;
+        let checked = p17_fragment_gc::check_offers_end(bulk.machine.has_abandoned_offer())
+            .and(p17_fragment_gc::check_conclusive(has_dropped, is_inconclusive))
+            .and(p16_reconstruction::check_damage(status.is_safe(), has_found_damage));
         if let Some(earlier) = earlier {
-            let (view, status) = (Arc::clone(&bulk.view), bulk.machine.status());
+            let view = Arc::clone(&bulk.view);
             if status.is_safe() && status.fragments > 0 {
                 self.check_new_tolerance(number, &earlier.epoch, &view.epoch);
             }
         }
-        self.report(offers, Some(number), None);
+        self.report(checked, Some(number), None);
     }
 
     /// Records the uploads that a machine has to visit, if this input is a new request for a check.
@@ -435,7 +454,7 @@ impl World {
         if let BulkMessage::Confirm { upload, part, holders } = &frame.message {
             self.check_confirmation(number, (upload.upload.0, part.0), holders);
         }
-        if frame.message == CHECK {
+        if matches!(frame.message, BulkMessage::Check { .. }) {
             self.bulk(number).into_iter().for_each(|bulk| bulk.checks.extend([frame.task]));
         }
         if let BulkMessage::Vouch { name, .. } = &frame.message {
@@ -481,16 +500,15 @@ impl World {
         self.trace.hash.word(digest);
         match decode::<BulkFrame>(frame) {
             Ok(frame) => {
-                if frame.message == CHECK
+                if let BulkMessage::Check { is_full_sync } = frame.message
                     && let Some(sender) = self.bulk(from)
                     && sender.checks.contains(&frame.task)
                 {
-                    sender
-                        .check_requests
-                        .entry(to)
-                        .or_default()
-                        .entry(frame.task)
-                        .or_insert(now_ns);
+                    let requests = match is_full_sync {
+                        true => &mut sender.sync_requests,
+                        false => &mut sender.check_requests,
+                    };
+                    requests.entry(to).or_default().entry(frame.task).or_insert(now_ns);
                 }
                 let from = self.nodes[usize::from(from)].id;
                 self.feed_bulk(to, BulkInput::Peer { from, frame });

@@ -188,6 +188,7 @@ impl World {
             self.feed(observer, Input::PeerDown { node });
             self.feed_bulk(observer, BulkInput::PeerDown(node));
             self.step_metadata(observer, |facts| facts.peer_down(node));
+            self.check_ready_quorum(observer);
         }
         if up && (!was_up || broke) {
             self.feed(observer, Input::PeerUp { node });

@@ -339,6 +339,9 @@ impl World {
         let opened =
             kvorum_store::open(Arc::new(node.files.clone()), node.index.clone(), options, seed);
         let opened = opened.map_err(|error| error.to_string()).and_then(|opened| {
+            if opened.shard.is_refilling() {
+                self.fragments.note_new_disk(number);
+            }
             let bulk = self.open_bulk(number).map_err(|error| error.to_string())?;
             Ok((opened, bulk))
         });
@@ -757,6 +760,7 @@ impl World {
         self.check_proposal(from, &frame);
         self.check_round(from, to, &frame);
         self.check_fetched(from, &frame);
+        self.check_scanned(from, &frame);
         self.check_rebuild_message(from, to, &frame);
         self.check_ballot_message(from, to, &frame);
         self.check_offer_message(from, to, &frame);

@@ -62,7 +62,8 @@ impl Engine {
                         && !promises.watches.contains_key(&((class, partition), round));
                 self.epochs.raise_floor(floor);
                 let answer = Box::new(ReclaimAnswer::Fenced { is_quiet });
-                return match self.epochs.is_floor_durable() {
+                let skips_sync = Planted::FloorUnsynced.is_armed(self.options.planted);
+                return match self.epochs.is_floor_durable() || skips_sync {
                     true => self.answer_leader(now, round, *answer),
                     false => self.answer_durably(now, round, PeerMessage::Reclaimed { answer }),
                 };

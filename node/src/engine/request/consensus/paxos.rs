@@ -519,6 +519,9 @@ impl Paxos {
             return self.step(turn);
         }
         self.votes.expire();
+        if turn.has_planted(Planted::FailsWhileStepping) {
+            self.phase = Phase::Idle;
+        }
         self.fail()
     }
 }

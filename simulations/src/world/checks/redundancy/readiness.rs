@@ -5,10 +5,12 @@
 
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::readiness::{self, NodeCondition, OwnerState, Quorums};
+use kvorum_ring::ClassId;
 
 use crate::checkers::p17_fragment_gc::Need;
 use crate::checkers::p29_readiness;
 use crate::fragments::Count;
+use crate::plan::Rule;
 use crate::world::World;
 
 impl World {
@@ -28,6 +30,7 @@ impl World {
             has_valid_certificate: true,
             is_serving: true,
             is_stalled_behind: false,
+            has_lost_catalog: process.engine.has_lost_catalog(),
             is_rebuilding: readiness::is_rebuilding(&process.shard.stats()),
             quorums: Quorums::count(&view, state),
             has_fragments: bulk.is_none_or(|bulk| bulk.machine.has_its_fragments()),
@@ -47,9 +50,12 @@ impl World {
             && !bulk.machine.has_new_disk()
             && self.fragments.has_new_disk(number)
         {
-            let mut requests = bulk.check_requests.clone();
-            requests.retain(|peer, _| !self.is_gone(self.epoch_of(number), *peer));
-            let order = p29_readiness::check_order(&requests);
+            let order =
+                [&bulk.check_requests, &bulk.sync_requests].into_iter().try_for_each(|all| {
+                    let mut requests = all.clone();
+                    requests.retain(|peer, _| !self.is_gone(self.epoch_of(number), *peer));
+                    p29_readiness::check_order(&requests)
+                });
             self.fragments.note_checked_disk(number);
             if self.fragments.is_replaced(number) {
                 self.check_restored(number);
@@ -63,6 +69,26 @@ impl World {
             self.check_restored(number);
             self.check_wiped_writes(number);
         }
+    }
+
+    /// Checks that a ready node reaches a majority of the voters of a `consensus` bucket, for at least half of the partitions.
+    pub(crate) fn check_ready_quorum(&mut self, number: u16) {
+        if self.plan.rule != Rule::Consensus || !self.is_ready(number) {
+            return;
+        }
+        let (layout, mut reached) = (self.epoch_of(number).layout.clone(), self.peers_of(number));
+        reached.push(self.nodes[usize::from(number)].id);
+        reached.retain(|node| !self.is_rebuilding(self.number_of(*node)));
+        let (mut all, mut without_majority) = (0, 0);
+        for partition in layout.partitions().partitions() {
+            let list = layout.preference(ClassId::default(), partition).expect("it exists");
+            let voters = list.owners().filter(|owner| reached.contains(owner)).count();
+            let owners = list.owners().len();
+            all += 1;
+            // One or two owners tolerate no failure, so readiness ignores their votes.
+            without_majority += usize::from(owners > 2 && 2 * voters <= owners);
+        }
+        self.report(p29_readiness::check_quorums(without_majority, all), Some(number), None);
     }
 
     /// Records the acknowledged writes that have a copy on a disk that is about to be wiped, and another one elsewhere.

@@ -6,7 +6,7 @@
 //! **Invariants.** An unknown, expired or revoked token allows nothing. The required rights come from an exhaustive match, so a new request
 //! type does not compile without them.
 //!
-//! This module is pure. **Not here:** creating and distributing tokens, which the catalog does.
+//! **Not here:** creating and distributing tokens, which the catalog does.
 
 use kvorum_protocol::message::{
     AccessRefusal, BatchGet, BatchGetState, CatalogList, ListVersions, Needed, Repair, RepairTarget,
@@ -14,11 +14,10 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, TokenId};
 
 use crate::catalog::{TokenEntry, TokenTable};
-use crate::runtime::admission::TenantLimits;
 
 /// The credential that a client presented to the transport.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Shown {
+pub enum Shown {
     /// A client's or member's certificate, signed by the cluster's authority.
     Certificate,
     /// An S3 gateway's certificate.
@@ -31,7 +30,7 @@ pub(crate) enum Shown {
 
 /// An authenticated client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Caller {
+pub enum Caller {
     /// The operator, who may do everything.
     Operator,
     /// An S3 gateway, which may use all buckets and read S3 keys, but cannot change the cluster or its tokens.
@@ -42,7 +41,16 @@ pub(crate) enum Caller {
 
 /// All access tokens that a node knows.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct AccessTokens(pub(crate) TokenTable);
+pub struct AccessTokens(pub TokenTable);
+
+/// A tenant's limits on one node. `None` is unlimited.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct TenantLimits {
+    /// Data requests in flight.
+    pub(crate) in_flight: Option<u32>,
+    /// Data requests per second.
+    pub(crate) rate: Option<u32>,
+}
 
 /// The rights that a request requires.
 enum Need<'a> {
@@ -68,7 +76,7 @@ impl AccessTokens {
     ///
     /// # Errors
     /// Why authentication failed.
-    pub(crate) fn admit(
+    pub fn admit(
         &self,
         shown: Shown,
         token: &ShownToken,

@@ -49,7 +49,7 @@ fn known(facts: &[Fact]) -> AccessTokens {
     facts.iter().for_each(|fact| {
         set.merge(fact.clone());
     });
-    AccessTokens(crate::runtime::cluster::gossiped_tokens(&set))
+    AccessTokens(crate::runtime::gossiped_tokens(&set))
 }
 
 fn admit(tokens: &AccessTokens, token: &AccessToken, now_ms: u64) -> Result<Caller, AccessRefusal> {
