@@ -225,8 +225,10 @@ impl CatalogRun<'_> {
         if let Write { bucket, settings, .. } = *asked {
             let is_refused =
                 matches!(&response, Some(Response::Error { error }) if error.is_not_applied());
-            *self.admin.may_be_applied.entry(settings).or_default() |= !is_refused;
-            if is_refused {
+            let may_be_applied = self.admin.may_be_applied.entry(settings).or_default();
+            *may_be_applied |= !is_refused;
+            let is_copy = |other: &OpenRequest| matches!(other.asked, Asked::Admin(Write { settings: theirs, .. }) if theirs == settings);
+            if !*may_be_applied && !self.requests.values().any(is_copy) {
                 self.check_not_proposed(open.node, bucket, settings)?;
             }
         }

@@ -218,6 +218,10 @@ impl Draft {
             39 => CatalogStep::LoseEpochFile { down_us: for_us.min(60_000) },
             _ => CatalogStep::LoseMajority,
         };
+        if matches!(fault, CatalogStep::LoseEpochFile { .. }) {
+            // Only anti-entropy is certain to find the records of the buckets that were removed meanwhile.
+            self.plan.repair_every_ms = 300;
+        }
         let (at_us, is_aimed) = (self.below(BEGIN_US + span_us), self.below(3) == 0);
         let moment = self.stream.pick(&[
             CatalogMoment::Written,

@@ -164,12 +164,25 @@ impl VisitUpload {
 
     /// Keeps an upload unchecked until the other members know that this node has lost its last fragment. They answer in order.
     fn await_receipts(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.phase = Phase::Reporting;
+        (self.phase, self.asked) = (Phase::Reporting, turn.reachable());
         for (number, node) in (1..).zip(turn.reachable()) {
             turn.ask(node, number, BulkMessage::Find(self.visit.upload));
         }
         *turn.alarm_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
         Progress::Waiting
+    }
+
+    /// A member that is down has yet to be told, so the upload stays at risk until it is back.
+    fn end_report(&self, turn: &mut Turn<'_>) -> Progress {
+        if turn.reachable() != self.asked {
+            return self.abandon(turn);
+        }
+        let has_unreported_loss = !turn.reaches_all();
+        let risk = if has_unreported_loss { Risk::Waiting } else { Risk::None };
+        turn.holder.unsettled_mut().end_check(self.visit.upload, |entry| {
+            *entry = Entry { key: entry.key.take(), risk, has_unreported_loss, ..Entry::default() };
+        });
+        Progress::Done
     }
 
     /// Ends a visit in which a node has not answered. It may hold fragments, and must not count as empty. The next visit retries.
@@ -421,11 +434,7 @@ impl Task for VisitUpload {
                 if turn.open.is_empty() { self.found(turn) } else { Progress::Waiting }
             }
             (Phase::Reporting, BulkMessage::Found { .. }) if turn.open.is_empty() => {
-                let clear = |entry: &mut Entry| {
-                    *entry = Entry { key: entry.key.take(), ..Entry::default() }
-                };
-                turn.holder.unsettled_mut().end_check(self.visit.upload, clear);
-                Progress::Done
+                self.end_report(turn)
             }
             (Phase::Reporting, BulkMessage::Found { .. }) => Progress::Waiting,
             (Phase::Describing | Phase::Reporting | Phase::Finding(_), _) => self.abandon(turn),

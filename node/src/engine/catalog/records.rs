@@ -4,8 +4,8 @@
 //! no tombstones. Hints are delivered as usual, and discarded by the owner.
 //!
 //! That list is complete because a node stores only records of the buckets in its catalog. A peer's record of a later bucket waits for the
-//! catalog (`epochs/catch_up.rs`), and one of a removed bucket is not stored. If a node has lost its epoch file, anti-entropy finds the
-//! records that are left, and that starts another walk.
+//! catalog (`epochs/catch_up.rs`), and one of a removed bucket is not stored. If a node has lost its epoch file, its rebuild or anti-entropy
+//! finds the records that are left, and that starts another walk.
 
 use bytes::Bytes;
 use kvorum_protocol::message::{MergeRule, TaskKind};

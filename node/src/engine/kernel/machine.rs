@@ -347,6 +347,16 @@ impl Turn<'_> {
         self.effects.0.push_back(Effect::Send { to, frame });
     }
 
+    /// Whether a stored record belongs to a removed bucket, whose records are then dropped. It must not be listed by its key's hash,
+    /// because the same key in a later generation has the same hash.
+    pub(crate) fn is_leftover(&mut self, key: &RecordKey) -> bool {
+        let is_removed = self.view.is_removed(&key.bucket);
+        if is_removed {
+            self.catalog.0.note_leftover((key.bucket.detached(), key.class));
+        }
+        is_removed
+    }
+
     /// Asks the store, which answers through [`Machine::on_store`].
     pub(crate) fn store(&mut self, mut request: StoreRequest) {
         if let StoreRequest::Write { key, hint: Some(_), .. } = &request

@@ -430,12 +430,13 @@ pub(crate) fn check_shared(
 }
 
 /// The keys of a page that have live versions, and the last hash that the page covers.
-pub(crate) fn list_live(page: ContentsPage) -> (Vec<Listed>, KeyHash) {
+pub(crate) fn list_live(turn: &mut Turn<'_>, page: ContentsPage) -> (Vec<Listed>, KeyHash) {
     let ContentsPage { keys, more } = page;
     let last = keys.last().map(|last| last.hash);
     let through = last.filter(|_| more).unwrap_or(KeyHash(u128::MAX));
     let live = keys
         .into_iter()
+        .filter(|listed| !turn.is_leftover(&listed.key))
         .filter_map(|ContentsKey { hash, key, tag }| Some(Listed { hash, tag: tag?, key }));
     (live.collect(), through)
 }
@@ -622,7 +623,7 @@ impl Machine for AntiEntropyRound {
                 self.exchange.on_leaves(leaves.map(|leaves| *leaves))
             }
             StoreEvent::Contents { result: Ok(page), .. } => {
-                let (listed, through) = list_live(page);
+                let (listed, through) = list_live(turn, page);
                 self.exchange.on_contents(listed, through)
             }
             StoreEvent::Contents { result: Err(_), .. } | StoreEvent::Refused { .. } => {

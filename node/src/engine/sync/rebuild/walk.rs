@@ -205,7 +205,8 @@ impl Machine for RebuildWalk {
         match event {
             StoreEvent::Records { result: Ok(page), .. } => {
                 self.owed += effort(&page);
-                let held = Held::new(page.digests.iter().map(|it| (it.key.key_hash(), it.digest)));
+                let listed = page.digests.iter().filter(|it| !turn.is_leftover(&it.key));
+                let held = Held::new(listed.map(|it| (it.key.key_hash(), it.digest)));
                 self.held = page.digests.len();
                 self.walk.on_own_fingerprints(page.fingerprints);
                 let sync_first = !turn.rebuild.has_answered(self.peer);

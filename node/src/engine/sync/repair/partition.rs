@@ -262,7 +262,7 @@ impl Machine for RepairPartition {
         let is_listing = matches!(self.phase, RepairPhase::Listing);
         match event {
             StoreEvent::Contents { result: Ok(page), .. } if is_listing => {
-                self.phase = RepairPhase::Comparing(ComparedPage::new(self.range.from, page));
+                self.phase = RepairPhase::Comparing(ComparedPage::new(turn, self.range.from, page));
                 self.ask(turn);
                 self.compare_on(turn)
             }
@@ -367,8 +367,8 @@ struct ComparedPage {
 }
 
 impl ComparedPage {
-    fn new(from: KeyHash, page: ContentsPage) -> ComparedPage {
-        let ((listed, through), differing) = (list_live(page), BTreeMap::new());
+    fn new(turn: &mut Turn<'_>, from: KeyHash, page: ContentsPage) -> ComparedPage {
+        let ((listed, through), differing) = (list_live(turn, page), BTreeMap::new());
         ComparedPage { from, listed_through: through, listed, through, differing }
     }
 
