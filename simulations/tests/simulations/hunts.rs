@@ -4,8 +4,10 @@ use std::sync::Mutex;
 
 use kvorum_simulations::expand::expand;
 use kvorum_simulations::plan::{Plan, Rule};
-use kvorum_simulations::run::{RunOptions, Source, planted_bugs, shrink};
+use kvorum_simulations::run::planted_bugs;
+use kvorum_simulations::shrink::{Shrunk, shrink_with};
 use kvorum_simulations::swarm::{SwarmOptions, swarm};
+use kvorum_simulations::violation::Property;
 
 use crate::cores;
 use crate::plans::play;
@@ -107,7 +109,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("190-no-horizon", 1135),
     ("191-early-answer", 1511),
     ("192-rebuilding-votes", 1891),
-    ("193-own-vote-skipped", 1106),
+    ("193-own-vote-skipped", 1051),
     ("194-old-owners-only", 1015),
     ("195-new-owners-only", 1023),
     ("196-ballot-restarts", 1067),
@@ -137,13 +139,13 @@ const SEEDS: &[(&str, u64)] = &[
     ("227-discards-a-value", 72),
     ("228-search-ignores-age", 94),
     ("240-promise-before-sync", 1003),
-    ("241-unlisted-votes", 1038),
+    ("241-unlisted-votes", 1062),
     ("242-watch-trusts-running-reads", 1015),
     ("243-corrupt-owner-votes", 1122),
-    ("244-revisions-do-not-jump", 1290),
+    ("244-revisions-do-not-jump", 1023),
     ("245-verification-ignores-damage", 1214),
-    ("246-unknown-fingerprints-equal", 1078),
-    ("247-horizon-restarts", 1106),
+    ("246-unknown-fingerprints-equal", 1586),
+    ("247-horizon-restarts", 1039),
     ("248-repair-ignores-extra-keys", 1042),
     ("249-metadata-compares-versions", 1002),
     ("250-map-ignores-clear", 1270),
@@ -173,20 +175,20 @@ const SEEDS: &[(&str, u64)] = &[
     ("321-floor-not-raised", 65),
     ("322-recovery-drops-accepted", 77),
     ("323-stores-unknown-bucket", 85),
-    ("324-stores-removed-bucket", 685),
+    ("324-stores-removed-bucket", 949),
     ("325-deletion-ignores-hints", 93),
     ("326-stale-delete-unmarked", 101),
     ("327-created-by-own-clock", 457),
-    ("328-deletion-ignores-moves", 693),
+    ("328-deletion-ignores-moves", 741),
     ("329-serves-alone", 109),
     ("330-serves-behind", 109),
-    ("331-replaced-store-unnoticed", 317),
+    ("331-replaced-store-unnoticed", 333),
     ("332-put-unversioned", 33),
     ("340-read-error-ignored", 1191),
     ("341-late-seal-unchecked", 69),
     ("342-full-sync-skips-hints", 102),
     ("343-full-sync-skips-exchanges", 373),
-    ("350-uses-outdated-settings", 125),
+    ("350-uses-outdated-settings", 17),
     ("351-lost-catalog-replaced", 173),
     ("352-slow-clock-limits-operations", 165),
     ("353-empty-page-ends-deletion-check", 141),
@@ -198,12 +200,15 @@ const SEEDS: &[(&str, u64)] = &[
     ("359-lost-votes-keep-id", 49),
     ("360-lost-log-keeps-id", 9),
     ("361-promises-outlive-edit", 49),
-    ("362-closed-deletion-fails", 389),
+    ("362-closed-deletion-fails", 405),
     ("363-damage-unreported", 72),
     ("364-drops-by-any-manifest", 53),
     ("365-one-full-sync", 14),
     ("366-floor-unsynced", 1007),
     ("367-risk-below-minimum", 389),
+    ("368-fails-while-stepping", 1114),
+    ("369-failed-fence-acknowledged", 5),
+    ("370-ballot-forgets-proposal", 213),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -249,12 +254,26 @@ fn events_to_read(plan: &Plan, bug: &str) -> usize {
     }
 }
 
+/// Shrinks a plan, but plays no further candidate once one is readable. The smallest plan would take many more runs.
+fn shrink_until_readable(plan: &Plan, bug: &str, property: Property) -> Shrunk {
+    let mut is_readable = false;
+    shrink_with(plan, property, SHRINK_RUNS, &mut |candidate| {
+        if is_readable {
+            return None;
+        }
+        let violated = play(candidate, Some(bug), false).violation?.property;
+        // The catalog run is dropped first, so it remains only if it exposes the bug.
+        let catalog_events = candidate.catalog.as_ref().map(|catalog| catalog.events.len());
+        let events = catalog_events.unwrap_or(candidate.events.len());
+        is_readable = violated == property && events <= READABLE;
+        Some(violated)
+    })
+}
+
 /// The first of these seeds that exposes the bug, and whether its plan has at most `READABLE` events, after shrinking if necessary.
 fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
-    let planted = Some(bug.to_owned());
-    let seeds = Some(seeds);
-    let options =
-        SwarmOptions { start_seed, seeds, planted: planted.clone(), ..SwarmOptions::default() };
+    let (planted, seeds) = (Some(bug.to_owned()), Some(seeds));
+    let options = SwarmOptions { start_seed, seeds, planted, ..SwarmOptions::default() };
     let report = swarm(options, |_| true).unwrap();
     let (seed, violation) = report.violations.first()?;
     let events = events_to_read(&expand(*seed), bug);
@@ -263,10 +282,9 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
         println!("{bug}: seed {seed}, {violation:?}, {events} events as they are");
         return Some((*seed, true));
     }
-    let options = RunOptions { source: Source::Seed(*seed), planted, trace: false };
-    let shrunk = shrink(&options, SHRINK_RUNS).unwrap().expect("the seed violates something");
+    let shrunk = shrink_until_readable(&expand(*seed), bug, violation.property);
     let events = events_to_read(&shrunk.plan, bug);
-    println!("{bug}: seed {seed}, {violation:?}, {events} events after {} runs", shrunk.runs);
+    println!("{bug}: seed {seed}, {violation:?}, shrunk to {events} events");
     Some((*seed, events <= READABLE))
 }
 

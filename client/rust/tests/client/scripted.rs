@@ -312,17 +312,8 @@ pub(crate) async fn speak(
             release.notified().await;
             reaction = error.map_or(Reaction::Usual, Reaction::Fail);
         }
-        if let Reaction::Fail(error) = reaction {
-            send(&mut writer, id, &Response::Error { error }).await;
-            continue;
-        }
-        if let Reaction::Items(errors) = reaction {
-            send(&mut writer, id, &batch_done(errors)).await;
-            continue;
-        }
-        if let (Reaction::FailKeys(error), Request::BatchGet(batch)) = (&reaction, &request) {
-            let outcomes = vec![GetOutcome::Failed { error: error.clone() }; batch.keys.len()];
-            send(&mut writer, id, &Response::BatchGet(BatchGetDone { outcomes })).await;
+        if let Some(failure) = scripted_failure(&reaction, &request) {
+            send(&mut writer, id, &failure).await;
             continue;
         }
         let answer = match &shape.model {
@@ -354,6 +345,19 @@ pub(crate) async fn speak(
         }
     }
     node.ended.fetch_add(1, Ordering::Relaxed);
+}
+
+/// The response of a reaction that fails the request, or some of its items.
+fn scripted_failure(reaction: &Reaction, request: &Request) -> Option<Response> {
+    match (reaction.clone(), request) {
+        (Reaction::Fail(error), _) => Some(Response::Error { error }),
+        (Reaction::Items(errors), _) => Some(batch_done(errors)),
+        (Reaction::FailKeys(error), Request::BatchGet(batch)) => {
+            let outcomes = vec![GetOutcome::Failed { error }; batch.keys.len()];
+            Some(Response::BatchGet(BatchGetDone { outcomes }))
+        }
+        _ => None,
+    }
 }
 
 fn about_the_cluster(node: &Node, shape: &Shape, request: &Request) -> Option<Response> {

@@ -95,9 +95,7 @@ impl Plan {
         let is_expected =
             |node: &NodeId| turn.peers.is_expected(*node, turn.now, turn.options.away_ms);
         let is_narrow = !away.is_empty() && held.keys().any(|node| !row.contains(node));
-        let is_lenient = Planted::RiskBelowMinimum.is_armed(turn.options.planted);
-        let required = if is_lenient { policy.minimum } else { policy.full };
-        if need != Need::No && !policy.survives(required, coding, held) {
+        if need != Need::No && is_at_risk(turn, policy, coding, held) {
             let is_undecided = need == Need::Perhaps && !turn.reaches_all();
             let waits = !away.is_empty() || is_unreadable || is_undecided || plan.is_retry;
             plan.risk = if waits { Risk::Waiting } else { Risk::Repairing };
@@ -138,6 +136,12 @@ impl Plan {
         }
         plan
     }
+}
+
+/// Whether a part is below full redundancy.
+fn is_at_risk(turn: &Turn<'_>, policy: &Policy, coding: Coding, held: &Holdings) -> bool {
+    let is_lenient = Planted::RiskBelowMinimum.is_armed(turn.options.planted);
+    !policy.survives(if is_lenient { policy.minimum } else { policy.full }, coding, held)
 }
 
 /// The reachable nodes of a preference list that hold less than an even share. Empty if the absent nodes may hold all missing fragments.
