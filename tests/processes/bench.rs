@@ -64,7 +64,8 @@ fn an_open_loop_begins_as_many_as_are_due() {
         "--transport",
         "tls",
     ]);
-    kv.args(["--keys", "300", "--rate", "100", "--count", "150", "--warmup", "100ms", "--json"]);
+    kv.args(["--keys", "300", "--rate", "100", "--count", "150", "--warmup", "100ms"]);
+    kv.args(["--timeout", "30s", "--json"]);
     let run = run(kv, b"");
     assert_eq!(run.code, Some(0), "{run:?}");
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");
@@ -164,7 +165,8 @@ fn large_values_are_measured_beside_a_plain_copy_and_removed() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let mut kv = command(home.path());
     kv.env("TMPDIR", home.path());
-    kv.args(["bench", "large", "--nodes", "3", "--value-mib", "5", "--count", "3", "--json"]);
+    kv.args(["bench", "large", "--nodes", "3", "--value-mib", "5", "--count", "3"]);
+    kv.args(["--timeout", "60s", "--json"]);
     let run = run(kv, b"");
     assert_eq!(run.code, Some(0), "{run:?}");
     let report: Value = serde_json::from_slice(&run.stdout).expect("one JSON document");

@@ -112,13 +112,9 @@ impl Phase {
         self.load.rate.unwrap_or(0) * self.seconds.len() as u64
     }
 
-    /// Fails if no operation succeeded.
-    pub(crate) fn with_successes(self, name: &str) -> Outcome<Phase> {
-        if self.seconds.iter().any(|second| second.done > 0) {
-            return Ok(self);
-        }
-        let kinds = self.failures.keys().cloned().collect::<Vec<_>>().join(", ");
-        Err(Failure::unavailable(format!("{name}: nothing succeeded ({kinds})")))
+    /// Whether an operation succeeded in the measured time.
+    fn has_successes(&self) -> bool {
+        self.seconds.iter().any(|second| second.done > 0)
     }
 }
 
@@ -590,6 +586,9 @@ fn due_before(time: Duration, rate: u64) -> u64 {
     u64::try_from(number).unwrap_or(u64::MAX)
 }
 
+/// How often a phase is run in which no operation ends, as when the disk stalls for longer than the phase lasts.
+const PHASE_ATTEMPTS: u32 = 5;
+
 /// Runs one phase from its warm-up to its end. Fails if no operation succeeds.
 pub(crate) async fn alone(
     name: &str,
@@ -599,12 +598,22 @@ pub(crate) async fn alone(
     time: Duration,
     output: Output,
 ) -> Outcome<Phase> {
-    let step = Step::begin(output, name, (warmup + time).as_secs());
-    let running = Running::begin(bench, load, load.earliest(), warmup, time);
-    running.wait(&step, Duration::ZERO).await;
-    let phase = running.finish().await;
-    step.end(&format!("{}/s", units::count(phase.good_per_second() as u64)));
-    phase.with_successes(name)
+    for _ in 0..PHASE_ATTEMPTS {
+        let step = Step::begin(output, name, (warmup + time).as_secs());
+        let running = Running::begin(bench, load, load.earliest(), warmup, time);
+        running.wait(&step, Duration::ZERO).await;
+        let phase = running.finish().await;
+        step.end(&format!("{}/s", units::count(phase.good_per_second() as u64)));
+        if phase.has_successes() {
+            return Ok(phase);
+        }
+        if !phase.failures.is_empty() {
+            let kinds = phase.failures.into_keys().collect::<Vec<_>>().join(", ");
+            return Err(Failure::unavailable(format!("{name}: nothing succeeded ({kinds})")));
+        }
+    }
+    Err(Failure::unavailable(format!("{name}: no operation ended within the measured time"))
+        .advise("Measure for longer, or check whether the disk is overloaded."))
 }
 
 #[cfg(test)]
