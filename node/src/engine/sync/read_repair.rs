@@ -93,6 +93,12 @@ impl Holdings {
         Ok(())
     }
 
+    /// Whether merging `set` would change the merge.
+    pub(crate) fn lacks_part_of(&self, set: &EncodedSet) -> bool {
+        let mut with_set = Holdings { answers: Vec::new(), merged: self.merged.clone() };
+        with_set.adds(set).is_err() || with_set.merged != self.merged
+    }
+
     /// An owner has no record.
     pub(crate) fn holds_nothing(&mut self, node: NodeId) {
         self.answers.push((node, Holding::Nothing));

@@ -7,7 +7,9 @@
 //!     │
 //!   write the merge to every owner that answered
 //!     │
-//!   it is durable everywhere, or time is up: report what each owner held, and which has the merge now
+//!   it is durable everywhere: read the records again that were damaged at first
+//!     │
+//!   all have answered, or time is up: report what each owner held, and which has the merge now
 //! ```
 //!
 //! Read repair and anti-entropy fix most differences automatically. An operator runs a repair when in doubt of them, so it takes no
@@ -44,6 +46,8 @@ enum KeyPhase {
     Asking,
     /// Writing the merged record. The quorum counts durable copies.
     Writing(Quorum),
+    /// Reading the owners again whose records were damaged. A read error may be temporary, and hide versions that no other owner has.
+    Rereading(Quorum),
 }
 
 /// Repairs one key. Runs on one of its owners.
@@ -120,10 +124,26 @@ impl RepairKey {
         }
     }
 
-    fn receive(&mut self, node: NodeId, outcome: FetchOutcome) {
-        if !matches!(self.phase, KeyPhase::Asking) {
-            return;
+    fn on_record(&mut self, turn: &mut Turn<'_>, node: NodeId, outcome: FetchOutcome) -> Progress {
+        match &mut self.phase {
+            KeyPhase::Asking => self.receive(node, outcome),
+            KeyPhase::Rereading(copies) if copies.awaits(node) => match outcome {
+                FetchOutcome::Held { set } if self.holdings.lacks_part_of(&set) => {
+                    return self.start_over(turn);
+                }
+                FetchOutcome::Held { .. } | FetchOutcome::Absent => copies.count(node),
+                FetchOutcome::Refused { reason } => copies.fail(node, cause_of(reason)),
+                FetchOutcome::Damaged | FetchOutcome::Digest { .. } => {
+                    copies.fail(node, OwnerCause::Damaged);
+                }
+            },
+            KeyPhase::Writing(_) | KeyPhase::Rereading(_) => {}
         }
+        self.proceed(turn)
+    }
+
+    /// Records a reply to the first read.
+    fn receive(&mut self, node: NodeId, outcome: FetchOutcome) {
         let taken = match outcome {
             outcome if self.owners.awaits(node) => self.holdings.take(node, outcome),
             _ if !self.fallbacks.awaits(node) => return,
@@ -143,7 +163,7 @@ impl RepairKey {
     /// Marks a node as failed in the current phase.
     fn fail(&mut self, node: NodeId, cause: OwnerCause) {
         match &mut self.phase {
-            KeyPhase::Writing(copies) => copies.fail(node, cause),
+            KeyPhase::Writing(copies) | KeyPhase::Rereading(copies) => copies.fail(node, cause),
             KeyPhase::Asking => {
                 self.owners.fail(node, cause);
                 self.fallbacks.fail(node, cause);
@@ -165,8 +185,14 @@ impl RepairKey {
         if matches!(self.phase, KeyPhase::Asking) && is_asked {
             self.write(turn);
         }
+        if let KeyPhase::Writing(copies) = &self.phase
+            && copies.is_settled()
+        {
+            let failures = copies.failures();
+            self.reread_damaged(turn, &failures);
+        }
         match &self.phase {
-            KeyPhase::Writing(copies) if copies.is_settled() => {
+            KeyPhase::Rereading(copies) if copies.is_settled() => {
                 let failures = copies.failures();
                 self.end(turn, &failures)
             }
@@ -202,6 +228,40 @@ impl RepairKey {
         }
         turn.wake_at(self.deadline_ns);
         self.phase = KeyPhase::Writing(copies);
+    }
+
+    /// Reads the records again that were damaged and have been written since. `failures` are the owners at which the write failed.
+    ///
+    /// A GC round needs no second read, because an owner removes only the very tombstone that was confirmed.
+    fn reread_damaged(&mut self, turn: &mut Turn<'_>, failures: &[OwnerFailure]) {
+        let mut copies = Quorum::new(0, &self.place.owners, |_| true);
+        for failure in failures {
+            copies.fail(failure.node, failure.cause);
+        }
+        for (node, holding) in self.holdings.owners() {
+            let is_in_doubt = matches!(holding, Holding::Damaged) && !self.confirms();
+            if copies.awaits(node) && !is_in_doubt {
+                copies.count(node);
+            }
+        }
+        if turn.now.mono_ns >= self.deadline_ns {
+            copies.expire();
+        }
+        let damaged = copies.awaited();
+        self.phase = KeyPhase::Rereading(copies);
+        for node in damaged {
+            self.ask(turn, node, Space::Owned);
+        }
+    }
+
+    /// Runs the request again from its start. For a GC round, all peers count as down instead.
+    fn start_over(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Some(options) = self.options.clone() else {
+            return lose_all_peers(self, turn);
+        };
+        let (bucket, key) = (self.place.key.bucket.clone(), self.place.key.key.clone());
+        let target = RepairTarget::Key { bucket, key };
+        turn.restart(Request::Repair(Repair { target, options }), self.deadline_ns)
     }
 
     /// Reports what each owner held, and which has the merge now. `failures` are the owners that are not known to have it.
@@ -288,7 +348,9 @@ impl Machine for RepairKey {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Read { result, .. } => self.receive(turn.me, fetch_outcome(result)),
+            StoreEvent::Read { result, .. } => {
+                return self.on_record(turn, turn.me, fetch_outcome(result));
+            }
             StoreEvent::Applied { set, changed: true, .. } => {
                 let (from, way, live) = (self.source(turn.me), self.way(), set.live());
                 turn.note(self.place.event_key(), Happened::Merged { from, way, live });
@@ -305,7 +367,7 @@ impl Machine for RepairKey {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Fetched { outcome, .. } => self.receive(from, outcome),
+            PeerMessage::Fetched { outcome, .. } => return self.on_record(turn, from, outcome),
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => self.count(from),
             PeerMessage::Replicated { outcome: ReplicateOutcome::Refused { reason }, .. } => {
                 self.fail(from, cause_of(reason));
@@ -321,19 +383,14 @@ impl Machine for RepairKey {
     }
 
     /// The owners may have changed, so a request starts over. A rebuilt node takes an epoch to record its new store, often just when an
-    /// operator repairs it. For a GC round, all peers count as down.
+    /// operator repairs it.
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let Some(options) = self.options.clone() else {
-            return lose_all_peers(self, turn);
-        };
-        let (bucket, key) = (self.place.key.bucket.clone(), self.place.key.key.clone());
-        let target = RepairTarget::Key { bucket, key };
-        turn.restart(Request::Repair(Repair { target, options }), self.deadline_ns)
+        self.start_over(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         match &mut self.phase {
-            KeyPhase::Writing(copies) => copies.expire(),
+            KeyPhase::Writing(copies) | KeyPhase::Rereading(copies) => copies.expire(),
             KeyPhase::Asking => {
                 self.owners.expire();
                 self.fallbacks.expire();
