@@ -200,13 +200,7 @@ impl Health {
         let member = |node: &NodeId| cluster.as_ref().and_then(|cluster| cluster.member(*node));
         let is_gone = |node: &NodeId| lost.contains(node) || member(node).is_some_and(is_gone);
         let is_unlisted = |node: &NodeId| member(node).is_some_and(|member| member.is_unlisted);
-        let unasked = OperationError {
-            operation: OperationId(0),
-            attempts: 0,
-            retried: false,
-            kind: ErrorKind::NoAnswer,
-        };
-        answers.extend(lost.iter().map(|node| (*node, Err(unasked.clone()))));
+        add_unasked(&mut answers, topology, lost);
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
         let is_rebuilding =
@@ -323,6 +317,16 @@ impl Health {
             ExitCode::Success if troubles.any(Trouble::degrades) => ExitCode::Degraded,
             code => code,
         }
+    }
+}
+
+/// Adds the nodes that could not be asked: lost ones, and owners whose names and addresses were lost with the other nodes' directories.
+fn add_unasked(answers: &mut Answers, topology: &Topology, lost: &[NodeId]) {
+    let owners = topology.layout.members().iter().map(|member| member.id);
+    let unknown = owners.filter(|owner| topology.node(*owner).is_none());
+    for node in lost.iter().copied().chain(unknown) {
+        let (operation, kind) = (OperationId(0), ErrorKind::NoAnswer);
+        answers.insert(node, Err(OperationError { operation, attempts: 0, retried: false, kind }));
     }
 }
 
@@ -826,6 +830,20 @@ pub(crate) mod tests {
         let (operation, kind) = (OperationId(1), ErrorKind::NoAnswer);
         let error = OperationError { operation, attempts: 0, retried: false, kind };
         answers.insert(NodeId(node), Err(error));
+    }
+
+    #[test]
+    fn an_owner_that_no_member_knows_by_name_is_listed_as_down() {
+        let (mut topology, mut answers) = (topology(), whole());
+        topology.nodes.pop();
+        answers.remove(&NodeId(3));
+        for node in [1, 2] {
+            status(&mut answers, node).peers.retain(|peer| peer.node != NodeId(3));
+        }
+        let health = Health::judge(&topology, None, &[], answers);
+        let owner = health.expected().find(|node| node.id == NodeId(3)).expect("it is listed");
+        assert_eq!(owner.troubles, [Trouble::Down { seen_by: Vec::new() }]);
+        assert_eq!(health.code(), ExitCode::Degraded);
     }
 
     /// The exit code, and the troubles of each node.
