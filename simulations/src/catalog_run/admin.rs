@@ -227,7 +227,10 @@ impl CatalogRun<'_> {
                 matches!(&response, Some(Response::Error { error }) if error.is_not_applied());
             let may_be_applied = self.admin.may_be_applied.entry(settings).or_default();
             *may_be_applied |= !is_refused;
-            let is_copy = |other: &OpenRequest| matches!(other.asked, Asked::Admin(Write { settings: theirs, .. }) if theirs == settings);
+            let is_copy = |other: &OpenRequest| match other.asked {
+                Asked::Admin(Write { settings: theirs, .. }) => theirs == settings,
+                _ => false,
+            };
             if !*may_be_applied && !self.requests.values().any(is_copy) {
                 self.check_not_proposed(open.node, bucket, settings)?;
             }

@@ -57,7 +57,10 @@ impl Deletions {
 impl CatalogRun<'_> {
     /// Checks that a bucket is removed only while a client waits for its deletion, or has not learned the outcome.
     pub(super) fn check_removal(&self, bucket: u8) -> Result<(), Violation> {
-        let is_deletion = |open: &OpenRequest| matches!(open.asked, Asked::Admin(AdminRequest::DeleteBucket(it)) if it == bucket);
+        let is_deletion = |open: &OpenRequest| match open.asked {
+            Asked::Admin(AdminRequest::DeleteBucket(deleted)) => deleted == bucket,
+            _ => false,
+        };
         let is_requested =
             self.deletions.undecided.contains(&bucket) || self.requests.values().any(is_deletion);
         Property::P14.check(is_requested, || {

@@ -4,6 +4,8 @@
 //! until tombstone GC, and keeps the fault budget from allowing a second loss. About half of these episodes are random, and the others
 //! are scripted.
 
+use kvorum_protocol::limits::REMEMBERED_EVENTS;
+
 use crate::expand::episodes::calm;
 use crate::plan::{
     Action, ContextChoice, Fault, IndexDamage, Moment, Move, Operation, OperationKind, Operator,
@@ -36,6 +38,7 @@ pub(super) fn replace_plan(mut own: Stream, plan: &mut Plan) {
         6 => script.corrupts_the_last_tombstone(),
         7 => script.leaves_with_a_hint(),
         8 => script.lists_with_a_stale_owner(),
+        13 => script.folds_retried_increments(),
         14 => script.times_out_on_a_slow_read(),
         _ => script.takes_random_steps(),
     }
@@ -277,6 +280,28 @@ impl Episode<'_> {
             self.after(1_200, forget);
         }
         self.after(2_500, get(reader, 0));
+    }
+
+    /// Each owner in turn is cut off while it applies an update, which the client retries elsewhere. After the attempts have met, each
+    /// owner applies so many updates that it folds its attempt into its sum.
+    fn folds_retried_increments(&mut self) {
+        self.plan.rule = Rule::Map;
+        let read_all =
+            |node| Operation { quorum: 3, ..operation(node, OperationKind::Get { key: 0 }) };
+        for node in self.members {
+            self.after(300, isolate(node, 100));
+            let retried =
+                Operation { timeout_us: 20_000, retries: 2, ..operation(node, put_kind(0)) };
+            self.after(0, Action::Operation(retried));
+        }
+        for node in self.members {
+            self.after(300, Action::Operation(read_all(node)));
+            self.at_us += 100_000;
+            for _ in 0..=REMEMBERED_EVENTS {
+                self.after(10, put(node, 0));
+            }
+        }
+        self.after(100, Action::Operation(read_all(SPARE)));
     }
 
     /// A new owner streams a log of small records. Its copies of some keys are corrupted while the switch waits for a member.

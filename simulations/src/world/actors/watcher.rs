@@ -16,7 +16,7 @@ use kvorum_protocol::{EncodedSet, Key, OperationId, Request, RequestOptions, Res
 use crate::checkers::p28_watches::Obligations;
 use crate::plan::{Action, Plan, Rule, WatcherPlan};
 use crate::streams::{Purpose, Stream};
-use crate::violation::Property;
+use crate::violation::{Property, Violation};
 use crate::world::{Event, World};
 
 pub(crate) const WATCHER: ClientId = ClientId(1 << 17);
@@ -127,6 +127,17 @@ impl Watcher {
         let delivered = self.delivered.digests.iter();
         let differing = delivered.filter(|(key, it)| is_covered(key) && !is_listed(key, **it));
         differing.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Checks that the queue holds a new read of each of these keys. A notice would often hide the lack of one.
+    fn check_queued(&self, keys: &[Key]) -> Result<(), Violation> {
+        let mut queue = self.queue.clone();
+        self.running().iter().for_each(|key| queue.finish(key, true));
+        let queued = queue.take(usize::MAX);
+        let skipped = keys.iter().find(|key| !queued.contains(key));
+        Property::P28.check(skipped.is_none(), || {
+            format!("a scan shows that {skipped:?} has changed, but the watcher does not read it")
+        })
     }
 
     /// Whether to request the next page of a scan.
@@ -353,11 +364,13 @@ impl World {
                 watcher.queue.receive(self.nodes[usize::from(node)].id, turn, page);
             }
             (Asked::Page, Some(Response::Digests(page))) => {
-                watcher.obligations.require_reads(watcher.differing_keys(&page));
+                let differing = watcher.differing_keys(&page);
+                watcher.obligations.require_reads(differing.iter().cloned());
                 if page.next.is_none() {
                     watcher.obligations.end_scan();
                 }
-                watcher.delivered.compare(page, &mut watcher.queue)
+                watcher.delivered.compare(page, &mut watcher.queue);
+                self.report(watcher.check_queued(&differing), None, None);
             }
             (Asked::Read(keys), Some(Response::BatchState(done))) => {
                 for (key, outcome) in keys.iter().zip(done.outcomes) {

@@ -11,7 +11,7 @@ use kvorum_protocol::mergeable::{FieldChange, Joined, JoinedField, Operation as 
 
 use crate::checkers::{p23_one_effect, registers};
 use crate::history::Outcome;
-use crate::oracle::WriteId;
+use crate::oracle::{KeyOracle, ShadowDot, Version, WriteId};
 use crate::plan::{Operation, OperationKind, Rule};
 use crate::violation::{Property, Violation};
 use crate::world::World;
@@ -114,11 +114,7 @@ impl World {
         let all: BTreeSet<WriteId> =
             self.writes_of(key, false).chain(self.writes_of(key, true)).collect();
         let oracle = &self.oracle[usize::from(key)];
-        // A map remembers few operation ids, so a retry may count twice if more operations than that followed its first attempt.
-        let may_be_forgotten = |write: &&WriteId| match oracle.versions_of(**write) {
-            [first, _, ..] => oracle.versions().len() - first > REMEMBERED_EVENTS,
-            _ => false,
-        };
+        let may_be_forgotten = |write: &&WriteId| is_folded_before_its_twin(oracle, **write);
         let forgotten = all.iter().filter(may_be_forgotten).filter(|_| self.plan.rule == Rule::Map);
         let repeats =
             forgotten.flat_map(|write| oracle.versions_of(*write)[1..].iter().map(|_| *write));
@@ -155,6 +151,18 @@ impl World {
             (written(&running.operation)? == (key, deletes) && !failed).then_some(id)
         })
     }
+}
+
+/// Whether an actor folded an attempt of this write before it had received another attempt. Only then may a map count the write twice.
+fn is_folded_before_its_twin(oracle: &KeyOracle, write: WriteId) -> bool {
+    let attempts = oracle.versions_of(write);
+    attempts.iter().any(|attempt| {
+        let dot = oracle.versions()[*attempt].dot;
+        let folding_dot = ShadowDot { counter: dot.counter + REMEMBERED_EVENTS as u64, ..dot };
+        let folds = |later: &&Version| later.dot.actor == dot.actor && later.dot >= folding_dot;
+        let Some(folding) = oracle.versions().iter().find(folds) else { return false };
+        attempts.iter().any(|twin| !folding.past.contains(*twin))
+    })
 }
 
 /// The key of a put or delete, and whether it is a delete.
