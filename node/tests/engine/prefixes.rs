@@ -8,7 +8,7 @@ use kvorum_node::engine::Input;
 use kvorum_node::peer_message::{PeerMessage, ScanOutcome};
 use kvorum_protocol::Replaces;
 use kvorum_protocol::message::{
-    Features, List, ListDone, Request, RequestError, RequestOptions, Response,
+    BucketSettings, Features, List, ListDone, Request, RequestError, RequestOptions, Response,
 };
 
 use crate::cluster::{Cluster, bucket, error, key, put_done};
@@ -207,6 +207,18 @@ fn a_silent_owner_is_replaced_by_one_that_was_not_asked_yet() {
     cluster.settle();
     cluster.pass_ms(50);
     assert_eq!(done(cluster.reply(request).expect("two have answered").clone()).items.len(), 20);
+}
+
+#[test]
+fn a_quorum_listing_finds_a_write_from_before_w_was_raised() {
+    let mut cluster = Cluster::new(3);
+    write(&mut cluster, "k", Some("v"), Some(0));
+    let mut view = (*cluster.view).clone();
+    let settings = BucketSettings { w: Some(3), ..BucketSettings::default() };
+    view.buckets = Arc::new([(bucket(), settings)].into());
+    cluster.tell(0, Input::View(Arc::new(view)));
+    assert!(names(&mut cluster, 0, "", false).is_empty(), "node 0 has missed the write");
+    assert_eq!(names(&mut cluster, 0, "", true), ["k"]);
 }
 
 #[test]

@@ -570,9 +570,10 @@ impl RequestContext<'_> {
         }
         let ListRequest { bucket, prefix, delimiter, after, partial, quorum, .. } = list;
         let quorum = quorum || rule == MergeRule::Consensus && wanted == Wanted::Keys;
-        // Any n - W + 1 owners include one of the W that have a write.
+        // Any n - W + 1 owners include one of the W that have a write. A W above a majority may have been raised since that write.
         let n = self.view.replica_sets(class, PartitionId(0)).serving.len();
-        let w = w.map_or(n / 2 + 1, usize::from).max(1);
+        let majority = n / 2 + 1;
+        let w = w.map_or(majority, usize::from).clamp(1, majority);
         let r = if quorum { n.saturating_sub(w) + 1 } else { 1 };
         Ok(Listing {
             class,
