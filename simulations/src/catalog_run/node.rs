@@ -47,6 +47,8 @@ pub(super) struct Node {
     kept_for: u128,
     /// The id under which it voted before it lost its votes or its records. Cleared once it has saved another.
     pub(super) voided_id: Option<u128>,
+    /// Its cluster metadata shows that it has had an epoch file, if only for a vote.
+    has_had_file: bool,
     /// Its cluster metadata shows that it has had an epoch above 0.
     pub(super) has_had_epoch: bool,
     pub(super) metadata: Metadata,
@@ -117,6 +119,7 @@ pub(super) fn cluster(whole: &Plan, plan: &CatalogPlan) -> (ClusterView, Vec<Nod
         store_id: 0,
         kept_for: 0,
         voided_id: None,
+        has_had_file: false,
         has_had_epoch: false,
         metadata: Metadata::first(plan.upgraded, number == 0),
         accepted: Vec::new(),
@@ -189,7 +192,7 @@ impl Node {
     pub(super) fn lose_directory(&mut self) {
         self.lose_epoch_file();
         self.metadata = Metadata::default();
-        (self.has_started, self.has_had_epoch) = (false, false);
+        (self.has_started, self.has_had_file, self.has_had_epoch) = (false, false, false);
     }
 
     /// The node must be down.
@@ -206,7 +209,7 @@ impl Node {
     fn find_epoch_file(&self) -> Found {
         match &self.kept {
             Some(kept) => Found::Kept { store: self.kept_for, kept: Box::new(Kept::clone(kept)) },
-            None if self.has_had_epoch || self.has_had_catalog && !self.has_started => Found::Lost,
+            None if self.has_had_file || self.has_had_catalog && !self.has_started => Found::Lost,
             None => Found::Nothing,
         }
     }
@@ -223,6 +226,7 @@ impl Node {
             self.accepted.extend(accepted.cloned());
         }
         self.has_had_catalog |= kept.catalog.is_some();
+        self.has_had_file = true;
         self.has_had_epoch |= kept.epoch.number > 0;
         (self.kept, self.kept_for, self.voided_id) = (Some(kept), self.store_id, None);
     }
