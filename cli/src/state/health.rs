@@ -670,7 +670,8 @@ impl Trouble {
                 than.join(", ")
             ),
             Trouble::Stalled => {
-                "cannot save the catalog: its directory's disk is full or stalled".to_owned()
+                "cannot save the catalog: the disk of its directory or log is full or stalled"
+                    .to_owned()
             }
             Trouble::CatalogLost => "has lost the catalog of its records".to_owned(),
             Trouble::Refilling => "rebuilding".to_owned(),

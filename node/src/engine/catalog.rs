@@ -31,7 +31,7 @@ mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvorum_protocol::message::{CatalogState, CatalogStatus, Nothing};
+use kvorum_protocol::message::{CatalogState, CatalogStatus, Nothing, OwnerCause, OwnerFailure};
 use kvorum_protocol::{BucketName, OperationId, Request, RequestError, Response};
 use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::{Now, Token};
@@ -42,7 +42,7 @@ use crate::engine::catalog::change::ChangeRequest;
 use crate::engine::catalog::deletion::Deletion;
 use crate::engine::catalog::lookup::Lookup;
 use crate::engine::catalog::upkeep::Upkeep;
-use crate::engine::kernel::machine::{Machine, Progress, Turn};
+use crate::engine::kernel::machine::{Machine, Progress, Turn, small};
 use crate::engine::kernel::registry::Kind;
 use crate::engine::request::route::RequestContext;
 use crate::engine::{Engine, ToParent};
@@ -108,6 +108,25 @@ impl Engine {
     /// Whether a peer has another catalog, so that nothing may be exchanged with it.
     pub fn has_catalog_conflict(&self, peer: NodeId) -> bool {
         self.catalog.conflicts.contains(&peer)
+    }
+
+    /// Checks that this node may use the buckets and tokens that it keeps in gossip. It may not if at least half of the members have a
+    /// catalog that was started without them, as after an earlier release has run in a new directory.
+    ///
+    /// # Errors
+    /// [`RequestError::Unavailable`], which names those members.
+    pub fn check_gossip_is_shared(&self) -> Result<(), RequestError> {
+        let (conflicts, members) = (&self.catalog.conflicts, self.view.members.len());
+        if 2 * conflicts.len() < members || !self.view.uses_gossip() {
+            return Ok(());
+        }
+        let unreachable =
+            |node: &NodeId| OwnerFailure { node: *node, cause: OwnerCause::Unreachable };
+        Err(RequestError::Unavailable {
+            needed: small(members / 2 + 1),
+            got: small(members.saturating_sub(conflicts.len())),
+            causes: conflicts.iter().map(unreachable).collect(),
+        })
     }
 
     /// Whether this node has records of buckets that it no longer knows.

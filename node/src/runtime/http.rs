@@ -264,7 +264,7 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
             "starting: it waits for other members to confirm its layout".to_owned()
         }
         Unready::Stalled => {
-            "stalled: it cannot save the catalog, because its directory's disk is full or stalled"
+            "stalled: it cannot save the catalog, because the disk of its directory or log is full or stalled"
                 .to_owned()
         }
         Unready::CatalogLost => {

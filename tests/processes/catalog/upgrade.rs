@@ -14,8 +14,11 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::catalog::disks::reports;
-use crate::catalog::{CONFLICT, NOT_FOUND, REFUSED, UNAVAILABLE, is_unavailable, run, run_with};
+use crate::catalog::{
+    CONFLICT, NOT_FOUND, REFUSED, UNAVAILABLE, copy, is_unavailable, run, run_with,
+};
 use crate::site::{NODES, Site};
+use crate::until::until;
 
 /// The most tokens that gossip holds, including revoked ones.
 const GOSSIPED_TOKENS: u64 = 2_048;
@@ -204,6 +207,39 @@ fn the_buckets_of_an_unfinished_upgrade_return_by_gossip_or_are_reported_as_lost
     reports(&site, "catalog_lost");
     is_unavailable(&site, "get eu/1 --bucket orders");
     is_unavailable(&site, "bucket create orders");
+}
+
+#[test]
+fn a_node_with_gossiped_buckets_denies_nothing_in_a_cluster_that_began_with_a_catalog() {
+    let mut site = Site::make(3);
+    copy(&site, "n3", "n3.new");
+    NODES.iter().for_each(|name| site.start_node(name));
+    site.is_healthy();
+    run(&site, "bucket create flags").expect(0);
+    let reader = run(&site, "auth create reader --bucket flags:read").expect(0).text();
+
+    // The directory is set up again, and an earlier release creates buckets in it.
+    site.stop("n3");
+    fs::remove_dir_all(site.directory("n3")).expect("removed");
+    copy(&site, "n3.new", "n3");
+    let facts = Release::of(include_str!("releases/2c35ca4.json")).facts();
+    fs::write(site.directory("n3").join("facts"), encode_file(&facts)).expect("written");
+    site.start_node("n3");
+
+    let on_n3 = |words: &str| format!("{words} --endpoint {} --timeout 1s", site.endpoint("n3"));
+    let code = |words: &str| site.kv(&Vec::from_iter(on_n3(words).split(' '))).code;
+    until("n3 no longer shows its own buckets", || {
+        let status = site.kv(&["status", "--json"]).json();
+        let is_reported = status["nodes"][2].to_string().contains("other_catalog");
+        (is_reported && code("bucket show orders") != Some(0)).then_some(())
+    });
+    // A client goes on to the other nodes, unless it runs out of time.
+    assert!(matches!(code("bucket show flags"), Some(0 | UNAVAILABLE)));
+    let read = run_with(&site, &reader, &on_n3("ls --bucket flags"));
+    assert!(matches!(read.code, Some(0 | UNAVAILABLE)), "{read:?}");
+    if code("bucket create carts") == Some(0) {
+        run(&site, &format!("bucket show carts --endpoint {}", site.endpoint("n1"))).expect(0);
+    }
 }
 
 /// Adds revoked tokens up to the limit.

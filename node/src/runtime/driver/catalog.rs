@@ -42,6 +42,11 @@ impl Driver {
         now: Now,
         current: oneshot::Sender<Result<(), RequestError>>,
     ) {
+        if let Err(error) = self.parts.engine.check_gossip_is_shared() {
+            // The client may have disconnected.
+            let _ = current.send(Err(error));
+            return;
+        }
         let request_id = self.greetings.next;
         self.greetings.next += 1;
         self.greetings.waiting.insert(request_id, current);
@@ -56,6 +61,10 @@ impl Driver {
         client: ClientNumber,
         request: &mut Request,
     ) -> Result<bool, RequestError> {
+        let is_revocation = matches!(request, Request::TokenRevoke(_));
+        if request.bucket().is_some() || is_for_catalog(request) || is_revocation {
+            self.parts.engine.check_gossip_is_shared()?;
+        }
         let view = self.parts.cluster.view();
         // Such a gateway keeps a key that is no longer listed, even if it has missed the revocation.
         if matches!(request, Request::GatewayTokens(_))
