@@ -59,15 +59,16 @@ pub(crate) fn zone(number: u8) -> Zone {
     Zone::try_from(format!("z{number}")).expect("the name is valid")
 }
 
-/// Whether the status shows that a majority of the voters can agree on the loss of a node.
-fn has_majority_without(cluster: &ClusterDone, lost: NodeId) -> bool {
+/// Whether the status shows that a majority of the voters can agree on the loss of these nodes.
+fn has_majority_without(cluster: &ClusterDone, lost: &[NodeId]) -> bool {
     let layout: Layout = rmp_serde::from_slice(&cluster.layout).expect("a layout was sent");
     let is_voter =
         |it: &&ClusterMember| it.state != MemberState::Gone && layout.member(it.id).is_some();
     let voters = Vec::from_iter(cluster.members.iter().filter(is_voter));
-    let counted = voters.iter().filter(|voter| voter.id != lost && !voter.is_unlisted).count();
+    let counted =
+        voters.iter().filter(|voter| !lost.contains(&voter.id) && !voter.is_unlisted).count();
     // All voters together are a quorum, whatever their stores.
-    voters.iter().all(|voter| voter.id != lost) || 2 * counted > voters.len()
+    voters.iter().all(|voter| !lost.contains(&voter.id)) || 2 * counted > voters.len()
 }
 
 impl World {
@@ -204,10 +205,22 @@ impl World {
             Step::AddClass { copies } => ChangeStep::AddClass { n: *copies },
             Step::Lose { lost, anew, .. } => {
                 let lost = self.nodes[usize::from(*lost)].id;
-                let anew = *anew || task.is_cleanup && !has_majority_without(cluster, lost);
-                ChangeStep::Lose { nodes: vec![lost], anew }
+                let mut nodes = vec![lost];
+                if task.is_cleanup {
+                    nodes.extend(self.undeclared_losses(cluster).filter(|it| *it != lost));
+                }
+                let anew = *anew || task.is_cleanup && !has_majority_without(cluster, &nodes);
+                ChangeStep::Lose { nodes, anew }
             }
         })
+    }
+
+    /// The failed nodes that the status still lists as members. The only node that knew of an earlier loss may have failed since.
+    fn undeclared_losses(&self, cluster: &ClusterDone) -> impl Iterator<Item = NodeId> {
+        let listed = cluster.members.iter().filter(|member| member.state != MemberState::Gone);
+        listed
+            .map(|member| member.id)
+            .filter(|id| self.budget.failed.contains(&self.number_of(*id)))
     }
 
     /// The next layout; `None` if its members would be unchanged or empty.
