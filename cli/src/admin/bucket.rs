@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
 use crate::keys::transfer::KeyProgress;
+use crate::state::survey::members_if_available;
 use crate::terminal::args::{self, ConnectionArguments};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -215,6 +216,7 @@ async fn create(
     {
         output.remark(&remark);
     }
+    warn_of_shrinking(&client, &made.buckets, output).await;
     one(&client, &made.buckets, output)
 }
 
@@ -302,6 +304,9 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     if options.versioning.is_some() {
         client.await_bucket(&options.name, changed.buckets.first().map(|it| &it.settings)).await;
     }
+    if options.r.or(options.w).is_some() {
+        warn_of_shrinking(&client, &changed.buckets, output).await;
+    }
     one(&client, &changed.buckets, output)
 }
 
@@ -361,6 +366,22 @@ fn unmet_quorums(Bucket { name, settings }: &Bucket, members: u8) -> Vec<String>
 fn warn(topology: &Topology, buckets: &[Bucket], output: Output) {
     for warning in buckets.iter().flat_map(|bucket| unmet_quorums(bucket, members(topology))) {
         output.remark(&warning);
+    }
+}
+
+/// Warns of quorums that the cluster can meet now, but not after the running layout change. Its plan has checked only the earlier settings.
+async fn warn_of_shrinking(client: &Client, buckets: &[Bucket], output: Output) {
+    let now = members(&client.topology());
+    for Bucket { name, settings } in buckets {
+        let Some(quorum) = settings.r.max(settings.w).filter(|it| *it <= now) else { continue };
+        let Some(cluster) = members_if_available(client).await else { return };
+        let Some(later) = cluster.target().map(|target| target.members().len()) else { return };
+        if usize::from(quorum) > later {
+            output.remark(&format!(
+                "warning: requests to bucket {name} need {quorum} nodes, and the running layout change leaves {later}. \
+                 Lower -r and -w, or run: kv cluster cancel"
+            ));
+        }
     }
 }
 

@@ -443,6 +443,8 @@ planted_bugs! {
     FailedFenceAcknowledged = "369-failed-fence-acknowledged",
     /// Bug 370: a new ballot forgets that a voter may have accepted its decree.
     BallotForgetsProposal = "370-ballot-forgets-proposal",
+    /// Bug 371: a bucket is deleted although the unreachable nodes can still acknowledge its writes.
+    DeletionLeavesSloppyQuorum = "371-deletion-leaves-sloppy-quorum",
 }
 
 impl Planted {

@@ -2,6 +2,7 @@
 //!
 //! Such a write may be only on fallbacks. A deletion can find it if all nodes are connected from the closing of the bucket to its removal.
 //! It must then fail for every write that was acknowledged before the closing, unless a wipe has taken one of that write's copies.
+//! After any removal, no such write may be acknowledged in the removed bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -24,6 +25,8 @@ pub(super) struct Deletions {
     closed: BTreeMap<u64, Range<i64>>,
     /// The same for those that were then removed.
     removed: BTreeMap<u64, Range<i64>>,
+    /// When each generation was removed; `None` while it exists.
+    removed_at_ns: BTreeMap<u64, Option<i64>>,
 }
 
 impl Deletions {
@@ -45,6 +48,14 @@ impl Deletions {
     /// Records that a node has crashed, or takes a peer for down.
     pub(super) fn note_outage(&mut self) {
         self.closed.clear();
+    }
+
+    /// Checks a put that a sloppy quorum has acknowledged in this generation.
+    pub(super) fn check_not_late(&self, generation: u64, put: &Call) -> Result<(), Violation> {
+        let removed_ns = self.removed_at_ns.get(&generation).copied().flatten();
+        Property::P34.check(removed_ns.is_none_or(|removed_ns| put.began <= removed_ns), || {
+            format!("{put:?} is acknowledged in a bucket that had been deleted before")
+        })
     }
 
     /// Whether this generation was removed by a deletion that could see the put's hints.
@@ -71,9 +82,11 @@ impl CatalogRun<'_> {
     /// Call when the first node adopts a catalog.
     pub(super) fn follow_deletions(&mut self, catalog: &Catalog) {
         let (is_connected, now_ns) = (self.is_connected(), self.now_ns() as i64);
-        let Deletions { last_wipe_ns, closed, removed, .. } = &mut self.deletions;
+        let Deletions { last_wipe_ns, closed, removed, removed_at_ns, .. } = &mut self.deletions;
+        removed_at_ns.values_mut().for_each(|at_ns| _ = at_ns.get_or_insert(now_ns));
         let mut before = std::mem::take(closed);
         for revision in catalog.buckets.values().filter_map(|settings| settings.revision) {
+            removed_at_ns.insert(revision.generation, None);
             let earlier = before.remove(&revision.generation);
             let is_changed = revision.number == catalog.position.revision;
             let times = match is_changed {

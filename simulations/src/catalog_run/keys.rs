@@ -277,6 +277,7 @@ impl CatalogRun<'_> {
             }
             for (id, used) in sloppy {
                 let settings = self.history.origin(*used).expect("a node has adopted them");
+                self.deletions.check_not_late(settings.generation, call_of(*id))?;
                 if self.deletions.could_see(settings.generation, call_of(*id)) {
                     p34_bucket_changes::check_deleted(call_of(*id), calls)?;
                 }

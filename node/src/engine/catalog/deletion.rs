@@ -9,7 +9,7 @@
 //! the second listing is conclusive. The last edit applies only if the bucket's revision is still the one that closed it. Two nodes can
 //! therefore finish one deletion at once, and the change coordinator finishes one that was interrupted (`upkeep.rs`).
 //!
-//! Outside `consensus` buckets, stale nodes can still acknowledge a write with a sloppy or small quorum. It is dropped with the bucket.
+//! Outside `consensus` buckets, one stale node may remain. It can still acknowledge a write with W = 1, which is dropped with the bucket.
 
 use kvorum_protocol::message::{List, ListVersions, MergeRule, Nothing, RequestOptions};
 use kvorum_protocol::{
@@ -71,6 +71,11 @@ impl Deletion {
             return fail(turn, RequestError::NoSuchBucket);
         };
         if let Err(error) = fence::check_reachable(turn, settings.class) {
+            return fail(turn, error);
+        }
+        if settings.rule != MergeRule::Consensus
+            && let Err(error) = fence::check_no_sloppy_quorum(turn)
+        {
             return fail(turn, error);
         }
         self.name = stored.clone();

@@ -4,6 +4,9 @@
 //! data is copied, only the old layout counts: requests need a majority there, and later epochs include the change. Lost owners never count.
 //! If too few remain, all must answer. The fence is never weakened after a timeout; the outcome of the change is then unknown.
 //!
+//! Outside `consensus` buckets, any two nodes that hold records can acknowledge a write with a sloppy quorum. The deletion of such a bucket
+//! therefore needs all of them but one. Otherwise they would take writes for the deleted bucket, which clients mean for its successor.
+//!
 //! The change also waits briefly for the other responsive members, so that the next request usually meets no stale node.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,12 +98,31 @@ pub(super) fn check_reachable(turn: &Turn<'_>, class: ClassId) -> Result<(), Req
     let Some(owners) = unfenced_owners(turn, class, |node| turn.reaches(node)) else {
         return Ok(());
     };
-    let unreachable = owners.iter().filter(|node| !turn.reaches(**node));
+    Err(too_few_reachable(turn, &owners, owners.len() / 2 + 1))
+}
+
+/// Whether the nodes that hold records, and that `counts` does not select, are enough for a sloppy quorum of two.
+fn leaves_sloppy_quorum(turn: &Turn<'_>, counts: impl Fn(NodeId) -> bool) -> bool {
+    let others = turn.view.epoch.people().into_iter().filter(|node| !counts(*node));
+    others.count() > 1 && !turn.has_planted(Planted::DeletionLeavesSloppyQuorum)
+}
+
+/// Fails if too few nodes are reachable for a fence [with hints](Fence::with_hints_of).
+pub(super) fn check_no_sloppy_quorum(turn: &Turn<'_>) -> Result<(), RequestError> {
+    if !leaves_sloppy_quorum(turn, |node| turn.reaches(node)) {
+        return Ok(());
+    }
+    let nodes = Vec::from_iter(turn.view.epoch.people());
+    Err(too_few_reachable(turn, &nodes, nodes.len() - 1))
+}
+
+fn too_few_reachable(turn: &Turn<'_>, nodes: &[NodeId], needed: usize) -> RequestError {
+    let unreachable = nodes.iter().filter(|node| !turn.reaches(**node));
     let causes: Vec<OwnerFailure> = unreachable
         .map(|node| OwnerFailure { node: *node, cause: OwnerCause::Unreachable })
         .collect();
-    let (needed, got) = (small(owners.len() / 2 + 1), small(owners.len() - causes.len()));
-    Err(RequestError::Unavailable { needed, got, causes })
+    let (needed, got) = (small(needed), small(nodes.len() - causes.len()));
+    RequestError::Unavailable { needed, got, causes }
 }
 
 /// Waits until the members have adopted a revision. It ends with [`ChildOutcome::Fenced`], [`ChildOutcome::Stalled`] or
@@ -113,7 +135,7 @@ pub(super) struct Fence {
     /// A closed bucket for which the owners also report the highest revision of its keys.
     floor_of: Option<BucketName>,
     floor: u64,
-    /// Every reachable member must confirm, because any of them may hold hints of that bucket.
+    /// Every reachable member must confirm, because any of them may hold hints of that bucket. At most one may be unreachable.
     needs_all: bool,
     confirmed: BTreeSet<NodeId>,
     /// Nodes that could not read that bucket, or hold hints of it.
@@ -200,6 +222,7 @@ impl Fence {
         }
         let suffice = |counts: &dyn Fn(NodeId) -> bool| {
             self.class.is_none_or(|class| unfenced_owners(turn, class, counts).is_none())
+                && !(self.needs_all && leaves_sloppy_quorum(turn, counts))
         };
         if suffice(&|node| self.confirmed.contains(&node)) {
             return turn.finish(ChildOutcome::Fenced { floor: self.floor });

@@ -174,12 +174,20 @@ impl Draft {
         self.add(ms(0), PUT).at(0).after(Removing, 2_700_000).repeated(4, 100_000);
     }
 
-    /// A node that is cut off acknowledges a write to a bucket that the others have deleted and created again.
+    /// One or two nodes are cut off, and get writes to a bucket that the others delete and create again.
     fn write_to_removed_bucket(&mut self) {
         let key = SIBLINGS_KEY;
         self.plan.repair_every_ms = self.stream.pick(&[0, 300]);
         self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
-        self.add(ms(0), partition(&[], 1_500)).at(0);
+        if self.below(2) == 0 {
+            self.add(ms(0), partition(&[], 1_500)).at(0);
+        } else {
+            self.plan.members = 5;
+            // The cut may also come after the deletion has checked which nodes it reaches.
+            let cut_ms = self.stream.pick(&[0, 300, 302]);
+            self.add(ms(cut_ms), partition(&[3], 1_500)).at(0);
+            self.add(ms(700), CatalogStep::DefaultPut { key }).at(0).repeated(3, 250_000);
+        }
         self.add(ms(300), CatalogStep::DeleteBucket { bucket: 2 }).at(1);
         self.add(ms(1_000), CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
         self.add(ms(600), CatalogStep::Put { key, deadline_ms: 300, sloppy: true }).at(0);
