@@ -229,11 +229,12 @@ impl Draft {
         }
     }
 
-    /// Only fallbacks have an acknowledged write, and have yet to deliver it, when its bucket is to be deleted.
+    /// A bucket is to be deleted while fallbacks have yet to deliver an acknowledged write. At most one owner has it.
     fn write_in_hints(&mut self) {
         (self.plan.members, self.plan.detect_us) = (5, 1_000);
         self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
-        self.add(ms(0), partition(&[4], 400)).at(3);
+        let second_copy = self.stream.pick(&[4, 4, 1, 2]);
+        self.add(ms(0), partition(&[second_copy], 400)).at(3);
         self.add(ms(0), CatalogStep::PauseHints { paused: true }).at(3);
         self.add(ms(0), CatalogStep::PauseHints { paused: true }).at(4);
         self.add(ms(100), CatalogStep::DefaultPut { key: SIBLINGS_KEY }).at(3);
