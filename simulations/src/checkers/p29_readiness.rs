@@ -43,6 +43,21 @@ pub fn check_fragments(
     Err(Violation::new(Property::P29, what))
 }
 
+/// The requests for a full sync that follow the node's last check. A node that starts over discards the earlier ones.
+pub fn after_last_check(
+    syncs: &BTreeMap<u16, CheckRequests>,
+    checks: &BTreeMap<u16, CheckRequests>,
+) -> BTreeMap<u16, CheckRequests> {
+    // The numbers of checks and syncs count down.
+    let last_check = checks.values().flat_map(BTreeMap::keys).min();
+    let mut later = syncs.clone();
+    for requests in later.values_mut() {
+        requests.retain(|number, _| last_check.is_none_or(|last| number < last));
+    }
+    later.retain(|_, requests| !requests.is_empty());
+    later
+}
+
 /// Checks that every peer began a check, or a full sync, after all peers had begun their first.
 ///
 /// Until then, a peer may drop a fragment that the node vouched for before it lost its disk, or deliver a hint to only one owner. An earlier

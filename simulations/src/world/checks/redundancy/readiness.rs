@@ -50,9 +50,9 @@ impl World {
             && !bulk.machine.has_new_disk()
             && self.fragments.has_new_disk(number)
         {
+            let syncs = p29_readiness::after_last_check(&bulk.sync_requests, &bulk.check_requests);
             let order =
-                [&bulk.check_requests, &bulk.sync_requests].into_iter().try_for_each(|all| {
-                    let mut requests = all.clone();
+                [bulk.check_requests.clone(), syncs].into_iter().try_for_each(|mut requests| {
                     requests.retain(|peer, _| !self.is_gone(self.epoch_of(number), *peer));
                     p29_readiness::check_order(&requests)
                 });
