@@ -30,6 +30,8 @@ pub(crate) struct RepairTask {
     node: u16,
     /// For each key that it covers, the versions that any owner held at the start.
     known: BTreeMap<u16, Bits>,
+    /// The versions that each owner had applied at the start, by key and owner.
+    applied: BTreeMap<(u16, u16), Bits>,
     /// The result of [`World::owner_states`] at the start.
     owners: Option<Vec<(u32, u64)>>,
     /// Whether a step has reported an owner or a key that it could not repair.
@@ -51,9 +53,20 @@ impl World {
             }
             (key, held)
         };
-        let known = (0..self.plan.topology.keys).filter(is_covered).map(held).collect();
+        let known: BTreeMap<u16, Bits> =
+            (0..self.plan.topology.keys).filter(is_covered).map(held).collect();
+        let replicas = known.keys().flat_map(|key| owners.iter().map(|owner| (*key, *owner)));
+        let applied =
+            replicas.map(|(key, owner)| ((key, owner), self.applied_at(owner, key))).collect();
         let owners = self.owner_states(order.key);
-        self.repairs.push(RepairTask { order, node: *node, known, owners, has_failures: false });
+        self.repairs.push(RepairTask {
+            order,
+            node: *node,
+            known,
+            applied,
+            owners,
+            has_failures: false,
+        });
         self.log(Some(*node), Some(order.key), || format!("operator: {order:?}"));
         self.ask_for_repair(self.repairs.len() - 1, KeyHash(0));
     }
@@ -115,7 +128,9 @@ impl World {
             }
             for owner in self.owners[usize::from(key)].clone() {
                 let after = self.applied_at(owner, key);
-                let checked = p30_repair::check(&self.oracle[usize::from(key)], &known, &after);
+                let before = &self.repairs[task].applied[&(key, owner)];
+                let checked =
+                    p30_repair::check(&self.oracle[usize::from(key)], &known, (before, &after));
                 self.report(checked, Some(owner), Some(key));
             }
         }
