@@ -233,7 +233,7 @@ fn a_node_with_gossiped_buckets_denies_nothing_in_a_cluster_that_began_with_a_ca
         let is_reported = status["nodes"][2].to_string().contains("other_catalog");
         (is_reported && code("bucket show orders") != Some(0)).then_some(())
     });
-    // A client goes on to the other nodes, unless it runs out of time.
+    // A client retries on the other nodes, unless it runs out of time.
     assert!(matches!(code("bucket show flags"), Some(0 | UNAVAILABLE)));
     let read = run_with(&site, &reader, &on_n3("ls --bucket flags"));
     assert!(matches!(read.code, Some(0 | UNAVAILABLE)), "{read:?}");
