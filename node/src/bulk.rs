@@ -504,7 +504,7 @@ impl Bulk {
             unchecked: unsettled.unchecked(),
             repairing: unsettled.count(&[Risk::Repairing]).known,
             lacking: unsettled.lacked_by(requester),
-            waiting: if waits_for_node { waiting } else { 0 },
+            waiting: if waits_for_node { waiting } else { unsettled.with_unreadable_headers() },
             is_syncing: self.startup.is_syncing_for(requester),
         }
     }

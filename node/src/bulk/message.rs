@@ -213,7 +213,7 @@ wire_struct! {
         pub repairing: u64,
         /// Values that are below full redundancy, and of which the requester lacks its share.
         pub lacking: u64 = 0,
-        /// Values that are below full redundancy, and wait for a node that the sender cannot reach.
+        /// Values that are below full redundancy, and wait for a node that the sender cannot reach or for its disk to read.
         pub waiting: u64 = 0,
         /// The full sync that the requester has asked for is not complete.
         pub is_syncing: bool = false,

@@ -38,6 +38,8 @@ pub(crate) struct Entry {
     pub(crate) key: Option<Box<RecordKey>>,
     /// This node has lost a fragment, and the other holders have not been told.
     pub(crate) has_unreported_loss: bool,
+    /// No local fragment header could be read, so the last check does not know which nodes lack their share.
+    pub(crate) has_unreadable_headers: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -51,6 +53,7 @@ pub(crate) struct Unsettled {
     counts: [ValueCount; 4],
     /// For each node, the number of entries that list it as lacking its share.
     lacking: BTreeMap<NodeId, u64>,
+    with_unreadable_headers: u64,
 }
 
 impl Unsettled {
@@ -69,6 +72,11 @@ impl Unsettled {
     /// Counts the values at risk of which this node lacks its share.
     pub(crate) fn lacked_by(&self, node: NodeId) -> u64 {
         self.lacking.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Counts the uploads that could not be checked because of read errors.
+    pub(crate) fn with_unreadable_headers(&self) -> u64 {
+        self.with_unreadable_headers
     }
 
     pub(crate) fn unchecked(&self) -> u64 {
@@ -96,6 +104,7 @@ impl Unsettled {
             count.known += 1;
             count.counted += u64::from(entry.is_counted);
             self.fragments += entry.fragments;
+            self.with_unreadable_headers += u64::from(entry.has_unreadable_headers);
             entry.lacking.iter().for_each(|node| *self.lacking.entry(*node).or_default() += 1);
             self.entries.insert(upload, entry);
         }
@@ -107,6 +116,7 @@ impl Unsettled {
         count.known -= 1;
         count.counted -= u64::from(entry.is_counted);
         self.fragments -= entry.fragments;
+        self.with_unreadable_headers -= u64::from(entry.has_unreadable_headers);
         entry.lacking.iter().for_each(|node| *self.lacking.entry(*node).or_default() -= 1);
         Some(entry)
     }

@@ -9,11 +9,11 @@
 //!
 //! | this node's disk | members that must be done | a member is done when no value is |
 //! |---|---|---|
-//! | new | all | unchecked, under repair, short of this node's share, or waiting for a node that the member cannot reach |
+//! | new | all | unchecked, under repair, short of this node's share, or waiting for an absent node or a readable header |
 //! | has passed a check before | the reachable ones | unchecked, under repair, or short of this node's share |
 //!
-//! A new disk waits for absent members, because they may be the only ones that know of a value. Other nodes must be able to restart during
-//! an outage. Lost values never count, because this node cannot help them.
+//! A new disk waits for absent members, because they may be the only ones that know of a value. So may a member that cannot read a value's
+//! fragment headers. Other nodes must be able to restart during an outage. Lost values never count, because this node cannot help them.
 //!
 //! **An owner with a new disk then requests a full sync, also twice** (`engine/sync/full_sync.rs`). A node that joins has lost nothing.
 //!

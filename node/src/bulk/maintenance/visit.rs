@@ -149,8 +149,9 @@ impl VisitUpload {
         let unsettled = turn.holder.unsettled_mut();
         unsettled.update(upload, |entry| entry.has_unreported_loss = false);
         match self.key {
-            // The fragment headers are unreadable at the moment.
-            None if holds => unsettled.end_check(upload, |entry| entry.risk = Risk::Waiting),
+            None if holds => unsettled.end_check(upload, |entry| {
+                (entry.risk, entry.has_unreadable_headers) = (Risk::Waiting, true);
+            }),
             None if entry.has_unreported_loss => return self.await_receipts(turn),
             None => unsettled.forget(upload),
             Some(_) if Planted::MendedUnasked.is_armed(turn.options.planted) => {
@@ -283,6 +284,7 @@ impl VisitUpload {
             entry.fragments = if is_awaited { left.max(is_repaired.into()) } else { 0 };
             entry.lacking = if is_repaired { lacking } else { BTreeSet::new() };
             (entry.risk, entry.is_counted) = (risk, is_counted);
+            entry.has_unreadable_headers = false;
         });
         if risk == Risk::Repairing {
             turn.round.ensure_retry(turn.now);
