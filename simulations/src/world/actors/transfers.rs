@@ -627,7 +627,9 @@ impl World {
         let (size, resumes, doubled, direct) = (0, false, false, false);
         let kind = OperationKind::Upload { key, replaces, size, end, resumes, doubled, direct };
         let node = self.owners[usize::from(key)][0];
-        let (client, quorum, strict, timeout_us, retries) = (0, 2, false, 10_000_000, 3);
+        let (client, quorum, strict, timeout_us) = (0, 2, false, 10_000_000);
+        // Each retry goes to the next node, and all nodes but one may have been removed.
+        let retries = u8::try_from(3 * self.plan.topology.nodes).unwrap_or(u8::MAX);
         // No write has this number.
         let id = u32::MAX - slot;
         let operation = Operation { id, client, node, kind, quorum, strict, timeout_us, retries };
