@@ -303,10 +303,10 @@ pub(crate) fn find_bucket<'a>(
     name: &BucketName,
 ) -> Option<(&'a BucketName, &'a BucketSettings)> {
     // The mark of a generation sorts below every character of a name, so no other bucket comes in between.
-    let plain = name.plain();
-    let (stored, settings) = buckets.range::<BucketName, _>(&*plain..).next()?;
-    let is_meant = name.generation().is_none_or(|it| it == stored.generation().unwrap_or(0));
-    (stored.plain() == plain && is_meant && !settings.is_deleted()).then_some((stored, settings))
+    let (stored, settings) = buckets.range::<BucketName, _>(&*name.plain()..).next()?;
+    let is_meant = stored.has_same_plain_name(name)
+        && name.generation().is_none_or(|it| it == stored.generation().unwrap_or(0));
+    (is_meant && !settings.is_deleted()).then_some((stored, settings))
 }
 
 /// The revision of a bucket's settings; 0 without a catalog.

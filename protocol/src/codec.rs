@@ -223,13 +223,22 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes an array header. The caller must write `count` values next.
+    #[inline]
     pub fn array(&mut self, count: u32) {
-        rmp::encode::write_array_len(self.out, count).expect(IN_MEMORY);
+        match count {
+            0..=15 => self.out.push(Marker::FixArray(count as u8).to_u8()),
+            _ => _ = rmp::encode::write_array_len(self.out, count).expect(IN_MEMORY),
+        }
     }
 
     /// An unsigned number.
+    #[inline]
     pub fn uint(&mut self, number: u64) {
-        rmp::encode::write_uint(self.out, number).expect(IN_MEMORY);
+        // Most numbers are small, and are their own marker. The general encoder is too large to be inlined.
+        match number {
+            0..=0x7f => self.out.push(number as u8),
+            _ => _ = rmp::encode::write_uint(self.out, number).expect(IN_MEMORY),
+        }
     }
 
     /// A boolean.
@@ -313,7 +322,18 @@ impl Reader {
     }
 
     /// An unsigned number.
+    #[inline]
     pub fn uint(&mut self) -> Result<u64, DecodeError> {
+        if let Some(&small @ 0..=0x7f) = self.frame.get(self.at) {
+            self.at += 1;
+            return Ok(small.into());
+        }
+        self.any_uint()
+    }
+
+    /// Like [`Reader::uint`], for every encoding. It is too large to be inlined.
+    #[inline(never)]
+    fn any_uint(&mut self) -> Result<u64, DecodeError> {
         self.step(|rest| rmp::decode::read_int(rest).map_err(number_error))
     }
 

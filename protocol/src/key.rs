@@ -27,26 +27,20 @@ impl BucketName {
     /// # Errors
     /// [`Invalid::BucketName`].
     pub fn from_bytes(bytes: Bytes) -> Result<BucketName, Invalid> {
-        let first = bytes.first().is_some_and(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
-        let allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
-        if first && bytes.len() <= limits::BUCKET_NAME_BYTES && bytes.iter().all(allowed) {
-            Ok(BucketName(bytes))
-        } else {
-            Err(Invalid::BucketName)
-        }
+        if is_plain_name(&bytes) { Ok(BucketName(bytes)) } else { Err(Invalid::BucketName) }
     }
 
     /// Like [`BucketName::from_bytes`], but also accepts a generation.
     fn from_stored(bytes: Bytes) -> Result<BucketName, Invalid> {
         let stored = BucketName(bytes);
-        let Some(mark) = stored.mark() else { return BucketName::from_bytes(stored.0) };
-        let digits = &stored.0[mark + 1..];
-        let is_padded = digits.len() > 1 && digits[0] == b'0';
-        if is_padded || !digits.iter().all(u8::is_ascii_digit) || stored.generation().is_none() {
-            return Err(Invalid::BucketName);
-        }
-        BucketName::from_bytes(stored.0.slice(..mark))?;
-        Ok(stored)
+        let is_valid = match stored.mark() {
+            Some(mark) => {
+                is_plain_name(&stored.0[..mark])
+                    && parse_generation(&stored.0[mark + 1..]).is_some()
+            }
+            None => is_plain_name(&stored.0),
+        };
+        if is_valid { Ok(stored) } else { Err(Invalid::BucketName) }
     }
 
     fn mark(&self) -> Option<usize> {
@@ -60,7 +54,13 @@ impl BucketName {
 
     /// The generation, if the name has one.
     pub fn generation(&self) -> Option<u64> {
-        std::str::from_utf8(&self.0[self.mark()? + 1..]).ok()?.parse().ok()
+        parse_generation(&self.0[self.mark()? + 1..])
+    }
+
+    /// Whether two names are equal apart from their generations.
+    pub fn has_same_plain_name(&self, other: &BucketName) -> bool {
+        let length = |name: &BucketName| name.mark().unwrap_or(name.0.len());
+        self.0[..length(self)] == other.0[..length(other)]
     }
 
     /// The name without its generation.
@@ -85,6 +85,23 @@ impl BucketName {
     pub fn detached(&self) -> BucketName {
         BucketName(Bytes::copy_from_slice(&self.0))
     }
+}
+
+fn is_plain_name(name: &[u8]) -> bool {
+    let first = name.first().is_some_and(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'));
+    let allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    first && name.len() <= limits::BUCKET_NAME_BYTES && name.iter().all(allowed)
+}
+
+/// Parses a decimal number without a sign or leading zeros, so that each generation has one spelling.
+fn parse_generation(digits: &[u8]) -> Option<u64> {
+    if let [] | [b'0', _, ..] = digits {
+        return None;
+    }
+    digits.iter().try_fold(0u64, |number, digit| {
+        let value = char::from(*digit).to_digit(10)?;
+        number.checked_mul(10)?.checked_add(value.into())
+    })
 }
 
 impl FromStr for BucketName {

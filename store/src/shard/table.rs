@@ -284,7 +284,10 @@ impl Table {
         let hash = self.hasher.hash_one(key);
         let is_here = |slot: &u32| {
             let entry = self.slots[*slot as usize].as_ref();
-            entry.is_some_and(|entry| entry.hash == hash && entry.key == *key)
+            let Some(entry) = entry.filter(|entry| entry.hash == hash) else { return false };
+            // The caller needs the record next. Loading it now overlaps its cache misses with that of the key's bytes.
+            std::hint::black_box(entry.body.record().map(|record| record.set.encoded().len()));
+            entry.key == *key
         };
         self.map.find(hash, is_here).map(|slot| Slot(*slot))
     }

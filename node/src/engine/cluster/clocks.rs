@@ -43,6 +43,8 @@ pub(crate) struct Clocks {
     every_ms: u64,
     own_ms: i64,
     peers: BTreeMap<NodeId, PeerClock>,
+    /// No poll is due before this time, in monotonic nanoseconds. It spares every input a pass over the peers.
+    none_due_until_ns: u64,
     /// The peers' offsets, ascending.
     others_ms: Vec<i64>,
     planted: Option<Planted>,
@@ -60,7 +62,7 @@ struct PeerClock {
 impl Clocks {
     pub(crate) fn new(every_ms: u64, planted: Option<Planted>) -> Clocks {
         let (peers, others_ms) = (BTreeMap::new(), Vec::new());
-        Clocks { every_ms, own_ms: 0, peers, others_ms, planted }
+        Clocks { every_ms, own_ms: 0, peers, none_due_until_ns: 0, others_ms, planted }
     }
 
     /// Samples the local wall clock. If it has jumped, all peers are polled again.
@@ -69,6 +71,7 @@ impl Clocks {
         if own_ms.abs_diff(self.own_ms) > BOUND_MS {
             let due = self.peers.values_mut().filter_map(|peer| peer.due_ns.as_mut());
             due.for_each(|due_ns| *due_ns = now.mono_ns);
+            self.none_due_until_ns = 0;
         }
         self.own_ms = own_ms;
     }
@@ -77,6 +80,7 @@ impl Clocks {
         if self.every_ms > 0 {
             let peer = self.peers.entry(node).or_default();
             (peer.due_ns, peer.asked_ns) = (Some(now.mono_ns), None);
+            self.none_due_until_ns = 0;
         }
     }
 
@@ -89,6 +93,9 @@ impl Clocks {
     /// The peers to poll now, each with the poll's token. Polls need no timer: this runs on every input, and an idle node does not use the
     /// time.
     pub(crate) fn take_due(&mut self, now: Now) -> Vec<(NodeId, u64)> {
+        if now.mono_ns < self.none_due_until_ns {
+            return Vec::new();
+        }
         let again_ns = now.after_ms(self.every_ms.min(limits::ASK_CLOCK_AGAIN_MS));
         let is_due = |peer: &PeerClock| peer.due_ns.is_some_and(|due_ns| due_ns <= now.mono_ns);
         let due = self.peers.iter_mut().filter(|(_, peer)| is_due(peer));
@@ -96,7 +103,10 @@ impl Clocks {
             (peer.due_ns, peer.asked_ns) = (Some(again_ns), Some(now.mono_ns));
             (*node, now.mono_ns)
         });
-        asked.collect()
+        let asked = asked.collect();
+        let next_ns = self.peers.values().filter_map(|peer| peer.due_ns).min();
+        self.none_due_until_ns = next_ns.unwrap_or(u64::MAX);
+        asked
     }
 
     /// Records a peer's time. Returns false if the token belongs to no pending poll.
@@ -113,6 +123,7 @@ impl Clocks {
             let then = Now { mono_ns: asked_ns + took_ns / 2, wall_ms };
             peer.ahead_ms = Some(ahead_ms(then));
             peer.due_ns = Some(now.after_ms(every_ms));
+            self.none_due_until_ns = 0;
             self.sort();
         }
         true

@@ -261,6 +261,10 @@ impl ClusterView {
 
     /// The placement of a record. `None` if its class or partition does not exist.
     pub(crate) fn place_of(&self, key: RecordKey, hash: KeyHash) -> Option<Place> {
+        if self.epoch.target().is_none() && self.epoch.gone.is_empty() {
+            let owners = owners_in(self.layout(), key.class, key.partition);
+            return (!owners.is_empty()).then_some(Place { key, hash, owners, replicas: None });
+        }
         let replicas = self.replica_sets(key.class, key.partition);
         match (replicas.serving.is_empty(), replicas.next.is_empty() && replicas.gone.is_empty()) {
             (true, _) => None,
@@ -276,11 +280,7 @@ impl ClusterView {
 
     /// The replica sets of a partition in the active layouts.
     pub(crate) fn replica_sets(&self, class: ClassId, partition: PartitionId) -> ReplicaSets {
-        let list = |layout: &Arc<Layout>| {
-            layout
-                .preference(class, partition)
-                .map_or(Owners::new(), |list| list.owners().collect())
-        };
+        let list = |layout: &Arc<Layout>| owners_in(layout, class, partition);
         let (serving, next) =
             (list(self.layout()), self.epoch.target().map(list).unwrap_or_default());
         let gone = serving.iter().chain(&next).filter(|node| self.epoch.gone.contains(node));
@@ -360,4 +360,14 @@ impl ClusterView {
             self.layout().partitions().partitions().map(move |partition| (class.id(), partition))
         })
     }
+}
+
+/// The owners of a partition in one layout. Empty if the class or partition does not exist.
+fn owners_in(layout: &Layout, class: ClassId, partition: PartitionId) -> Owners {
+    let mut owners = Owners::new();
+    // On every request's path, where this is measurably faster than `collect`.
+    for owner in layout.preference(class, partition).iter().flat_map(Preference::owners) {
+        owners.push(owner);
+    }
+    owners
 }

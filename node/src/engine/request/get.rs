@@ -535,8 +535,11 @@ impl Get {
 
     /// Whether the read quorum is reached. Each fallback can replace one missing owner.
     fn has_enough(&self) -> bool {
-        let places = self.owners.missing().len();
-        self.owners.got() + self.at_fallbacks().min(places) >= self.owners.needed()
+        let replacements = match self.at_fallbacks() {
+            0 => 0,
+            replies => replies.min(self.owners.missing().len()),
+        };
+        self.owners.got() + replacements >= self.owners.needed()
     }
 
     /// Whether enough nodes are reachable for the quorum.

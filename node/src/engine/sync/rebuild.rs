@@ -123,7 +123,8 @@ impl Engine {
         if self.rebuild.is_outdated {
             self.plan_walks(now);
         }
-        if let Some(reason) = self.rebuild.reason.filter(|_| self.rebuild.must_start_over) {
+        let Some(reason) = self.rebuild.reason else { return };
+        if self.rebuild.must_start_over {
             self.repeat_walks(now, reason);
         }
         let is_early = Planted::RefilledByOne.is_armed(self.options.planted);

@@ -30,22 +30,44 @@ struct Connected {
 }
 
 /// One client's requests by id. Concurrent requests with the same id count separately, so reusing ids does not bypass admission control.
-struct ByRequest<T>(BTreeMap<(u64, u32), T>);
+struct ByRequest<T> {
+    /// The latest request with each id.
+    latest: BTreeMap<u64, T>,
+    /// The earlier ones, oldest first. Empty for a client that does not reuse ids.
+    earlier: BTreeMap<u64, Vec<T>>,
+}
 
 impl<T> ByRequest<T> {
-    fn last(&self, request_id: u64) -> Option<u32> {
-        let same = (request_id, 0)..=(request_id, u32::MAX);
-        self.0.range(same).next_back().map(|((_, nth), _)| *nth)
+    fn new() -> ByRequest<T> {
+        ByRequest { latest: BTreeMap::new(), earlier: BTreeMap::new() }
     }
 
-    fn insert(&mut self, request_id: u64, it: T) {
-        let nth = self.last(request_id).map_or(0, |nth| nth + 1);
-        self.0.insert((request_id, nth), it);
+    fn is_empty(&self) -> bool {
+        self.latest.is_empty()
     }
 
+    fn insert(&mut self, request_id: u64, request: T) {
+        if let Some(earlier) = self.latest.insert(request_id, request) {
+            self.earlier.entry(request_id).or_default().push(earlier);
+        }
+    }
+
+    /// Removes the latest request with this id.
     fn remove(&mut self, request_id: u64) -> Option<T> {
-        let nth = self.last(request_id)?;
-        self.0.remove(&(request_id, nth))
+        let Some(earlier) = self.earlier.get_mut(&request_id) else {
+            return self.latest.remove(&request_id);
+        };
+        let previous = earlier.pop().expect("empty lists are removed");
+        if earlier.is_empty() {
+            self.earlier.remove(&request_id);
+        }
+        self.latest.insert(request_id, previous)
+    }
+
+    /// All requests with their ids. Those with the same id keep their order.
+    fn into_requests(self) -> impl Iterator<Item = (u64, T)> {
+        let with_id = |(id, all): (u64, Vec<T>)| all.into_iter().map(move |request| (id, request));
+        self.earlier.into_iter().flat_map(with_id).chain(self.latest)
     }
 }
 
@@ -100,7 +122,7 @@ impl Clients {
         outgoing: Rc<Outgoing>,
         account: Rc<Account>,
     ) {
-        let active = ByRequest(BTreeMap::new());
+        let active = ByRequest::new();
         let connected = Connected { caller, outgoing, account, active, has_asked_topology: false };
         self.connected.insert(client, connected);
     }
@@ -122,12 +144,15 @@ impl Clients {
     }
 
     pub(crate) fn gone(&mut self, client: ClientNumber) {
-        let active = self.connected.remove(&client).map(|connected| connected.active.0);
-        let arrivals = active.into_iter().flatten().map(|(id, active)| (id, active.arrival));
-        let left: BTreeMap<_, _> =
-            arrivals.filter(|(_, arrival)| arrival.ticket.is_some()).collect();
+        let active = self.connected.remove(&client).map(|connected| connected.active);
+        let mut left = ByRequest::new();
+        for (id, request) in active.into_iter().flat_map(ByRequest::into_requests) {
+            if request.arrival.ticket.is_some() {
+                left.insert(id, request.arrival);
+            }
+        }
         if !left.is_empty() {
-            self.left_behind.insert(client, ByRequest(left));
+            self.left_behind.insert(client, left);
         }
         self.spans.retain(|(of, _), _| *of != client);
     }
@@ -195,7 +220,7 @@ impl Clients {
             if let Some(arrival) = left.remove(request_id) {
                 arrival.answered(now, response);
             }
-            if left.0.is_empty() {
+            if left.is_empty() {
                 self.left_behind.remove(&client);
             }
         }
