@@ -151,6 +151,8 @@ pub enum BulkInput {
     },
     /// The engine has completed the [`BulkEffect::FullSync`] with this number.
     FullySynced(u64),
+    /// The store has begun a rebuild. The lost records may include hints, so the disk counts as new again.
+    RecordsLost,
     /// Members or layout changed.
     View(Arc<ClusterView>),
     /// Time passed.
@@ -293,6 +295,7 @@ pub struct Bulk {
     round: Round,
     startup: Startup,
     /// Earliest time for the next `CannotWrite` broadcast, in monotonic nanoseconds.
+    record_losses: u64,
     warned_ns: u64,
     /// The counts last reported to the engine.
     reported_count: Option<FragmentCount>,
@@ -334,6 +337,7 @@ impl Bulk {
             bytes: 0,
             round: Round::default(),
             startup,
+            record_losses: 0,
             warned_ns: 0,
             reported_count: None,
             effects: VecDeque::new(),
@@ -399,6 +403,11 @@ impl Bulk {
         self.has_its_fragments() && !self.startup.is_in_full_sync()
     }
 
+    /// The number of [`BulkInput::RecordsLost`] so far. A caller on another thread can tell from it whether readiness is current.
+    pub fn record_losses(&self) -> u64 {
+        self.record_losses
+    }
+
     fn heeds_fragments(&self) -> bool {
         !Planted::ReadyWithoutFragments.is_armed(self.options.planted)
     }
@@ -453,6 +462,7 @@ impl Bulk {
                 self.turn(now, task, Event::Verdict(verdict));
             }
             BulkInput::FullySynced(number) => self.startup.end_full_sync(number),
+            BulkInput::RecordsLost => self.handle_lost_records(),
             BulkInput::View(view) => self.set_view(now, view),
             BulkInput::Tick => {}
         }
@@ -472,6 +482,13 @@ impl Bulk {
         }
         self.advance_startup(now);
         self.report_count();
+    }
+
+    fn handle_lost_records(&mut self) {
+        self.record_losses += 1;
+        if self.startup.require_full_sync() {
+            self.holder.mark_all_unchecked();
+        }
     }
 
     fn advance_startup(&mut self, now: Now) {

@@ -445,6 +445,8 @@ planted_bugs! {
     BallotForgetsProposal = "370-ballot-forgets-proposal",
     /// Bug 371: a bucket is deleted although the unreachable nodes can still acknowledge its writes.
     DeletionLeavesSloppyQuorum = "371-deletion-leaves-sloppy-quorum",
+    /// Bug 372: a running node that has lost records is ready again without a full sync.
+    ReadyAfterLostRecords = "372-ready-after-lost-records",
 }
 
 impl Planted {

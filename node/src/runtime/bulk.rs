@@ -127,7 +127,7 @@ impl BulkThread {
         self.inputs.as_ref().is_some_and(|inputs| inputs.try_send(input).is_ok())
     }
 
-    /// Queues a reply of the engine. It is never dropped, because its task does not ask again.
+    /// Queues a reply of the engine or an event of the store. It is never dropped, because it is not repeated.
     pub(crate) fn reply(&self, input: BulkInput) {
         if let Some(inputs) = &self.inputs {
             send_or_wait(inputs, input, &self.runtime);

@@ -648,6 +648,8 @@ impl Driver {
                 tracing::info!(
                     "rebuild started: fetching this node's records from the other replicas"
                 );
+                self.parts.meters.fragments.note_lost_records();
+                self.parts.bulk.reply(BulkInput::RecordsLost);
             }
             StoreEvent::Refilled { is_over: true, .. } => {
                 tracing::info!("rebuild finished: all other replicas have sent their records");

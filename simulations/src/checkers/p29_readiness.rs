@@ -43,6 +43,16 @@ pub fn check_fragments(
     Err(Violation::new(Property::P29, what))
 }
 
+/// Checks that a peer has received a request for a full sync since the node lost records, which may have included hints.
+pub fn check_sync_since(
+    lost_ns: u64,
+    syncs: &BTreeMap<u16, CheckRequests>,
+) -> Result<(), Violation> {
+    let has_synced = syncs.values().flat_map(BTreeMap::values).any(|at_ns| *at_ns >= lost_ns);
+    let what = || "the node is ready without a full sync since it lost records".to_owned();
+    Property::P29.check(has_synced, what)
+}
+
 /// The requests for a full sync that follow the node's last check. A node that starts over discards the earlier ones.
 pub fn after_last_check(
     syncs: &BTreeMap<u16, CheckRequests>,

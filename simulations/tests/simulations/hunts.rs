@@ -210,6 +210,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("369-failed-fence-acknowledged", 5),
     ("370-ballot-forgets-proposal", 213),
     ("371-deletion-leaves-sloppy-quorum", 285),
+    ("372-ready-after-lost-records", 939),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -293,7 +294,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 225, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 226, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

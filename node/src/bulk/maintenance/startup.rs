@@ -16,6 +16,7 @@
 //! fragment headers. Other nodes must be able to restart during an outage. Lost values never count, because this node cannot help them.
 //!
 //! **An owner with a new disk then requests a full sync, also twice** (`engine/sync/full_sync.rs`). A node that joins has lost nothing.
+//! A running node whose store loses records starts over as a new disk.
 //!
 //! A member that returns later is still asked to check. This node stays ready meanwhile, unless that member finds its share missing.
 //! Otherwise, a returning node would take all nodes that started in its absence out of the load balancer.
@@ -56,7 +57,7 @@ pub(crate) struct Startup {
     /// Identifies the current check. Used as the task number of its `Check` requests, so that answers to earlier ones are ignored.
     pub(crate) check: u64,
     stage: Stage,
-    /// The disk had never passed a check when this process started.
+    /// The disk had never passed a check when this process started, or the store has lost records since.
     began_with_new_disk: bool,
     began_ns: Option<u64>,
     /// When the awaited members last gained one, in milliseconds since the start. Polling slows down from then on.
@@ -107,6 +108,17 @@ impl Startup {
     /// Whether the disk has never passed a check.
     pub(crate) fn has_new_disk(&self) -> bool {
         self.began_with_new_disk && self.stage != Stage::Passed
+    }
+
+    /// Treats the disk as new from now on. Returns whether the check starts over, which it need not if all full syncs are still to come.
+    pub(crate) fn require_full_sync(&mut self) -> bool {
+        let is_to_come = self.has_new_disk() && !self.is_in_full_sync();
+        if is_to_come || Planted::ReadyAfterLostRecords.is_armed(self.planted) {
+            return false;
+        }
+        self.began_with_new_disk = true;
+        self.begin(Stage::FirstCheck);
+        true
     }
 
     /// Whether this node is an owner whose disk has never passed a check.

@@ -20,6 +20,9 @@ struct Logged {
     /// When to warn about values at risk, in monotonic nanoseconds. `None` if there are none.
     due_ns: Option<u64>,
     has_warned: bool,
+    /// How often the driver has reported lost records to the bulk machine, and how many of these reports `latest` reflects.
+    losses_reported: u64,
+    losses_handled: u64,
 }
 
 /// The state at one moment.
@@ -42,6 +45,7 @@ impl FragmentCounts {
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let before =
             logged.latest.replace(LargeValues { status, has_fragments, is_ready, damaged });
+        logged.losses_handled = bulk.record_losses();
         let (values, lost) = (status.at_risk.known, status.lost.known);
         logged.due_ns =
             (values > 0).then(|| logged.due_ns.unwrap_or(now.after_ms(LOGGED_AFTER_MS)));
@@ -69,16 +73,24 @@ impl FragmentCounts {
         }
     }
 
+    /// Keeps the node unready until the bulk thread has handled one more report of lost records.
+    pub(crate) fn note_lost_records(&self) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).losses_reported += 1;
+    }
+
     /// The latest state, with bytes estimated from the mean fragment size.
     pub(crate) fn get(&self, mean_bytes: u64) -> LargeValues {
         let status = LargeValueStatus { is_starting: true, ..LargeValueStatus::default() };
-        let latest = self.0.lock().unwrap_or_else(PoisonError::into_inner).latest;
-        let mut latest = latest.unwrap_or(LargeValues {
+        let logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = logged.latest.unwrap_or(LargeValues {
             status,
             has_fragments: false,
             is_ready: false,
             damaged: 0,
         });
+        if logged.losses_handled < logged.losses_reported {
+            (latest.is_ready, latest.status.is_starting) = (false, true);
+        }
         latest.status.bytes = latest.status.fragments.saturating_mul(mean_bytes);
         latest
     }

@@ -63,6 +63,8 @@ pub(crate) struct BulkProcess {
     pub(crate) check_requests: BTreeMap<u16, CheckRequests>,
     /// The same for its requests for a full sync.
     pub(crate) sync_requests: BTreeMap<u16, CheckRequests>,
+    /// When the store last began a rebuild, unless a startup check has passed since.
+    pub(crate) records_lost_ns: Option<u64>,
     /// Counts the changes of the machine's status and its failed disk jobs.
     pub(crate) disturbances: u64,
     /// The stored fragments whose last scrub has failed with an I/O error.
@@ -76,7 +78,7 @@ pub(crate) struct BulkProcess {
     /// The task numbers of this machine's startup checks.
     checks: BTreeSet<u64>,
     /// The machine's current cluster view.
-    view: Arc<ClusterView>,
+    pub(crate) view: Arc<ClusterView>,
     /// The view at the arrival of each `FinishUpload`, by request id.
     ending: BTreeMap<u64, Arc<ClusterView>>,
     /// The peers that the machine considers up.
@@ -244,6 +246,7 @@ impl World {
             was_safe: false,
             check_requests: BTreeMap::new(),
             sync_requests: BTreeMap::new(),
+            records_lost_ns: None,
             disturbances: 0,
             unreadable: BTreeSet::new(),
             requested: BTreeMap::new(),
@@ -278,7 +281,7 @@ impl World {
         }
     }
 
-    fn bulk(&mut self, number: u16) -> Option<&mut BulkProcess> {
+    pub(crate) fn bulk(&mut self, number: u16) -> Option<&mut BulkProcess> {
         self.nodes[usize::from(number)].process.as_mut()?.bulk.as_deref_mut()
     }
 
@@ -288,6 +291,15 @@ impl World {
             self.give_bulk_input(number, input);
             self.pump(number);
         }
+    }
+
+    /// Tells a bulk machine that its node's store has begun a rebuild.
+    pub(crate) fn report_lost_records(&mut self, number: u16) {
+        let now_ns = self.schedule.now_ns();
+        let Some(bulk) = self.bulk(number) else { return };
+        bulk.records_lost_ns = Some(now_ns);
+        self.fragments.note_new_disk(number);
+        self.give_bulk_input(number, BulkInput::RecordsLost);
     }
 
     /// Gives a bulk machine one input, and leaves the effects to the caller's `pump`.

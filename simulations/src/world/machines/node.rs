@@ -644,6 +644,9 @@ impl World {
             self.receive_own(number, asked, &event);
             return true;
         }
+        if matches!(event, StoreEvent::Refilling { .. }) {
+            self.report_lost_records(number);
+        }
         let poisoned = matches!(event, StoreEvent::Poisoned { .. });
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
         if let Some(process) = self.process(number) {

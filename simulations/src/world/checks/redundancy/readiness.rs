@@ -57,6 +57,7 @@ impl World {
                     p29_readiness::check_order(&requests)
                 });
             self.fragments.note_checked_disk(number);
+            self.check_sync_after_loss(number);
             if self.fragments.is_replaced(number) {
                 self.check_restored(number);
                 self.report(order, Some(number), None);
@@ -68,6 +69,17 @@ impl World {
             self.report(p29_readiness::check_records(is_rebuilding), Some(number), None);
             self.check_restored(number);
             self.check_wiped_writes(number);
+        }
+    }
+
+    /// Checks that an owner with peers has asked for a full sync since it lost records.
+    fn check_sync_after_loss(&mut self, number: u16) {
+        let me = self.nodes[usize::from(number)].id;
+        let Some(bulk) = self.bulk(number) else { return };
+        let Some(lost_ns) = bulk.records_lost_ns.take() else { return };
+        if bulk.view.layout().member(me).is_some() && bulk.view.members.len() > 1 {
+            let checked = p29_readiness::check_sync_since(lost_ns, &bulk.sync_requests);
+            self.report(checked, Some(number), None);
         }
     }
 
