@@ -7,6 +7,7 @@ pub(crate) mod large_values;
 pub(crate) mod machines;
 pub(crate) mod metrics;
 pub(crate) mod progress;
+pub(crate) mod quorums;
 pub(crate) mod refusal;
 #[cfg(test)]
 pub(crate) mod sample;

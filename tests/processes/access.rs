@@ -7,7 +7,7 @@ use crate::site::Site;
 use crate::until::until;
 
 /// Writes a client config with the CA certificate and the endpoints, but no client certificate.
-fn anonymous(site: &Site) -> PathBuf {
+pub(crate) fn anonymous(site: &Site) -> PathBuf {
     let text = std::fs::read_to_string(site.directory("client/config.toml")).expect("a config");
     let owns = |line: &&str| !line.starts_with("certificate =") && !line.starts_with("key =");
     let text: Vec<&str> = text.lines().filter(owns).collect();
@@ -17,7 +17,7 @@ fn anonymous(site: &Site) -> PathBuf {
 }
 
 /// Runs `kv` with a config file and an optional token in `KVORUM_TOKEN`.
-fn bearer(site: &Site, config: &Path, token: Option<&str>, arguments: &[&str]) -> Run {
+pub(crate) fn bearer(site: &Site, config: &Path, token: Option<&str>, arguments: &[&str]) -> Run {
     let mut command = site.command(arguments);
     command.arg("--config").arg(config).envs(token.map(|token| ("KVORUM_TOKEN", token)));
     kv::run(command, b"")

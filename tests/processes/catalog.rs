@@ -339,3 +339,17 @@ fn the_replication_factor_of_a_deleted_bucket_no_longer_affects_the_status() {
         (site.kv(&["status"]).code == Some(DEGRADED)).then_some(())
     });
 }
+
+#[test]
+fn a_bucket_that_needs_more_nodes_than_the_cluster_has_degrades_the_status() {
+    let site = Site::start(1);
+    site.patiently(&["bucket", "create", "strict", "-w", "2"]);
+    let unmet =
+        serde_json::json!([{ "bucket": "strict", "requests": "writes", "needed": 2, "nodes": 1 }]);
+    assert_eq!(site.kv(&["status", "--json"]).expect(10).json()["unmet_quorums"], unmet);
+    let status = site.kv(&["status"]).expect(10).text();
+    assert!(status.contains("kv bucket set strict -w 1"), "{status}");
+    assert!(status.ends_with("too few nodes for bucket: strict"), "{status}");
+    site.kv(&["bucket", "set", "strict", "-w", "1"]).expect(0);
+    site.is_healthy();
+}

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
 use crate::keys::transfer::KeyProgress;
+use crate::state::quorums::UnmetQuorum;
 use crate::state::survey::members_if_available;
 use crate::terminal::args::{self, ConnectionArguments};
 use crate::terminal::exit_code::ExitCode;
@@ -251,17 +252,18 @@ async fn delete(
                 {
                     return failure(error);
                 }
-                let advice = match error.refusal() {
+                let repeat = match error.refusal() {
                     Some(RequestError::BucketNotEmpty) => {
                         "Stop its writers, and repeat the command."
                     }
                     _ => "Repeat the command to delete the rest.",
                 };
-                Failure::new(
-                    ExitCode::Unknown,
-                    format!("bucket {name} is not deleted, but some of its keys may be: {error}"),
-                )
-                .advise(advice)
+                let message =
+                    format!("bucket {name} is not deleted, but some of its keys may be: {error}");
+                let causes = explain::causes(&error, &client.topology()).into_iter();
+                causes
+                    .fold(Failure::new(ExitCode::Unknown, message), Failure::advise)
+                    .advise(repeat)
             };
             cleared.map_err(unfinished)?;
             progress.end(&units::plural(keys, "key"));
@@ -347,41 +349,27 @@ fn remarks(settings: &BucketSettings, members: u8) -> Vec<String> {
     remarks
 }
 
-/// A warning for each quorum of the bucket that exceeds `members`.
-fn unmet_quorums(Bucket { name, settings }: &Bucket, members: u8) -> Vec<String> {
-    let nodes = units::plural(members.into(), "node");
-    let warning = |(requests, option, quorum): (&str, char, Option<u8>)| {
-        let quorum = quorum.filter(|quorum| *quorum > members)?;
-        Some(format!(
-            "warning: all {requests} of bucket {name} fail: they need {quorum} nodes, and the cluster has {nodes}. \
-             Add nodes, or run: kv bucket set {name} -{option} {members}"
-        ))
-    };
-    [("reads", 'r', settings.r), ("writes", 'w', settings.w)]
-        .into_iter()
-        .filter_map(warning)
-        .collect()
+fn unmet_quorums(buckets: &[Bucket], nodes: usize) -> Vec<UnmetQuorum> {
+    buckets.iter().flat_map(|it| UnmetQuorum::of(&it.name, &it.settings, nodes)).collect()
 }
 
 fn warn(topology: &Topology, buckets: &[Bucket], output: Output) {
-    for warning in buckets.iter().flat_map(|bucket| unmet_quorums(bucket, members(topology))) {
-        output.remark(&warning);
+    for unmet in unmet_quorums(buckets, topology.layout.members().len()) {
+        output.remark(&unmet.warning());
     }
 }
 
 /// Warns of quorums that the cluster can meet now, but not after the running layout change. Its plan has checked only the earlier settings.
 async fn warn_of_shrinking(client: &Client, buckets: &[Bucket], output: Output) {
-    let now = members(&client.topology());
-    for Bucket { name, settings } in buckets {
-        let Some(quorum) = settings.r.max(settings.w).filter(|it| *it <= now) else { continue };
-        let Some(cluster) = members_if_available(client).await else { return };
-        let Some(later) = cluster.target().map(|target| target.members().len()) else { return };
-        if usize::from(quorum) > later {
-            output.remark(&format!(
-                "warning: requests to bucket {name} need {quorum} nodes, and the running layout change leaves {later}. \
-                 Lower -r and -w, or run: kv cluster cancel"
-            ));
-        }
+    let is_unmet_now = !unmet_quorums(buckets, client.topology().layout.members().len()).is_empty();
+    // Every layout has a node, so most buckets need no further request.
+    if is_unmet_now || unmet_quorums(buckets, 1).is_empty() {
+        return;
+    }
+    let Some(cluster) = members_if_available(client).await else { return };
+    let Some(target) = cluster.target() else { return };
+    for unmet in unmet_quorums(buckets, target.members().len()) {
+        output.remark(&unmet.warning_of_change());
     }
 }
 

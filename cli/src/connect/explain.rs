@@ -77,6 +77,12 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
         _ if is_large(error) => format!("cannot {doing}: it holds a value above 1 MiB"),
         _ => format!("cannot {doing}: {error}"),
     };
+    let causes = causes(error, topology).into_iter();
+    with_details(causes.fold(Failure::new(code, message), Failure::advise), error)
+}
+
+/// A line for each node that has failed, or the advice if the cluster is too small.
+pub(crate) fn causes(error: &OperationError, topology: &Topology) -> Vec<String> {
     let mut causes: Vec<String> = owner_failures(error)
         .iter()
         .map(|cause| format!("{}: {}", topology.name_of(cause.node), cause.cause))
@@ -85,7 +91,7 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
     causes.sort();
     causes.dedup();
     causes.extend(too_few_members(error, topology));
-    with_details(causes.into_iter().fold(Failure::new(code, message), Failure::advise), error)
+    causes
 }
 
 /// The advice when a quorum is larger than the cluster. No node is at fault then, and waiting does not help.

@@ -19,7 +19,7 @@ use crate::connect::{connect, explain};
 use crate::keys::get::merge;
 use crate::keys::lost::KeyValues;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
-use crate::terminal::encoding::{key_text, quoted};
+use crate::terminal::encoding::{key_arguments, key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
@@ -101,8 +101,8 @@ Examples:
 For each large value, including siblings and older versions, all nodes also check their fragments and
 reconstruct the missing ones.
 
-Exit 0: all replicas agree, durably. Exit 14: a replica is not confirmed (its row says why), or a large value is
-unreadable until other nodes are back. Exit 7: a part of a large value is lost.
+Exit 0: all replicas agree, durably. Exit 14: a replica is not confirmed (its row says why), or large values could
+not be checked or are unreadable until other nodes are back. Exit 7: a part of a large value is lost.
 ";
 
 const PARTITION_EXAMPLES: &str = "\
@@ -164,7 +164,10 @@ async fn repair_key(
         Some([_, ..]) => Some(KeyValues::read(&client, &key.bucket, &key.key).await),
         _ => None,
     };
-    let code = code_of_key(agree, values.unwrap_or_default());
+    // An earlier release may never report large values. Its status says so.
+    let is_unchecked = values.is_none()
+        && !client.status_of(reply.node).await.is_ok_and(|status| status.large.is_none());
+    let code = code_of_key(agree && !is_unchecked, values.unwrap_or_default());
     if output.is_json() {
         let owner = |owner: &RepairedOwner| {
             json!({
@@ -198,8 +201,10 @@ async fn repair_key(
         output.line(&format!("all owners hold {}, durably", holding_text(after)))?;
     }
     if values.is_none() {
-        output
-            .remark("kv: could not check whether the key has large values with missing fragments");
+        let get = format!("kv get {}", key_arguments(&key.key, &key.bucket));
+        output.remark(&format!(
+            "kv: could not check whether the key has large values with missing fragments. If it cannot be read, this says why: {get}"
+        ));
     }
     if let Some((values, stored)) = values.zip(stored.as_ref()) {
         output.line(&value_lines(values, stored, &topology, style).join("\n"))?;
@@ -485,7 +490,7 @@ fn verdict(sums: &Sums, agree: bool, style: Style) -> String {
     }
 }
 
-/// A partition is abandoned after this many consecutive steps without progress: its owners are overloaded.
+/// A partition is abandoned after this many consecutive steps without progress.
 const STALLED_STEPS_MAX: u32 = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -600,9 +605,10 @@ impl Sums {
         self.failures.push(format!("partition {}: {error}", place.partition.0));
     }
 
-    /// Records that a partition's repair stalled because its owners are overloaded.
+    /// Records that a partition's repair has stalled.
     pub(super) fn give_up(&mut self, place: Place) {
-        self.failures.push(format!("partition {}: its owners are overloaded", place.partition.0));
+        let cause = "its owners are overloaded, or have paused their repairs (kv tasks shows that)";
+        self.failures.push(format!("partition {}: {cause}", place.partition.0));
     }
 
     /// Counts a finished partition, and the owners that were skipped in it.

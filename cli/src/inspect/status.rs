@@ -15,6 +15,7 @@ use crate::state::health::{Health, NodeHealth, Trouble};
 use crate::state::large_values::{Survival, Totals, unreadable_partitions};
 use crate::state::machines::MachineTolerance;
 use crate::state::progress::{NodeProgress, Progress, Role};
+use crate::state::quorums::UnmetQuorum;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -83,6 +84,9 @@ pub(crate) async fn run(connection: &ConnectionArguments, output: Output) -> Out
             units::plural(count.into(), "partition")
         ))?;
     }
+    for unmet in &health.unmet_quorums {
+        output.line(&style.warn(&unmet.warning()))?;
+    }
     output.line(&summary(&health, style))?;
     if output.is_verbose() && health.partitions.below_quorum > 0 {
         let named: Vec<String> =
@@ -103,6 +107,7 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
         "large_values": health.large_values(), "large_value_tolerance": survival(topology, health),
         "machine_tolerance": machine_tolerance(topology, health),
         "catalog": health.catalog_state().map(catalog_name),
+        "unmet_quorums": health.unmet_quorums.iter().map(UnmetQuorum::json).collect::<Vec<_>>(),
     })
 }
 
@@ -207,7 +212,7 @@ fn summary(health: &Health, style: Style) -> String {
     )
 }
 
-/// Lists each problem with the affected nodes, as in `; catching up: n3; disk full: n1, n2`.
+/// Lists each problem with the affected nodes or buckets, as in `; catching up: n3; disk full: n1, n2`.
 fn troubles(health: &Health) -> String {
     let mut having: Vec<(&str, Vec<&str>)> = Vec::new();
     for node in &health.nodes {
@@ -217,6 +222,11 @@ fn troubles(health: &Health) -> String {
                 None => having.push((title, vec![&node.name])),
             }
         }
+    }
+    let mut buckets = Vec::from_iter(health.unmet_quorums.iter().map(|it| it.bucket.as_str()));
+    buckets.dedup();
+    if !buckets.is_empty() {
+        having.push(("too few nodes for bucket", buckets));
     }
     having.iter().map(|(title, names)| format!("; {title}: {}", names.join(", "))).collect()
 }
@@ -491,7 +501,12 @@ mod tests {
             let nodes = vec![up("n1", 1), down("n2", 2), n3];
             unreadable_values(
                 &layout,
-                &Health { nodes, partitions: Partitions::default(), progress: None },
+                &Health {
+                    nodes,
+                    partitions: Partitions::default(),
+                    unmet_quorums: Vec::new(),
+                    progress: None,
+                },
             )
         };
         assert_eq!(warning(up("n3", 3)), None);
@@ -519,7 +534,12 @@ mod tests {
     #[test]
     fn every_node_has_a_line_and_the_last_line_counts_the_partitions() {
         let partitions = Partitions { healthy: 200, degraded: 56, ..Partitions::default() };
-        let health = Health { nodes: vec![up("n1", 1), down("n2", 2)], partitions, progress: None };
+        let health = Health {
+            nodes: vec![up("n1", 1), down("n2", 2)],
+            partitions,
+            unmet_quorums: Vec::new(),
+            progress: None,
+        };
         let lines = table(&health, Style::plain(), 0).lines(Style::plain());
         assert_eq!(lines.len(), 3);
         assert!(lines[1].contains("1,234") && lines[1].ends_with("rebuilding"), "{}", lines[1]);

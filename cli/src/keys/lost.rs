@@ -4,7 +4,7 @@
 //! replaces the intact siblings along with the lost one.
 
 use kvorum_client::{Client, OperationError};
-use kvorum_protocol::{Actor, BucketName, Dot, Key, MergeRule};
+use kvorum_protocol::{Actor, BucketName, Dot, Key, MergeRule, RequestError};
 use serde_json::{Value, json};
 
 use crate::terminal::encoding::key_arguments;
@@ -33,6 +33,8 @@ pub(crate) struct KeyValues {
     has_revisions: bool,
     /// The siblings, or the versions and delete markers with the newest first. `None` if the key could not be read.
     dots: Option<Vec<Dot>>,
+    /// The caller has no right to read the key.
+    is_forbidden: bool,
 }
 
 impl KeyValues {
@@ -52,7 +54,10 @@ impl KeyValues {
             let read = handle.stat(key.to_bytes()).send().await;
             read.map(|read| read.answer.values.iter().map(|it| it.dot).collect())
         };
-        KeyValues { bucket: bucket.clone(), key: key.clone(), has_revisions, dots: dots.ok() }
+        let refusal = dots.as_ref().err().and_then(OperationError::refusal);
+        let is_forbidden = matches!(refusal, Some(RequestError::Forbidden { .. }));
+        let (bucket, key) = (bucket.clone(), key.clone());
+        KeyValues { bucket, key, has_revisions, dots: dots.ok(), is_forbidden }
     }
 
     pub(crate) fn role(&self, upload: Actor) -> Role {
@@ -93,6 +98,9 @@ impl KeyValues {
             (Role::Unlisted(_), ..) => {
                 "The value is no longer stored. The nodes stop reporting it after their next check."
                     .to_owned()
+            }
+            (Role::Unknown, ..) if self.is_forbidden => {
+                "The advice depends on the key's other values. Repeat the command with the right to read them.".to_owned()
             }
             (Role::Unknown, ..) => {
                 format!("The key cannot be read now. Ask for advice later: kv repair key {key}")

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use crate::state::classes::classes_in_use;
 use crate::state::large_values::Totals;
 use crate::state::progress::Progress;
+use crate::state::quorums::UnmetQuorum;
 use crate::state::survey::{is_gone, members_if_available};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::output::units;
@@ -43,6 +44,7 @@ pub(crate) struct Health {
     /// Sorted by node name.
     pub(crate) nodes: Vec<NodeHealth>,
     pub(crate) partitions: Partitions,
+    pub(crate) unmet_quorums: Vec<UnmetQuorum>,
     /// The members' roles and any change in progress; `None` if unavailable, as it is to clients with a token.
     pub(crate) progress: Option<Progress>,
 }
@@ -261,8 +263,9 @@ impl Health {
             })
             .collect();
         nodes.sort_by(|one, other| one.name.cmp(&other.name));
+        let unmet_quorums = unmet_quorums(topology, layout);
         let progress = cluster.map(|cluster| Progress::of(cluster, &BTreeMap::new()));
-        Health { nodes, partitions, progress }
+        Health { nodes, partitions, unmet_quorums, progress }
     }
 
     /// The nodes that should answer: all except those that were declared lost.
@@ -289,6 +292,7 @@ impl Health {
         let troubles = self.nodes.iter().flat_map(|node| &node.troubles);
         self.code() == ExitCode::Degraded
             && self.partitions.code() == ExitCode::Success
+            && self.unmet_quorums.is_empty()
             && troubles.filter(|trouble| trouble.degrades()).all(is_check)
     }
 
@@ -310,14 +314,21 @@ impl Health {
         steps.into_iter().find(|step| states.contains(step))
     }
 
-    /// The exit code of `kv status`. A node in trouble degrades the cluster even if every partition has all its owners.
+    /// The exit code of `kv status`. A node in trouble or an unusable bucket degrades the cluster even if every partition has all its
+    /// owners.
     pub(crate) fn code(&self) -> ExitCode {
         let mut troubles = self.nodes.iter().flat_map(|node| &node.troubles);
         match self.partitions.code() {
             ExitCode::Success if troubles.any(Trouble::degrades) => ExitCode::Degraded,
+            ExitCode::Success if !self.unmet_quorums.is_empty() => ExitCode::Degraded,
             code => code,
         }
     }
+}
+
+fn unmet_quorums(topology: &Topology, layout: &Layout) -> Vec<UnmetQuorum> {
+    let unmet = |(name, settings)| UnmetQuorum::of(name, settings, layout.members().len());
+    topology.buckets.iter().flat_map(unmet).collect()
 }
 
 /// Adds the nodes that could not be asked: lost ones, and owners whose names and addresses were lost with the other nodes' directories.

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use super::large;
+use crate::access::{anonymous, bearer};
 use crate::consensus::{self, on};
 use crate::kv::Run;
 use crate::site::{NODES, Site};
@@ -136,4 +137,32 @@ fn a_lost_value_stays_listed_when_its_last_fragments_are_gone() {
     site.patiently(&["ls", "--endpoint", &site.endpoint(nodes[0])]);
     is_listed(&site);
     site.kv(&["status"]).expect(10);
+}
+
+#[test]
+fn a_check_that_cannot_run_says_why_and_does_not_succeed() {
+    let site = Site::start(3);
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    site.patiently(&["bucket", "create", "five", "--n", "5"]);
+    site.is_healthy();
+    site.kv(&["put", "film", "--file", "film", "--bucket", "five"]).expect(0);
+    fragment_files(&site).iter().for_each(|file| fs::remove_file(file).expect("removed"));
+
+    let config = anonymous(&site);
+    let with_right = |right: &str, command: [&str; 2]| {
+        let grant = format!("five:{right}");
+        let token = site.kv(&["auth", "create", right, "--bucket", &grant]).expect(0).text();
+        let arguments = [&command[..], &["film", "--bucket", "five"]].concat();
+        let run = bearer(&site, &config, Some(&token), &arguments);
+        run.text() + &run.stderr
+    };
+    let why = with_right("read", ["key", "why"]);
+    assert!(why.contains("needs the right to write") && !why.contains("kv repair"), "{why}");
+    let repair = with_right("write", ["repair", "key"]);
+    assert!(repair.contains("with the right to read"), "{repair}");
+
+    site.kv(&["bucket", "set", "five", "-r", "4"]).expect(0);
+    site.kv(&["repair", "key", "film", "--bucket", "five"]).expect(14);
+    let deleted = site.kv(&["bucket", "delete", "five", "--force"]).expect(6);
+    assert!(deleted.stderr.contains("lower -r or -w"), "{}", deleted.stderr);
 }

@@ -1,6 +1,7 @@
 //! The large values of a key. Replica reports describe only records, which stay equal when a value loses its fragments.
 
 use kvorum_client::Client;
+use kvorum_protocol::RequestError;
 use kvorum_protocol::explain::{Explanation, Verdict};
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::RepairedValue;
@@ -59,6 +60,11 @@ impl LargeValues {
                 Some(values) => values,
                 None => return unchecked("the nodes did not report them"),
             },
+            Err(error) if matches!(error.refusal(), Some(RequestError::Forbidden { .. })) => {
+                let why =
+                    "large values were not checked, because that needs the right to write the key";
+                return LargeValues::Unchecked(why.to_owned());
+            }
             Err(error) => return unchecked(&error.to_string()),
         };
         values.retain(|value| value.lacking > 0);
