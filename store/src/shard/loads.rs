@@ -479,8 +479,13 @@ impl Shard {
 
     /// Answers with the digest of the newest version, synced or not.
     pub(super) fn digest(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
-        let (synced, refilling) = self.standing(slot, key);
-        let result = self.newest(slot).map(|set| set.map(EncodedSet::digest));
+        let (result, (synced, refilling)) = if let Some(slot) = slot
+            && let Some(digest) = self.table.trusted_digest(slot)
+        {
+            (Ok(Some(digest)), (self.table.entry(slot).is_synced(), self.may_lack_writes(&key)))
+        } else {
+            (self.newest(slot).map(|set| set.map(EncodedSet::digest)), self.standing(slot, key))
+        };
         self.events.push_back(StoreEvent::Digest { token, result, synced, refilling });
     }
 

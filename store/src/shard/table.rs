@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 
 use hashbrown::HashTable;
-use kvorum_protocol::{Record, RecordKey, Space};
+use kvorum_protocol::{Record, RecordKey, SetDigest, Space};
 
 use crate::limits;
 use crate::log::{Location, SegmentId, record_bytes};
@@ -83,6 +83,8 @@ pub(crate) struct Entry {
     pub(crate) has_changed: bool,
     /// Only a copy or a handover has used it, so it is not cached once it is indexed.
     pub(crate) is_transient: bool,
+    /// The result of [`Table::trusted_digest`], once it was asked for. It spares most reads of a replica two cache misses.
+    trusted_digest: Option<SetDigest>,
     /// The key's hash, set on insertion.
     hash: u64,
     bytes: usize,
@@ -128,6 +130,7 @@ impl Entry {
             tree_digest: 0,
             has_changed: false,
             is_transient: false,
+            trusted_digest: None,
             hash: 0,
             bytes,
             used: true,
@@ -284,10 +287,7 @@ impl Table {
         let hash = self.hasher.hash_one(key);
         let is_here = |slot: &u32| {
             let entry = self.slots[*slot as usize].as_ref();
-            let Some(entry) = entry.filter(|entry| entry.hash == hash) else { return false };
-            // The caller needs the record next. Loading it now overlaps its cache misses with that of the key's bytes.
-            std::hint::black_box(entry.body.record().map(|record| record.set.encoded().len()));
-            entry.key == *key
+            entry.is_some_and(|entry| entry.hash == hash && entry.key == *key)
         };
         self.map.find(hash, is_here).map(|slot| Slot(*slot))
     }
@@ -299,6 +299,16 @@ impl Table {
     /// The record of a slot, if it holds one.
     pub(crate) fn record(&self, slot: Option<Slot>) -> Option<&Arc<Record>> {
         self.entry(slot?).body.record()
+    }
+
+    /// The digest of a slot's record, unless it has none or the record is in doubt.
+    pub(crate) fn trusted_digest(&mut self, slot: Slot) -> Option<SetDigest> {
+        let entry = self.entry_mut(slot);
+        if entry.trusted_digest.is_none() {
+            let record = entry.body.record().filter(|record| !record.in_doubt);
+            entry.trusted_digest = record.map(|record| record.set.digest());
+        }
+        entry.trusted_digest
     }
 
     /// Whether a key may lack an acknowledged write: its record is damaged, or took the place of a damaged one.
@@ -361,6 +371,7 @@ impl Table {
             entry.synced = None;
         }
         entry.body = body;
+        entry.trusted_digest = None;
         entry.sequence = sequence;
         entry.used = true;
         let after = entry.bytes;
