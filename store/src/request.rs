@@ -303,6 +303,11 @@ pub enum StoreWrite {
         /// The other node's version set.
         set: EncodedSet,
     },
+    /// Like `Merge`, for a manual repair. An unchanged record is written again, because its cached copy may hide a corrupt one on disk.
+    Rewrite {
+        /// The merge of all owners' version sets.
+        set: EncodedSet,
+    },
     /// Like `Merge`, but a record with the digest `base` is replaced without being read.
     Supersede {
         /// The other node's version set. Merging that record into it would change nothing.
@@ -352,6 +357,7 @@ impl StoreWrite {
         match self {
             StoreWrite::Merge { set }
             | StoreWrite::Copy { set }
+            | StoreWrite::Rewrite { set }
             | StoreWrite::Supersede { set, .. }
             | StoreWrite::Heal { set } => Some(set),
             StoreWrite::Vote { set, .. } => set.as_ref(),

@@ -1,12 +1,15 @@
 //! Corrupted data directories: how a node recovers at startup, and what it restores from other replicas.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::access::{anonymous, bearer};
 use crate::dev::{Dev, directory};
 use crate::kv;
+use crate::site::Site;
 use crate::until::until;
 
 const KEYS: usize = 30;
@@ -203,4 +206,46 @@ fn bug_38_a_byte_that_flips_on_one_of_three_disks_costs_nothing() {
     });
     all_are_read(&dev, "healed");
     dev.stop();
+}
+
+/// Flips a bit in every copy of a value in a node's log.
+fn corrupt(site: &Site, name: &str, value: &str) {
+    for path in segments(&site.directory(name).join("log")) {
+        let bytes = fs::read(&path).expect("a segment");
+        let file = fs::OpenOptions::new().write(true).open(&path).expect("a segment");
+        let copies =
+            bytes.windows(value.len()).enumerate().filter(|(_, it)| *it == value.as_bytes());
+        for (offset, copy) in copies {
+            file.write_all_at(&[copy[0] ^ 4], offset as u64).expect("written");
+        }
+    }
+}
+
+#[test]
+fn a_repair_rewrites_a_cached_record_and_a_corrupt_one_degrades_the_status() {
+    let mut site = Site::start(1);
+    let values = [("repaired", "the first value"), ("neglected", "the second value")];
+    for (key, value) in values {
+        site.kv(&["put", key, value]).expect(0);
+        corrupt(&site, "n1", value);
+    }
+    site.kv(&["repair", "key", "repaired"]).expect(0);
+    site.stop("n1");
+    site.start_node("n1");
+    assert_eq!(site.patiently(&["get", "repaired"]).text(), "the first value");
+
+    assert_ne!(site.kv(&["get", "neglected"]).code, Some(0));
+    assert!(site.kv(&["status"]).expect(10).text().contains("1 corrupt record"));
+    let listed = site.kv(&["repair", "ls", "--json"]).expect(14).json();
+    let keys = json!([{ "bucket": "default", "key": "neglected", "nodes": ["n1"] }]);
+    assert_eq!(listed["corrupt_records"]["keys"], keys);
+    let repair = site.kv(&["repair", "node", "n1"]).expect(14).stderr;
+    assert!(repair.contains("could not be repaired: kv repair key neglected"), "{repair}");
+
+    let token = site.kv(&["auth", "create", "app", "--bucket", "default:write"]).expect(0).text();
+    let seen = bearer(&site, &anonymous(&site), Some(&token), &["repair", "ls", "--json"]);
+    assert!(!seen.text().contains("neglected"), "{}", seen.text());
+
+    site.kv(&["put", "neglected", "again"]).expect(0);
+    site.is_healthy();
 }

@@ -2,6 +2,7 @@
 //!
 //! A partition is repaired in steps, each coordinated by one of its owners: see [`Walk`]. [`Sums`] adds up the results.
 
+mod corrupt;
 mod large;
 
 use std::collections::BTreeMap;
@@ -16,8 +17,10 @@ use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
+use crate::inspect::repair::corrupt::CorruptRecords;
 use crate::keys::get::merge;
 use crate::keys::lost::KeyValues;
+use crate::state::health::Health;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
 use crate::terminal::encoding::{key_arguments, key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
@@ -42,7 +45,7 @@ pub(crate) enum RepairVerb {
     /// Repair every partition that a node owns, then check and repair all large values
     #[command(after_help = NODE_EXAMPLES)]
     Node(NodeArguments),
-    /// List the large values that are below full redundancy or lost
+    /// List the large values that are below full redundancy or lost, and the corrupt records
     #[command(alias = "list", after_help = LIST_EXAMPLES)]
     Ls {
         #[command(flatten)]
@@ -128,8 +131,8 @@ Examples:
   kv repair ls                         the results of the nodes' background checks
   kv repair ls --json
 
-Exit 0: no large value is at risk or lost. Exit 14: some are below full redundancy. Exit 7: some are lost. Exit 12: none
-was found, but a node has not answered or is still checking.
+Exit 0: nothing is at risk or lost. Exit 14: large values are below full redundancy, or records are corrupt. Exit 7: large
+values are lost. Exit 12: nothing was found, but a node has not answered or is still checking.
 ";
 
 /// The resolution of a partition's progress bar.
@@ -360,6 +363,9 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
         sums.give_up(place);
     }
     sums.end_partition();
+    if walk.rest().is_none() {
+        sums.repair_corrupt(&client, &[place]).await;
+    }
     step.end(&sums.told());
     let of_class = if class.0 == 0 { String::new() } else { format!(" --class {}", class.0) };
     let command = |hash: KeyHash| {
@@ -389,7 +395,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         Step::begin(output, &format!("repair {}", topology.name_of(node)), places.len() as u64);
     let mut sums = Sums::default();
     let mut resume = None;
-    'places: for place in places {
+    'places: for place in places.iter().copied() {
         let preference = topology.layout.preference(place.class, place.partition);
         let owners: Vec<NodeId> =
             preference.into_iter().flat_map(|owners| owners.owners()).collect();
@@ -419,6 +425,9 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         }
         sums.end_partition();
         step.advance(1);
+    }
+    if resume.is_none() {
+        sums.repair_corrupt(&client, &places).await;
     }
     step.end(&sums.told());
     let mut check = resume.is_none().then(large::Check::default);
@@ -609,6 +618,13 @@ impl Sums {
     pub(super) fn give_up(&mut self, place: Place) {
         let cause = "its owners are overloaded, or have paused their repairs (kv tasks shows that)";
         self.failures.push(format!("partition {}: {cause}", place.partition.0));
+    }
+
+    /// Repairs the records of these partitions that are known to be corrupt, and records the failures.
+    async fn repair_corrupt(&mut self, client: &Client, places: &[Place]) {
+        let records = CorruptRecords::of(&Health::ask(client).await);
+        let is_selected = |class, partition| places.contains(&Place { class, partition });
+        self.failures.extend(records.repair(client, is_selected).await);
     }
 
     /// Counts a finished partition, and the owners that were skipped in it.

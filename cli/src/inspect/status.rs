@@ -448,6 +448,8 @@ mod tests {
             degraded: 0,
             large: None,
             catalog: None,
+            corrupt_records: 0,
+            corrupt_keys: Vec::new(),
         };
         NodeHealth {
             id: NodeId(id),

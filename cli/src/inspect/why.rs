@@ -263,7 +263,10 @@ fn sentence(report: &KeyReport<'_>, finding: &Finding) -> String {
             format!("{} could not read its record: {cause}", report.name(*node))
         }
         Finding::Damaged { node } => {
-            format!("{} cannot read its record; the next merge repairs it", report.name(*node))
+            format!(
+                "{} cannot read its record; it is repaired if another node has a copy, and otherwise by the next put",
+                report.name(*node)
+            )
         }
         Finding::Refilling { node } => {
             format!("{} lost records and is being rebuilt", report.name(*node))

@@ -474,6 +474,8 @@ pub(crate) enum Trouble {
     ValuesAtRisk { values: u64 },
     /// It knows of large values that are lost.
     ValuesLost { values: u64 },
+    /// It has found records corrupt, and has not repaired them yet.
+    CorruptRecords { records: u64 },
     /// Its disk has no room for writes.
     DiskFull { free_bytes: u64 },
     /// Its disk is nearly full.
@@ -537,6 +539,8 @@ impl Trouble {
             refilling,
             catching_up,
             not_handed_over,
+            (status.corrupt_records > 0)
+                .then_some(Trouble::CorruptRecords { records: status.corrupt_records }),
             disk,
             fault,
             certificates.in_use.map(Trouble::CertificateRefused),
@@ -616,6 +620,7 @@ impl Trouble {
             Trouble::CheckingValues { .. } => "checking_values",
             Trouble::ValuesAtRisk { .. } => "values_at_risk",
             Trouble::ValuesLost { .. } => "values_lost",
+            Trouble::CorruptRecords { .. } => "corrupt_records",
             Trouble::DiskFull { .. } => "disk_full",
             Trouble::DiskLow { .. } => "disk_low",
             Trouble::DiskFault(DiskFault::NoInodes) => "no_inodes",
@@ -649,6 +654,7 @@ impl Trouble {
             Trouble::CheckingValues { .. } => "checking large values",
             Trouble::ValuesAtRisk { .. } => "large values at risk, seen by",
             Trouble::ValuesLost { .. } => "large values lost, seen by",
+            Trouble::CorruptRecords { .. } => "corrupt records",
             Trouble::DiskFull { .. } => "disk full",
             Trouble::DiskLow { .. } => "disk nearly full",
             Trouble::DiskFault(DiskFault::NoInodes) => "out of inodes",
@@ -698,6 +704,9 @@ impl Trouble {
             Trouble::CheckingValues { values } => format!("{} to check", large(values)),
             Trouble::ValuesAtRisk { values } => format!("{} below full redundancy", large(values)),
             Trouble::ValuesLost { values } => format!("{} LOST", large(values)),
+            Trouble::CorruptRecords { records } => {
+                format!("{}: kv repair ls lists them", units::plural(*records, "corrupt record"))
+            }
             Trouble::DiskFull { free_bytes } => {
                 format!("DISK FULL: {} left, writes are refused", units::bytes(*free_bytes))
             }
@@ -827,6 +836,8 @@ pub(crate) mod tests {
                     degraded: 0,
                     large: None,
                     catalog: None,
+                    corrupt_records: 0,
+                    corrupt_keys: Vec::new(),
                 }),
             )
         };

@@ -356,6 +356,9 @@ impl Machine for Replica {
                 let write = StoreWrite::Supersede { set, base: *base };
                 StoreRequest::Write { token, key, hint: None, write }
             }
+            PeerMessage::Replicate { key, set, way: Way::Repair, .. } => {
+                StoreRequest::Write { token, key, hint: None, write: StoreWrite::Rewrite { set } }
+            }
             PeerMessage::Replicate { key, set, .. } | PeerMessage::Deliver { key, set, .. } => {
                 let write = StoreWrite::Merge { set };
                 StoreRequest::Write { token, key, hint: None, write }

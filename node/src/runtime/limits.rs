@@ -11,6 +11,9 @@ pub const PEER_EVENTS: usize = 4_096;
 /// for events that admission control does not count.
 pub const CLIENT_EVENTS: usize = MAX_REQUESTS + 4_096;
 
+/// The keys of corrupt records that a status names.
+pub const CORRUPT_KEYS_LISTED: usize = 100;
+
 /// Events that the driver takes from one queue per batch, so that no queue starves the others.
 pub const EVENTS_PER_TURN: usize = 256;
 

@@ -836,6 +836,7 @@ impl World {
             }
             StoreWrite::Merge { set }
             | StoreWrite::Copy { set }
+            | StoreWrite::Rewrite { set }
             | StoreWrite::Supersede { set, .. }
             | StoreWrite::Heal { set } => {
                 let set = EncodedSet::new(&held.merge(&set));

@@ -81,7 +81,8 @@ impl Disk {
         let token = request.token();
         let refuses = match &request {
             StoreRequest::Write {
-                write: StoreWrite::Merge { .. } | StoreWrite::Copy { .. },
+                write:
+                    StoreWrite::Merge { .. } | StoreWrite::Copy { .. } | StoreWrite::Rewrite { .. },
                 ..
             } => self.refuses.or(self.refuses_merges),
             _ => self.refuses,

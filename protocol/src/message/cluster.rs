@@ -228,6 +228,21 @@ crate::wire_struct! {
         pub large: Option<LargeValueStatus> = None,
         /// Its copy of the catalog; `None` from a release without one.
         pub catalog: Option<CatalogStatus> = None,
+        /// The number of its records that were found corrupt, and are not repaired yet.
+        pub corrupt_records: u64 = 0,
+        /// The first of these records. Empty for a client with an access token.
+        pub corrupt_keys: Vec<CorruptKey> = Vec::new(),
+    }
+}
+
+crate::wire_struct! {
+    /// The key of a corrupt record.
+    #[derive(PartialOrd, Ord)]
+    pub struct CorruptKey {
+        /// Its bucket.
+        pub bucket: BucketName,
+        /// The key.
+        pub key: Key,
     }
 }
 

@@ -645,7 +645,19 @@ pub(crate) fn status() -> StatusDone {
     let catalog =
         CatalogStatus { state: CatalogState::Active, revision: 17, conflicts: vec![NODE] };
     let (large, catalog) = (Some(large), Some(catalog));
-    StatusDone { node, peers, tasks, below_quorum: 1, degraded: 70_000, large, catalog }
+    let bucket = "default".parse().expect("a bucket name");
+    let corrupt_keys = vec![kvorum_protocol::message::CorruptKey { bucket, key: key("greeting") }];
+    StatusDone {
+        node,
+        peers,
+        tasks,
+        below_quorum: 1,
+        degraded: 70_000,
+        large,
+        catalog,
+        corrupt_records: 2,
+        corrupt_keys,
+    }
 }
 
 fn repair_done() -> RepairDone {

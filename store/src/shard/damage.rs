@@ -44,6 +44,11 @@ impl Shard {
         placed.map(|placed| placed.location)
     }
 
+    /// The records that are known to be damaged or in doubt.
+    pub fn doubted_keys(&self) -> impl ExactSizeIterator<Item = &RecordKey> {
+        self.doubts.keys.iter()
+    }
+
     /// Whether a record is known to be damaged or in doubt, so that it does not count towards a quorum.
     pub fn doubts(&self, key: &RecordKey) -> bool {
         self.doubts.keys.contains(key)

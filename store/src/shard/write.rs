@@ -168,6 +168,7 @@ impl Shard {
         #[cfg(feature = "planted")]
         let bug = planted::UploadBug::of(self.options.planted, current, &write);
         let is_copy = matches!(write, StoreWrite::Copy { .. });
+        let is_rewrite = matches!(write, StoreWrite::Rewrite { .. });
         let applied = match write {
             StoreWrite::Update { replaces, change, operation, about } => {
                 #[cfg(feature = "planted")]
@@ -178,6 +179,7 @@ impl Shard {
             }
             StoreWrite::Merge { set }
             | StoreWrite::Copy { set }
+            | StoreWrite::Rewrite { set }
             | StoreWrite::Supersede { set, .. } => self.merge(slot, &key, current, &set, false),
             StoreWrite::Heal { set } => self.merge(slot, &key, current, &set, true),
             StoreWrite::Vote { set, proposal } => {
@@ -206,22 +208,12 @@ impl Shard {
                 true => self.recent.leave_out(),
                 false => self.recent.note(&key),
             }
-            let was_best_effort = current.map_or(hint.is_some(), |record| record.spare);
-            let record = Record {
-                key,
-                set: set.clone(),
-                mark,
-                hinted_for: match hint {
-                    Some(hint) => hinted_for(current, hint),
-                    None => current.map_or(Vec::new(), |record| record.hinted_for.clone()),
-                },
-                spare: was_best_effort && hint.is_none_or(|hint| hint.spare),
-                in_doubt,
-                surplus: current.map_or(Surplus::NONE, |record| record.surplus.clone()),
-            };
+            let record = Record { mark, in_doubt, ..next_record(current, key, &set, hint) };
             let appended = self.append(slot, EntryBody::Record(record.into()));
             self.table.entry_mut(appended).is_transient = is_copy && slot.is_none();
             slot = Some(appended);
+        } else if is_rewrite && let Some(record) = self.table.record(slot).cloned() {
+            self.append(slot, EntryBody::Record(record));
         }
         self.events.push_back(StoreEvent::Applied { token, set, minted, changed });
         self.await_sync(token, slot);
@@ -479,6 +471,25 @@ fn makes_key(write: &StoreWrite) -> bool {
     write.change().is_some_and(|change| {
         change.end_dot().is_none() && !matches!(change, Change::Delete | Change::Edit(..))
     })
+}
+
+/// The record that replaces `current`, without a mark and not in doubt.
+fn next_record(
+    current: Option<&Record>,
+    key: RecordKey,
+    set: &EncodedSet,
+    hint: Option<&Hint>,
+) -> Record {
+    let was_best_effort = current.map_or(hint.is_some(), |record| record.spare);
+    Record {
+        hinted_for: match hint {
+            Some(hint) => hinted_for(current, hint),
+            None => current.map_or(Vec::new(), |record| record.hinted_for.clone()),
+        },
+        spare: was_best_effort && hint.is_none_or(|hint| hint.spare),
+        surplus: current.map_or(Surplus::NONE, |record| record.surplus.clone()),
+        ..Record::new(key, set.clone())
+    }
 }
 
 /// The union of the record's and the hint's target owners.

@@ -146,6 +146,10 @@ fn a_check_that_cannot_run_says_why_and_does_not_succeed() {
     site.patiently(&["bucket", "create", "five", "--n", "5"]);
     site.is_healthy();
     site.kv(&["put", "film", "--file", "film", "--bucket", "five"]).expect(0);
+    until("every node has sealed its fragment", || {
+        let repaired = site.kv(&["repair", "key", "film", "--bucket", "five"]);
+        repaired.text().contains("has all its fragments").then_some(())
+    });
     fragment_files(&site).iter().for_each(|file| fs::remove_file(file).expect("removed"));
 
     let config = anonymous(&site);
@@ -165,4 +169,20 @@ fn a_check_that_cannot_run_says_why_and_does_not_succeed() {
     site.kv(&["repair", "key", "film", "--bucket", "five"]).expect(14);
     let deleted = site.kv(&["bucket", "delete", "five", "--force"]).expect(6);
     assert!(deleted.stderr.contains("lower -r or -w"), "{}", deleted.stderr);
+}
+
+#[test]
+fn a_value_behind_read_errors_is_at_risk_and_not_lost() {
+    let site = Site::start(1);
+    fs::write(site.home().join("film"), large(2)).expect("written");
+    site.kv(&["put", "film", "--file", "film"]).expect(0);
+    let (fragments, away) = (site.directory("n1/log/fragments"), site.directory("away"));
+    fs::rename(&fragments, &away).expect("moved");
+    site.kv(&["get", "film", "--file", "copy"]).expect(3);
+    until("the value counts as at risk", || {
+        let listed = site.kv(&["repair", "ls", "--json"]);
+        (listed.code == Some(14) && listed.json()["unnamed"] == 1).then_some(())
+    });
+    fs::rename(&away, &fragments).expect("moved");
+    site.patiently(&["get", "film", "--file", "copy"]);
 }

@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::connect::{connect, explain};
+use crate::inspect::repair::corrupt::CorruptRecords;
 use crate::keys::get::merge;
 use crate::keys::lost::{KeyValues, Role};
-use crate::state::health::Health;
+use crate::state::health::{Health, NodeHealth};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
@@ -39,6 +40,8 @@ struct Row {
     bucket: BucketName,
     key: Key,
     role: Role,
+    /// The key could not be read, so it may have no large value at all.
+    is_unchecked: bool,
     /// What to do, if the value is lost.
     advice: Option<String>,
 }
@@ -72,6 +75,7 @@ fn rows_of(
         bucket: bucket.clone(),
         key: key.clone(),
         role: upload.map_or(Role::Unknown, |upload| values.role(upload)),
+        is_unchecked: upload.is_none(),
         advice: upload.filter(|_| *is_lost).map(|upload| values.advice(upload, &lost)),
     };
     let mut rows: Vec<Row> = uploads.iter().map(row).collect();
@@ -98,7 +102,7 @@ impl Report {
     }
 
     fn json(&self) -> Vec<Value> {
-        let one = |Row { bucket, key, role, advice }: &Row| {
+        let one = |Row { bucket, key, role, advice, .. }: &Row| {
             let state = if advice.is_some() { "lost" } else { "at_risk" };
             let mut document =
                 json!({ "bucket": bucket.as_str(), "key": key_text(key), "state": state });
@@ -117,6 +121,7 @@ impl Report {
         for row in &self.0 {
             let state = match row.advice {
                 Some(_) => style.bad("lost"),
+                None if row.is_unchecked => style.warn("not checked: the key cannot be read"),
                 None => style.warn("below full redundancy"),
             };
             let key = key_text(&row.key);
@@ -125,12 +130,44 @@ impl Report {
             table.row(cells.into_iter().chain(row.role.text()).collect());
         }
         let (lost, all) = (self.lost(), self.0.len() as u64);
-        let (lost, at_risk) = (units::count(lost), units::count(all - lost));
+        let unchecked = self.0.iter().filter(|row| row.is_unchecked).count() as u64;
+        let (lost, at_risk) = (units::count(lost), units::count(all - lost - unchecked));
         let mut lines = if all > 0 { table.lines(style) } else { Vec::new() };
         advice.dedup();
         lines.extend(advice);
         lines.push(format!("large values: {at_risk} below full redundancy, {lost} lost"));
         lines
+    }
+}
+
+/// Adds the values that one node lists.
+async fn list_of(client: &Client, node: &NodeHealth, damaged: &mut Damaged) -> Outcome<()> {
+    let mut after = None;
+    loop {
+        let page = client.at_risk_of(node.id, after).await.map_err(|error| {
+            let doing = format!("ask {} for its large values", node.name);
+            explain::operation(&doing, &error, &client.topology())
+        })?;
+        for ValueAtRisk { bucket, key, upload, is_lost } in page.values {
+            damaged.add(bucket, key, Some(upload), is_lost);
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+/// The number of values that the status counts beyond those `listed`. A node cannot name a value whose fragment headers it cannot read.
+async fn count_unnamed(client: &Client, before: &Health, listed: u64) -> u64 {
+    let beyond_listed = |health: &Health| {
+        let totals = health.large_values();
+        (totals.at_risk + totals.lost).saturating_sub(listed)
+    };
+    match beyond_listed(before) {
+        0 => 0,
+        // They may have been repaired during the listing.
+        values => values.min(beyond_listed(&Health::ask(client).await)),
     }
 }
 
@@ -140,47 +177,44 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
     let (mut damaged, mut silent) = (Damaged::default(), Vec::new());
     let health = Health::ask(&client).await;
     for node in health.expected() {
-        if !node.status.as_ref().is_ok_and(|status| status.large.is_some()) {
-            silent.push(node.name.clone());
-            continue;
-        }
-        let mut after = None;
-        loop {
-            let page = client.at_risk_of(node.id, after).await.map_err(|error| {
-                explain::operation(
-                    &format!("ask {} for its large values", node.name),
-                    &error,
-                    &client.topology(),
-                )
-            })?;
-            for ValueAtRisk { bucket, key, upload, is_lost } in page.values {
-                damaged.add(bucket, key, Some(upload), is_lost);
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
-            }
+        match node.status.as_ref().is_ok_and(|status| status.large.is_some()) {
+            true => list_of(&client, node, &mut damaged).await?,
+            false => silent.push(node.name.clone()),
         }
     }
-    let damaged = damaged.identify(&client).await;
+    let (damaged, corrupt) = (damaged.identify(&client).await, CorruptRecords::of(&health));
     let unchecked = health.large_values().unchecked;
+    let unnamed = count_unnamed(&client, &health, damaged.0.len() as u64).await;
     if output.is_json() {
-        output
-            .json(&json!({ "values": damaged.json(), "unchecked": unchecked, "silent": silent }))?;
+        output.json(&json!({
+            "values": damaged.json(), "unnamed": unnamed, "unchecked": unchecked, "silent": silent,
+            "corrupt_records": corrupt.json(),
+        }))?;
     } else {
-        output.line(&damaged.lines(output.style()).join("\n"))?;
+        let lines = [corrupt.lines(output.style()), damaged.lines(output.style())].concat();
+        output.line(&lines.join("\n"))?;
         if !silent.is_empty() {
             output.remark(&format!(
                 "kv: the list may be incomplete: no report from {}",
                 silent.join(", ")
             ));
         }
+        if unnamed > 0 {
+            output.remark(&format!(
+                "kv: {} below full redundancy cannot be listed. Check the disks of the nodes that kv status names",
+                units::plural(unnamed, "further large value")
+            ));
+        }
         if unchecked > 0 {
             output.remark(&format!("kv: {} not checked yet", units::plural(unchecked, "value")));
         }
     }
-    let is_complete = silent.is_empty() && unchecked == 0;
-    Ok(damaged.code().unwrap_or(if is_complete { ExitCode::Success } else { ExitCode::SomeSilent }))
+    Ok(match damaged.code() {
+        Some(code) => code,
+        None if unnamed > 0 || !corrupt.is_empty() => ExitCode::NotRepaired,
+        None if !silent.is_empty() || unchecked > 0 => ExitCode::SomeSilent,
+        None => ExitCode::Success,
+    })
 }
 
 /// A check of all large values. It finds them by listing keys and versions, so it also detects a value that has lost every fragment.

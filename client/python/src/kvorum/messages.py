@@ -1391,6 +1391,14 @@ class CatalogStatus:
 
 
 @dataclass(frozen=True)
+class CorruptKey:
+    """The key of a corrupt record."""
+
+    bucket: BucketName
+    key: bytes
+
+
+@dataclass(frozen=True)
 class StatusDone:
     """The responding node's status, its view of its peers, and its tasks."""
 
@@ -1401,6 +1409,8 @@ class StatusDone:
     degraded: int = 0
     large: LargeValueStatus | None = None
     catalog: CatalogStatus | None = None
+    corrupt_records: int = 0
+    corrupt_keys: tuple[CorruptKey, ...] = ()
 
 
 @dataclass(frozen=True)

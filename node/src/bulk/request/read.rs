@@ -234,6 +234,17 @@ impl ReadRange {
         Progress::Waiting
     }
 
+    /// Whether enough fragments are stored, but a holder has read errors. It would have dropped a corrupt fragment before the last survey.
+    fn awaits_failing_disk(&self) -> bool {
+        let stored = self.findings[0].iter().flatten();
+        let indices: BTreeSet<u8> = stored.clone().map(|(index, _)| *index).collect();
+        let has_failed = |fragment: &(u8, NodeId)| {
+            self.unreadable.contains(fragment)
+                && self.refused.contains(&(fragment.1, Refusal::Damaged))
+        };
+        indices.len() >= self.range.part.coding.data.into() && stored.into_iter().any(has_failed)
+    }
+
     /// The error when too few fragments are reachable. It counts fragments, and names the nodes that are down or did not deliver.
     fn unavailable(&self, turn: &Turn<'_>) -> RequestError {
         let needed = self.range.part.coding.data;
@@ -393,6 +404,7 @@ impl Task for ReadRange {
                     // The value was replaced, or this majority has not received it yet.
                     false => return turn.judge_now(self.key.clone(), self.range.upload),
                     true if self.findings[0] != self.findings[1] => return self.find(turn),
+                    true if self.awaits_failing_disk() => self.unavailable(turn),
                     true if is_everybody_here && !self.lacks_replies => RequestError::Damaged,
                     true if is_everybody_here && !self.is_patient => {
                         self.is_patient = true;

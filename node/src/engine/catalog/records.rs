@@ -90,7 +90,10 @@ pub(crate) fn discard_merge(request: &mut StoreRequest) -> bool {
     let StoreRequest::Write { write, .. } = request else { return false };
     let is_merge = matches!(
         write,
-        StoreWrite::Merge { .. } | StoreWrite::Copy { .. } | StoreWrite::Supersede { .. }
+        StoreWrite::Merge { .. }
+            | StoreWrite::Copy { .. }
+            | StoreWrite::Rewrite { .. }
+            | StoreWrite::Supersede { .. }
     );
     if is_merge {
         *write = StoreWrite::Merge { set: EncodedSet::new(&VersionSet::empty()) };

@@ -5,6 +5,7 @@
 use kvorum_protocol::message::{OwnerCause, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, VersionSet};
 use kvorum_ring::NodeId;
+use kvorum_store::{StoreRequest, StoreWrite};
 
 use crate::engine::kernel::machine::{Turn, remaining_ms};
 use crate::engine::replica::cause_of;
@@ -178,7 +179,10 @@ pub(crate) fn give(
     (way, deadline_ns): (Way, u64),
 ) {
     let (key, set) = (key.clone(), set.clone());
-    if node == turn.me {
+    if node == turn.me && way == Way::Repair {
+        let (token, write) = (turn.token, StoreWrite::Rewrite { set });
+        turn.store(StoreRequest::Write { token, key, hint: None, write });
+    } else if node == turn.me {
         turn.merge(key, set);
     } else {
         let deadline_ms = remaining_ms(turn.now, deadline_ns);

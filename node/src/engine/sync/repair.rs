@@ -14,7 +14,7 @@
 //!
 //! Read repair and anti-entropy fix most differences automatically. An operator runs a repair when in doubt of them, so it takes no
 //! shortcuts. It reads every owner instead of comparing Merkle trees. It also writes to owners that returned an equal record, because their
-//! copy may not be durable yet. The reply lists unreachable owners.
+//! copy may not be durable yet, or may be corrupt on disk while it is cached. The reply lists unreachable owners.
 //!
 //! Every write is a merge, so an interrupted repair does no harm. One that a new epoch interrupts starts over.
 //!

@@ -105,6 +105,8 @@ impl Cluster {
             degraded,
             large: Some(snapshot.large().status),
             catalog: Some(snapshot.catalog.clone()),
+            corrupt_records: snapshot.store.records_in_doubt as u64,
+            corrupt_keys: snapshot.corrupt_keys.clone(),
         };
         Response::Status(done)
     }

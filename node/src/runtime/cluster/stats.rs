@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use kvorum_protocol::message::{CatalogStatus, NodeStatus, TaskKind};
+use kvorum_protocol::message::{CatalogStatus, CorruptKey, NodeStatus, TaskKind};
 use kvorum_ring::NodeId;
 use kvorum_store::{ShardStats, TargetHints};
 
@@ -71,6 +71,8 @@ pub(crate) struct Snapshot {
     pub(crate) engine: EngineStats,
     pub(crate) catalog: CatalogStatus,
     pub(crate) store: ShardStats,
+    /// The first of the store's records in doubt.
+    pub(crate) corrupt_keys: Vec<CorruptKey>,
     /// Space on the disks of the log and the index.
     pub(crate) disks: Measured,
     /// Hints by target owner, ascending by id.
@@ -179,6 +181,7 @@ impl Snapshot {
                 revision: 1,
                 conflicts: Vec::new(),
             },
+            corrupt_keys: Vec::new(),
             is_serving: true,
             is_stalled_behind: false,
             has_lost_catalog: false,

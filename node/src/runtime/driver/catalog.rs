@@ -8,6 +8,7 @@ use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
 use tokio::sync::oneshot;
 
+use crate::access::Caller;
 use crate::catalog::{Catalog, Change, Update};
 use crate::engine::{ClientId, Input, Now, is_for_catalog};
 use crate::runtime::cluster::barrier_request;
@@ -107,7 +108,7 @@ impl Driver {
         2 * voters.iter().filter(is_reached).count() > voters.len()
     }
 
-    /// Sends a reply, without the buckets that the client has no right to see.
+    /// Sends a reply, without the buckets and keys that the client has no right to see.
     pub(super) fn answer(
         &mut self,
         now: Now,
@@ -119,6 +120,11 @@ impl Driver {
         {
             let access = self.parts.cluster.access();
             done.buckets.retain(|bucket| access.sees(caller, &bucket.name));
+        }
+        if let Response::Status(done) = &mut response
+            && !matches!(self.clients.caller(client), Some(Caller::Operator))
+        {
+            done.corrupt_keys.clear();
         }
         self.clients.answer(now, client, request_id, &response);
     }

@@ -2,7 +2,8 @@
 
 use std::rc::Rc;
 
-use kvorum_protocol::message::{CertificateErrors, NodeStatus, TaskKind, TaskState};
+use kvorum_protocol::RecordKey;
+use kvorum_protocol::message::{CertificateErrors, CorruptKey, NodeStatus, TaskKind, TaskState};
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{ScrubPhase, ShardStats, Upkeep};
@@ -76,6 +77,7 @@ impl Driver {
             },
             partitions: cluster.partitions(is_up),
             quorums: Quorums::count(cluster.view(), owner_state),
+            corrupt_keys: corrupt_keys(self.parts.shard.doubted_keys()),
             is_serving: *self.parts.serves.borrow(),
             is_stalled_behind: engine.is_stalled_behind(now),
             has_lost_catalog: engine.has_lost_catalog(),
@@ -170,4 +172,13 @@ mod upkeep_tests {
         assert_eq!(shown[1].reading.total, 20);
         assert_eq!((shown[2].state, shown[2].reading.left_ms()), (TaskState::Running, Some(300)));
     }
+}
+
+/// The first of these keys, under the names that clients use.
+fn corrupt_keys<'a>(keys: impl Iterator<Item = &'a RecordKey>) -> Vec<CorruptKey> {
+    let named = |RecordKey { bucket, key, .. }: &RecordKey| CorruptKey {
+        bucket: bucket.plain().into_owned(),
+        key: key.clone(),
+    };
+    keys.take(crate::runtime::limits::CORRUPT_KEYS_LISTED).map(named).collect()
 }

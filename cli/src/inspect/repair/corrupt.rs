@@ -1,0 +1,89 @@
+//! The corrupt records in `kv repair`. Merkle trees do not show them, because a tree keeps the digest from before the damage.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvorum_client::Client;
+use kvorum_protocol::message::CorruptKey;
+use kvorum_ring::{ClassId, PartitionId};
+use serde_json::{Value, json};
+
+use crate::state::health::Health;
+use crate::terminal::encoding::{key_arguments, key_text};
+use crate::terminal::output::{Align, Style, Table, units};
+
+/// The records that the nodes have found corrupt, and have not repaired.
+pub(super) struct CorruptRecords {
+    /// Each key with the names of the nodes whose copy is corrupt.
+    keys: BTreeMap<CorruptKey, BTreeSet<String>>,
+    /// Further corrupt copies, which the nodes have only counted.
+    unnamed: u64,
+}
+
+impl CorruptRecords {
+    pub(super) fn of(health: &Health) -> CorruptRecords {
+        let mut records = CorruptRecords { keys: BTreeMap::new(), unnamed: 0 };
+        for node in &health.nodes {
+            let Ok(status) = &node.status else { continue };
+            for key in &status.corrupt_keys {
+                records.keys.entry(key.clone()).or_default().insert(node.name.clone());
+            }
+            records.unnamed +=
+                status.corrupt_records.saturating_sub(status.corrupt_keys.len() as u64);
+        }
+        records
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.unnamed == 0
+    }
+
+    pub(super) fn json(&self) -> Value {
+        let one = |(CorruptKey { bucket, key }, nodes): (&CorruptKey, _)| json!({ "bucket": bucket.as_str(), "key": key_text(key), "nodes": nodes });
+        json!({ "keys": self.keys.iter().map(one).collect::<Vec<_>>(), "unnamed": self.unnamed })
+    }
+
+    /// A table of the keys, and what to do. Empty if there are none.
+    pub(super) fn lines(&self, style: Style) -> Vec<String> {
+        let Some(CorruptKey { bucket, key }) = self.keys.keys().next() else { return Vec::new() };
+        let mut table =
+            Table::new(&["bucket", "key", "corrupt on"].map(|name| (name, Align::Left)));
+        for (CorruptKey { bucket, key }, nodes) in &self.keys {
+            let nodes = Vec::from_iter(nodes.iter().cloned()).join(", ");
+            table.row(vec![bucket.to_string(), key_text(key), style.bad(&nodes)]);
+        }
+        let mut lines = table.lines(style);
+        if self.unnamed > 0 {
+            lines.push(format!(
+                "{} not listed",
+                units::plural(self.unnamed, "further corrupt record")
+            ));
+        }
+        lines.push(format!(
+            "Start all owners. If none has an intact copy, put the key again. This shows the copies: kv repair key {}",
+            key_arguments(key, bucket)
+        ));
+        lines
+    }
+
+    /// Repairs the keys in the selected partitions, and returns a message for each that stays corrupt.
+    pub(super) async fn repair(
+        &self,
+        client: &Client,
+        is_selected: impl Fn(ClassId, PartitionId) -> bool,
+    ) -> Vec<String> {
+        let (topology, mut failures) = (client.topology(), Vec::new());
+        for CorruptKey { bucket, key } in self.keys.keys() {
+            let place = topology.place_of(bucket, key);
+            if !place.is_some_and(|place| is_selected(place.class, place.partition)) {
+                continue;
+            }
+            let reply = client.repair_key(bucket.clone(), key.clone()).await;
+            if !reply.is_ok_and(|reply| reply.all_agree()) {
+                let key = key_arguments(key, bucket);
+                failures
+                    .push(format!("a corrupt record could not be repaired: kv repair key {key}"));
+            }
+        }
+        failures
+    }
+}
