@@ -386,6 +386,7 @@ impl Bulk {
             bytes: 0,
             is_starting: self.startup.is_open(),
             has_new_disk: self.startup.needs_full_sync(&self.view),
+            unreadable: unsettled.needing_absent_nodes(),
             unchecked: unsettled.unchecked(),
             at_risk: unsettled.count(&[Risk::Waiting, Risk::Repairing]),
             lost: unsettled.count(&[Risk::Lost]),

@@ -51,6 +51,8 @@ pub(crate) struct Load {
     pub(crate) log_reserve_bytes: u64,
     /// Whether the node is being rebuilt after losing records.
     pub(crate) is_refilling: bool,
+    /// Its corrupt records that are not repaired yet.
+    pub(crate) corrupt_records: u64,
     /// Whether its rebalancing task is paused.
     pub(crate) is_paused: bool,
     /// The status of its large values; `None` if its release does not report it.
@@ -89,6 +91,7 @@ impl Load {
                 options.kept_free_bytes
             }),
             is_refilling: status.refilling,
+            corrupt_records: done.corrupt_records,
             is_paused: done.tasks.iter().any(|it| it.paused && it.name == TaskKind::Moves.name()),
             large: done.large,
         }

@@ -37,6 +37,8 @@ crate::wire_struct! {
         pub lost: ValueCount,
         /// Its disk is new, and the other nodes have not yet confirmed that every write has its copies again.
         pub has_new_disk: bool = false,
+        /// The values at risk that cannot be read without the nodes that are down.
+        pub unreadable: u64 = 0,
     }
 }
 

@@ -640,6 +640,7 @@ pub(crate) fn status() -> StatusDone {
         at_risk: ValueCount { known: 3, counted: 2 },
         lost: ValueCount { known: 1, counted: 0 },
         has_new_disk: true,
+        unreadable: 1,
     };
     let (peers, tasks) = (vec![peer], vec![task]);
     let catalog =

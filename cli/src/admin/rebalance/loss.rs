@@ -22,6 +22,10 @@ pub(crate) struct Loss {
     pub(crate) buckets: Vec<Missing>,
     /// The number of partitions in which parts of large values may be unreadable; 0 if no node reports large values.
     pub(crate) large_value_partitions: usize,
+    /// The most large values that one remaining node cannot read without the absent nodes, or has yet to check.
+    pub(crate) large_values: u64,
+    /// The most corrupt records on one remaining node. The only other copy of a write may be on a lost node.
+    pub(crate) corrupt_records: u64,
 }
 
 /// The possible data loss in one bucket.
@@ -75,7 +79,11 @@ impl Loss {
         } else {
             0
         };
-        Ok(Loss { nodes, buckets, large_value_partitions })
+        let remaining = || survey.loads.values().filter(|_| !nodes.is_empty());
+        let large = remaining().filter_map(|load| load.large);
+        let large_values = large.map(|it| it.unreadable + it.unchecked).max().unwrap_or(0);
+        let corrupt_records = remaining().map(|load| load.corrupt_records).max().unwrap_or(0);
+        Ok(Loss { nodes, buckets, large_value_partitions, large_values, corrupt_records })
     }
 }
 
@@ -171,6 +179,16 @@ mod tests {
         survey.loads.get_mut(&NodeId(3)).expect("a load").is_refilling = true;
         let found = loss(&survey, &["n2"], false).expect("a majority");
         assert_eq!((found.buckets[0].in_doubt, found.buckets[0].gone), (64, 0));
+    }
+
+    #[test]
+    fn known_damage_on_a_remaining_node_counts_as_a_possible_loss() {
+        let mut survey = without(3, &[2]);
+        let load = survey.loads.get_mut(&NodeId(3)).expect("a load");
+        load.large.get_or_insert_default().unreadable = 2;
+        load.corrupt_records = 1;
+        let found = loss(&survey, &["n2"], false).expect("a majority");
+        assert_eq!((found.large_values, found.corrupt_records), (2, 1));
     }
 
     #[test]

@@ -78,6 +78,7 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
             of_all(loss.large_value_partitions)
         ));
     }
+    lines.extend(known_damage(loss, style));
     if lines.len() == 1 {
         lines.push(
             "no data is lost: every write that met its bucket's write quorum is on a remaining node".to_owned(),
@@ -86,11 +87,27 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     lines
 }
 
+/// Warns of damage on the remaining nodes that only the lost ones could repair.
+fn known_damage(loss: &Loss, style: Style) -> Vec<String> {
+    let large = (
+        loss.large_values,
+        "large value",
+        "unreadable without the absent nodes, or not checked yet",
+    );
+    let records = (loss.corrupt_records, "record", "corrupt on a remaining node");
+    let line = |(count, what, state): (u64, &str, &str)| {
+        let (warning, count) = (style.warn("may be gone:"), units::plural(count, what));
+        format!("{warning} at least {count}, {state}. Start the absent nodes if you can")
+    };
+    [large, records].into_iter().filter(|(count, ..)| *count > 0).map(line).collect()
+}
+
 pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
     let bucket = |Missing { bucket, w, in_doubt, gone, .. }: &Missing| json!({ "bucket": bucket.as_str(), "w": w, "partitions_in_doubt": in_doubt, "partitions_gone": gone });
     json!({
         "lost": survey.names(loss.nodes.iter().copied()), "partitions": survey.cluster.layout.partitions().get(),
         "buckets": loss.buckets.iter().map(bucket).collect::<Vec<_>>(),
         "large_value_partitions_in_doubt": loss.large_value_partitions,
+        "large_values_in_doubt": loss.large_values, "corrupt_records": loss.corrupt_records,
     })
 }

@@ -1367,6 +1367,7 @@ class LargeValueStatus:
     at_risk: ValueCount
     lost: ValueCount
     has_new_disk: bool = False
+    unreadable: int = 0
 
 
 class CatalogState(OpenEnum):

@@ -40,6 +40,8 @@ pub(crate) struct Entry {
     pub(crate) has_unreported_loss: bool,
     /// No local fragment header could be read, so the last check does not know which nodes lack their share.
     pub(crate) has_unreadable_headers: bool,
+    /// The value cannot be read without the nodes that are down.
+    pub(crate) needs_absent_nodes: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -54,6 +56,7 @@ pub(crate) struct Unsettled {
     /// For each node, the number of entries that list it as lacking its share.
     lacking: BTreeMap<NodeId, u64>,
     with_unreadable_headers: u64,
+    needing_absent_nodes: u64,
 }
 
 impl Unsettled {
@@ -77,6 +80,11 @@ impl Unsettled {
     /// Counts the uploads that could not be checked because of read errors.
     pub(crate) fn with_unreadable_headers(&self) -> u64 {
         self.with_unreadable_headers
+    }
+
+    /// Counts the values that cannot be read without the nodes that are down.
+    pub(crate) fn needing_absent_nodes(&self) -> u64 {
+        self.needing_absent_nodes
     }
 
     pub(crate) fn unchecked(&self) -> u64 {
@@ -105,6 +113,7 @@ impl Unsettled {
             count.counted += u64::from(entry.is_counted);
             self.fragments += entry.fragments;
             self.with_unreadable_headers += u64::from(entry.has_unreadable_headers);
+            self.needing_absent_nodes += u64::from(entry.needs_absent_nodes);
             entry.lacking.iter().for_each(|node| *self.lacking.entry(*node).or_default() += 1);
             self.entries.insert(upload, entry);
         }
@@ -117,6 +126,7 @@ impl Unsettled {
         count.counted -= u64::from(entry.is_counted);
         self.fragments -= entry.fragments;
         self.with_unreadable_headers -= u64::from(entry.has_unreadable_headers);
+        self.needing_absent_nodes -= u64::from(entry.needs_absent_nodes);
         entry.lacking.iter().for_each(|node| *self.lacking.entry(*node).or_default() -= 1);
         Some(entry)
     }

@@ -285,6 +285,7 @@ impl VisitUpload {
             entry.lacking = if is_repaired { lacking } else { BTreeSet::new() };
             (entry.risk, entry.is_counted) = (risk, is_counted);
             entry.has_unreadable_headers = false;
+            entry.needs_absent_nodes = is_unreadable && risk == Risk::Waiting;
         });
         if risk == Risk::Repairing {
             turn.round.ensure_retry(turn.now);
