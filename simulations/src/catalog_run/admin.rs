@@ -17,7 +17,7 @@ use super::node::WALL_START_MS;
 use super::{Asked, CatalogRun, Event, OpenRequest};
 use crate::checkers::p33_catalog::{Origin, SettingsId};
 use crate::reached::Rare;
-use crate::violation::Violation;
+use crate::violation::{Property, Violation};
 
 /// The TTL of some settings is their id times this. It is far longer than a run, and more than twice the error of any clock.
 const TTL_STEP_MS: u64 = 10_000_000;
@@ -215,6 +215,16 @@ impl CatalogRun<'_> {
         self.history.check_answer(open.newest, &answer, |it| it.buckets.get(&bucket) == Some(&id))
     }
 
+    /// Checks that a node has asked its peers after a read arrived. Answers to an earlier barrier may precede an acknowledged change, but
+    /// a read rarely falls into that moment.
+    fn check_barrier(&self, open: &OpenRequest) -> Result<(), Violation> {
+        let Some(process) = &self.nodes[usize::from(open.node)].process else { return Ok(()) };
+        let has_peers = process.engine.epoch().voters().len() > 1;
+        Property::P33.check(!has_peers || process.asked_position_ns >= Some(open.began_ns), || {
+            "a read of the catalog is answered by a barrier that began before it".to_owned()
+        })
+    }
+
     pub(super) fn receive_for_admin(
         &mut self,
         open: &OpenRequest,
@@ -239,6 +249,9 @@ impl CatalogRun<'_> {
             self.deletions.note_response(*bucket, response.as_ref());
         }
         let Some(response) = response else { return Ok(()) };
+        if let (List | Show { .. }, Response::Buckets(_)) = (asked, &response) {
+            self.check_barrier(open)?;
+        }
         match (asked, response) {
             (
                 Write { bucket, .. } | Show { bucket, .. } | DeleteBucket(bucket),

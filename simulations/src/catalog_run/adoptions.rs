@@ -5,11 +5,12 @@ use std::sync::Arc;
 use kvorum_node::catalog::{Catalog, Update};
 use kvorum_node::epoch::{CatalogPhase, Epoch};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
-use kvorum_protocol::{BucketName, BucketSettings};
+use kvorum_protocol::{BucketName, BucketSettings, TokenId};
 use kvorum_ring::NodeId;
 
 use super::admin::{IMPORTED_SETTINGS, settings_in};
 use super::gossip::valid_tokens;
+use super::node::Process;
 use super::versions::keeps_versions;
 use super::{CatalogRun, Local};
 use crate::checkers::p33_catalog::State;
@@ -40,6 +41,27 @@ impl CatalogRun<'_> {
         let known = newest.filter(|it| it.position.revision > adopted.position.revision);
         let catalog = update.applied_to(Some(known.unwrap_or(adopted)));
         announced.extend(catalog.map(|catalog| (now_ns, catalog)));
+    }
+
+    /// Checks that a stalled node refuses the tokens whose revocation it has learned, but cannot adopt.
+    pub(super) fn check_stalled_tokens(&self, node: u16) -> Result<(), Violation> {
+        let (process, now) = (&self.nodes[usize::from(node)].process, self.now_at(node));
+        let Some(Process { engine, announced, .. }) = process else { return Ok(()) };
+        let (Some(adopted), Some((_, learned))) = (&engine.view().catalog, announced.last()) else {
+            return Ok(());
+        };
+        if learned.position.revision <= adopted.position.revision || !engine.is_stalled_behind(now)
+        {
+            return Ok(());
+        }
+        let is_revoked = |id: &TokenId| valid_tokens(learned).all(|valid| valid != *id);
+        let mut revoked = valid_tokens(adopted).filter(is_revoked);
+        let accepted = revoked.find(|id| engine.check_token_is_current(now, *id).is_ok());
+        Property::P33.check(accepted.is_none(), || {
+            format!(
+                "a stalled node accepts {accepted:?}, although it has learned of its revocation"
+            )
+        })
     }
 
     pub(super) fn adopt_epoch(&mut self, node: u16, epoch: &Arc<Epoch>) {

@@ -70,7 +70,7 @@ pub(super) struct Node {
 }
 
 pub(super) struct Process {
-    engine: Engine,
+    pub(super) engine: Engine,
     pub(super) startup: Startup,
     pub(super) store: Opened<SimFiles, MemoryIndex>,
     commits: VecDeque<CommitJob>,
@@ -81,6 +81,8 @@ pub(super) struct Process {
     tick_ns: Option<u64>,
     /// The catalogs that peers have announced to it, in ascending order, each with the time of its arrival.
     pub(super) announced: Vec<(u64, Arc<Catalog>)>,
+    /// When it last asked a peer for the position of its catalog.
+    pub(super) asked_position_ns: Option<u64>,
     /// For each peer that it considers up, the number of their connection.
     pub(super) peers: Vec<Option<u32>>,
 }
@@ -307,6 +309,7 @@ impl CatalogRun<'_> {
             saving: None,
             tick_ns: None,
             announced: Vec::new(),
+            asked_position_ns: None,
             peers,
         });
         self.log(Some(number), || "starts".to_owned());
@@ -509,6 +512,10 @@ impl CatalogRun<'_> {
                 frame.epoch, frame.catalog.revision
             )
         });
+        let now_ns = self.now_ns();
+        if let (PeerMessage::AskPosition, Some(process)) = (&frame.message, self.process(from)) {
+            process.asked_position_ns = Some(now_ns);
+        }
         let checked = self.check_paxos(from, frame);
         self.report(checked, Some(from));
         let frame = encode(frame);
@@ -528,6 +535,7 @@ impl CatalogRun<'_> {
             let from = self.node(from).id;
             self.note_announcement(to, from, &frame);
             self.feed(to, Input::Peer { from, frame });
+            self.report(self.check_stalled_tokens(to), Some(to));
         }
     }
 }

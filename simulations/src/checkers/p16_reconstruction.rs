@@ -53,6 +53,13 @@ pub fn check(part: u64, spread: &Spread, members: &Zones, copies: usize) -> Resu
     Err(Violation::new(Property::P16, what))
 }
 
+/// Checks that a node declares a value lost only while it reaches every member. An absent one may hold the missing fragments.
+pub fn check_loss(is_new_loss: bool, absent: usize) -> Result<(), Violation> {
+    Property::P16.check(!is_new_loss || absent == 0, || {
+        format!("a value is declared lost while {absent} members cannot be reached")
+    })
+}
+
 /// Checks that a node's final status reports no value as unchecked, at risk or lost.
 pub fn check_status(node: u16, status: LargeValueStatus) -> Result<(), Violation> {
     if status.is_safe() && status.lost.known == 0 {

@@ -159,6 +159,13 @@ impl Votes {
     }
 }
 
+/// Checks a tombstone that a node removes. The floor on its disk must keep the key's next revisions above the tombstone's.
+pub fn check_floor(removed: Position, floor: u64) -> Result<(), Violation> {
+    Property::P27.check(removed.rank.1 <= floor, || {
+        format!("the tombstone {removed:x?} is removed while the floor is {floor}")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -253,6 +253,9 @@ impl World {
         let owners = self.owners_in(self.epoch_of(node), key);
         let checked = self.acceptors.votes.entry(key).or_default().remove(at, &owners);
         self.report(checked, Some(node), Some(key));
+        let kept = self.nodes[usize::from(node)].kept.as_ref();
+        let floor = kept.map_or(0, |kept| kept.floor.count);
+        self.report(p27_votes::check_floor(at, floor), Some(node), Some(key));
     }
 
     /// Checks a response that a node sends to a client.

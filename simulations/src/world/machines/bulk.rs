@@ -305,6 +305,7 @@ impl World {
     /// Gives a bulk machine one input, and leaves the effects to the caller's `pump`.
     pub(crate) fn give_bulk_input(&mut self, number: u16, input: BulkInput) {
         let now = self.nodes[usize::from(number)].now(self.schedule.now_ns());
+        let me = self.nodes[usize::from(number)].id;
         self.note_check(number, &input);
         let Some(bulk) = self.bulk(number) else { return };
         let earlier = match &input {
@@ -334,8 +335,12 @@ impl World {
         bulk.disturbances += u64::from(has_failed || status != before);
         let has_found_damage = bulk.machine.damaged_fragments() > damaged_before;
         let has_dropped = status.fragments < before.fragments;
+        let is_new_loss = status.lost.known > before.lost.known;
+        let absent = |id: &NodeId| *id != me && !bulk.up.contains(id);
+        let absent = bulk.view.members.iter().map(|member| member.id).filter(absent).count();
         let checked = p17_fragment_gc::check_offers_end(bulk.machine.has_abandoned_offer())
             .and(p17_fragment_gc::check_conclusive(has_dropped, is_inconclusive))
+            .and(p16_reconstruction::check_loss(is_new_loss, absent))
             .and(p16_reconstruction::check_damage(status.is_safe(), has_found_damage));
         if let Some(earlier) = earlier {
             let view = Arc::clone(&bulk.view);
