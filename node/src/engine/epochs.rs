@@ -31,6 +31,7 @@ use kvorum_ring::{ClassId, NodeId};
 use kvorum_store::clock::NS_PER_MS;
 use kvorum_store::{Now, StoreRequest, Token};
 
+use crate::catalog::intent::check_deletable;
 use crate::catalog::{BucketTable, Catalog, Gossiped};
 use crate::engine::Engine;
 use crate::engine::cluster::view::ClusterView;
@@ -175,6 +176,19 @@ impl Epochs {
 
     pub(crate) fn end_dropping(&mut self, bucket: &BucketName) {
         self.change().dropping.retain(|(name, _)| name != bucket);
+    }
+
+    /// Whether this node's earlier store may have confirmed the deletion of a bucket. The epoch that names the new store includes that.
+    ///
+    /// Until then, this node acknowledges no write to the bucket. It could form a quorum with the one node that a deletion may miss.
+    pub(crate) fn may_have_forgotten_deletion(
+        &self,
+        me: NodeId,
+        epoch: &Epoch,
+        bucket: &BucketName,
+    ) -> bool {
+        let is_replaced = || epoch.stores.get(&me).is_some_and(|named| *named != self.kept.store);
+        epoch.catalog != CatalogPhase::Absent && is_replaced() && check_deletable(bucket).is_ok()
     }
 
     /// Whether this node's votes for keys count in an epoch, provided that its store is complete.

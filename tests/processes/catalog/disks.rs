@@ -140,3 +140,32 @@ fn nodes_that_have_all_lost_their_epoch_files_say_so_and_serve_after_the_documen
     reports(&site, "catalog_lost");
     assert_eq!(site.patiently(&["get", "first"]).text(), "paid");
 }
+
+#[test]
+fn a_stale_node_and_a_new_disk_acknowledge_no_write_to_a_deleted_bucket() {
+    let mut site = Site::make(3);
+    copy(&site, "n2", "n2.new");
+    NODES.iter().for_each(|name| site.start_node(name));
+    site.is_healthy();
+    run(&site, "bucket create orders").expect(0);
+    site.patiently(&["put", "first", "old", "--bucket", "orders", "-w", "3"]);
+    site.stop("n3");
+    run(&site, "bucket delete orders --force").expect(0);
+    run(&site, "bucket create orders").expect(0);
+    ["n1", "n2"].into_iter().for_each(|name| site.stop(name));
+    fs::remove_dir_all(site.directory("n2")).expect("removed");
+    copy(&site, "n2.new", "n2");
+    ["n3", "n2"].into_iter().for_each(|name| site.start_node(name));
+
+    for name in ["n2", "n3"] {
+        let endpoint = site.endpoint(name);
+        site.patiently(&["put", name, "v", "--endpoint", &endpoint]);
+        let put =
+            run(&site, &format!("put k lost --bucket orders --timeout 1s --endpoint {endpoint}"));
+        assert_ne!(put.code, Some(0), "{put:?}");
+    }
+    site.start_node("n1");
+    site.is_healthy();
+    site.patiently(&["put", "k", "kept", "--bucket", "orders", "-w", "3"]);
+    assert_eq!(run(&site, "get k --bucket orders").expect(0).text(), "kept");
+}

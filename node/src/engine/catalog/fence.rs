@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvorum_protocol::message::{OwnerCause, OwnerFailure};
+use kvorum_protocol::message::{OwnerCause, OwnerFailure, Way};
 use kvorum_protocol::{BucketName, RequestError};
 use kvorum_ring::{ClassId, NodeId};
 
@@ -47,6 +47,16 @@ impl Engine {
             message => voted_bucket(view, message),
         };
         bucket.is_some_and(|bucket| view.has_changed_since(bucket, revision))
+    }
+
+    /// Whether the message is a client's write to a bucket whose deletion this node may have forgotten.
+    pub(in crate::engine) fn may_write_to_deleted(&self, message: &PeerMessage) -> bool {
+        let key = match message {
+            PeerMessage::Replicate { key, way: Way::Write, .. } => key,
+            PeerMessage::Hold { held, .. } => &held.key,
+            _ => return false,
+        };
+        self.epochs.may_have_forgotten_deletion(self.me, &self.view.epoch, &key.bucket)
     }
 
     /// Answers [`PeerMessage::Confirm`].

@@ -18,7 +18,7 @@ use kvorum_protocol::message::{
     Happened, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
 };
 use kvorum_protocol::version::Floor;
-use kvorum_protocol::{EncodedSet, RecordKey, Space};
+use kvorum_protocol::{BucketName, EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
 use kvorum_store::{Now, StoreEvent, StoreRequest, StoreWrite, Token};
 
@@ -291,6 +291,11 @@ impl Turn<'_> {
     /// Whether this node's votes for keys count, provided that its store is complete.
     pub(crate) fn may_vote(&self) -> bool {
         self.epochs.may_vote(self.me, &self.view.epoch, self.planted)
+    }
+
+    /// Whether this node must not acknowledge writes to a bucket, because it may have forgotten the bucket's deletion.
+    pub(crate) fn may_have_forgotten_deletion(&self, bucket: &BucketName) -> bool {
+        self.epochs.may_have_forgotten_deletion(self.me, &self.view.epoch, bucket)
     }
 
     /// Waits for the next read barrier, which answers through [`Machine::on_response`]. Once it has passed, the view has every edit of the

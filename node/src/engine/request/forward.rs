@@ -8,7 +8,7 @@
 //!   the load on a cluster that is slow as a whole.
 //! - **A write** goes to one owner only, because an owner that stops responding may have applied it. The client gets "outcome unknown" and
 //!   retries with the same operation id, which the next coordinator looks up first.
-//! - **A node-local refusal** (full or stalled disk, wrong clock, shutdown) has applied nothing, so even a write fails over. If all owners
+//! - **A node-local refusal** (full, stalled or new disk, wrong clock, shutdown) has applied nothing, so even a write fails over. If all owners
 //!   refuse, the client gets the refusal: a fallback could never deliver its hint to them. An owner that has to refuse a write as its
 //!   coordinator forwards it in the same way.
 //! - **An owner that fails repeatedly** is tried last (`cluster/breaker.rs`).
@@ -304,8 +304,12 @@ fn local_cause(error: &RequestError) -> Option<OwnerCause> {
         RequestError::Stopping => Some(OwnerCause::Stopping),
         RequestError::DiskFull => Some(OwnerCause::DiskFull),
         RequestError::ClockSkew { .. } => Some(OwnerCause::ClockSkew),
-        RequestError::Unavailable { causes, .. } => match causes[..] {
+        RequestError::Unavailable { needed, causes, .. } => match causes[..] {
             [OwnerFailure { cause: OwnerCause::Stalled, .. }] => Some(OwnerCause::Stalled),
+            // With a larger quorum, the cause is another owner's.
+            [OwnerFailure { cause: OwnerCause::Refilling, .. }] if *needed == 1 => {
+                Some(OwnerCause::Refilling)
+            }
             _ => None,
         },
         _ => None,

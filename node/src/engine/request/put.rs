@@ -55,6 +55,7 @@ use kvorum_protocol::{
 use kvorum_ring::NodeId;
 use kvorum_store::{Hint, MintedDot, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
 
+use crate::catalog::intent::unavailable;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
@@ -641,6 +642,7 @@ impl Put {
                     | OwnerCause::TimedOut
                     | OwnerCause::Stopping
                     | OwnerCause::DiskFull
+                    | OwnerCause::Refilling
             )
         };
         let failures = self.copies.owners().failures();
@@ -739,6 +741,9 @@ impl Writes<Peers> for Put {}
 
 impl Machine for Put {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if turn.may_have_forgotten_deletion(&self.write.place.key.bucket) {
+            return self.fail(turn, unavailable(turn.me, OwnerCause::Refilling));
+        }
         match &self.write.change {
             Change::Stamped(stamping) => {
                 let (place, sloppy) = (&self.write.place, self.write.sloppy);
