@@ -248,7 +248,7 @@ impl Draws {
 enum Event {
     Start,
     Answer { from: NodeId, number: u32, answer: BulkMessage },
-    Response(Response),
+    Response(Box<Response>),
     Verdict(Verdict),
     ChildEnded,
     Deadline,
@@ -457,7 +457,7 @@ impl Bulk {
             }
             BulkInput::Disk { job, done } => self.finish_job(now, job, done),
             BulkInput::Answered { task, response } => {
-                self.turn(now, task, Event::Response(response));
+                self.turn(now, task, Event::Response(Box::new(response)));
             }
             BulkInput::Judged { task, verdict } => {
                 self.turn(now, task, Event::Verdict(verdict));
@@ -650,7 +650,7 @@ impl Bulk {
                 self.effects.push_back(BulkEffect::Pass { client, request_id, request });
             }
             (Origin::Task(parent), Outcome::Answer(response)) => {
-                self.turn(now, parent, Event::Response(response));
+                self.turn(now, parent, Event::Response(Box::new(response)));
             }
             _ => {}
         }
@@ -916,7 +916,7 @@ fn dispatch(task: &mut dyn Task, turn: &mut Turn<'_>, event: Event) -> Progress 
     match event {
         Event::Start => task.start(turn),
         Event::Answer { from, number, answer } => task.on_answer(turn, from, number, answer),
-        Event::Response(response) => task.on_response(turn, response),
+        Event::Response(response) => task.on_response(turn, *response),
         Event::Verdict(verdict) => task.on_verdict(turn, verdict),
         Event::ChildEnded => task.on_child(turn),
         Event::Deadline => task.on_deadline(turn),

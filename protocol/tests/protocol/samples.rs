@@ -15,8 +15,8 @@ use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
     BeginUpload, Bucket, BucketRequest, BucketRevision, BucketSet, BucketSettings, Buckets,
     CatalogList, CatalogState, CatalogStatus, CertificateErrors, CertificateRevoke, ChangeRefusal,
-    Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload, Get,
-    GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone,
+    CorruptKey, Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload,
+    Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone,
     LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem, ListedToken,
     LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure,
     PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome,
@@ -587,6 +587,10 @@ fn topology() -> TopologyDone {
     }
 }
 
+fn corrupt_keys() -> Vec<CorruptKey> {
+    vec![CorruptKey { bucket: "default".parse().expect("a bucket name"), key: key("greeting") }]
+}
+
 pub(crate) fn status() -> StatusDone {
     let node = NodeStatus {
         node: NODE,
@@ -646,8 +650,6 @@ pub(crate) fn status() -> StatusDone {
     let catalog =
         CatalogStatus { state: CatalogState::Active, revision: 17, conflicts: vec![NODE] };
     let (large, catalog) = (Some(large), Some(catalog));
-    let bucket = "default".parse().expect("a bucket name");
-    let corrupt_keys = vec![kvorum_protocol::message::CorruptKey { bucket, key: key("greeting") }];
     StatusDone {
         node,
         peers,
@@ -657,7 +659,7 @@ pub(crate) fn status() -> StatusDone {
         large,
         catalog,
         corrupt_records: 2,
-        corrupt_keys,
+        corrupt_keys: corrupt_keys(),
     }
 }
 

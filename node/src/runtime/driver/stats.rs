@@ -132,6 +132,15 @@ fn reading(done: u64, total: u64, running_ms: u64) -> Reading {
     Reading { done, total, per_s, running_ms, ..Reading::default() }
 }
 
+/// The first of these keys, under the names that clients use.
+fn corrupt_keys<'a>(keys: impl Iterator<Item = &'a RecordKey>) -> Vec<CorruptKey> {
+    let named = |RecordKey { bucket, key, .. }: &RecordKey| CorruptKey {
+        bucket: bucket.plain().into_owned(),
+        key: key.clone(),
+    };
+    keys.take(crate::runtime::limits::CORRUPT_KEYS_LISTED).map(named).collect()
+}
+
 #[cfg(test)]
 mod upkeep_tests {
     use kvorum_protocol::message::{TaskKind, TaskState};
@@ -172,13 +181,4 @@ mod upkeep_tests {
         assert_eq!(shown[1].reading.total, 20);
         assert_eq!((shown[2].state, shown[2].reading.left_ms()), (TaskState::Running, Some(300)));
     }
-}
-
-/// The first of these keys, under the names that clients use.
-fn corrupt_keys<'a>(keys: impl Iterator<Item = &'a RecordKey>) -> Vec<CorruptKey> {
-    let named = |RecordKey { bucket, key, .. }: &RecordKey| CorruptKey {
-        bucket: bucket.plain().into_owned(),
-        key: key.clone(),
-    };
-    keys.take(crate::runtime::limits::CORRUPT_KEYS_LISTED).map(named).collect()
 }
