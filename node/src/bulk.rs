@@ -294,8 +294,8 @@ pub struct Bulk {
     bytes: usize,
     round: Round,
     startup: Startup,
-    /// Earliest time for the next `CannotWrite` broadcast, in monotonic nanoseconds.
     record_losses: u64,
+    /// Earliest time for the next `CannotWrite` broadcast, in monotonic nanoseconds.
     warned_ns: u64,
     /// The counts last reported to the engine.
     reported_count: Option<FragmentCount>,

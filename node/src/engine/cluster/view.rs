@@ -365,7 +365,6 @@ impl ClusterView {
 /// The owners of a partition in one layout. Empty if the class or partition does not exist.
 fn owners_in(layout: &Layout, class: ClassId, partition: PartitionId) -> Owners {
     let mut owners = Owners::new();
-    // On every request's path, where this is measurably faster than `collect`.
     for owner in layout.preference(class, partition).iter().flat_map(Preference::owners) {
         owners.push(owner);
     }

@@ -8,9 +8,9 @@
 //!   the load on a cluster that is slow as a whole.
 //! - **A write** goes to one owner only, because an owner that stops responding may have applied it. The client gets "outcome unknown" and
 //!   retries with the same operation id, which the next coordinator looks up first.
-//! - **A node-local refusal** (full, stalled or new disk, wrong clock, shutdown) has applied nothing, so even a write fails over. If all owners
-//!   refuse, the client gets the refusal: a fallback could never deliver its hint to them. An owner that has to refuse a write as its
-//!   coordinator forwards it in the same way.
+//! - **A node-local refusal** (full, stalled or new disk, wrong clock, shutdown) has applied nothing, so even a write fails over. If all
+//!   owners refuse, the client gets the refusal: a fallback could never deliver its hint to them. An owner that has to refuse a write as
+//!   its coordinator forwards it in the same way.
 //! - **An owner that fails repeatedly** is tried last (`cluster/breaker.rs`).
 
 use std::collections::VecDeque;
