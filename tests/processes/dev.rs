@@ -30,8 +30,8 @@ pub(crate) fn directory() -> TempDir {
 impl Dev {
     /// A cluster of `nodes` nodes whose data is kept below `home`.
     pub(crate) fn start(home: &Path, nodes: u16) -> Dev {
-        let nodes = nodes.to_string();
-        Dev::launch(home, &["--port-base", "0", "--nodes", &nodes])
+        let first_port = crate::site::free_ports(10 * nodes).to_string();
+        Dev::launch(home, &["--port-base", &first_port, "--nodes", &nodes.to_string()])
     }
 
     /// Restarts the cluster in `home`, or only one of its nodes.

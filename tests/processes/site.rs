@@ -1,13 +1,14 @@
 //! A test cluster that is deployed with an operator's commands: it has certificates and no plaintext port. Each named node has a directory
 //! and a log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{TcpListener, UdpSocket};
+use std::ops::Range;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use kvorum_client::{Config, Identity};
@@ -22,23 +23,32 @@ use crate::until::until;
 /// The names of the initial members.
 pub(crate) const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
-/// The first of three free ports below the ephemeral range. No two calls return the same ports.
+/// The ports of the tests. They lie below the default ports, those that `kv dev` picks by itself, and the ephemeral ones. So nothing takes
+/// the ports of a node that is starting or stopped.
+const PORTS: Range<u16> = 1_100..7_000;
+
+/// The first of three free ports.
 pub(crate) fn free_base() -> u16 {
     free_bases(1)
 }
 
 /// Like [`free_base`], for this many nodes with consecutive ports.
 pub(crate) fn free_bases(nodes: u16) -> u16 {
-    static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    free_ports(3 * nodes)
+}
+
+/// The first of `count` consecutive free ports. They are handed out in turn, from a random start.
+pub(crate) fn free_ports(count: u16) -> u16 {
+    static NEXT: LazyLock<Mutex<u16>> = LazyLock::new(|| Mutex::new(rand::random_range(PORTS)));
     let is_free = |port| {
         TcpListener::bind(("127.0.0.1", port)).is_ok()
             && UdpSocket::bind(("127.0.0.1", port)).is_ok()
     };
-    until("three free ports in a row", || {
-        let base = 10_000 + rand::random::<u16>() % 7_000 * 3;
-        let mut taken = TAKEN.lock().expect("no holder panicked");
-        let is_new = (0..nodes).all(|node| taken.insert(base + 3 * node));
-        (is_new && (base..base + 3 * nodes).all(is_free)).then_some(base)
+    until("free ports in a row", || {
+        let mut next = NEXT.lock().expect("no holder panicked");
+        let first = if *next + count > PORTS.end { PORTS.start } else { *next };
+        *next = first + count;
+        (first..first + count).all(is_free).then_some(first)
     })
 }
 

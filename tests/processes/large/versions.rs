@@ -150,20 +150,25 @@ fn a_check_that_cannot_run_says_why_and_does_not_succeed() {
         let repaired = site.kv(&["repair", "key", "film", "--bucket", "five"]);
         repaired.text().contains("has all its fragments").then_some(())
     });
-    fragment_files(&site).iter().for_each(|file| fs::remove_file(file).expect("removed"));
 
     let config = anonymous(&site);
-    let with_right = |right: &str, command: [&str; 2]| {
+    let [reader, writer] = ["read", "write"].map(|right| {
         let grant = format!("five:{right}");
-        let token = site.kv(&["auth", "create", right, "--bucket", &grant]).expect(0).text();
+        site.kv(&["auth", "create", right, "--bucket", &grant]).expect(0).text()
+    });
+    let with_token = |token: &str, command: [&str; 2]| {
         let arguments = [&command[..], &["film", "--bucket", "five"]].concat();
-        let run = bearer(&site, &config, Some(&token), &arguments);
-        run.text() + &run.stderr
+        bearer(&site, &config, Some(token), &arguments)
     };
-    let why = with_right("read", ["key", "why"]);
+    // A reconstruction that an earlier repair has started may still write a fragment.
+    let repair = until("the value is lost", || {
+        fragment_files(&site).iter().for_each(|file| _ = fs::remove_file(file));
+        Some(with_token(&writer, ["repair", "key"])).filter(|repair| repair.code == Some(7))
+    });
+    assert!(repair.text().contains("with the right to read"), "{}", repair.text());
+    let why = with_token(&reader, ["key", "why"]);
+    let why = why.text() + &why.stderr;
     assert!(why.contains("needs the right to write") && !why.contains("kv repair"), "{why}");
-    let repair = with_right("write", ["repair", "key"]);
-    assert!(repair.contains("with the right to read"), "{repair}");
 
     site.kv(&["bucket", "set", "five", "-r", "4"]).expect(0);
     site.kv(&["repair", "key", "film", "--bucket", "five"]).expect(14);
