@@ -56,8 +56,12 @@ impl World {
         let known: BTreeMap<u16, Bits> =
             (0..self.plan.topology.keys).filter(is_covered).map(held).collect();
         let replicas = known.keys().flat_map(|key| owners.iter().map(|owner| (*key, *owner)));
-        let applied =
-            replicas.map(|(key, owner)| ((key, owner), self.applied_at(owner, key))).collect();
+        // A crash may have dropped all that an owner had applied.
+        let applied = |(key, owner)| match self.has_record(owner, key) {
+            true => ((key, owner), self.applied_at(owner, key)),
+            false => ((key, owner), Bits::new()),
+        };
+        let applied = replicas.map(applied).collect();
         let owners = self.owner_states(order.key);
         self.repairs.push(RepairTask {
             order,
@@ -134,6 +138,17 @@ impl World {
                 self.report(checked, Some(owner), Some(key));
             }
         }
+    }
+
+    /// Whether an owner's store has a record of a key, synced or not.
+    fn has_record(&self, owner: u16, key: u16) -> bool {
+        let node = &self.nodes[usize::from(owner)];
+        let record = self.record_of(self.keys[usize::from(key)].clone());
+        let is_in_memory = node.process.as_ref().is_some_and(|process| {
+            process.shard.place_of(&record).is_some()
+                || process.pending.iter().any(|one| (one.key, one.shelf) == (key, Shelf::Owned))
+        });
+        is_in_memory || node.index.entry(&record.to_index_bytes()).is_some()
     }
 
     /// The versions that an owner has ever applied. The comparison of a partition does not wait for their sync.

@@ -185,7 +185,10 @@ impl Watcher {
     }
 
     /// The digests that the watcher may have. A value with an expiry may have been read at either side of it.
-    fn expected(&self, key: u16, rule: Rule) -> [u128; 2] {
+    ///
+    /// In a `consensus` bucket, a read removes an expired value from the owners. One that has expired at `wall_ms` stays there only if
+    /// nobody has read it since, and scans omit it.
+    fn expected(&self, key: u16, rule: Rule, wall_ms: u64) -> [u128; 2] {
         // In a `consensus` bucket, the last reads may have chosen a state without one of the owners.
         let set = self.records[&key].values().flatten().max_by_key(|set| set.rank());
         let has_value = |set: &&EncodedSet| match rule {
@@ -195,7 +198,10 @@ impl Watcher {
             Rule::Counter | Rule::Set | Rule::Map | Rule::Register => set.live() > 0,
         };
         let digest = set.filter(has_value).map_or(0, |set| set.live_digest().0);
-        let expires = set.is_some_and(|set| set.agreement().is_none() && set.has_expired(u64::MAX));
+        let expires = set.is_some_and(|set| match set.agreement() {
+            Some(_) => set.has_expired(wall_ms),
+            None => set.has_expired(u64::MAX),
+        });
         [digest, if expires { 0 } else { digest }]
     }
 }
@@ -219,8 +225,9 @@ impl World {
     /// P28: the watcher's state equals the cluster's.
     pub(crate) fn check_watcher(&mut self) {
         let Some(watcher) = self.watcher.take() else { return };
+        let (_, latest_ms) = self.wall_clocks();
         for key in watcher.records.keys().copied() {
-            let expected = watcher.expected(key, self.plan.rule);
+            let expected = watcher.expected(key, self.plan.rule, latest_ms);
             let digest = *watcher.delivered.digests.get(&self.keys[usize::from(key)]).unwrap_or(&0);
             let what = || {
                 format!("the watcher has digest {digest:x}, but the owners have {:x}", expected[0])
