@@ -7,7 +7,8 @@ use kvorum_client::admin::Cluster;
 use kvorum_client::{Client, ErrorKind, OperationError};
 use kvorum_node::limits::{STEP_BYTES, STEPS_MOST_PER_S};
 use kvorum_protocol::message::{
-    BucketSettings, ClusterMember, DiskRoom, LargeValueStatus, MemberState, StatusDone, TaskKind,
+    BucketSettings, ClusterMember, DiskFault, DiskRoom, LargeValueStatus, MemberState, StatusDone,
+    TaskKind,
 };
 use kvorum_protocol::{BucketName, RequestError};
 use kvorum_ring::{NodeId, Zone};
@@ -53,6 +54,8 @@ pub(crate) struct Load {
     pub(crate) is_refilling: bool,
     /// Its corrupt records that are not repaired yet.
     pub(crate) corrupt_records: u64,
+    /// Whether its disk fails for another reason than a lack of room.
+    pub(crate) has_failing_disk: bool,
     /// Whether its rebalancing task is paused.
     pub(crate) is_paused: bool,
     /// The status of its large values; `None` if its release does not report it.
@@ -92,6 +95,9 @@ impl Load {
             }),
             is_refilling: status.refilling,
             corrupt_records: done.corrupt_records,
+            has_failing_disk: status
+                .disk_fault
+                .is_some_and(|fault| !matches!(fault, DiskFault::NoSpace | DiskFault::NoInodes)),
             is_paused: done.tasks.iter().any(|it| it.paused && it.name == TaskKind::Moves.name()),
             large: done.large,
         }

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use kvorum_protocol::BucketName;
 use kvorum_protocol::message::BucketSettings;
+use kvorum_protocol::{BucketName, MergeRule};
 use kvorum_ring::{ClassId, Layout, NodeId, Preference};
 
 use crate::state::large_values::unreadable_partitions;
@@ -26,6 +26,10 @@ pub(crate) struct Loss {
     pub(crate) large_values: u64,
     /// The most corrupt records on one remaining node. The only other copy of a write may be on a lost node.
     pub(crate) corrupt_records: u64,
+    /// The remaining nodes whose disks fail. They may be unable to read their fragments.
+    pub(crate) failing_disks: Vec<NodeId>,
+    /// Whether the lost nodes are enough to acknowledge a write among themselves, as fallbacks if they are not its owners.
+    pub(crate) includes_sloppy_quorum: bool,
 }
 
 /// The possible data loss in one bucket.
@@ -83,7 +87,22 @@ impl Loss {
         let large = remaining().filter_map(|load| load.large);
         let large_values = large.map(|it| it.unreadable + it.unchecked).max().unwrap_or(0);
         let corrupt_records = remaining().map(|load| load.corrupt_records).max().unwrap_or(0);
-        Ok(Loss { nodes, buckets, large_value_partitions, large_values, corrupt_records })
+        let is_failing = |node: &NodeId| survey.loads[node].has_failing_disk && !nodes.is_empty();
+        let failing_disks = survey.loads.keys().copied().filter(is_failing).collect();
+        let lost = layout.members().iter().filter(|member| is_lost(member.id)).count();
+        let includes_sloppy_quorum = survey.buckets.values().any(|settings| {
+            settings.rule != MergeRule::Consensus
+                && quorum(layout, settings).is_some_and(|w| w <= lost)
+        });
+        Ok(Loss {
+            nodes,
+            buckets,
+            large_value_partitions,
+            large_values,
+            corrupt_records,
+            failing_disks,
+            includes_sloppy_quorum,
+        })
     }
 }
 
@@ -114,6 +133,15 @@ fn rows(layout: &Layout, class: ClassId) -> impl Iterator<Item = Preference<'_>>
         .filter_map(move |partition| layout.preference(class, partition))
 }
 
+/// The fewest lost copies that may lose an acknowledged write; `None` if the layout lacks the bucket's class.
+fn quorum(layout: &Layout, settings: &BucketSettings) -> Option<usize> {
+    let owners = rows(layout, settings.class).next()?.owners().len();
+    Some(match settings.rule {
+        MergeRule::Consensus => owners.div_ceil(2),
+        _ => settings.w.map_or(owners / 2 + 1, usize::from),
+    })
+}
+
 fn missing(
     layout: &Layout,
     bucket: &BucketName,
@@ -121,12 +149,8 @@ fn missing(
     is_gone: impl Fn(NodeId) -> bool,
     is_lost: impl Fn(NodeId) -> bool,
 ) -> Option<Missing> {
-    let owners = rows(layout, settings.class).next()?.owners().len();
-    let is_consensus = settings.rule == kvorum_protocol::MergeRule::Consensus;
-    let w = match is_consensus {
-        true => owners.div_ceil(2),
-        false => settings.w.map_or(owners / 2 + 1, usize::from),
-    };
+    let w = quorum(layout, settings)?;
+    let is_consensus = settings.rule == MergeRule::Consensus;
     let mut missing = Missing { bucket: bucket.clone(), is_consensus, w, in_doubt: 0, gone: 0 };
     for row in rows(layout, settings.class) {
         match row.owners().filter(|owner| is_lost(*owner)).count() {
@@ -186,9 +210,17 @@ mod tests {
         let mut survey = without(3, &[2]);
         let load = survey.loads.get_mut(&NodeId(3)).expect("a load");
         load.large.get_or_insert_default().unreadable = 2;
-        load.corrupt_records = 1;
+        (load.corrupt_records, load.has_failing_disk) = (1, true);
         let found = loss(&survey, &["n2"], false).expect("a majority");
         assert_eq!((found.large_values, found.corrupt_records), (2, 1));
+        assert_eq!(found.failing_disks, [NodeId(3)]);
+    }
+
+    #[test]
+    fn any_w_nodes_may_have_acknowledged_a_write() {
+        let one = loss(&without(6, &[1]), &["n1"], false).expect("a majority");
+        let two = loss(&without(6, &[1, 2]), &["n1", "n2"], false).expect("a majority");
+        assert_eq!((one.includes_sloppy_quorum, two.includes_sloppy_quorum), (false, true));
     }
 
     #[test]

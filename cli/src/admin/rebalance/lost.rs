@@ -79,6 +79,19 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
         ));
     }
     lines.extend(known_damage(loss, style));
+    if !loss.failing_disks.is_empty() {
+        lines.push(format!(
+            "{} large values that need a failing disk, on {}. Start the absent nodes if you can",
+            style.warn("may be gone:"),
+            survey.names(loss.failing_disks.iter().copied()).join(", ")
+        ));
+    }
+    if loss.includes_sloppy_quorum {
+        lines.push(format!(
+            "{} writes that the lost nodes acknowledged with a sloppy quorum, while they could not reach the other owners",
+            style.warn("may be gone:")
+        ));
+    }
     if lines.len() == 1 {
         lines.push(
             "no data is lost: every write that met its bucket's write quorum is on a remaining node".to_owned(),
@@ -94,7 +107,7 @@ fn known_damage(loss: &Loss, style: Style) -> Vec<String> {
         "large value",
         "unreadable without the absent nodes, or not checked yet",
     );
-    let records = (loss.corrupt_records, "record", "corrupt on a remaining node");
+    let records = (loss.corrupt_records, "record", "corrupt or unreadable on a remaining node");
     let line = |(count, what, state): (u64, &str, &str)| {
         let (warning, count) = (style.warn("may be gone:"), units::plural(count, what));
         format!("{warning} at least {count}, {state}. Start the absent nodes if you can")
@@ -109,5 +122,6 @@ pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
         "buckets": loss.buckets.iter().map(bucket).collect::<Vec<_>>(),
         "large_value_partitions_in_doubt": loss.large_value_partitions,
         "large_values_in_doubt": loss.large_values, "corrupt_records": loss.corrupt_records,
+        "failing_disks": survey.names(loss.failing_disks.iter().copied()), "sloppy_writes_in_doubt": loss.includes_sloppy_quorum,
     })
 }
