@@ -493,7 +493,7 @@ impl Transfer {
         }
     }
 
-    /// Like [`Transfer::of`], for an unreadable record. It counts as missing, except that the responder also wants a tombstone.
+    /// Like [`Transfer::of`], for a corrupt record. It counts as missing, except that the responder also wants a tombstone.
     pub fn of_damaged(clock: &Clock) -> Transfer {
         Transfer { gives: false, wants: !clock.is_empty() }
     }

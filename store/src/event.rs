@@ -98,7 +98,7 @@ pub enum StoreEvent {
         keys: Vec<RecordKey>,
         /// Whether more keys follow.
         more: bool,
-        /// Whether the list may be incomplete: some hints are unread, or queued for writing.
+        /// Whether the list may be incomplete: some hints are unread, queued for writing, or hidden by an I/O error.
         unread: bool,
     },
     /// The answer to [`crate::StoreRequest::Roots`].

@@ -174,7 +174,7 @@ pub(crate) struct Scrubbed {
     pub(crate) missing: Vec<Missing>,
     /// Entries that the index references and that cannot be read.
     pub(crate) unreadable: Vec<(RecordKey, Location)>,
-    /// Records in doubt.
+    /// Records in doubt, or behind an I/O error.
     pub(crate) doubted: Vec<RecordKey>,
     /// Index entries that describe their records wrongly.
     pub(crate) wrong: u64,

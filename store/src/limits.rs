@@ -158,10 +158,13 @@ pub const HINT_LISTING_BYTES: usize = 512;
 /// Hints that are read or dropped at once in the background.
 pub const HINTS_READING: usize = 64;
 
-/// Initial backoff for an unreadable hint, in milliseconds: enough to outlast a shortage of file descriptors. It doubles with each retry.
+/// Records with I/O errors that are tracked and read again. Further ones are noticed by their next read, or by a scrub.
+pub const UNREADABLE_RECORDS: usize = 128;
+
+/// Initial backoff for an unreadable hint or record, in milliseconds: enough to outlast a shortage of file descriptors. It doubles with each retry.
 pub const UNREADABLE_REST_MS: u64 = 1_000;
 
-/// Maximum backoff for an unreadable hint, in milliseconds.
+/// Maximum backoff for an unreadable hint or record, in milliseconds.
 pub const UNREADABLE_REST_LONGEST_MS: u64 = 60_000;
 
 /// Records digested in one job for a Merkle tree. Small records take a quarter of a millisecond in total.

@@ -18,6 +18,7 @@ mod inspect;
 mod lists;
 mod loads;
 mod purge;
+mod read_errors;
 mod recent;
 mod scrub;
 pub(crate) mod space;
@@ -116,6 +117,7 @@ pub struct Shard {
     space: Space,
     rebuilding: Rebuilding,
     doubts: Doubts,
+    read_errors: read_errors::ReadErrors,
     scrub: Scrub,
     upkeep: Upkeep,
     trees: Trees,
@@ -188,6 +190,7 @@ impl Shard {
             space: Space::new(recovered.spares),
             rebuilding: Rebuilding::No,
             doubts: Doubts::default(),
+            read_errors: read_errors::ReadErrors::default(),
             scrub,
             upkeep: Upkeep::default(),
             trees: recovered.trees,
@@ -406,6 +409,7 @@ impl Shard {
             self.space_deadline(),
             self.questions_deadline(),
             self.scrub_deadline(),
+            self.read_errors_deadline(),
             if has_hints { self.hints_deadline() } else { None },
         ];
         deadlines.into_iter().flatten().min()
@@ -459,6 +463,7 @@ impl Shard {
         self.advance_checkpoint();
         self.advance_questions();
         self.advance_scrub();
+        self.advance_read_errors();
         self.table.shrink(self.feed.pinned_from());
         if self.life == Life::Closing && self.is_quiet() && self.checkpoint.clean {
             self.life = Life::Closed;
@@ -608,6 +613,8 @@ pub struct ShardStats {
     pub records_healed: u64,
     /// Records that are damaged or in doubt.
     pub records_in_doubt: usize,
+    /// Further records whose last read failed with an I/O error. Only a limited number is tracked.
+    pub records_unreadable: usize,
     /// Progress of the scrub.
     pub scrub: ScrubProgress,
     /// The hints.
@@ -664,6 +671,7 @@ impl Shard {
             records_damaged: self.doubts.damaged,
             records_healed: self.doubts.healed,
             records_in_doubt: self.doubts.keys.len(),
+            records_unreadable: self.read_errors.keys.difference(&self.doubts.keys).count(),
             scrub: self.scrub_progress(),
             hints: self.hint_stats(),
             rebuilding: self.is_rebuilding(),

@@ -235,7 +235,7 @@ fn a_repair_rewrites_a_cached_record_and_a_corrupt_one_degrades_the_status() {
     assert_eq!(site.patiently(&["get", "repaired"]).text(), "the first value");
 
     assert_ne!(site.kv(&["get", "neglected"]).code, Some(0));
-    assert!(site.kv(&["status"]).expect(10).text().contains("1 corrupt record"));
+    assert!(site.kv(&["status"]).expect(10).text().contains("1 corrupt or unreadable record"));
     let listed = site.kv(&["repair", "ls", "--json"]).expect(14).json();
     let keys = json!([{ "bucket": "default", "key": "neglected", "nodes": ["n1"] }]);
     assert_eq!(listed["corrupt_records"]["keys"], keys);
@@ -248,4 +248,51 @@ fn a_repair_rewrites_a_cached_record_and_a_corrupt_one_degrades_the_status() {
 
     site.kv(&["put", "neglected", "again"]).expect(0);
     site.is_healthy();
+}
+
+#[test]
+fn a_repair_does_not_succeed_beside_more_corrupt_records_than_a_status_names() {
+    let mut site = Site::start(1);
+    let keys = Vec::from_iter((0..101).map(|number| format!("key-{number}")));
+    for key in &keys {
+        site.kv(&["put", key, "a value that rots"]).expect(0);
+    }
+    site.stop("n1");
+    corrupt(&site, "n1", "a value that rots");
+    site.start_node("n1");
+    let listed = until("the node has found all records corrupt", || {
+        let listed = site.kv(&["repair", "ls", "--json"]);
+        if listed.code == Some(14) && listed.json()["corrupt_records"]["unnamed"] == 1 {
+            return Some(listed.json());
+        }
+        keys.iter().for_each(|key| _ = site.kv(&["get", key]));
+        None
+    });
+    let named = listed["corrupt_records"]["keys"].as_array().expect("keys");
+    let unnamed = keys.iter().find(|key| named.iter().all(|it| it["key"] != **key)).expect("a key");
+    let partition =
+        site.kv(&["ring", "where", unnamed, "--json"]).expect(0).json()["partition"].to_string();
+    let repair = site.kv(&["repair", "partition", &partition]).expect(14).stderr;
+    assert!(repair.contains("1 further corrupt record could not be checked"), "{repair}");
+}
+
+#[test]
+fn a_corrupt_quorum_hint_degrades_the_status() {
+    let mut site = Site::start(3);
+    site.patiently(&["bucket", "create", "two", "--n", "2"]);
+    site.is_healthy();
+    site.stop("n2");
+    // The third node is the fallback for about a third of the keys.
+    for number in 0..40 {
+        site.patiently(&["put", &format!("key-{number}"), "a value that rots", "--bucket", "two"]);
+    }
+    site.stop("n3");
+    corrupt(&site, "n3", "a value that rots");
+    site.start_node("n3");
+    site.start_node("n2");
+    until("the hints are reported", || {
+        let listed = site.kv(&["repair", "ls"]);
+        (listed.code == Some(14) && listed.text().contains("unreadable hints")).then_some(())
+    });
+    assert!(site.kv(&["status"]).text().contains("corrupt or unreadable record"));
 }

@@ -230,9 +230,9 @@ fn advice(error: &OperationError) -> Option<&'static str> {
             Some("kv versions ls KEY lists the versions.")
         }
         RequestError::BucketExists => Some("kv bucket set changes its settings."),
-        RequestError::Uncovered { .. } => {
-            Some("kv status shows which nodes are down, full or being rebuilt.")
-        }
+        RequestError::Uncovered { .. } => Some(
+            "kv status shows which nodes are down, full or being rebuilt, or have corrupt records.",
+        ),
         RequestError::Unavailable { .. } => Some("kv status shows which nodes are up."),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(

@@ -705,7 +705,8 @@ impl Trouble {
             Trouble::ValuesAtRisk { values } => format!("{} below full redundancy", large(values)),
             Trouble::ValuesLost { values } => format!("{} LOST", large(values)),
             Trouble::CorruptRecords { records } => {
-                format!("{}: kv repair ls lists them", units::plural(*records, "corrupt record"))
+                let records = units::plural(*records, "corrupt or unreadable record");
+                format!("{records}: kv repair ls lists them")
             }
             Trouble::DiskFull { free_bytes } => {
                 format!("DISK FULL: {} left, writes are refused", units::bytes(*free_bytes))

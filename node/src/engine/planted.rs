@@ -447,6 +447,10 @@ planted_bugs! {
     DeletionLeavesSloppyQuorum = "371-deletion-leaves-sloppy-quorum",
     /// Bug 372: a running node that has lost records is ready again without a full sync.
     ReadyAfterLostRecords = "372-ready-after-lost-records",
+    /// Bug 373: a node takes another's edit of the catalog for its own, if both make the same changes.
+    EqualEditIsOwn = "373-equal-edit-is-own",
+    /// Bug 374: an exchange counts as complete although repairs have failed.
+    FailedRepairsCount = "374-failed-repairs-count",
 }
 
 impl Planted {

@@ -356,10 +356,10 @@ impl Machine for Replica {
                 let write = StoreWrite::Supersede { set, base: *base };
                 StoreRequest::Write { token, key, hint: None, write }
             }
-            PeerMessage::Replicate { key, set, way: Way::Repair, .. } => {
-                StoreRequest::Write { token, key, hint: None, write: StoreWrite::Rewrite { set } }
+            PeerMessage::Replicate { key, set, way, .. } => {
+                StoreRequest::Write { token, key, hint: None, write: write_of(way, set) }
             }
-            PeerMessage::Replicate { key, set, .. } | PeerMessage::Deliver { key, set, .. } => {
+            PeerMessage::Deliver { key, set, .. } => {
                 let write = StoreWrite::Merge { set };
                 StoreRequest::Write { token, key, hint: None, write }
             }
@@ -540,6 +540,14 @@ pub(crate) fn refusal_of(reason: StoreRefusal) -> ReplicaRefusal {
         | StoreRefusal::Operation(_) => {
             unreachable!("merging, reading and scanning mint nothing")
         }
+    }
+}
+
+/// How an owner stores a record that reaches it in this way.
+pub(crate) fn write_of(way: Way, set: EncodedSet) -> StoreWrite {
+    match way {
+        Way::Repair => StoreWrite::Rewrite { set },
+        _ => StoreWrite::Merge { set },
     }
 }
 

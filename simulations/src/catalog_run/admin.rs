@@ -25,6 +25,9 @@ const TTL_STEP_MS: u64 = 10_000_000;
 /// The settings of the bucket from an earlier release.
 pub(super) const IMPORTED_SETTINGS: SettingsId = 1;
 
+/// The bucket that several clients create with equal settings. Nothing else uses it.
+const CONTESTED_BUCKET: u8 = 9;
+
 /// The delay between a response and the client's next request.
 const CLIENT_US: u64 = 200;
 
@@ -102,6 +105,8 @@ pub(super) struct Admin {
     may_be_applied: BTreeMap<SettingsId, bool>,
     /// For each bucket, the acknowledged changes with their times.
     changes: BTreeMap<u8, Vec<(i64, Origin)>>,
+    /// The settings of [`CONTESTED_BUCKET`].
+    contested_settings: Option<SettingsId>,
     tokens: Vec<TokenCreate>,
 }
 
@@ -145,6 +150,18 @@ impl CatalogRun<'_> {
 
     pub(super) fn create_bucket(&mut self, node: u16, bucket: u8, copies: u8) {
         let id = self.admin.new_settings();
+        self.send_creation(node, (bucket, id), copies);
+    }
+
+    pub(super) fn create_twice(&mut self, node: u16) {
+        let id = self.admin.contested_settings.unwrap_or_else(|| self.admin.new_settings());
+        self.admin.contested_settings = Some(id);
+        for node in [node, self.wrapped(node + 1)] {
+            self.send_creation(node, (CONTESTED_BUCKET, id), 3);
+        }
+    }
+
+    fn send_creation(&mut self, node: u16, (bucket, id): (u8, SettingsId), copies: u8) {
         let Ok(settings) = settings_of(bucket, id).with_n(copies.max(3)) else { return };
         let set = BucketSet { bucket: Bucket { name: bucket_name(bucket), settings } };
         let asked = AdminRequest::Write { bucket, settings: id, is_change: false };
@@ -260,9 +277,7 @@ impl CatalogRun<'_> {
             | (DeleteBucket(bucket), Response::Done(_)) => self.check_denial(open, *bucket)?,
             (&Write { bucket, settings, is_change }, Response::Buckets(_)) => {
                 self.check_settings(open, bucket, settings)?;
-                let change =
-                    (self.now_ns() as i64, self.history.origin(settings).expect("checked"));
-                self.admin.changes.entry(bucket).or_default().extend(is_change.then_some(change));
+                self.acknowledge_settings(bucket, settings, is_change)?;
             }
             (Write { .. }, Response::Error { error: RequestError::BucketChanged }) => {
                 self.reached.mark(Rare::CatalogChangesCollided);
@@ -287,6 +302,21 @@ impl CatalogRun<'_> {
             }
             _ => {}
         }
+        Ok(())
+    }
+
+    /// Records that a client was told that its creation or change has succeeded.
+    fn acknowledge_settings(
+        &mut self,
+        bucket: u8,
+        settings: SettingsId,
+        is_change: bool,
+    ) -> Result<(), Violation> {
+        if !is_change {
+            return self.history.acknowledge_creation(settings);
+        }
+        let change = (self.now_ns() as i64, self.history.origin(settings).expect("checked"));
+        self.admin.changes.entry(bucket).or_default().push(change);
         Ok(())
     }
 

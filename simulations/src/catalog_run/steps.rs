@@ -80,6 +80,7 @@ impl CatalogRun<'_> {
             }
             CatalogStep::GossipBucket { versioning } => self.gossip_bucket(node, versioning),
             CatalogStep::DeleteBucket { bucket } => self.delete_bucket(node, bucket),
+            CatalogStep::CreateTwice => self.create_twice(node),
             CatalogStep::ListBuckets => self.list_buckets(node),
             CatalogStep::RotateToken => self.create_token(node),
             CatalogStep::ReplayToken => self.replay_token(node),

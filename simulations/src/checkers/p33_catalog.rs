@@ -35,6 +35,7 @@ pub struct History {
     /// For each change, the settings that its client had read.
     read_before: BTreeMap<SettingsId, SettingsId>,
     origins: BTreeMap<SettingsId, Origin>,
+    acknowledged_creations: BTreeSet<SettingsId>,
     retired_tokens: BTreeSet<u64>,
 }
 
@@ -103,6 +104,12 @@ impl History {
         Property::P33.check(was_true_at_first || self.since(newest).any(is_true_of), || {
             format!("the answer {answer} is true of no revision from {newest} on")
         })
+    }
+
+    /// Checks that only one of the clients that ask for the same creation is told that it has created the bucket.
+    pub fn acknowledge_creation(&mut self, settings: SettingsId) -> Result<(), Violation> {
+        let is_first = self.acknowledged_creations.insert(settings);
+        Property::P33.check(is_first, || format!("two creations with settings {settings} succeed"))
     }
 
     /// Checks that a change which was certainly refused has not been chosen.

@@ -140,6 +140,9 @@ impl Draft {
             self.add(100_000, CatalogStep::PutToAllOwners).repeated(3, 100_000);
             self.spread(CatalogStep::GetFromOneOwner, 40, span_us);
         }
+        if self.below(8) == 0 {
+            self.spread(CatalogStep::CreateTwice, 2, span_us);
+        }
     }
 
     /// Enables versioning in bucket 0, and may suspend it. An upgraded cluster may enable it by gossip.

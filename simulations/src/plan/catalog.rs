@@ -172,6 +172,8 @@ pub enum CatalogStep {
         /// Its replication factor.
         copies: u8,
     },
+    /// Sends the same creation of a bucket, which is never deleted, to this node and the next.
+    CreateTwice,
     /// Reads a bucket's settings, and changes them.
     SetBucket {
         /// The bucket.

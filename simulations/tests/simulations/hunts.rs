@@ -49,7 +49,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("89-puts-cover-uploads", 69),
     ("90-no-settling", 210),
     ("92-unknown-in-change", 191),
-    ("93-off-early", 57),
+    ("93-off-early", 138),
     ("94-absent-holder-counts", 53),
     ("95-ready-without-fragments", 98),
     ("96-finish-with-bare-k", 53),
@@ -72,7 +72,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("114-advance-onto-lost", 559),
     ("117-bookmark-outlives-its-change", 33),
     ("130-lost-holder-counts", 106),
-    ("131-confirms-planned-holders", 420),
+    ("131-confirms-planned-holders", 1656),
     ("132-stale-check-clears-mark", 34),
     ("133-drops-spares-in-outage", 974),
     ("134-offer-not-withdrawn", 392),
@@ -168,7 +168,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("314-barrier-ignores-accepted", 81),
     ("315-barrier-keeps-voters", 53),
     ("316-no-generation", 9),
-    ("317-no-closing", 105),
+    ("317-no-closing", 113),
     ("318-blind-delete", 61),
     ("319-revocation-dropped-early", 81),
     ("320-no-token-horizon", 121),
@@ -211,6 +211,8 @@ const SEEDS: &[(&str, u64)] = &[
     ("370-ballot-forgets-proposal", 213),
     ("371-deletion-leaves-sloppy-quorum", 285),
     ("372-ready-after-lost-records", 939),
+    ("373-equal-edit-is-own", 97),
+    ("374-failed-repairs-count", 373),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
@@ -294,7 +296,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 226, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 228, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -44,9 +44,9 @@ impl Shard {
         placed.map(|placed| placed.location)
     }
 
-    /// The records that are known to be damaged or in doubt.
-    pub fn doubted_keys(&self) -> impl ExactSizeIterator<Item = &RecordKey> {
-        self.doubts.keys.iter()
+    /// The records that are known to be damaged, in doubt or unreadable.
+    pub fn doubted_keys(&self) -> impl Iterator<Item = &RecordKey> {
+        self.doubts.keys.union(&self.read_errors.keys)
     }
 
     /// Whether a record is known to be damaged or in doubt, so that it does not count towards a quorum.

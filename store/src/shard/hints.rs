@@ -30,6 +30,7 @@ use super::loads::Operation;
 use super::table::{Body, Slot};
 use super::{Life, Shard};
 use crate::clock::NS_PER_MS;
+use crate::event::ReadError;
 use crate::event::{StoreEvent, StoreRefusal};
 use crate::job::HintedKey;
 use crate::limits;
@@ -194,7 +195,8 @@ impl Shard {
         limit: usize,
     ) {
         let (keys, more) = self.hints.page(target, after, limit);
-        let unread = !self.hints.unread.is_empty() || self.loads.hints > 0;
+        let unread =
+            !self.hints.unread.is_empty() || self.loads.hints > 0 || self.hints.has_read_errors();
         self.events.push_back(StoreEvent::Hints { token, keys, more, unread });
     }
 
@@ -280,7 +282,7 @@ impl Shard {
         }
         match slot.map(|slot| self.table.entry(slot).body.clone()) {
             Some(Body::Record(record)) => self.hint_is_readable(&record),
-            Some(Body::Damaged) => drop(self.set_hint_aside(key)),
+            Some(Body::Damaged) => drop(self.set_hint_aside(key, ReadError::Damaged)),
             Some(Body::Removed { .. } | Body::Gone) | None => self.hints.forget(key),
         }
     }
@@ -300,8 +302,8 @@ impl Shard {
     }
 
     /// Marks a hint as unreadable. Returns false if it already was.
-    pub(super) fn set_hint_aside(&mut self, key: &RecordKey) -> bool {
-        self.hints.set_aside(key, self.now.mono_ns)
+    pub(super) fn set_hint_aside(&mut self, key: &RecordKey, error: ReadError) -> bool {
+        self.hints.set_aside(key, error, self.now.mono_ns)
     }
 
     /// Whether a corrupt hint may be discarded: it is best-effort, and there is room for a removal marker.
@@ -367,6 +369,8 @@ pub(super) struct Unreadable {
     known: Option<Known>,
     /// The hint's size, if `known` is `None`.
     bytes: usize,
+    /// Why its last read failed.
+    error: ReadError,
     /// The time of the next retry, and the next backoff.
     due_ns: u64,
     backoff_ms: u64,
@@ -460,8 +464,24 @@ impl Hints {
         *self.bytes_mut(spare) -= bytes;
     }
 
+    /// The hints whose last read failed, in the order of their retries.
+    fn unreadable(&self) -> impl Iterator<Item = (&RecordKey, &Unreadable)> {
+        self.due.iter().filter_map(|(_, key)| match self.keys.get(key)? {
+            Hinted::Unreadable(unreadable) => Some((key, unreadable)),
+            Hinted::Listed(_) | Hinted::Unread(_) => None,
+        })
+    }
+
+    /// Whether an I/O error hides a hint that may be a quorum hint. Unlike a corrupt one, it may be an intact copy of a write.
+    fn has_read_errors(&self) -> bool {
+        self.unreadable().any(|(_, hint)| {
+            let is_best_effort = hint.known.as_ref().is_some_and(|known| known.spare);
+            hint.error == ReadError::Unreadable && !is_best_effort
+        })
+    }
+
     /// Marks a hint as unreadable. Returns false if it already was.
-    fn set_aside(&mut self, key: &RecordKey, now_ns: u64) -> bool {
+    fn set_aside(&mut self, key: &RecordKey, error: ReadError, now_ns: u64) -> bool {
         let before = self.keys.remove(key);
         let is_news = !matches!(before, Some(Hinted::Unreadable(_)));
         let (known, bytes, backoff_ms) = match before {
@@ -482,7 +502,7 @@ impl Hints {
         let due_ns = now_ns.saturating_add(backoff_ms * NS_PER_MS);
         let backoff_ms = (backoff_ms * 2).min(limits::UNREADABLE_REST_LONGEST_MS);
         self.due.insert((due_ns, key.clone()));
-        let unreadable = Unreadable { known, bytes, due_ns, backoff_ms };
+        let unreadable = Unreadable { known, bytes, error, due_ns, backoff_ms };
         self.keys.insert(key.clone(), Hinted::Unreadable(unreadable));
         is_news
     }
@@ -578,10 +598,10 @@ impl Hints {
             return None;
         }
         let next = self.next_unread().or_else(|| {
-            let (_, key) = self.due.first().filter(|(due_ns, _)| *due_ns <= now_ns)?;
-            let key = key.clone();
+            let (key, hint) = self.unreadable().next().filter(|(_, it)| it.due_ns <= now_ns)?;
+            let (key, error) = (key.clone(), hint.error);
             // Reschedule it now, so that it is not read twice.
-            self.set_aside(&key, now_ns);
+            self.set_aside(&key, error, now_ns);
             Some(key)
         });
         self.reading += usize::from(next.is_some());

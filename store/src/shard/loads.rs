@@ -25,8 +25,8 @@ pub(crate) enum Operation {
     DropMarker { sequence: u64 },
     /// Check whether the index lacks an entry, as a scrub found.
     Confirm(Missing),
-    /// Note that a record is in doubt, as a scrub found.
-    Doubt,
+    /// Read a record that was in doubt or unreadable, and note its state.
+    Recheck,
     /// Rewrite an entry that a scrub could not read at this location.
     Rewrite { location: Location },
     /// List a hint of which only the key is known.
@@ -358,7 +358,11 @@ impl Shard {
                 (entry, Body::Damaged)
             }
             Loaded::Unreadable { entry } => {
-                if key.space == Space::Owned || self.set_hint_aside(key) {
+                let is_new = match key.space {
+                    Space::Owned => self.note_read_error(key),
+                    _ => self.set_hint_aside(key, ReadError::Unreadable),
+                };
+                if is_new {
                     let Location { segment, offset, .. } = entry.location;
                     let notice = DamageNotice::Unreadable { segment, offset };
                     self.events.push_back(StoreEvent::Damage(notice));
@@ -370,6 +374,7 @@ impl Shard {
                 return Err(Unserved::Index);
             }
         };
+        self.read_errors.keys.remove(key);
         if let (Space::Hinted, Body::Record(record)) = (key.space, &body) {
             self.hint_is_readable(record);
         }
@@ -386,7 +391,7 @@ impl Shard {
             self.give_up_hint(slot, key);
             return Ok(());
         }
-        if self.set_hint_aside(key) {
+        if self.set_hint_aside(key, ReadError::Damaged) {
             self.record_is_damaged(key, entry.location);
         }
         Err(Unserved::Record)
@@ -461,7 +466,8 @@ impl Shard {
             Operation::LearnHint => self.learn_hint(slot, key),
             Operation::DropHint { even_quorum_hint } => self.drop_hint(slot, key, even_quorum_hint),
             Operation::Confirm(missing) => self.confirm(slot, &missing),
-            Operation::Doubt => {
+            Operation::Recheck => {
+                self.read_errors.keys.remove(key);
                 let record = self.table.record(slot).cloned();
                 record.iter().for_each(|record| self.note_read(record));
             }

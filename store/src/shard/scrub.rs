@@ -352,7 +352,7 @@ impl Shard {
         for (key, location) in unreadable {
             self.operate(key, Operation::Rewrite { location });
         }
-        doubted.into_iter().for_each(|key| self.operate(key, Operation::Doubt));
+        doubted.into_iter().for_each(|key| self.operate(key, Operation::Recheck));
     }
 
     /// Moves on to the next step. False when the segment that was read has gone meanwhile.

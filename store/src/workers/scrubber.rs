@@ -119,8 +119,8 @@ impl<F: Files, I: Index> Reader<F, I> {
             match self.read(&key, &entry).or_else(|_| self.read(&key, &entry)) {
                 Ok(Logged::Record(record)) if record.in_doubt => scrubbed.doubted.push(key),
                 Ok(_) => {}
-                // It may be readable later.
-                Err(Unread::File) => {}
+                // It may be readable later, so it is not rewritten.
+                Err(Unread::File) => scrubbed.doubted.push(key),
                 Err(Unread::Frame) => scrubbed.unreadable.push((key, entry.location)),
             }
         }

@@ -301,7 +301,10 @@ fn bug_21_a_file_that_cannot_be_read_says_nothing_about_a_hint() {
         let stats = hint_stats(&store);
         assert_eq!((stats.keys, stats.unreadable, stats.damaged), (2, 1, 0));
         assert_eq!(bytes(stats), taken, "it takes its room");
-        assert_eq!(listed(&mut store, A), ["two"]);
+        let asked =
+            store.submit(|token| StoreRequest::Hints { token, target: A, after: None, limit: 9 });
+        let is_incomplete = !spare;
+        assert_eq!(store.outcome(asked).hints, Some((vec![hinted("two")], is_incomplete)));
         files.set_unreadable(false);
         store.pass_ms(2_000);
         assert_eq!(store.readable, [A]);

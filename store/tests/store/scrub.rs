@@ -283,3 +283,21 @@ fn a_scrub_of_a_store_that_is_written_to_removed_from_and_compacted_finds_nothin
         assert_eq!((stats.scrub.found, &store.damage[..]), (0, &[][..]), "seed {seed}");
     }
 }
+
+#[test]
+fn records_behind_read_errors_are_reported_until_they_can_be_read_again() {
+    let (files, _, mut store) = reopened(5);
+    files.set_unreadable(true);
+    scrub(&mut store);
+    let stats = store.opened.shard.stats();
+    assert_eq!((stats.records_unreadable, stats.records_in_doubt), (5, 0));
+    assert!(store.opened.shard.doubted_keys().any(|it| *it == key("k3")));
+    let notices = store.damage.len();
+    store.pass_ms(10_000);
+    assert_eq!((store.opened.shard.stats().records_unreadable, store.damage.len()), (5, notices));
+
+    files.set_unreadable(false);
+    store.pass_ms(60_000);
+    let stats = store.opened.shard.stats();
+    assert_eq!((stats.records_unreadable, stats.records_damaged), (0, 0));
+}

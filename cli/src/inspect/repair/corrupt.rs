@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvorum_client::Client;
+use kvorum_client::{Client, Topology};
 use kvorum_protocol::message::CorruptKey;
 use kvorum_ring::{ClassId, PartitionId};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::terminal::output::{Align, Style, Table, units};
 pub(super) struct CorruptRecords {
     /// Each key with the names of the nodes whose copy is corrupt.
     keys: BTreeMap<CorruptKey, BTreeSet<String>>,
-    /// Further corrupt copies, which the nodes have only counted.
+    /// Further corrupt copies and hints, which the nodes have only counted.
     unnamed: u64,
 }
 
@@ -43,35 +43,60 @@ impl CorruptRecords {
     }
 
     /// A table of the keys, and what to do. Empty if there are none.
-    pub(super) fn lines(&self, style: Style) -> Vec<String> {
-        let Some(CorruptKey { bucket, key }) = self.keys.keys().next() else { return Vec::new() };
+    pub(super) fn lines(&self, topology: &Topology, style: Style) -> Vec<String> {
+        let mut lines = Vec::new();
+        if !self.keys.is_empty() {
+            lines.extend(self.table(style).lines(style));
+            lines.extend(self.advice(topology));
+        }
+        if self.unnamed > 0 {
+            lines.push(format!(
+                "{} not listed. If kv hints ls shows unreadable hints for more than a minute, replace the disk of their node.",
+                units::plural(self.unnamed, "further corrupt record")
+            ));
+        }
+        lines
+    }
+
+    fn table(&self, style: Style) -> Table {
         let mut table =
             Table::new(&["bucket", "key", "corrupt on"].map(|name| (name, Align::Left)));
         for (CorruptKey { bucket, key }, nodes) in &self.keys {
             let nodes = Vec::from_iter(nodes.iter().cloned()).join(", ");
             table.row(vec![bucket.to_string(), key_text(key), style.bad(&nodes)]);
         }
-        let mut lines = table.lines(style);
-        if self.unnamed > 0 {
-            lines.push(format!(
-                "{} not listed",
-                units::plural(self.unnamed, "further corrupt record")
-            ));
-        }
-        lines.push(format!(
-            "Start all owners. If none has an intact copy, put the key again. This shows the copies: kv repair key {}",
+        table
+    }
+
+    /// What to do about the first key.
+    fn advice(&self, topology: &Topology) -> Option<String> {
+        let CorruptKey { bucket, key } = self.keys.keys().next()?;
+        let remedy = match topology.is_consensus(bucket) {
+            true => "If most of them have no intact copy, replace their disks one at a time",
+            false => "If none has an intact copy, put the key again",
+        };
+        Some(format!(
+            "If a node logs that a file cannot be read, check its disk and restart it.\n\
+             Otherwise, start all owners. {remedy}. This shows the copies: kv repair key {}",
             key_arguments(key, bucket)
-        ));
-        lines
+        ))
     }
 
     /// Repairs the keys in the selected partitions, and returns a message for each that stays corrupt.
+    ///
+    /// Records that are not named may lie in these partitions too, so they count as a failure.
     pub(super) async fn repair(
         &self,
         client: &Client,
         is_selected: impl Fn(ClassId, PartitionId) -> bool,
     ) -> Vec<String> {
         let (topology, mut failures) = (client.topology(), Vec::new());
+        if self.unnamed > 0 {
+            failures.push(format!(
+                "{} could not be checked. Follow the advice of kv repair ls, and repeat the command",
+                units::plural(self.unnamed, "further corrupt record")
+            ));
+        }
         for CorruptKey { bucket, key } in self.keys.keys() {
             let place = topology.place_of(bucket, key);
             if !place.is_some_and(|place| is_selected(place.class, place.partition)) {

@@ -191,7 +191,9 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
             "corrupt_records": corrupt.json(),
         }))?;
     } else {
-        let lines = [corrupt.lines(output.style()), damaged.lines(output.style())].concat();
+        let lines =
+            [corrupt.lines(&client.topology(), output.style()), damaged.lines(output.style())]
+                .concat();
         output.line(&lines.join("\n"))?;
         if !silent.is_empty() {
             output.remark(&format!(

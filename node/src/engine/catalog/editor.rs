@@ -14,6 +14,7 @@ use crate::engine::catalog::{CatalogWork, OUTCOME_UNKNOWN, fail};
 use crate::engine::epochs::paxos::Proposal;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
 use crate::epoch::Decree;
 use crate::limits;
 use crate::peer_message::PeerMessage;
@@ -51,6 +52,7 @@ struct Editor {
 struct Attempt {
     revision: u64,
     response: Response,
+    edit: Arc<Edit>,
     proposal: Proposal,
 }
 
@@ -66,12 +68,14 @@ impl Editor {
         }
         let after = turn.view.position().revision;
         let edit = Arc::new(Edit { revision: after + 1, proposer: turn.token.0, changes });
-        let decree =
-            Decree { epoch: None, catalog: Some(Update::Edits { after, edits: vec![edit] }) };
+        let decree = Decree {
+            epoch: None,
+            catalog: Some(Update::Edits { after, edits: vec![edit.clone()] }),
+        };
         let round = self.attempt.as_ref().map_or(0, |attempt| attempt.proposal.round());
         let proposal =
             Proposal::new(&turn.view.epoch, decree, None, self.deadline_ns).after_round(round);
-        self.attempt = Some(Attempt { revision: after + 1, response, proposal });
+        self.attempt = Some(Attempt { revision: after + 1, response, edit, proposal });
         self.drive(turn, |proposal, turn| proposal.start(turn))
     }
 
@@ -123,8 +127,12 @@ impl Machine for Editor {
         let (Some(attempt), Some(catalog)) = (&self.attempt, &turn.view.catalog) else {
             return Progress::Waiting;
         };
+        let is_own = |chosen: &Edit| match Planted::EqualEditIsOwn.is_armed(turn.planted) {
+            true => chosen.changes == attempt.edit.changes,
+            false => chosen.proposer == attempt.edit.proposer,
+        };
         match catalog.edit(attempt.revision) {
-            Some(chosen) if chosen.proposer == turn.token.0 => {
+            Some(chosen) if is_own(chosen) => {
                 turn.answer(attempt.response.clone());
                 Progress::Done
             }

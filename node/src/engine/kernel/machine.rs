@@ -61,6 +61,8 @@ pub(crate) enum ChildOutcome {
     Done,
     /// The work on this record failed. The parent can continue with other records.
     Failed,
+    /// Another machine is working on this record, so this one has done nothing.
+    Skipped,
     /// The peer or the local store accepts no work now. The parent should pause before it retries.
     Unavailable { retry_after_ms: u32 },
     /// The replicas of a key were merged. `lacking` is the first owner that is not known to have the result durably.

@@ -35,6 +35,7 @@ use crate::engine::cluster::peers::stretched_ms;
 use crate::engine::cluster::view::{ClassPartition, ClusterView};
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
 use crate::engine::kernel::registry::Kind;
+use crate::engine::planted::Planted;
 use crate::engine::sync::anti_entropy::behind::{Behind, Uncompared};
 use crate::engine::sync::anti_entropy::catch_up::MissedKeys;
 use crate::engine::sync::anti_entropy::pair_repair::PairRepair;
@@ -464,6 +465,8 @@ pub(crate) struct AntiEntropyRound {
     question: u32,
     /// Repairs that failed.
     failed: u64,
+    /// A key was left to another repair, which may fail or be with another peer.
+    has_skipped: bool,
 }
 
 impl AntiEntropyRound {
@@ -475,6 +478,7 @@ impl AntiEntropyRound {
             phase: RoundPhase::Comparing,
             question: 0,
             failed: 0,
+            has_skipped: false,
         }
     }
 
@@ -587,7 +591,8 @@ impl AntiEntropyRound {
         if is_compared {
             turn.note_compared(self.peer);
         }
-        if is_compared && self.failed == 0 {
+        let is_repaired = self.failed == 0 || Planted::FailedRepairsCount.is_armed(turn.planted);
+        if is_compared && is_repaired && !self.has_skipped {
             turn.anti_entropy.write(self).compared(
                 self.peer,
                 self.class,
@@ -656,7 +661,8 @@ impl Machine for AntiEntropyRound {
         if let RoundPhase::Repairing { in_flight, .. } = &mut self.phase {
             *in_flight -= 1;
         }
-        self.failed += u64::from(outcome != ChildOutcome::Done);
+        self.failed += u64::from(outcome == ChildOutcome::Failed);
+        self.has_skipped |= outcome == ChildOutcome::Skipped;
         self.repair_more(turn)
     }
 

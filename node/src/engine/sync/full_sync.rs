@@ -42,8 +42,8 @@ impl Engine {
         }
     }
 
-    /// Whether all hints are delivered, and no rebuild runs. A delivery runs for as long as its owner is up and has a readable hint here. A
-    /// layout change hands over the other hints.
+    /// Whether all hints are delivered, and no rebuild runs. A delivery runs for as long as its owner is up and may have an intact hint
+    /// here. A layout change hands over the other hints.
     fn can_begin_exchanges(&self) -> bool {
         let epoch = &self.view.epoch;
         let mut owners = epoch.layout.members().iter().map(|member| member.id);

@@ -77,7 +77,7 @@ pub(crate) struct OwnerDelivery {
     /// The last key that was listed.
     after: Option<RecordKey>,
     list: HintList,
-    /// The list may be incomplete: the store has hints that are unread since startup, or queued for writing.
+    /// The list may be incomplete: the store has hints that are unread since startup, queued for writing, or hidden by an I/O error.
     is_incomplete: bool,
     /// The deliveries in flight, by child index.
     in_flight: BTreeMap<usize, RecordKey>,

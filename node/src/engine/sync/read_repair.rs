@@ -5,10 +5,10 @@
 use kvorum_protocol::message::{OwnerCause, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, VersionSet};
 use kvorum_ring::NodeId;
-use kvorum_store::{StoreRequest, StoreWrite};
+use kvorum_store::StoreRequest;
 
 use crate::engine::kernel::machine::{Turn, remaining_ms};
-use crate::engine::replica::cause_of;
+use crate::engine::replica::{cause_of, write_of};
 use crate::limits;
 use crate::peer_message::{FetchOutcome, PeerMessage};
 
@@ -179,11 +179,9 @@ pub(crate) fn give(
     (way, deadline_ns): (Way, u64),
 ) {
     let (key, set) = (key.clone(), set.clone());
-    if node == turn.me && way == Way::Repair {
-        let (token, write) = (turn.token, StoreWrite::Rewrite { set });
+    if node == turn.me {
+        let (token, write) = (turn.token, write_of(way, set));
         turn.store(StoreRequest::Write { token, key, hint: None, write });
-    } else if node == turn.me {
-        turn.merge(key, set);
     } else {
         let deadline_ms = remaining_ms(turn.now, deadline_ns);
         turn.send(node, PeerMessage::Replicate { key, set, deadline_ms, way, base: None });

@@ -97,6 +97,9 @@ impl Cluster {
         let node = NodeStatus { name: self.name_of(self.me), ..snapshot.node.clone() };
         let PartitionCounts { degraded, below_quorum, .. } = snapshot.partitions;
         let peers = peers.collect();
+        let store = &snapshot.store;
+        let corrupt_records =
+            store.records_in_doubt + store.records_unreadable + store.hints.unreadable;
         let done = StatusDone {
             node,
             peers,
@@ -105,7 +108,7 @@ impl Cluster {
             degraded,
             large: Some(snapshot.large().status),
             catalog: Some(snapshot.catalog.clone()),
-            corrupt_records: snapshot.store.records_in_doubt as u64,
+            corrupt_records: corrupt_records as u64,
             corrupt_keys: snapshot.corrupt_keys.clone(),
         };
         Response::Status(done)

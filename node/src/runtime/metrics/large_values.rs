@@ -125,3 +125,17 @@ impl LargeValues {
         out.single("kvorum_fragments_damaged_total", Kind::Counter, help, self.damaged as f64);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::FragmentCounts;
+
+    #[test]
+    fn a_node_is_unready_from_the_moment_that_it_has_lost_records() {
+        let counts = FragmentCounts::ready();
+        assert!(counts.get(0).is_ready);
+        counts.note_lost_records();
+        let state = counts.get(0);
+        assert!(!state.is_ready && state.status.is_starting);
+    }
+}

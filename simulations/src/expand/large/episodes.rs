@@ -219,7 +219,7 @@ impl Episode<'_> {
     }
 
     /// A write during an outage has one copy on a fallback, and the other on an owner or a second fallback. The first loses its disk
-    /// as the owners return, while the node with the other copy loses its messages to them for a while.
+    /// as the owners return, while the node with the other copy loses its messages to them for a while, or cannot read.
     fn replaces_a_disk_that_holds_a_hint(&mut self) {
         let [first, second, third, wiped, fallback] = self.cast();
         let holder = self.own.pick(&[third, fallback]);
@@ -229,12 +229,21 @@ impl Episode<'_> {
         self.ask(300, holder, PUT);
         self.fault(300, Fault::Wipe { node: wiped, down_us: 150_000 });
         let for_us = self.own.between(500_000, 1_500_000);
-        for node in [first, second, third].into_iter().filter(|node| *node != holder) {
-            self.fault(0, lossy(holder, node, for_us));
+        let mut patience_ms = 12_000;
+        if self.own.below(2) == 0 {
+            // The first restart replays the record. Only the second leaves it out of the cache.
+            self.fault(0, Fault::restart(holder, 1_000));
+            self.fault(50, Fault::restart(holder, 1_000));
+            self.fault(1, Fault::Unreadable { node: holder, for_us: 20_000_000 });
+            patience_ms += 20_000;
+        } else {
+            for node in [first, second, third].into_iter().filter(|node| *node != holder) {
+                self.fault(0, lossy(holder, node, for_us));
+            }
         }
-        let (nodes, down_us, for_us) = (vec![holder], 1_000, 12_000_000);
+        let (nodes, down_us, for_us) = (vec![holder], 1_000, patience_ms * 1_000);
         self.fault(10, Fault::ReplaceDisksWhenReady { nodes, down_us, for_us });
-        self.ask(12_000, first, READ);
+        self.ask(patience_ms, first, READ);
     }
 
     fn inspect(&mut self, ms: u64, node: u16, key: u16, kind: InspectionKind) {

@@ -172,8 +172,15 @@ impl AntiEntropyAnswer {
 
 /// Compares an offered vector clock with the local record.
 fn offered(result: Result<Option<EncodedSet>, ReadError>, clock: &Clock, digest: Sum) -> Answer {
-    let Ok(held) = result else {
-        return Answer::Offered { set: None, wants: Transfer::of_damaged(clock).wants };
+    let held = match result {
+        Ok(held) => held,
+        Err(ReadError::Damaged) => {
+            return Answer::Offered { set: None, wants: Transfer::of_damaged(clock).wants };
+        }
+        // The record may be intact, and have versions that the peer lacks.
+        Err(ReadError::Unreadable | ReadError::IndexDamaged) => {
+            return Answer::Refused { reason: Refusal::Damaged };
+        }
     };
     let set = held.as_ref().map(EncodedSet::set);
     let Transfer { gives, wants } = Transfer::of(set, clock, digest);

@@ -4,7 +4,7 @@ use kvorum_antientropy::{Answer, KeyRepair, Question, Refusal, Sum};
 use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{Clock, EncodedSet, RecordKey, Space};
 use kvorum_ring::NodeId;
-use kvorum_store::{StoreEvent, StoreRequest};
+use kvorum_store::{ReadError, StoreEvent, StoreRequest};
 
 use crate::engine::kernel::events::EventKey;
 use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, Turn, Writes};
@@ -29,7 +29,8 @@ enum PairPhase {
 
 /// Synchronises one key between two owners. Each merges the versions that it lacks, so no concurrent write is lost.
 ///
-/// The repair fails if it is refused, if neither owner can read the record, or if the merge is too large. The next exchange retries it.
+/// The repair fails if it is refused, if an I/O error hides one of the records, or if the merge is too large. The next exchange retries it.
+/// A corrupt record counts as missing.
 #[derive(Clone)]
 pub(super) struct PairRepair {
     peer: NodeId,
@@ -67,7 +68,7 @@ impl PairRepair {
         self.fail(turn)
     }
 
-    /// Offers the local record to the peer. `held` is `None` if the record is absent or unreadable.
+    /// Offers the local record to the peer. `held` is `None` if the record is absent or corrupt.
     fn offer(&mut self, turn: &mut Turn<'_>, held: Option<EncodedSet>) -> Progress {
         if self.is_lacking {
             // It may have been deleted since it was listed.
@@ -138,7 +139,7 @@ impl Machine for PairRepair {
         }
         self.is_claimed = turn.anti_entropy.write(self).begin_repair(&self.key);
         if !self.is_claimed {
-            return self.end(turn, ChildOutcome::Done);
+            return self.end(turn, ChildOutcome::Skipped);
         }
         turn.wake_at(turn.now.after_ms(limits::EXCHANGE_SILENCE_MS));
         turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
@@ -147,7 +148,11 @@ impl Machine for PairRepair {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match (&mut self.phase, event) {
-            (_, StoreEvent::Read { result, .. }) => self.offer(turn, result.unwrap_or_default()),
+            (_, StoreEvent::Read { result, .. }) => match result {
+                Ok(held) => self.offer(turn, held),
+                Err(ReadError::Damaged) => self.offer(turn, None),
+                Err(ReadError::Unreadable | ReadError::IndexDamaged) => self.fail(turn),
+            },
             (PairPhase::Taking { wants }, StoreEvent::Applied { set, changed, .. }) => {
                 let wants = *wants;
                 if changed {
