@@ -77,7 +77,8 @@ impl CorruptRecords {
         };
         Some(format!(
             "If a node logs that a file cannot be read, check its disk and restart it.\n\
-             Otherwise, start all owners. {remedy}. This shows the copies: kv repair key {}",
+             Otherwise, start all owners, and see whether kv tasks shows corruption-repair as paused.\n\
+             {remedy}. This shows the copies: kv repair key {}",
             key_arguments(key, bucket)
         ))
     }
