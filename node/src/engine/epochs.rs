@@ -368,7 +368,8 @@ impl Engine {
 
     /// Installs a new view. Its epoch and its catalog are ignored once an epoch has been chosen by Paxos.
     pub(super) fn set_view(&mut self, now: Now, view: Arc<ClusterView>) {
-        let epoch = &self.view.epoch;
+        let before = Arc::clone(&self.view);
+        let epoch = &before.epoch;
         self.view = match epoch.number == 0 && view.epoch.number == 0 {
             true => view,
             false => {
@@ -376,15 +377,18 @@ impl Engine {
             }
         };
         self.catalog.schedule_check(now);
-        self.follow_view(now);
+        // Every change of a bucket or a token brings a new view. A node would never catch up if each made it start over.
+        let ids = |view: &ClusterView| Vec::from_iter(view.members.iter().map(|member| member.id));
+        let may_have_other_peers =
+            before.epoch != self.view.epoch || ids(&before) != ids(&self.view);
+        self.follow_view(now, may_have_other_peers);
     }
 
-    fn follow_view(&mut self, now: Now) {
+    fn follow_view(&mut self, now: Now, may_have_other_peers: bool) {
         let members = &self.view.members;
         self.clocks.keep(|node| members.iter().any(|member| member.id == node));
         self.anti_entropy.forget_shared();
-        if self.anti_entropy.is_behind_any() {
-            // The peers that share partitions may have changed.
+        if may_have_other_peers && self.anti_entropy.is_behind_any() {
             self.fall_behind(now);
         }
         self.tombstone_gc.forget_owned();
@@ -507,7 +511,7 @@ impl Engine {
             self.tombstone_gc.promises.forget_watches();
         }
         self.rebuild_if_lacking();
-        self.follow_view(now);
+        self.follow_view(now, true);
         let (gone, up): (Vec<NodeId>, Vec<NodeId>) =
             self.peers.all_up().into_iter().partition(|node| epoch.gone.contains(node));
         gone.iter().for_each(|node| self.peers.on_peer_down(*node));

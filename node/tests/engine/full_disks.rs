@@ -96,6 +96,23 @@ fn a_formerly_full_owner_is_behind_until_anti_entropy_has_brought_what_it_missed
 }
 
 #[test]
+fn a_new_view_of_the_same_layout_does_not_restart_the_catching_up() {
+    let engine = EngineOptions { exchange_every_ms: 1_000, ..EngineOptions::default() };
+    let mut cluster = Cluster::with(3, Settings { engine, ..Settings::default() });
+    let is_behind =
+        |cluster: &Cluster, peer| cluster.nodes[0].engine.peer_stats(node_id(peer)).is_ahead;
+    cluster.nodes[0].disk.refuses_merges = Some(StoreRefusal::DiskFull);
+    cluster.put(1, &key("missed"), "v", Replaces::Latest);
+    assert!(is_behind(&cluster, 1));
+    cluster.nodes[0].disk.refuses_merges = None;
+    cluster.kill(2);
+    cluster.pass_until(|cluster| !is_behind(cluster, 1));
+    let view = cluster.nodes[0].engine.view().clone();
+    cluster.tell(0, Input::View(view));
+    assert_eq!((is_behind(&cluster, 1), is_behind(&cluster, 2)), (false, true));
+}
+
+#[test]
 fn a_full_owner_deletes_without_a_read_quorum() {
     let mut cluster = Cluster::new(3);
     let put = cluster.put(0, &key("k"), "v", Replaces::Latest);
