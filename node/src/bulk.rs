@@ -473,7 +473,9 @@ impl Bulk {
             self.alarms.remove(&(at_ns, task));
             self.turn(now, task, Event::Deadline);
         }
-        if let Some(visit) = self.round.next(now, self.options.round_ms, &self.holder) {
+        let is_changing = !self.view.epoch.is_resting() || !self.view.epoch.leaving.is_empty();
+        if let Some(visit) = self.round.next(now, self.options.round_ms, is_changing, &self.holder)
+        {
             let task = VisitUpload::new(visit, self.view.epoch.number);
             self.start(now, Origin::Round, 0, Box::new(task), 0);
         }

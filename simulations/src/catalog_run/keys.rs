@@ -122,6 +122,10 @@ impl CatalogRun<'_> {
         if is_too_early || action == KeyAction::GetVersions && !is_consensus(key.bucket) {
             return;
         }
+        // A node that has lost its epoch file may be back at the buckets in its gossip. It then accepts no clients.
+        if view.uses_gossip() && self.node(node).has_had_epoch && !self.serves(node) {
+            return;
+        }
         self.keys.last_id += 1;
         self.keys.histories.entry(key).or_default();
         let (id, name) = (self.keys.last_id, key_name(key));

@@ -9,7 +9,8 @@
 //! and a visit is cheap compared with a reconstruction. Failed work waits until a round defers it again.
 //!
 //! A new layout starts a round at once. The layout change waits for the migration, so an otherwise idle node revisits its
-//! [backlog](super::backlog): quickly while that shrinks, and with exponential backoff when it does not.
+//! [backlog](super::backlog): quickly while that shrinks, and with exponential backoff when it does not. Until the change
+//! ends, it does so at least once a minute, because the next round may be hours away.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -94,8 +95,14 @@ impl Round {
         (!self.is_busy && !holder.is_idle()).then_some(if is_idle { next_ns } else { 0 })
     }
 
-    /// The visit to make now.
-    pub(crate) fn next(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
+    /// The visit to make now. `is_changing` says that a layout change is running, or that a node has yet to leave.
+    pub(crate) fn next(
+        &mut self,
+        now: Now,
+        every_ms: u64,
+        is_changing: bool,
+        holder: &Holder,
+    ) -> Option<Visit> {
         if self.is_busy || holder.is_idle() {
             return None;
         }
@@ -108,7 +115,7 @@ impl Round {
             .or_else(|| self.next_unchecked(now, holder))
             .or_else(|| self.next_of_round(now, every_ms, holder))
             .or_else(|| self.next_deferred(holder))
-            .or_else(|| self.next_retry(now, every_ms, holder));
+            .or_else(|| self.next_retry(now, every_ms, is_changing, holder));
         self.is_busy = visit.is_some();
         visit
     }
@@ -152,7 +159,13 @@ impl Round {
         Some(Visit { upload, reconstructs: Some(margin), retries: true })
     }
 
-    fn next_retry(&mut self, now: Now, every_ms: u64, holder: &Holder) -> Option<Visit> {
+    fn next_retry(
+        &mut self,
+        now: Now,
+        every_ms: u64,
+        is_changing: bool,
+        holder: &Holder,
+    ) -> Option<Visit> {
         let again = self.again.as_mut().filter(|again| again.at_ns <= now.mono_ns)?;
         if again.last.is_none() {
             again.at_ns = now.mono_ns;
@@ -163,10 +176,12 @@ impl Round {
         }
         let fragments = holder.unsettled().fragments();
         let has_gained = fragments < std::mem::replace(&mut again.fragments, fragments);
-        again.rest_ms = if has_gained { limits::AGAIN_MS } else { again.rest_ms.saturating_mul(2) };
+        let longest_ms = if is_changing { limits::ROUND_MS } else { u64::MAX };
+        let doubled_ms = again.rest_ms.saturating_mul(2).min(longest_ms);
+        again.rest_ms = if has_gained { limits::AGAIN_MS } else { doubled_ms };
         let took_ms = (now.mono_ns - again.at_ns) / NS_PER_MS;
         again.at_ns = now.after_ms(again.rest_ms.max(took_ms.min(every_ms)));
-        if fragments == 0 || again.rest_ms >= every_ms {
+        if fragments == 0 || again.rest_ms >= every_ms && !is_changing {
             self.again = None;
         }
         None
@@ -235,7 +250,7 @@ mod tests {
         let holder = Holder::new((0..margins.len() as u64).map(name).collect(), key, None);
         let (now, mut reconstructed) = (Now { mono_ns: at_ms * NS_PER_MS, wall_ms: 0 }, Vec::new());
         for _ in 0..most {
-            let Some(visit) = round.next(now, ROUND_MS, &holder) else { break };
+            let Some(visit) = round.next(now, ROUND_MS, false, &holder) else { break };
             let number = visit.upload.upload.0;
             let margin = Margin::Fragments(margins[number as usize]);
             match Some(margin) <= visit.reconstructs {
@@ -262,7 +277,7 @@ mod tests {
         let (mut round, upload) = (Round::default(), UploadName { key, upload });
         let migrates = (0..4).any(|_| {
             round.order(upload);
-            let visit = round.next(Now::default(), ROUND_MS, &holder).unwrap();
+            let visit = round.next(Now::default(), ROUND_MS, false, &holder).unwrap();
             round.defer(upload, Margin::Whole);
             round.finish_visit();
             visit.reconstructs == Some(Margin::Whole)

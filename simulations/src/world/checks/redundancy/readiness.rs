@@ -104,13 +104,20 @@ impl World {
     }
 
     /// Records the acknowledged writes that have a copy on a disk that is about to be wiped, and another one elsewhere.
+    ///
+    /// A node that is still joining has only additional copies, which the layout change restores. Its readiness says nothing about a write
+    /// that an earlier fault has left with one copy on the owners.
     pub(crate) fn note_wiped_writes(&mut self, number: u16) {
+        let (epoch, id) = (&self.view.epoch, self.nodes[usize::from(number)].id);
+        let is_joining = epoch.layout.member(id).is_none()
+            && epoch.target().is_some_and(|target| target.member(id).is_some());
+        let fewest_others = if is_joining { 2 } else { 1 };
         let (nodes, mut writes) = (self.plan.topology.nodes, Vec::new());
         for (oracle, key) in self.oracle.iter().zip(0..) {
             for version in self.holders.now(number, key).iter() {
                 let write = oracle.versions()[version].write;
                 if oracle.acknowledged().contains(write as usize)
-                    && self.holders.copies(key, oracle, write, nodes, Some(number)) > 0
+                    && self.holders.copies(key, oracle, write, nodes, Some(number)) >= fewest_others
                 {
                     writes.push((key, version));
                 }
