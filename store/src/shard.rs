@@ -50,6 +50,7 @@ pub use hints::{HintStats, TargetHints};
 pub use inspect::{Inspected, Inspection};
 use lists::Listing;
 use loads::Loads;
+use read_errors::ReadErrors;
 use scrub::Scrub;
 pub use scrub::{ScrubPhase, ScrubProgress};
 pub use space::CompactionProgress;
@@ -117,7 +118,7 @@ pub struct Shard {
     space: Space,
     rebuilding: Rebuilding,
     doubts: Doubts,
-    read_errors: read_errors::ReadErrors,
+    read_errors: ReadErrors,
     scrub: Scrub,
     upkeep: Upkeep,
     trees: Trees,
@@ -147,24 +148,29 @@ enum Life {
     Poisoned,
 }
 
+/// The hints in the replayed log, and those that only the index has.
+fn recovered_hints(table: &Table, indexed: Vec<HintedKey>) -> Hints {
+    let mut hints = Hints::default();
+    for entry in table.occupied().map(|slot| table.entry(slot)) {
+        if let Some(record) = entry.body.record().filter(|_| entry.key.space == KeySpace::Hinted) {
+            hints.find([HintedKey { key: entry.key.clone(), bytes: record_bytes(record) }]);
+        }
+    }
+    // Skip hints that are in the table, whose versions are newer than the index's.
+    hints.find(indexed.into_iter().filter(|found| table.find(&found.key).is_none()));
+    hints
+}
+
 impl Shard {
     pub(crate) fn new(options: ShardOptions, seed: u64, recovered: Recovered) -> Shard {
         let mut runs = Stream::new(seed, "run");
         let Unindexed { mut table, checkpoint_batch, bytes, hinted } = recovered.unindexed;
-        let mut hints = Hints::default();
         let mut unindexed = Backlog::default();
         for slot in table.occupied().collect::<Vec<Slot>>() {
             unindexed.note(&mut table, slot);
-            let entry = table.entry_mut(slot);
-            entry.change();
-            if let Some(record) =
-                entry.body.record().filter(|_| entry.key.space == KeySpace::Hinted)
-            {
-                hints.find([HintedKey { key: entry.key.clone(), bytes: record_bytes(record) }]);
-            }
+            table.entry_mut(slot).change();
         }
-        // Skip hints that are in the table, whose versions are newer than the index's.
-        hints.find(hinted.into_iter().filter(|found| table.find(&found.key).is_none()));
+        let hints = recovered_hints(&table, hinted);
         let is_fed = unindexed.is_empty();
         let checks_sums = recovered.clean && options.scrub_every_ms > 0;
         let scrub = Scrub::new(recovered.scrubbed_at_ms, checks_sums);
@@ -190,7 +196,7 @@ impl Shard {
             space: Space::new(recovered.spares),
             rebuilding: Rebuilding::No,
             doubts: Doubts::default(),
-            read_errors: read_errors::ReadErrors::default(),
+            read_errors: ReadErrors::default(),
             scrub,
             upkeep: Upkeep::default(),
             trees: recovered.trees,
