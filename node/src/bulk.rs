@@ -473,7 +473,7 @@ impl Bulk {
             self.alarms.remove(&(at_ns, task));
             self.turn(now, task, Event::Deadline);
         }
-        let is_changing = !self.view.epoch.is_resting() || !self.view.epoch.leaving.is_empty();
+        let is_changing = !self.view.epoch.is_settled();
         if let Some(visit) = self.round.next(now, self.options.round_ms, is_changing, &self.holder)
         {
             let task = VisitUpload::new(visit, self.view.epoch.number);

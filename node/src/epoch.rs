@@ -114,6 +114,11 @@ impl Epoch {
         matches!(self.phase, Phase::Resting)
     }
 
+    /// Whether no change is under way, and the last one has left no node that must still hand its data over.
+    pub fn is_settled(&self) -> bool {
+        self.is_resting() && self.leaving.is_empty()
+    }
+
     /// The new layout, while copying.
     pub fn target(&self) -> Option<&Arc<Layout>> {
         match &self.phase {

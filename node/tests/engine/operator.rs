@@ -95,7 +95,7 @@ impl Cluster {
             let is_whole = !self.nodes[node].disk.stats().refilling;
             newest.gone.contains(&node_id(node)) || self.epoch(node) == newest && is_whole
         };
-        newest.is_resting() && newest.leaving.is_empty() && up().all(agrees)
+        newest.is_settled() && up().all(agrees)
     }
 
     /// The owners of a key under the active layout of node `at`, ascending.

@@ -220,7 +220,7 @@ impl CatalogRun<'_> {
             }
             return Err(Violation::new(Property::P19, "a proposal stays undecided".to_owned()));
         }
-        let is_resting = self.epoch.is_resting() && self.epoch.leaving.is_empty();
+        let is_resting = self.epoch.is_settled();
         Property::P19.check(is_resting && !has_closed_bucket(&newest), || {
             "a layout change or a bucket's deletion does not end".to_owned()
         })?;

@@ -50,7 +50,6 @@ struct Editor {
 /// The proposal of an edit for one revision.
 #[derive(Clone)]
 struct Attempt {
-    revision: u64,
     response: Response,
     edit: Arc<Edit>,
     proposal: Proposal,
@@ -75,7 +74,7 @@ impl Editor {
         let round = self.attempt.as_ref().map_or(0, |attempt| attempt.proposal.round());
         let proposal =
             Proposal::new(&turn.view.epoch, decree, None, self.deadline_ns).after_round(round);
-        self.attempt = Some(Attempt { revision: after + 1, response, edit, proposal });
+        self.attempt = Some(Attempt { response, edit, proposal });
         self.drive(turn, |proposal, turn| proposal.start(turn))
     }
 
@@ -131,13 +130,13 @@ impl Machine for Editor {
             true => chosen.changes == attempt.edit.changes,
             false => chosen.proposer == attempt.edit.proposer,
         };
-        match catalog.edit(attempt.revision) {
+        match catalog.edit(attempt.edit.revision) {
             Some(chosen) if is_own(chosen) => {
                 turn.answer(attempt.response.clone());
                 Progress::Done
             }
             // A snapshot does not show whose edits it contains.
-            None if catalog.position.revision >= attempt.revision && attempt.proposal.is_out() => {
+            None if catalog.position.revision >= attempt.edit.revision && attempt.proposal.is_out() => {
                 fail(turn, OUTCOME_UNKNOWN)
             }
             _ => self.propose(turn),

@@ -82,7 +82,7 @@ impl Engine {
     /// Runs one check. Returns the milliseconds until the next one, if one is needed.
     fn check_change(&mut self, now: Now) -> Option<u64> {
         let (epoch, kept) = (self.view.epoch.clone(), &self.epochs.kept);
-        let is_changing = !epoch.is_resting() || !epoch.leaving.is_empty();
+        let is_changing = !epoch.is_settled();
         let taken = kept.vote.accepted.as_ref().map(|taken| taken.decree());
         if epoch.gone.contains(&self.me) || epoch.number == 0 && taken.is_none() {
             return None;

@@ -75,7 +75,7 @@ impl World {
     /// Whether an operator task is unfinished, or a node is still in a layout change.
     pub(crate) fn is_changing(&self) -> bool {
         let rests = |node: &u16| {
-            self.epoch_of(*node).is_resting() && self.epoch_of(*node).leaving.is_empty()
+            self.epoch_of(*node).is_settled()
         };
         self.operator_tasks.iter().any(|task| !task.is_over) || !self.present().iter().all(rests)
     }
@@ -279,7 +279,7 @@ impl World {
         let standing = |node: &u16| {
             let (epoch, kept) = (self.epoch_of(*node), &self.nodes[usize::from(*node)].kept);
             let is_voting = kept.as_ref().is_some_and(|kept| kept.vote.accepted.is_some());
-            let rests = epoch.is_resting() && epoch.leaving.is_empty() && step.is_none();
+            let rests = epoch.is_settled() && step.is_none();
             Standing { node: *node, epoch: epoch.number, rests: rests && !is_voting }
         };
         let standings: Vec<Standing> = staying.iter().map(standing).collect();
