@@ -35,13 +35,9 @@ pub const LIST_GETS: usize = 128;
 /// The metadata at which a page of a listing ends early. It keeps the reply well below the frame limit.
 pub const LIST_DETAIL_BYTES: usize = 4 << 20;
 
-/// Scans per page of a listing. Only long runs of tombstones need more than a few per node. At the limit, a short page is returned with a
-/// continuation token.
-pub const MAX_LIST_SCANS: usize = 4_096;
-
-/// Scans per page of prefixes, siblings or open uploads: about a second's work. Each scan examines many keys and may find none. At the
-/// limit, a short page is returned.
-pub const MAX_RARE_KEY_SCANS: usize = 64;
+/// Scans per page of a listing: about a second's work. A scan among tombstones, or for siblings or uploads, examines many keys and may find
+/// none. At the limit, a short page is returned with a continuation token.
+pub const MAX_LIST_SCANS: usize = 64;
 
 /// Deadline of a read repair, which outlives its request and so has no client deadline. The next read or anti-entropy catches a repair that
 /// expired.

@@ -657,7 +657,7 @@ wire_struct! {
         pub prefix: Bytes,
         /// Only keys after this one.
         pub after: Option<Key>,
-        /// Maximum keys per page, including tombstones.
+        /// Maximum keys per page, including any tombstones that are returned.
         pub limit: u32,
         /// Only keys with siblings. Older releases ignore this and return all keys.
         pub siblings_only: bool = false,
@@ -669,6 +669,8 @@ wire_struct! {
         pub delimiter: Bytes = Bytes::new(),
         /// Include each key's digest. Older releases omit it.
         pub digests: bool = false,
+        /// Leave out tombstones and expired keys. Older releases return them.
+        pub live_only: bool = false,
     }
 }
 

@@ -196,7 +196,7 @@ pub const CONTENTS_KEYS: u32 = 4_096;
 /// Keys of one page of a scan.
 pub const SCAN_KEYS: u32 = 10_000;
 
-/// Maximum keys examined per page of a filtered scan (siblings, uploads or prefixes), over all partitions: 0.1 s on a reader thread.
+/// Maximum keys examined per page of a filtered scan (live keys, siblings, uploads or prefixes), over all partitions: 0.1 s on a reader thread.
 pub const RARE_KEYS_LOOKED_FOR: usize = 128 * 1024;
 
 /// The minimum share of [`RARE_KEYS_LOOKED_FOR`] for each partition, so that every page makes progress.

@@ -416,12 +416,14 @@ pub struct ScanRange {
     pub delimiter: Bytes,
     /// Whether keys come with their digests.
     pub digests: bool,
+    /// Whether tombstones and expired keys are left out. A page then examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys.
+    pub live_only: bool,
 }
 
 /// The filter of a scan. A filtered page examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys, however few match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wanted {
-    /// All, tombstones included.
+    /// All, and tombstones too unless [`ScanRange::live_only`] is set.
     Keys,
     /// Those with siblings.
     Siblings,

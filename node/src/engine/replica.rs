@@ -486,6 +486,7 @@ pub(crate) fn store_range(range: PeerScan) -> ScanRange {
         unexpired_only: range.unexpired_only,
         delimiter: range.delimiter,
         digests: range.digests,
+        live_only: range.live_only,
     }
 }
 

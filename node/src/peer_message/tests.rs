@@ -272,6 +272,7 @@ fn range() -> PeerScan {
         uploads_only: false,
         delimiter: Bytes::new(),
         digests: false,
+        live_only: false,
     }
 }
 

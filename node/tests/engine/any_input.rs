@@ -479,6 +479,7 @@ impl World {
                     uploads_only: false,
                     delimiter: Bytes::new(),
                     digests: false,
+                    live_only: false,
                 };
                 PeerMessage::Scan { scan: 0, range: Box::new(range), deadline_ms }
             }

@@ -240,7 +240,7 @@ impl<F: Files, I: Index> Reader<F, I> {
                 let digest = range.digests.then_some(entry.digest);
                 let counted = Counted { values, uploads: Vec::new(), digest, in_doubt };
                 if let Some(quota) = page.quota {
-                    taken += 1;
+                    taken += usize::from(page.wants(&counted));
                     if taken == quota {
                         page.bound = page.bound.take().into_iter().chain([key.clone()]).min();
                     }
@@ -344,15 +344,15 @@ impl Page {
     fn new(range: &ScanRange, wall_ms: u64) -> Page {
         let share = limits::RARE_KEYS_LOOKED_FOR / range.partitions.len().max(1);
         let rollup = Rollup::new(&range.prefix, &range.delimiter, range.after.as_ref());
-        let live_only = !range.delimiter.is_empty();
+        let live_only = range.live_only || !range.delimiter.is_empty();
         let looks_at = match range.wanted {
             Wanted::Keys if !live_only => usize::MAX,
             _ => share.max(limits::RARE_KEYS_LOOKED_FOR_LEAST),
         };
         let (keys, most) = (BTreeMap::new(), range.limit as usize + 1);
         let mean = most.div_ceil(range.partitions.len().max(1));
-        let quota =
-            (range.digests && looks_at == usize::MAX).then(|| mean + (16 * mean).isqrt() + 4);
+        let is_dense = range.wanted == Wanted::Keys && range.delimiter.is_empty();
+        let quota = (range.digests && is_dense).then(|| mean + (16 * mean).isqrt() + 4);
         Page {
             keys,
             wanted: range.wanted,
@@ -382,25 +382,43 @@ impl Page {
         false
     }
 
-    /// Adds a key. Breaks when the page is full of lower ones.
+    fn wants(&self, counted: &Counted) -> bool {
+        let is_dead = counted.values.0 == 0;
+        counted.is_wanted(self.wanted) && !(self.live_only && is_dead)
+    }
+
+    /// Whether the page is full of keys that are lower than this one.
+    fn ends_before(&self, key: &Key) -> bool {
+        self.keys.len() >= self.most
+            && self.keys.last_key_value().is_some_and(|(last, _)| last <= key)
+    }
+
+    /// Adds a key if it is wanted. Breaks when the page is full of lower ones.
     fn add(&mut self, key: Key, counted: Counted) -> ControlFlow<()> {
         if self.quota.is_some() {
             if self.bound.as_ref().is_some_and(|bound| key > *bound) {
                 return ControlFlow::Break(());
             }
-            self.unsorted.push((key, counted));
+            if self.wants(&counted) {
+                self.unsorted.push((key, counted));
+            }
             return ControlFlow::Continue(());
         }
-        let is_wanted =
-            counted.is_wanted(self.wanted) && !(self.live_only && counted.values.0 == 0);
-        if !is_wanted || !self.rollup.make_room(&mut self.keys, &key) {
+        if !self.wants(&counted) {
+            return if self.ends_before(&key) {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            };
+        }
+        if !self.rollup.make_room(&mut self.keys, &key) {
             return ControlFlow::Continue(());
+        }
+        if self.ends_before(&key) {
+            return ControlFlow::Break(());
         }
         if self.keys.len() >= self.most {
-            match self.keys.last_key_value() {
-                Some((last, _)) if *last <= key => return ControlFlow::Break(()),
-                _ => drop(self.keys.pop_last()),
-            }
+            self.keys.pop_last();
         }
         self.keys.insert(key, counted);
         ControlFlow::Continue(())

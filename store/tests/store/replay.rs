@@ -45,6 +45,7 @@ fn names(store: &mut Store) -> Vec<String> {
         unexpired_only: false,
         delimiter: Bytes::new(),
         digests: false,
+        live_only: false,
     };
     let token = store.submit(|token| StoreRequest::Scan { token, range });
     while store.outcome(token).scanned.is_none() {

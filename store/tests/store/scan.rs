@@ -25,6 +25,7 @@ fn range(partitions: &[u32], prefix: &str, after: Option<Key>, limit: u32) -> Sc
         unexpired_only: false,
         delimiter: Bytes::new(),
         digests: false,
+        live_only: false,
     }
 }
 
@@ -291,4 +292,44 @@ fn pages_of_digests_are_complete_even_if_few_partitions_have_all_keys() {
     }
     assert!(short_pages > 0);
     assert_eq!(found, list(&mut store, &partitions, "", 200));
+}
+
+#[test]
+fn tombstones_take_no_room_on_a_page_of_live_keys() {
+    let mut store =
+        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+    for number in 100..300 {
+        store.put(&format!("k{number}"), "v");
+        if number < 290 {
+            store.apply(
+                &format!("k{number}"),
+                update(Replaces::Latest, Change::Delete, 9_000 + number),
+            );
+        }
+        store.settle();
+    }
+    // The keys and the number of pages until two are found.
+    let first_two = |store: &mut Store, partitions: u32, digests| {
+        let partitions = Vec::from_iter(0..partitions);
+        let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
+        while found.len() < 2 {
+            let range = ScanRange { live_only: true, digests, ..range(&partitions, "", after, 2) };
+            let token = store.submit(|token| StoreRequest::Scan { token, range });
+            store.settle();
+            let page = store.outcome(token).scanned.unwrap().unwrap();
+            assert!(page.more);
+            found.extend(page.keys.iter().map(|it| it.key.to_string()));
+            after = page.through.or(page.keys.last().map(|it| it.key.clone()));
+            pages += 1;
+        }
+        assert_eq!(found[..2], ["k290", "k291"]);
+        pages
+    };
+    for digests in [false, true] {
+        assert_eq!(first_two(&mut store, 4, digests), 1);
+        store.pass_ms(60_000);
+        store.settle();
+        // With this many partitions, a page examines few keys of each.
+        assert!(first_two(&mut store, 8_192, digests) > 1);
+    }
 }

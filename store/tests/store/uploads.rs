@@ -68,6 +68,7 @@ fn scan(store: &mut Store, wanted: Wanted) -> Vec<(String, u16, u64, Vec<Upload>
         unexpired_only: true,
         delimiter: Bytes::new(),
         digests: false,
+        live_only: false,
     };
     let token = store.submit(|token| StoreRequest::Scan { token, range });
     store.settle();

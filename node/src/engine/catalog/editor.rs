@@ -136,7 +136,9 @@ impl Machine for Editor {
                 Progress::Done
             }
             // A snapshot does not show whose edits it contains.
-            None if catalog.position.revision >= attempt.edit.revision && attempt.proposal.is_out() => {
+            None if catalog.position.revision >= attempt.edit.revision
+                && attempt.proposal.is_out() =>
+            {
                 fail(turn, OUTCOME_UNKNOWN)
             }
             _ => self.propose(turn),

@@ -164,6 +164,7 @@ impl Walk {
             unexpired_only: false,
             delimiter: Bytes::new(),
             digests: false,
+            live_only: false,
         };
         turn.store(StoreRequest::Scan { token: turn.token, range });
         (self.pending, self.must_repeat) = (1, false);

@@ -1,7 +1,7 @@
 //! The coordinator of a listing: returns a page of a bucket's keys in order.
 //!
 //! Keys are hashed to partitions, so every page needs every partition. By default one owner of each is scanned: this node if possible, and
-//! otherwise the reachable owners in rotation. Their pages are merged by key, without tombstones. An owner that is being rebuilt refuses to
+//! otherwise the reachable owners in rotation. The owners leave out tombstones, and their pages are merged by key. An owner that is being rebuilt refuses to
 //! scan. An owner that is silent for half of the time is replaced if possible.
 //!
 //! Such a listing is eventually consistent: a stale owner may omit a new key or include a deleted one.
@@ -230,6 +230,7 @@ impl List {
             uploads_only: self.listing.wanted == Wanted::Uploads,
             delimiter: self.listing.delimiter.clone(),
             digests: self.listing.r > 1 || self.listing.detail == Detail::Digests,
+            live_only: self.listing.wanted == Wanted::Keys,
         };
         if *node == turn.me {
             turn.store(StoreRequest::Scan { token: turn.token, range: store_range(range) });
@@ -316,7 +317,7 @@ impl List {
             return self.confirm(turn, page);
         }
         let scans = self.pages.held_up_by();
-        if !scans.is_empty() && self.asked >= turn.shrink.size(self.most_scans()) {
+        if !scans.is_empty() && self.asked >= turn.shrink.size(limits::MAX_LIST_SCANS) {
             let page = self.pages.cut_short();
             return self.confirm(turn, page);
         }
@@ -325,13 +326,6 @@ impl List {
             self.ask(turn, scan);
         }
         Progress::Waiting
-    }
-
-    fn most_scans(&self) -> usize {
-        match self.listing.wanted {
-            Wanted::Keys if self.listing.delimiter.is_empty() => limits::MAX_LIST_SCANS,
-            _ => limits::MAX_RARE_KEY_SCANS,
-        }
     }
 
     /// Ends the scans, and resolves the page's disputed keys with strict gets.
