@@ -11,7 +11,9 @@
 use kvorum_protocol::message::{
     AccessRefusal, BatchGet, BatchGetState, CatalogList, ListVersions, Needed, Repair, RepairTarget,
 };
-use kvorum_protocol::{BucketName, Request, RequestError, Rights, ShownToken, TokenId};
+use kvorum_protocol::{
+    ACL_TAG, BucketName, Grant, Request, RequestError, Rights, ShownToken, TokenId, VersionEdit,
+};
 
 use crate::catalog::{TokenEntry, TokenTable};
 
@@ -60,6 +62,8 @@ enum Need<'a> {
     Any(&'a BucketName),
     /// These rights on the request's keys, or in the whole bucket if it names none.
     Rights(&'a BucketName, Rights),
+    /// The right to read every bucket.
+    ReadAll,
     /// A gateway's or an operator's certificate.
     Gateway,
     /// Only an operator's certificate is enough.
@@ -124,10 +128,14 @@ impl AccessTokens {
         let (grants, scope) = (&known.terms.grants, &known.scope);
         let (allowed, bucket, needed) = match need(request) {
             Need::Validity => return Ok(()),
-            Need::Operator | Need::Gateway => return forbidden,
+            Need::ReadAll if grants.iter().any(reads_all) => return Ok(()),
+            Need::ReadAll | Need::Operator | Need::Gateway => return forbidden,
             Need::Any(bucket) => (scope.sees(grants, &bucket.plain()), bucket, Rights::READ),
             Need::Rights(bucket, needed) => {
                 let plain = bucket.plain();
+                // That bucket holds the ACLs and lifecycle rules of the others.
+                let configures = needed.contains(Rights::WRITE) && plain.is_s3_state();
+                let needed = if configures { needed | Rights::ADMIN } else { needed };
                 let allows = |key: &[u8]| scope.rights_at(grants, &plain, key).contains(needed);
                 (allows(b"") || all_keys(request, allows), bucket, needed)
             }
@@ -137,6 +145,16 @@ impl AccessTokens {
         }
         let needed = Needed::Rights { bucket: bucket.plain().detached(), rights: needed };
         Err(RequestError::Forbidden { needed })
+    }
+
+    /// Whether the response to this request must omit the counter's value, because the caller may change the key but not read it.
+    pub(crate) fn hides_value(&self, caller: Caller, request: &Request) -> bool {
+        let (Caller::Token(id), Request::Update(update)) = (caller, request.bare()) else {
+            return false;
+        };
+        let Some(known) = self.0.entries.get(&id) else { return true };
+        let (bucket, key) = (update.bucket.plain(), update.key.as_bytes());
+        !known.scope.rights_at(&known.terms.grants, &bucket, key).contains(Rights::READ)
     }
 
     /// Whether a bucket is visible to a caller, which requires any right in it.
@@ -175,6 +193,15 @@ impl AccessTokens {
         }
         if known.has_expired(now_ms) { Err(AccessRefusal::Expired) } else { Ok(()) }
     }
+}
+
+fn reads_all(grant: &Grant) -> bool {
+    grant.bucket.is_none() && grant.rights.contains(Rights::READ)
+}
+
+/// Whether an edit can make an S3 object public. A token that may only write could then read any value.
+fn sets_acl(edit: &VersionEdit) -> bool {
+    matches!(edit, VersionEdit::Retag { tags, .. } if tags.iter().any(|tag| tag.name == ACL_TAG))
 }
 
 /// Whether the request names keys or a prefix, and `allows` them all.
@@ -234,6 +261,9 @@ fn need(request: &Request) -> Need<'_> {
         }
         Request::GetVersions(get) => Need::Rights(&get.bucket, Rights::READ),
         Request::ListVersions(it) => Need::Rights(&it.list.bucket, Rights::READ),
+        Request::EditVersion(edit) if sets_acl(&edit.edit) => {
+            Need::Rights(&edit.bucket, Rights::READ | Rights::WRITE)
+        }
         Request::EditVersion(edit) => Need::Rights(&edit.bucket, Rights::WRITE),
         Request::BucketDelete(it) => Need::Rights(&it.name, Rights::ADMIN),
         Request::GatewayTokens(_) => Need::Gateway,
@@ -246,7 +276,9 @@ fn need(request: &Request) -> Need<'_> {
         Request::Repair(Repair { target: RepairTarget::Key { bucket, .. }, .. }) => {
             Need::Rights(bucket, Rights::WRITE)
         }
-        Request::Repair(_) | Request::AtRisk(_) => Need::Operator,
+        // It names keys of all buckets.
+        Request::AtRisk(_) => Need::ReadAll,
+        Request::Repair(_) => Need::Operator,
         Request::Diag(_) | Request::Hints(_) | Request::Tasks(_) => Need::Operator,
         Request::TasksFloor { .. } | Request::BucketVacancy { .. } => Need::Operator,
         Request::Tombstones(_) | Request::Cluster(_) | Request::Change(_) => Need::Operator,

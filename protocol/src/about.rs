@@ -5,6 +5,9 @@
 
 use crate::limits;
 
+/// The tag with which the S3 gateway marks an object that everyone may read.
+pub const ACL_TAG: &str = ":acl";
+
 crate::wire_struct! {
     /// The metadata of a value.
     #[derive(Default, PartialOrd, Ord)]

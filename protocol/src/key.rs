@@ -13,6 +13,9 @@ use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
 use crate::limits;
 use crate::version::{EncodedSet, Mark};
 
+/// The buckets of the S3 gateways. The second has five replicas, and only the multipart uploads of other such buckets.
+pub const S3_STATE_BUCKETS: [&str; 2] = ["s3_state", "s3_state_5"];
+
 /// A bucket's name: 1 to [`limits::BUCKET_NAME_BYTES`] of `a-z 0-9 . _ -`, the first a letter or a digit. Needs no quoting in a shell or
 /// a path. Cheap to clone.
 ///
@@ -69,6 +72,11 @@ impl BucketName {
             Some(mark) => Cow::Owned(BucketName(self.0.slice(..mark))),
             None => Cow::Borrowed(self),
         }
+    }
+
+    /// Whether the S3 gateways keep their own records under this name.
+    pub fn is_s3_state(&self) -> bool {
+        S3_STATE_BUCKETS.iter().any(|name| name.as_bytes() == self.plain().as_bytes())
     }
 
     /// The name as bytes.

@@ -4,7 +4,6 @@ import contextlib
 import json
 import os
 import random
-import subprocess
 import threading
 
 from harness import EVERYTHING, KV, MIB, Site, client, until
@@ -67,15 +66,6 @@ class Cluster(Site):
     def restart(self, name):
         super().restart(name)
         self.eventually("status")
-
-    def advance_clock(self, seconds):
-        """Restarts the only node with its wall clock ahead."""
-        self.ready["process"].terminate()
-        self.ready["process"].wait()
-        words = [KV, "node", "start", self.dir / "cluster/n1", "--until-stdin-closes", "--plaintext-loopback"]
-        node = self.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stderr=self.log, text=True))
-        print(json.dumps({"sync_us": 0, "is_full": False, "clock_ms": seconds * 1_000}), file=node.stdin, flush=True)
-        self.eventually("ls")
 
     def s3(self, *options):
         return client(self.gateway(*options)["endpoint"], self.key)

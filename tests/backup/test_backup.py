@@ -231,7 +231,7 @@ def test_values_expire_on_their_way_to_the_node(cluster, command, existing):
         source.kv("put", "twins", *value.split(), "--sibling")
     source.kv("backup", "create", "restore")
     (source.dir / "import").write_bytes(source.kv("export"))
-    target.advance_clock(3_600)
+    target.impair_only_node(clock_s=3_600)
 
     target.kv(command, source.dir / command, "--existing", existing)
     is_replaced = (command, existing) == ("restore", "replace")

@@ -194,7 +194,7 @@ async fn create(
             document["access_key"] = json!(listed.id.to_string());
             document["secret_key"] = json!(secret.reveal());
             format!(
-                "export AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}",
+                "export AWS_ACCESS_KEY_ID={}\nexport AWS_SECRET_ACCESS_KEY={}",
                 listed.id,
                 secret.reveal()
             )

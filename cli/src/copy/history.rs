@@ -84,7 +84,7 @@ async fn last_copy<'a>(
 async fn append(
     target: &Target,
     key: &Key,
-    KeyVersion { value, is_null, is_marker }: &KeyVersion,
+    KeyVersion { value, is_null, is_marker, .. }: &KeyVersion,
     copy: Option<&KeyVersion>,
 ) -> Outcome<()> {
     let incoming = match copy {

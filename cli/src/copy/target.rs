@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use kvorum_client::{Client, PutError};
+use kvorum_client::PutError;
 use kvorum_protocol::codec::encode;
 use kvorum_protocol::message::{GetValue, KeyState, KeyVersion, KeyVersions, PutItem, PutOutcome};
 use kvorum_protocol::{
@@ -112,7 +112,7 @@ impl Target {
     }
 
     fn batched(&self, wanted: &KeyVersions, found: &KeyState) -> Option<(PutItem, About)> {
-        let [KeyVersion { value, is_null, is_marker: false }] = &wanted.versions[..] else {
+        let [KeyVersion { value, is_null, is_marker: false, .. }] = &wanted.versions[..] else {
             return None;
         };
         let replaces = match self.copies_history(wanted) {
@@ -133,7 +133,7 @@ impl Target {
             key: wanted.key.clone(),
             value: value.value.clone(),
             replaces,
-            operation: Client::draw_operation(),
+            operation: self.range.client.new_operation(),
             expires_at_ms: value.expires_at_ms,
             ttl_ms: Some(0),
         };

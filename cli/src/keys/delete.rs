@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use kvorum_client::OperationError;
 use kvorum_client::bucket::DeleteRequest;
-use kvorum_client::{Client, OperationError};
 use kvorum_protocol::{BucketName, Context, Key, OperationId};
 use kvorum_ring::KeyHash;
 
@@ -137,7 +137,7 @@ pub(crate) async fn run(options: &DeleteArguments, output: Output) -> Outcome<Ex
     }
     let bucket = client.bucket_named(name.clone());
     // Each key's operation id is derived from this one, so a single id is enough to retry the whole command.
-    let command = options.write.operation.unwrap_or_else(Client::draw_operation);
+    let command = options.write.operation.unwrap_or_else(|| client.new_operation());
     let request = |key: &Key| {
         let operation = match keys.len() {
             1 => command,

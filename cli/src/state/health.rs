@@ -808,6 +808,7 @@ pub(crate) mod tests {
             index_limit_bytes: 0,
             disk_fault: None,
             certificate_errors: None,
+            store: 0,
         }
     }
 

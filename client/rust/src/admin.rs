@@ -209,7 +209,7 @@ impl Client {
     }
 
     /// A page of the large values that one node counts as below full redundancy or lost. Begin with `None`, and continue with
-    /// [`AtRiskPage::next`]. Operator only.
+    /// [`AtRiskPage::next`]. A token needs the right to read all buckets.
     ///
     /// # Errors
     /// As for [`Client::hints_of`].

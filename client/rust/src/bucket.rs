@@ -189,7 +189,7 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn new(client: &Client) -> Settings {
         Settings {
-            options: RequestOptions::new(Client::draw_operation()),
+            options: RequestOptions::new(client.new_operation()),
             deadline: client.shared.deadline,
         }
     }
@@ -261,7 +261,7 @@ macro_rules! settings {
         }
     };
     (@operation) => {
-        /// The operation's id; by default one from [`Client::draw_operation`](crate::Client::draw_operation).
+        /// The operation's id; by default one from [`Client::new_operation`](crate::Client::new_operation).
         pub fn operation(mut self, operation: OperationId) -> Self {
             self.settings.options.operation = operation;
             self

@@ -20,6 +20,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::bucket::Bucket;
+use crate::clock::{self, ClusterClock, Reading};
 use crate::connection::{Connection, NoAnswer};
 use crate::endpoint::{Endpoint, Transport};
 use crate::error::{ConnectError, OpenError, TopologyError};
@@ -195,6 +196,7 @@ pub(crate) struct Shared {
     pub(crate) spare_pieces: Arc<Semaphore>,
     seeds: Vec<Endpoint>,
     known: Mutex<Known>,
+    clock: ClusterClock,
     topology_age: Duration,
     refreshing: Arc<AsyncMutex<()>>,
     /// Round-robin counter for requests that any node can serve.
@@ -214,6 +216,7 @@ struct Known {
     /// The topology with the newest layout seen so far.
     newest: Arc<Topology>,
     since: Instant,
+    reading: Reading,
     /// The transport for all nodes: plaintext if the seed was reached that way, otherwise the seed's explicit scheme, if any.
     transport: Option<Transport>,
 }
@@ -229,6 +232,8 @@ impl Client {
         let nodes = Nodes::new(dialler(Purpose::Requests), config.cluster, config.in_flight);
         let known = fetch_from(&nodes, &config.endpoints, config.deadline).await?;
         let cluster = Some(known.topology.cluster.as_str().into());
+        let clock = ClusterClock::new();
+        clock.set(known.reading);
         let shared = Shared {
             nodes,
             bulk: Nodes::new(dialler(Purpose::Bulk), cluster, config.in_flight),
@@ -240,6 +245,7 @@ impl Client {
             spare_pieces: Arc::new(Semaphore::new(config.spare_pieces)),
             seeds: config.endpoints,
             known: Mutex::new(known),
+            clock,
             topology_age: config.topology_age,
             refreshing: Arc::default(),
             spread: AtomicUsize::new(rand::random_range(0..limits::NODES)),
@@ -292,10 +298,20 @@ impl Client {
         tokio::join!(self.shared.nodes.close(), self.shared.bulk.close());
     }
 
-    /// A fresh operation id, with the current time.
+    /// Cluster time, in milliseconds since 1970. It is this machine's time if that is right, or if the nodes are too old to report theirs.
+    pub fn time_ms(&self) -> u64 {
+        self.shared.clock.now_us() / 1_000
+    }
+
+    /// A fresh operation id, with cluster time.
+    pub fn new_operation(&self) -> OperationId {
+        OperationId(rand::random()).at(self.shared.clock.now_us())
+    }
+
+    /// A fresh operation id, with this machine's time. `consensus` buckets refuse it if that is over a minute ahead, so prefer
+    /// [`Client::new_operation`].
     pub fn draw_operation() -> OperationId {
-        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
-        OperationId(rand::random()).at(now.as_micros() as u64)
+        OperationId(rand::random()).at(clock::local_us())
     }
 }
 
@@ -423,6 +439,7 @@ impl Shared {
 
     /// Switches to this topology and drops the connections to former members.
     fn remember(&self, mut fresh: Known) {
+        self.clock.set(fresh.reading);
         let newest = self.known().newest;
         if fresh.topology.is_behind(&newest) {
             fresh.newest = newest;
@@ -498,10 +515,12 @@ async fn fetch(
     seed: &Endpoint,
     patience: Duration,
 ) -> Result<Known, NotFetched> {
+    let asked = std::time::Instant::now();
     let told = match connection.ask(&Request::Topology(Nothing {}), patience).await {
         Ok(Response::Topology(told)) => told,
         other => return Err(not_fetched(other)),
     };
+    let reading = Reading { time_ms: told.time_ms, asked, answered: std::time::Instant::now() };
     // Routing needs no majority, because a stale list costs only a hop.
     let list = match connection.knows(Features::CATALOG) {
         true => Request::LocalList { list: CatalogList::Buckets },
@@ -516,7 +535,7 @@ async fn fetch(
         _ => seed.transport,
     };
     let topology = Arc::new(Topology::from_wire(told, buckets)?);
-    Ok(Known { newest: Arc::clone(&topology), topology, since: Instant::now(), transport })
+    Ok(Known { newest: Arc::clone(&topology), topology, since: Instant::now(), reading, transport })
 }
 
 fn not_fetched(answer: Result<Response, NoAnswer>) -> NotFetched {

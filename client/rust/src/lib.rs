@@ -37,6 +37,7 @@ mod bucket_admin;
 mod call;
 pub mod changes;
 mod client;
+mod clock;
 mod connection;
 pub mod consensus;
 pub mod endpoint;

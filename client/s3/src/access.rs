@@ -1,7 +1,8 @@
 //! Who makes a call, and what that allows. A call gets its bucket from [`Call::bucket`], which checks the rights.
 //!
 //! Rights add up from the caller's S3 key, the anonymous tokens and, where the operator allows them, the canned ACLs. As in S3, a bucket's
-//! `public-read` allows listing it, and only an object's own `public-read` allows reading that object.
+//! `public-read` allows listing it, and only an object's own `public-read` allows reading that object. Old versions need an S3
+//! key's grant, so that deleting or replacing an object makes it private.
 
 use std::sync::Arc;
 
@@ -12,22 +13,40 @@ use kvorum_protocol::message::ListedToken;
 use s3s::auth::{S3Auth, SecretKey};
 use s3s::{S3Error, S3Request, S3Result, TrailingHeaders, s3_error};
 
+use crate::Gateway;
 use crate::catalog::{Known, S3Bucket};
 use crate::http::{Hooks, Tracked};
-use crate::{Gateway, now_ms};
+use crate::memory::Sender;
 
 /// What a call needs in a bucket.
 #[derive(Clone, Copy)]
 pub(crate) enum Need<'a> {
-    /// To know the bucket and its settings.
+    /// To know the bucket.
     See,
+    /// To read its lifecycle rules, CORS rules and tags.
+    Settings,
     /// To list the keys with this prefix.
     List(&'a str),
     Read(&'a str),
+    /// To list or read the versions with this prefix or key.
+    ReadVersions(&'a str),
     Write(&'a str),
-    /// To change or remove an existing version, which no ACL allows.
+    /// To change the current version's tags or ACL, which no ACL allows.
     Edit(&'a str),
+    /// To change or remove a version by its id.
+    EditVersion(&'a str),
     Admin,
+}
+
+impl<'a> Need<'a> {
+    pub(crate) fn to_read(key: &'a str, version_id: Option<&str>) -> Need<'a> {
+        if version_id.is_some() { Need::ReadVersions(key) } else { Need::Read(key) }
+    }
+
+    /// Whether an anonymous grant can allow it.
+    fn may_be_public(self) -> bool {
+        !matches!(self, Need::Settings | Need::ReadVersions(_) | Need::EditVersion(_))
+    }
 }
 
 /// A request whose signature, if it has one, is valid.
@@ -43,11 +62,13 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn of<T>(gateway: &Arc<Gateway>, mut request: S3Request<T>) -> S3Result<(Call, T)> {
         let tracked: Tracked = request.extensions.remove().expect("the router has added it");
-        tracked.lock().is_handled = true;
         let known = gateway.catalog.known()?;
-        let token = request.credentials.and_then(|it| known.tokens.get(&it.access_key).cloned());
-        let (gateway, headers, trailers) =
-            (Arc::clone(gateway), request.headers, request.trailing_headers);
+        let mut progress = tracked.lock();
+        let token = progress.access_key.as_ref().and_then(|it| known.tokens.get(it).cloned());
+        let (headers, trailers) =
+            (std::mem::take(&mut progress.request_headers), progress.trailers.take());
+        drop(progress);
+        let gateway = Arc::clone(gateway);
         Ok((Call { gateway, headers, trailers, tracked, token, known }, request.input))
     }
 
@@ -62,7 +83,7 @@ impl Call {
             _ if !self.gateway.options.public_acls => return Err(self.denied()),
             Need::See | Need::List(_) => Rights::READ,
             Need::Write(_) => Rights::WRITE,
-            Need::Read(_) | Need::Edit(_) | Need::Admin => return Err(self.denied()),
+            _ => return Err(self.denied()),
         };
         let public = self.gateway.catalog.configuration(&bucket).await?.public;
         if public.contains(by_acl) { Ok(bucket) } else { Err(self.denied()) }
@@ -78,15 +99,29 @@ impl Call {
     /// Whether a token allows this.
     pub(crate) fn is_granted(&self, bucket: &str, need: Need<'_>) -> bool {
         let Ok(bucket) = bucket.parse() else { return false };
-        self.token.iter().chain(&self.known.anonymous).filter(|it| is_valid(it)).any(|token| {
-            let (prefix, rights) = match need {
-                Need::See => return token.scope.sees(&token.grants, &bucket),
-                Need::List(prefix) | Need::Read(prefix) => (prefix, Rights::READ),
-                Need::Write(key) | Need::Edit(key) => (key, Rights::WRITE),
-                Need::Admin => ("", Rights::ADMIN),
+        let anonymous = self.known.anonymous.iter().filter(|_| need.may_be_public());
+        let mut tokens =
+            self.token.iter().chain(anonymous).filter(|it| is_valid(it, &self.gateway));
+        tokens.any(|token| {
+            let has = |rights, prefix: &str| {
+                token.scope.rights_at(&token.grants, &bucket, prefix.as_bytes()).contains(rights)
             };
-            token.scope.rights_at(&token.grants, &bucket, prefix.as_bytes()).contains(rights)
+            match need {
+                Need::See => token.scope.sees(&token.grants, &bucket),
+                Need::Settings => has(Rights::READ, "") || has(Rights::ADMIN, ""),
+                Need::List(key) | Need::Read(key) | Need::ReadVersions(key) => {
+                    has(Rights::READ, key)
+                }
+                Need::Write(key) | Need::Edit(key) | Need::EditVersion(key) => {
+                    has(Rights::WRITE, key)
+                }
+                Need::Admin => has(Rights::ADMIN, ""),
+            }
         })
+    }
+
+    pub(crate) fn sender(&self) -> Sender {
+        self.tracked.lock().sender()
     }
 
     pub(crate) fn denied(&self) -> S3Error {
@@ -100,15 +135,17 @@ impl Call {
     }
 }
 
-fn is_valid(token: &ListedToken) -> bool {
-    token.revoked_at_ms.is_none() && token.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms())
+fn is_valid(token: &ListedToken, gateway: &Gateway) -> bool {
+    token.revoked_at_ms.is_none()
+        && token.expires_at_ms.is_none_or(|at_ms| at_ms > gateway.now_ms())
 }
 
 #[async_trait::async_trait]
 impl S3Auth for Hooks {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         let token = self.0.catalog.find(|known| known.tokens.get(access_key).cloned()).await?;
-        match token.as_ref().filter(|it| is_valid(it)).and_then(|it| it.scope.s3.as_ref()) {
+        match token.as_ref().filter(|it| is_valid(it, &self.0)).and_then(|it| it.scope.s3.as_ref())
+        {
             Some(S3Role::Key { secret: Some(secret) }) => Ok(secret.reveal().into()),
             _ => {
                 Err(s3_error!(InvalidAccessKeyId, "The access key is unknown, expired or revoked."))

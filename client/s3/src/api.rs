@@ -20,7 +20,7 @@ use hyper::StatusCode;
 use s3s::{S3, S3Request, S3Response, S3Result, dto};
 
 use crate::access::{Call, Need};
-use crate::error::custom;
+use crate::error::{custom, failed_condition};
 use crate::http::Hooks;
 
 /// Lists the calls with their functions, and then the settings that no bucket has, each with S3's error for that or `None`.
@@ -34,10 +34,13 @@ macro_rules! calls {
         impl S3 for Hooks {
             $(async fn $call(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 let (call, input) = Call::of(&self.0, request)?;
-                let known = Arc::clone(&call.known);
+                let (known, tracked) = (Arc::clone(&call.known), call.tracked.clone());
                 match $module::$call(call, input).await {
                     Ok(output) => Ok(S3Response::new(output)),
-                    Err(error) => Err(Box::pin(self.0.catalog.correct(&known, error)).await),
+                    Err(error) => {
+                        tracked.lock().failed_condition = failed_condition(&error);
+                        Err(Box::pin(self.0.catalog.correct(&known, error)).await)
+                    }
                 }
             })*
 

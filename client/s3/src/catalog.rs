@@ -12,7 +12,7 @@ use kvorum_client::{Bucket, Client, OperationError, has_catalog, pinned_names};
 use kvorum_protocol::access::S3Role;
 use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken};
 use kvorum_protocol::{
-    BucketName, BucketSettings, MergeRule, RequestError, Rights, TokenId, codec,
+    BucketName, BucketSettings, MergeRule, RequestError, Rights, S3_STATE_BUCKETS, TokenId, codec,
 };
 use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, CORSRule, LifecycleRule, Tag, Tagging,
@@ -25,11 +25,19 @@ use crate::error::{StartError, require, translate};
 use crate::limits;
 
 /// The bucket for the gateways' own records. S3 cannot name it, because of the underscore.
-pub const STATE_BUCKET: &str = "s3_state";
+pub const STATE_BUCKET: &str = S3_STATE_BUCKETS[0];
+
+/// The replication factor of the second state bucket, which has the multipart uploads of buckets with that factor. Only such a bucket
+/// outlives two nodes, and so must its uploads.
+const WIDE_N: u8 = 5;
 
 pub(crate) struct Catalog {
     pub(crate) client: Client,
     pub(crate) state: Bucket,
+    /// It exists once a bucket has needed it.
+    pub(crate) wide_state: Bucket,
+    /// Why the last poll has failed.
+    poll_error: Mutex<Option<String>>,
     known: Mutex<Arc<Known>>,
     /// When the last answered request began.
     answered: Mutex<Option<Instant>>,
@@ -74,6 +82,10 @@ impl S3Bucket {
         self.settings.rule == MergeRule::Consensus
     }
 
+    pub(crate) fn has_five_replicas(&self) -> bool {
+        self.settings.n() == Some(WIDE_N)
+    }
+
     pub(crate) fn require_consensus(&self, what: &str) -> S3Result<()> {
         require!(
             self.is_consensus(),
@@ -105,6 +117,7 @@ kvorum_protocol::wire_struct! {
         pub(crate) cors: Bytes,
         pub(crate) lifecycle: Bytes,
         pub(crate) tagging: Bytes,
+        pub(crate) transitions_small_objects: bool = false,
     }
 }
 
@@ -117,14 +130,26 @@ pub(crate) struct Configuration {
     pub(crate) cors: Vec<CORSRule>,
     pub(crate) lifecycle: Vec<LifecycleRule>,
     pub(crate) tags: Vec<Tag>,
+    pub(crate) transitions_small_objects: bool,
 }
 
 impl Catalog {
     pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
         let state = client.bucket(STATE_BUCKET).expect("a bucket name");
-        let (known, answered, refreshing, is_doubted, configurations) = Default::default();
-        let catalog =
-            Catalog { client, state, known, answered, refreshing, is_doubted, configurations };
+        let wide_state = client.bucket(S3_STATE_BUCKETS[1]).expect("a bucket name");
+        let (poll_error, known, answered, refreshing, is_doubted, configurations) =
+            Default::default();
+        let catalog = Catalog {
+            client,
+            state,
+            wide_state,
+            poll_error,
+            known,
+            answered,
+            refreshing,
+            is_doubted,
+            configurations,
+        };
         catalog.poll().await?;
         catalog.confirm().await;
         let created = match catalog.client.topology().is_consensus(catalog.state.name()) {
@@ -144,9 +169,43 @@ impl Catalog {
 
     pub(crate) async fn create(&self, name: &BucketName) -> Result<(), OperationError> {
         let settings = BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
+        let is_wide = name == self.wide_state.name();
+        let settings =
+            if is_wide { settings.with_n(WIDE_N).expect("a replication factor") } else { settings };
         let made = self.client.create_bucket(name.clone(), settings).await?;
         self.client.await_bucket(name, made.buckets.first().map(|it| &it.settings)).await;
         self.refresh().await
+    }
+
+    /// Whether the records of this bucket's new uploads belong into [`Catalog::wide_state`].
+    pub(crate) fn is_wide(&self, bucket: &S3Bucket) -> bool {
+        bucket.has_five_replicas() && self.has_state(&self.wide_state)
+    }
+
+    /// The buckets that may have records of this bucket's uploads.
+    pub(crate) fn upload_states(&self, bucket: &S3Bucket) -> Vec<&Bucket> {
+        if self.is_wide(bucket) { vec![&self.state, &self.wide_state] } else { vec![&self.state] }
+    }
+
+    fn has_state(&self, state: &Bucket) -> bool {
+        let is_it = |it: &BucketDescription| {
+            it.name == *state.name() && it.settings.rule == MergeRule::Consensus
+        };
+        lock(&self.known).lists.buckets.iter().any(is_it)
+    }
+
+    /// Creates the state buckets that are needed and missing, also after an operator has deleted one.
+    async fn create_states(&self) {
+        let needs_wide = lock(&self.known).buckets.values().any(S3Bucket::has_five_replicas);
+        for (state, is_needed) in [(&self.state, true), (&self.wide_state, needs_wide)] {
+            let exists = lock(&self.known).lists.buckets.iter().any(|it| it.name == *state.name());
+            if is_needed
+                && !exists
+                && let Err(error) = self.create(state.name()).await
+            {
+                tracing::debug!(%error, bucket = %state.name(), "cannot create the bucket yet");
+            }
+        }
     }
 
     /// Refreshes for ever. Without a majority a refresh takes long to fail, so polls do not wait for it.
@@ -154,7 +213,9 @@ impl Catalog {
         let polls = async {
             loop {
                 sleep(limits::REFRESH).await;
-                match self.poll().await {
+                let polled = self.poll().await;
+                *lock(&self.poll_error) = polled.as_ref().err().map(ToString::to_string);
+                match polled {
                     Ok(true) => {}
                     Ok(false) => self.is_doubted.notify_one(),
                     Err(error) => {
@@ -169,7 +230,13 @@ impl Catalog {
                 self.confirm().await;
             }
         };
-        tokio::join!(polls, confirmations);
+        let creations = async {
+            loop {
+                self.create_states().await;
+                sleep(limits::REFRESH).await;
+            }
+        };
+        tokio::join!(polls, confirmations, creations);
     }
 
     /// Compares the keys and buckets with one node's copy, and applies its revocations. Returns whether they are equal and confirmed.
@@ -278,7 +345,8 @@ impl Catalog {
         require!(
             answered.is_some_and(|it| it.elapsed() < limits::STALE),
             ServiceUnavailable,
-            "The gateway cannot reach any node."
+            "The gateway cannot read its keys from the cluster: {}.",
+            lock(&self.poll_error).as_deref().unwrap_or("no node answers")
         );
         Ok(Arc::clone(&lock(&self.known)))
     }
@@ -349,6 +417,7 @@ impl Catalog {
             lifecycle: from_xml(&stored.lifecycle)
                 .map_or(Vec::new(), |it: BucketLifecycleConfiguration| it.rules),
             tags: from_xml(&stored.tagging).map_or(Vec::new(), |it: Tagging| it.tag_set),
+            transitions_small_objects: stored.transitions_small_objects,
         });
         let mut cached = lock(&self.configurations);
         if cached.get(&bucket.name).is_none_or(|(at, _)| *at < began) {

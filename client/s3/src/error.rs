@@ -9,7 +9,7 @@ use kvorum_client::OperationError;
 use kvorum_protocol::message::{ArgumentKind, LimitKind};
 use kvorum_protocol::{ErrorClass, RequestError};
 use rustls::pki_types::pem;
-use s3s::{S3Error, S3ErrorCode};
+use s3s::{S3Error, S3ErrorCode, s3_error};
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -17,8 +17,8 @@ pub enum StartError {
     /// An address is in use, or not one of this machine.
     #[error("cannot listen on {0}: {1}")]
     Listen(SocketAddr, io::Error),
-    /// A TLS file cannot be read.
-    #[error("cannot read {}: {}", .0.display(), .1)]
+    /// A TLS file cannot be read, or has a key that cannot be used.
+    #[error("cannot use {}: {}", .0.display(), .1)]
     File(PathBuf, io::Error),
     /// A TLS file has other content. The parser's message is not shown, because it may quote the key.
     #[error("{} does not contain the expected PEM: --tls-cert takes certificates, and --tls-key a private key", .0.display())]
@@ -91,12 +91,36 @@ pub(crate) fn custom(
     error
 }
 
-pub(crate) fn wrong_payload_hash() -> S3Error {
-    custom(
-        StatusCode::BAD_REQUEST,
-        "XAmzContentSHA256Mismatch",
-        "The body does not match x-amz-content-sha256.",
-    )
+/// Why a request's body has failed. The types of these errors are private to `s3s`.
+pub(crate) fn body_error(message: &str) -> S3Error {
+    match message.rsplit(' ').next() {
+        Some("Sha256Mismatch") => custom(
+            StatusCode::BAD_REQUEST,
+            "XAmzContentSHA256Mismatch",
+            "The body does not match x-amz-content-sha256.",
+        ),
+        Some("SignatureMismatch") => {
+            s3_error!(SignatureDoesNotMatch, "A chunk's signature is wrong.")
+        }
+        _ => s3_error!(IncompleteBody, "The body is cut off or malformed."),
+    }
+}
+
+/// The header whose condition has failed. Clients tell from it that an object exists.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct FailedCondition(&'static str);
+
+pub(crate) fn precondition_failed(header: &'static str) -> S3Error {
+    let mut error =
+        s3_error!(PreconditionFailed, "The object does not meet the condition {header}.");
+    error.set_source(Box::new(FailedCondition(header)));
+    error
+}
+
+/// The header that [`precondition_failed`] has put into this error.
+pub(crate) fn failed_condition(error: &S3Error) -> Option<&'static str> {
+    Some(error.source()?.downcast_ref::<FailedCondition>()?.0)
 }
 
 pub(crate) fn conflict() -> S3Error {

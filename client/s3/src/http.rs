@@ -1,69 +1,71 @@
-//! The way of one request into `s3s` and back, with the checks that `s3s` leaves to its users.
+//! The way of one request through `s3s` and back, with the checks that `s3s` leaves to its users.
 //!
-//! `screen` checks headers and the query, `body` bounds a body's time, `chunks` its memory, and `form` handles POST forms. Every response
-//! gets a request id and CORS headers, and a line in the access log.
+//! `screen` checks headers and the query. `body` bounds a body's time, and `chunks` its memory. Then `signature` authenticates the request,
+//! `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their signature in the body, so `form`
+//! prepares them for a single pass. `response` completes the answer, which also gets a line in the access log.
 
 mod body;
 mod chunks;
 mod form;
+mod response;
+mod rewrite;
 mod screen;
+mod signature;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, CONTENT_RANGE, HeaderValue};
-use hyper::{HeaderMap, Method, Request, StatusCode};
+use hyper::header::{CONNECTION, EXPECT, HeaderValue};
+use hyper::{HeaderMap, Method, Request, Uri};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::host::{S3Host, VirtualHost};
 use s3s::service::{self, S3ServiceBuilder};
-use s3s::{Body, HttpRequest, HttpResponse, S3Error, S3Result, s3_error};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use s3s::{Body, HttpRequest, HttpResponse, S3Error, S3Result, TrailingHeaders, s3_error};
 use tokio::time::{Instant, timeout};
 
 use crate::api::cors;
-use crate::error::{require, wrong_payload_hash};
+use crate::error::require;
+use crate::memory::{Reservation, Sender};
 use crate::{Gateway, catalog, limits};
-
-/// Memory that requests reserve for their bodies.
-pub(crate) struct Budget(Arc<Semaphore>);
-
-impl Budget {
-    pub(crate) fn new(bytes: usize) -> Budget {
-        Budget(Arc::new(Semaphore::new(bytes)))
-    }
-
-    pub(crate) async fn reserve(&self, bytes: usize) -> S3Result<OwnedSemaphorePermit> {
-        let reserved =
-            timeout(limits::MEMORY_PATIENCE, Arc::clone(&self.0).acquire_many_owned(bytes as u32))
-                .await;
-        reserved.ok().and_then(Result::ok).ok_or_else(too_busy)
-    }
-}
-
-fn too_busy() -> S3Error {
-    s3_error!(SlowDown, "The gateway has too many transfers in progress.")
-}
 
 /// What the layers learn about a request, and `s3s` would not pass on.
 #[derive(Default)]
 pub(crate) struct Progress {
     call: Option<String>,
-    access_key: Option<String>,
+    /// The key whose signature is valid.
+    pub(crate) access_key: Option<String>,
     /// The body's length, if it is known beforehand.
     length: Option<u64>,
     received: u64,
     is_read: bool,
     /// Why the body was refused. It replaces the response.
     failure: Option<S3Error>,
-    reserved: Vec<OwnedSemaphorePermit>,
-    /// The call's function in `api` was reached.
-    pub(crate) is_handled: bool,
-    /// The fields of a POST form.
-    pub(crate) form: Option<HeaderMap>,
+    reserved: Reservation,
+    /// The request's headers before they were rewritten, or the fields of a POST form.
+    pub(crate) request_headers: HeaderMap,
+    pub(crate) trailers: Option<TrailingHeaders>,
+    pub(crate) is_form: bool,
+    /// The tags in the body of CreateBucket, as a `Tagging` document.
+    pub(crate) bucket_tags: Option<String>,
+    /// The request's URL without its query.
+    pub(crate) url: Option<String>,
     /// Further headers for the response, even if it is an error.
     headers: HeaderMap,
+    /// The headers of an object that `s3s` cannot send. A cache must not see them on an error.
+    pub(crate) object_headers: HeaderMap,
+    /// The header whose condition has failed.
+    pub(crate) failed_condition: Option<&'static str>,
+    /// Set once a copy has passed its checks: how long after its start it may be answered with blanks.
+    pub(crate) keep_alive_after: Option<Duration>,
+}
+
+impl Progress {
+    pub(crate) fn sender(&self) -> Sender {
+        if self.access_key.is_some() { Sender::Signed } else { Sender::Unsigned }
+    }
 }
 
 /// The shared [`Progress`] of a request.
@@ -100,10 +102,6 @@ impl Gateway {
             .min_by_key(|it| it.len())?
             .strip_suffix('.')
     }
-
-    pub(crate) fn budget(&self, is_signed: bool) -> &Budget {
-        if is_signed { &self.memory } else { &self.unsigned_memory }
-    }
 }
 
 impl S3Host for Hooks {
@@ -116,52 +114,80 @@ impl S3Host for Hooks {
     }
 }
 
-/// Runs after the signature is checked, and before the body is read.
+/// Runs once the call is known, and before an object's bytes are read.
 #[async_trait::async_trait]
 impl S3Access for Hooks {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let tracked =
             context.extensions_mut().get::<Tracked>().expect("the router has added it").clone();
-        let (call, credentials) = (context.s3_op().name(), context.credentials());
-        tracked.lock().call = Some(call.to_owned());
-        tracked.lock().access_key = credentials.map(|it| it.access_key.clone());
-        screen::check_call(call, context.method(), context.uri(), context.headers())?;
-        let length = tracked.lock().length.map_or(limits::TRANSFER_BYTES, |it| it as usize);
+        let call = context.s3_op().name();
+        let (length, sender) = {
+            let mut progress = tracked.lock();
+            progress.call = Some(call.to_owned());
+            if let Some(form) = context.credentials() {
+                progress.access_key = Some(form.access_key.clone());
+            }
+            if !progress.is_form {
+                screen::check_call(
+                    call,
+                    context.method(),
+                    context.uri(),
+                    &progress.request_headers,
+                )?;
+            }
+            (progress.length.map_or(limits::TRANSFER_BYTES, |it| it as usize), progress.sender())
+        };
         let bytes = match call {
-            "PostObject" => 0,
+            _ if tracked.lock().is_read => 0,
             "PutObject" | "UploadPart" => length.saturating_mul(2).min(limits::TRANSFER_BYTES),
             "CopyObject" | "UploadPartCopy" => 2 * limits::TRANSFER_BYTES,
-            _ => {
-                require!(
-                    length <= limits::TRANSFER_BYTES,
-                    MaxMessageLengthExceeded,
-                    "The body of this call has at most 4 MiB."
-                );
-                length
-            }
+            _ => check_document_length(length)?,
         };
-        // Small requests do not queue behind large ones. The limit on connections bounds their memory.
-        if bytes > limits::BUFFER_BYTES / 2 {
-            let reserved = self.0.budget(credentials.is_some()).reserve(bytes).await?;
-            tracked.lock().reserved.push(reserved);
-        }
+        let reserved = self.0.memory.reserve(sender, bytes).await?;
+        tracked.lock().reserved.add(reserved);
         Ok(())
     }
 }
 
+fn check_document_length(length: usize) -> S3Result<usize> {
+    require!(
+        length <= limits::TRANSFER_BYTES,
+        MaxMessageLengthExceeded,
+        "The body of this call has at most 4 MiB."
+    );
+    Ok(length)
+}
+
 pub(crate) struct Router {
     pub(crate) gateway: Arc<Gateway>,
+    /// Only checks signatures.
+    signatures: service::S3Service,
     calls: service::S3Service,
     /// `s3s` limits the age of a form like a clock's skew, so forms need other settings.
     forms: service::S3Service,
 }
 
+/// What the access log says about a request.
+struct Arrival {
+    began: Instant,
+    id: String,
+    peer: SocketAddr,
+    method: Method,
+    uri: Uri,
+    bucket: String,
+}
+
+async fn pass(service: &service::S3Service, request: HttpRequest) -> S3Result<HttpResponse> {
+    Box::pin(service.call(request)).await.map_err(|_| s3_error!(InternalError))
+}
+
 impl Router {
     pub(crate) fn new(gateway: &Arc<Gateway>) -> Router {
         let hooks = || Hooks(Arc::clone(gateway));
-        let [calls, forms] = [limits::SKEW_S, limits::PRESIGNED_S].map(|skew_s| {
+        let builder = |skew_s| {
             let mut config = S3Config::default();
-            config.xml_max_body_size = limits::TRANSFER_BYTES;
+            // Escaping can make a rewritten document six times as long.
+            config.xml_max_body_size = 6 * limits::TRANSFER_BYTES;
             config.post_object_max_file_size = limits::BUFFERED_BYTES as u64;
             config.presigned_url_max_skew_time_secs = skew_s;
             let mut builder = S3ServiceBuilder::new(hooks());
@@ -169,41 +195,72 @@ impl Router {
             builder.set_host(hooks());
             builder.set_auth(hooks());
             builder.set_access(hooks());
-            builder.build()
-        });
-        Router { gateway: Arc::clone(gateway), calls, forms }
+            builder
+        };
+        let mut signatures = builder(limits::SKEW_S);
+        signatures.set_route(signature::Intercept);
+        Router {
+            gateway: Arc::clone(gateway),
+            signatures: signatures.build(),
+            calls: builder(limits::SKEW_S).build(),
+            forms: builder(limits::PRESIGNED_S).build(),
+        }
     }
 
     pub(crate) async fn answer(
-        &self,
+        self: &Arc<Self>,
         request: Request<Incoming>,
         peer: SocketAddr,
     ) -> HttpResponse {
-        let (began, tracked, id) =
-            (Instant::now(), Tracked::default(), format!("{:016X}", rand::random::<u64>()));
-        let (method, uri) = (request.method().clone(), request.uri().clone());
+        let (began, tracked) = (Instant::now(), Tracked::default());
+        if !request.headers().contains_key("x-amz-copy-source") {
+            return self.respond(request, peer, &tracked).await;
+        }
+        let (router, shared) = (Arc::clone(self), tracked.clone());
+        let mut copy = Box::pin(async move { router.respond(request, peer, &shared).await });
+        loop {
+            if let Ok(response) = timeout(limits::KEEP_ALIVE, &mut copy).await {
+                return response;
+            }
+            let progress = tracked.lock();
+            if progress.keep_alive_after.is_some_and(|delay| began.elapsed() >= delay) {
+                return response::keep_alive(progress.headers.clone(), copy);
+            }
+        }
+    }
+
+    async fn respond(
+        &self,
+        request: Request<Incoming>,
+        peer: SocketAddr,
+        tracked: &Tracked,
+    ) -> HttpResponse {
+        let (uri, length) = (request.uri().clone(), request.body().size_hint().exact());
         let in_host =
             header(request.headers(), "host").and_then(|host| self.gateway.bucket_in(host));
-        let bucket = in_host.or(uri.path().split('/').nth(1)).unwrap_or_default().to_owned();
-        tracked.lock().length = request.body().size_hint().exact();
-        tracked.set_header("x-amz-request-id", &id);
-        let result = self.route(request.map(Body::from), &bucket, &tracked).await;
+        let arrival = Arrival {
+            began: Instant::now(),
+            id: format!("{:016X}", rand::random::<u64>()),
+            peer,
+            method: request.method().clone(),
+            bucket: in_host.or(uri.path().split('/').nth(1)).unwrap_or_default().to_owned(),
+            uri,
+        };
+        // `hyper` sends no `100 Continue` for an empty body. boto3 would then take the next one on this connection for a response.
+        let misses_continue = length == Some(0) && request.headers().contains_key(EXPECT);
+        tracked.lock().length = length;
+        tracked.set_header("x-amz-request-id", &arrival.id);
+        let result = self.route(request.map(Body::from), &arrival.bucket, tracked).await;
 
         let mut progress = std::mem::take(&mut *tracked.lock());
         let result = progress.failure.take().map_or(result, Err);
-        let mut response =
-            result.unwrap_or_else(|error| error.to_http_response().expect("an error is XML"));
-        let call = progress.call.as_deref().unwrap_or("None");
-        let error = (call != "GetObject" || !response.status().is_success())
-            .then(|| finish_xml(&mut response, call, &id))
-            .flatten();
-        response.headers_mut().extend(progress.headers);
-        if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
-            *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-        }
-        if !progress.is_read && progress.length != Some(progress.received) {
+        let (mut response, error) =
+            response::complete(&self.gateway, result, &mut progress, &arrival);
+        if misses_continue || !progress.is_read && length != Some(progress.received) {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        let Arrival { began, id, peer, method, uri, bucket } = arrival;
+        let call = progress.call.as_deref().unwrap_or("None");
         self.gateway.metrics.count(call, response.status(), began.elapsed());
         // The query is left out, because that of a presigned URL is a credential.
         tracing::info!(
@@ -232,81 +289,29 @@ impl Router {
                     .await;
         }
         screen::check_request(&mut request)?;
-        body::guard(&self.gateway, &mut request, tracked)?;
-        request.extensions_mut().insert(tracked.clone());
-        let is_form = form::is_form(&request);
-        if is_form {
+        body::guard(&self.gateway, &mut request, tracked);
+        if request.method() == Method::POST {
+            tracked.lock().url = self.url_of(&request);
+        }
+        if form::is_form(&request) {
             form::normalise(&self.gateway, &mut request, tracked).await?;
+            request.extensions_mut().insert(tracked.clone());
+            return form::correct(pass(&self.forms, request).await?, tracked);
         }
-        let service = if is_form { &self.forms } else { &self.calls };
-        let call = async |request| {
-            Box::pin(service.call(request)).await.map_err(|_| s3_error!(InternalError))
+        let mut request = match signature::check(&self.signatures, request, bucket, tracked).await?
+        {
+            signature::Checked::Valid(request) => request,
+            signature::Checked::Refused(response) => return Ok(response),
         };
-        let again = with_slash(&request, bucket).filter(|_| tracked.lock().length == Some(0));
-        let mut response = call(request).await?;
-        if let Some(again) = again.filter(|_| tracked.lock().call.is_none()) {
-            response = call(again).await?;
-        }
-        match response.status() {
-            // This is how `s3s` reports an XML body with the wrong hash.
-            StatusCode::INTERNAL_SERVER_ERROR if !tracked.lock().is_handled => {
-                Err(wrong_payload_hash())
-            }
-            _ if is_form => form::correct(response),
-            _ => Ok(response),
-        }
+        rewrite::request(&self.gateway, &mut request, tracked).await?;
+        request.extensions_mut().insert(tracked.clone());
+        pass(&self.calls, request).await
     }
-}
 
-/// The request with a slash after its bucket, if it has a V2 signature. boto3 signs that slash, but does not send it.
-fn with_slash(request: &HttpRequest, bucket: &str) -> Option<HttpRequest> {
-    let query = request.uri().query().unwrap_or_default();
-    let is_v2 = query.contains("AWSAccessKeyId=")
-        || header(request.headers(), "authorization")?.starts_with("AWS ");
-    (is_v2 && request.uri().path().strip_prefix('/')? == bucket).then_some(())?;
-    let mut again = Request::builder()
-        .method(request.method())
-        .uri(format!("/{bucket}/?{query}"))
-        .body(Body::empty())
-        .ok()?;
-    (*again.headers_mut(), *again.extensions_mut()) =
-        (request.headers().clone(), request.extensions().clone());
-    Some(again)
-}
-
-/// Escapes the control characters in an XML body, and adds the request id to an error. Returns the error's code.
-fn finish_xml(response: &mut HttpResponse, call: &str, id: &str) -> Option<String> {
-    if response.status() == StatusCode::NOT_MODIFIED {
-        *response.body_mut() = Body::empty();
-        response.headers_mut().remove("content-type");
+    fn url_of(&self, request: &HttpRequest) -> Option<String> {
+        let is_secure = self.gateway.options.tls.is_some()
+            || header(request.headers(), "x-forwarded-proto") == Some("https");
+        let scheme = if is_secure { "https" } else { "http" };
+        Some(format!("{scheme}://{}{}", header(request.headers(), "host")?, request.uri().path()))
     }
-    let (bytes, is_error) = (response.body().bytes()?, !response.status().is_success());
-    if !is_error && call == "GetObjectAttributes" {
-        // Only this call has an ETag without quotes.
-        let xml = String::from_utf8_lossy(&bytes)
-            .replace("<ETag>\"", "<ETag>")
-            .replace("\"</ETag>", "</ETag>");
-        *response.body_mut() = xml.into();
-    }
-    if !is_error && bytes.iter().all(|byte| *byte >= b' ') {
-        return None;
-    }
-    let mut xml = String::with_capacity(bytes.len());
-    for character in String::from_utf8_lossy(&bytes).chars() {
-        match character {
-            ..' ' => xml += &format!("&#x{:x};", u32::from(character)),
-            _ => xml.push(character),
-        }
-    }
-    let code = element(&xml, "Code").filter(|_| is_error).map(str::to_owned);
-    if code.is_some() {
-        xml = xml.replace("</Error>", &format!("<RequestId>{id}</RequestId></Error>"));
-    }
-    *response.body_mut() = xml.into();
-    code
-}
-
-/// The text of an element in an error that `s3s` has written.
-fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
-    xml.split_once(&format!("<{name}>"))?.1.split('<').next()
 }

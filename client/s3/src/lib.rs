@@ -4,7 +4,7 @@
 //! Unfinished multipart uploads and bucket configurations are keys of the bucket `s3_state`, so any gateway can take any request.
 //!
 //! A request passes through `server` (connections), `http` (the checks that `s3s` leaves out), `access` (rights) and `api` (one function
-//! for each call). `catalog` caches buckets and keys, and `sweep` applies lifecycle rules.
+//! for each call). `catalog` caches buckets and keys, `xml` reads documents, `memory` bounds bodies, and `sweep` applies lifecycle rules.
 
 #![allow(clippy::disallowed_methods)] // A server has deadlines and starts tasks. The simulator does not use it.
 
@@ -18,11 +18,13 @@ mod error;
 mod fuzz;
 mod http;
 mod limits;
+mod memory;
 mod metrics;
 mod object;
 mod server;
 mod sweep;
 mod tls;
+mod xml;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -61,11 +63,34 @@ struct Gateway {
     options: Options,
     catalog: catalog::Catalog,
     metrics: metrics::Metrics,
-    /// Unsigned requests have their own budget, so that they cannot starve the others.
-    memory: http::Budget,
-    unsigned_memory: http::Budget,
+    memory: memory::Memory,
+    /// Why clients reject the HTTPS certificate, if they do.
+    certificate_fault: std::sync::Mutex<Option<&'static str>>,
 }
 
-fn now_ms() -> u64 {
+impl Gateway {
+    /// Cluster time. This machine's clock decides only whether a signature is recent.
+    fn now_ms(&self) -> u64 {
+        self.catalog.client.time_ms()
+    }
+
+    /// Why requests would fail on this gateway, if they would.
+    fn fault(&self) -> Option<String> {
+        let offset = Duration::from_millis(self.now_ms().abs_diff(local_ms()));
+        if let Err(error) = self.catalog.known() {
+            return Some(error.message().unwrap_or_default().to_owned());
+        }
+        if offset > limits::CLOCK_OFFSET {
+            let minutes = offset.as_secs() / 60;
+            return Some(format!(
+                "This machine's clock differs from the cluster's by {minutes} minutes. Enable NTP."
+            ));
+        }
+        catalog::lock(&self.certificate_fault)
+            .map(|fault| format!("The HTTPS certificate {fault}."))
+    }
+}
+
+fn local_ms() -> u64 {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }

@@ -8,14 +8,32 @@ pub(crate) const CONNECTIONS: usize = 1_024;
 /// A connection's read buffer, which also bounds a request's headers. A smaller one costs more system calls in a large put.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
-/// The memory that the bodies of signed requests may reserve together: enough for 80 large transfers.
-pub(crate) const MEMORY_BYTES: usize = 320 << 20;
+/// The memory that large bodies may reserve together.
+pub(crate) const MEMORY_BYTES: usize = 336 << 20;
 
-/// The same for unsigned requests and forms, whose bodies may be read before their rights are known.
-pub(crate) const UNSIGNED_MEMORY_BYTES: usize = 96 << 20;
+/// The part of it that signed requests may take: enough for 80 uploads or 64 downloads.
+pub(crate) const SIGNED_MEMORY_BYTES: usize = 320 << 20;
+
+/// The part that unsigned requests and forms may take, whose bodies may be read before their rights are known: enough for 48 downloads.
+pub(crate) const UNSIGNED_MEMORY_BYTES: usize = 240 << 20;
+
+/// Further memory for bodies of up to [`BUFFER_BYTES`].
+pub(crate) const SMALL_MEMORY_BYTES: usize = 24 << 20;
+
+/// A body of up to this size reserves nothing. The limit on connections bounds such memory.
+pub(crate) const UNCOUNTED_BYTES: usize = 8 << 10;
 
 /// The most that one body reserves: a piece with its parity and copies, or the XML that lists 10,000 parts.
 pub(crate) const TRANSFER_BYTES: usize = 4 << 20;
+
+/// The elements and texts of an XML body: enough for 10,000 parts with all checksums, each on its own line.
+pub(crate) const XML_NODES: u32 = 250_000;
+
+/// How long a copy runs before the gateway answers 200 and sends blanks, as S3 does, and the interval of the blanks.
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
+
+/// The same delay for a copy whose client needs the real status or the version id. It is below the timeouts of SDKs and proxies.
+pub(crate) const LATE_KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 /// How long a request waits for memory before it gets `SlowDown`. Clients usually time out after 60 seconds.
 pub(crate) const MEMORY_PATIENCE: Duration = Duration::from_secs(30);
@@ -67,6 +85,12 @@ pub(crate) const PRESIGNED_S: u32 = 7 * 86_400;
 
 /// The difference between a client's clock and the gateway's (S3).
 pub(crate) const SKEW_S: u32 = 15 * 60;
+
+/// A gateway whose clock differs from cluster time by more is not ready, because it would soon refuse signatures.
+pub(crate) const CLOCK_OFFSET: Duration = Duration::from_secs(10 * 60);
+
+/// A file with a certificate chain or a key.
+pub(crate) const TLS_FILE_BYTES: u64 = 1 << 20;
 
 /// The records of a multipart upload expire when the cluster aborts it.
 pub(crate) const UPLOAD_AGE: Duration = Duration::from_secs(30 * 86_400);

@@ -90,10 +90,11 @@ impl Metrics {
 pub(crate) fn answer(gateway: &Gateway, path: &str) -> HttpResponse {
     let (status, text) = match path {
         "/metrics" => (StatusCode::OK, gateway.metrics.render().expect("a string takes any text")),
-        "/readyz" if gateway.catalog.known().is_err() => {
-            (StatusCode::SERVICE_UNAVAILABLE, "no node is reachable\n".into())
-        }
-        "/readyz" | "/healthz" => (StatusCode::OK, "ok\n".into()),
+        "/readyz" => match gateway.fault() {
+            Some(fault) => (StatusCode::SERVICE_UNAVAILABLE, fault + "\n"),
+            None => (StatusCode::OK, "ok\n".into()),
+        },
+        "/healthz" => (StatusCode::OK, "ok\n".into()),
         _ => (StatusCode::NOT_FOUND, "the pages are /metrics, /healthz and /readyz\n".into()),
     };
     let mut response = HttpResponse::new(text.into());

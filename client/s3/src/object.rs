@@ -11,10 +11,14 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use hyper::HeaderMap;
+use hyper::header::HeaderValue;
 use kvorum_protocol::message::{GetValue, KeyVersion};
 use kvorum_protocol::{About, Dot, Key, Tag};
-use s3s::dto::{ETag, ETagCondition, Owner, Timestamp, TimestampFormat};
+use s3s::dto::{ETag, ETagCondition, Metadata, Owner, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
+use time::OffsetDateTime;
+use time::format_description::well_known::{Rfc2822, Rfc3339};
 
 use crate::checksum::Checksum;
 use crate::error::require;
@@ -25,7 +29,11 @@ pub(crate) const CHECKSUM: &str = ":checksum";
 pub(crate) const PART_SIZES: &str = ":parts";
 pub(crate) const PART_CHECKSUMS: &str = ":sums";
 pub(crate) const OBJECT_TAG: &str = ":tag:";
-pub(crate) const ACL: &str = ":acl";
+pub(crate) const ACL: &str = kvorum_protocol::ACL_TAG;
+
+/// The headers that are stored as tags, each after a colon.
+pub(crate) const CONTENT_HEADERS: [&str; 5] =
+    ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
 
 /// The one account that owns all buckets and objects.
 pub(crate) const OWNER: &str = "kvorum";
@@ -104,10 +112,32 @@ pub(crate) fn http_date(time: &Timestamp) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
+/// A time in any format of RFC 9110, or in one of those that older SDKs send.
+pub(crate) fn parse_date(text: &str) -> Option<Timestamp> {
+    let other =
+        || OffsetDateTime::parse(text, &Rfc2822).or_else(|_| OffsetDateTime::parse(text, &Rfc3339));
+    httpdate::parse_http_date(text)
+        .map(Timestamp::from)
+        .or_else(|_| other().map(Timestamp::from))
+        .ok()
+}
+
+/// The URL of a key below that of its bucket.
+pub(crate) fn url(bucket_url: &str, key: &str) -> String {
+    format!("{}/{}", bucket_url.trim_end_matches('/'), url_encoded(key))
+}
+
+/// Percent-encodes everything but unreserved characters and slashes.
+pub(crate) fn url_encoded(key: &str) -> String {
+    String::from_iter(form_urlencoded::byte_serialize(key.as_bytes()))
+        .replace('+', "%20")
+        .replace("%2F", "/")
+}
+
 /// The object among the siblings of a key.
 pub(crate) fn newest(siblings: impl IntoIterator<Item = GetValue>) -> Option<KeyVersion> {
     let value = siblings.into_iter().max_by_key(|it| (it.about.written_ms, it.dot))?;
-    Some(KeyVersion { value, is_null: true, is_marker: false })
+    Some(KeyVersion::unversioned(value))
 }
 
 /// The size and checksum of each part. Empty unless the object came from a multipart upload.
@@ -162,27 +192,36 @@ pub(crate) fn check(about: About) -> S3Result<About> {
 }
 
 /// `aws-chunked` describes the request, not the object.
-pub(crate) fn stored_encoding(header: &str) -> String {
+fn stored_encoding(header: &str) -> String {
     let codings = header.split(',').filter(|it| it.trim() != "aws-chunked");
     Vec::from_iter(codings).join(",").trim().to_owned()
 }
 
-/// The content headers and user metadata in one of `s3s`'s inputs.
-macro_rules! described {
-    ($input:expr) => {{
-        let headers = [
-            (":cache-control", $input.cache_control.take()),
-            (":content-disposition", $input.content_disposition.take()),
-            (":content-encoding", $input.content_encoding.as_deref().map(object::stored_encoding)),
-            (":content-language", $input.content_language.take()),
-            (":expires", $input.expires.as_ref().map(object::http_date)),
-        ];
-        let headers = headers
-            .into_iter()
-            .filter_map(|(name, it)| Some((name.to_owned(), it.filter(|it| !it.is_empty())?)));
-        let metadata = $input.metadata.take().into_iter().flatten();
-        let content_type = $input.content_type.take().filter(|it| !it.is_empty());
-        kvorum_protocol::About::described(content_type, headers.chain(metadata))
-    }};
+/// The content headers of a request or form, and its user metadata. The headers are stored as text, whatever their syntax.
+pub(crate) fn described(headers: &HeaderMap, metadata: Option<Metadata>) -> S3Result<About> {
+    let text = |name: &str| {
+        let values = headers.get_all(name).iter().map(|it| str::from_utf8(it.as_bytes()));
+        let values = values.collect::<Result<Vec<_>, _>>();
+        values
+            .map(|it| it.join(", "))
+            .map_err(|_| s3_error!(InvalidArgument, "The header {name} is not UTF-8."))
+    };
+    let mut tags = Vec::new();
+    for name in CONTENT_HEADERS {
+        let value =
+            if name == "content-encoding" { stored_encoding(&text(name)?) } else { text(name)? };
+        if !value.is_empty() {
+            tags.push((format!(":{name}"), value));
+        }
+    }
+    tags.extend(metadata.into_iter().flatten());
+    Ok(About::described(Some(text("content-type")?).filter(|it| !it.is_empty()), tags))
 }
-pub(crate) use described;
+
+/// The content headers of an object, apart from its type.
+pub(crate) fn content_headers(about: &About) -> impl Iterator<Item = (&'static str, HeaderValue)> {
+    CONTENT_HEADERS.into_iter().filter_map(|name| {
+        let stored = about.tags().iter().find(|it| it.name.strip_prefix(':') == Some(name))?;
+        Some((name, stored.value.as_str().try_into().ok()?))
+    })
+}

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -20,8 +20,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Sleep, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::catalog::Catalog;
-use crate::http::{Budget, Router};
+use crate::catalog::{Catalog, lock};
+use crate::http::Router;
+use crate::memory::Memory;
 use crate::metrics::{self, Metrics};
 use crate::tls::Tls;
 use crate::{Gateway, Options, StartError, limits, sweep};
@@ -51,9 +52,10 @@ impl Server {
             options,
             catalog: Catalog::open(client).await?,
             metrics: Metrics::default(),
-            memory: Budget::new(limits::MEMORY_BYTES),
-            unsigned_memory: Budget::new(limits::UNSIGNED_MEMORY_BYTES),
+            memory: Memory::new(),
+            certificate_fault: Mutex::default(),
         });
+        check_certificate(&gateway, &tls);
         Ok(Server { gateway, listener, admin, tls })
     }
 
@@ -89,9 +91,12 @@ impl Server {
                 Some((stream, peer)) = accept(admin.as_ref()), if probes.len() < limits::CONNECTIONS / 16 => {
                     probes.spawn(connection(peer, true).run(stream, None));
                 }
-                _ = reload.tick() => if let Err(error) = tls.load(gateway.options.tls.as_ref()) {
-                    tracing::warn!(%error, "keeping the previous certificate");
-                },
+                _ = reload.tick() => {
+                    if let Err(error) = tls.load(gateway.options.tls.as_ref()) {
+                        tracing::warn!(%error, "keeping the previous certificate");
+                    }
+                    check_certificate(&gateway, &tls);
+                }
             }
             gateway.metrics.connections.store(connections.len() as u64, Ordering::Relaxed);
         }
@@ -100,6 +105,17 @@ impl Server {
             while connections.join_next().await.is_some() {}
         })
         .await;
+    }
+}
+
+/// Warns once when the certificate has become invalid.
+fn check_certificate(gateway: &Gateway, tls: &Tls) {
+    let fault = tls.fault(gateway.now_ms());
+    let before = std::mem::replace(&mut *lock(&gateway.certificate_fault), fault);
+    if let Some(fault) = fault.filter(|_| fault != before) {
+        tracing::warn!(
+            "the certificate of --tls-cert {fault}, so clients will refuse to connect; replace the file"
+        );
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::{TryStreamExt, stream};
+use kvorum_client::Bucket;
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use kvorum_protocol::{RequestError, VersionEdit};
 use s3s::S3Result;
@@ -18,7 +19,7 @@ use crate::api::list::Scan;
 use crate::api::multipart::{self, Upload};
 use crate::catalog::S3Bucket;
 use crate::error::translate;
-use crate::{Gateway, limits, now_ms, object};
+use crate::{Gateway, limits, object};
 
 pub(crate) async fn run(gateway: Arc<Gateway>) {
     let day = gateway.options.lifecycle_day;
@@ -67,7 +68,9 @@ impl Sweep<'_> {
                 .await?;
         }
         if rules.iter().any(|it| it.abort_incomplete_multipart_upload.is_some()) {
-            self.abort_uploads().await?;
+            for state in self.gateway.catalog.upload_states(self.bucket) {
+                self.abort_uploads(state).await?;
+            }
         }
         Ok(())
     }
@@ -91,7 +94,8 @@ impl Sweep<'_> {
         let current = if newest.is_marker { 0 } else { newest.revision() };
         for (age, version) in versions.iter().enumerate().rev() {
             if !rules.iter().any(|rule| {
-                selects(rule, name, &version.value) && is_past(self.due_ms(rule, &versions, age))
+                selects(rule, name, &version.value)
+                    && self.is_past(self.due_ms(rule, &versions, age))
             }) {
                 continue;
             }
@@ -116,6 +120,10 @@ impl Sweep<'_> {
         Ok(())
     }
 
+    fn is_past(&self, due_ms: Option<u64>) -> bool {
+        due_ms.is_some_and(|it| it <= self.gateway.now_ms())
+    }
+
     /// When a rule removes the version that has `age` newer ones.
     fn due_ms(&self, rule: &LifecycleRule, versions: &[KeyVersion], age: usize) -> Option<u64> {
         match (age, &versions[age]) {
@@ -131,13 +139,16 @@ impl Sweep<'_> {
                 let rule = rule.noncurrent_version_expiration.as_ref();
                 let rule =
                     rule.filter(|it| age > it.newer_noncurrent_versions.unwrap_or(0) as usize)?;
-                due_ms(versions[age - 1].value.about.written_ms, rule.noncurrent_days, self.day_ms)
+                // The write time of an imported or restored successor is that of its original.
+                let successor = &versions[age - 1];
+                let replaced_ms =
+                    successor.value.about.written_ms.map(|it| it.max(successor.added_ms));
+                due_ms(replaced_ms, rule.noncurrent_days, self.day_ms)
             }
         }
     }
 
-    async fn abort_uploads(&self) -> S3Result<()> {
-        let state = &self.gateway.catalog.state;
+    async fn abort_uploads(&self, state: &Bucket) -> S3Result<()> {
         let mut scan = Scan::new(state, &multipart::open_prefix(self.bucket), false);
         while let Some(record) = scan.next().await? {
             let Some((key, id, begun_ms)) = multipart::listed(self.bucket, &record) else {
@@ -149,16 +160,13 @@ impl Sweep<'_> {
                     .as_ref()
                     .and_then(|it| it.days_after_initiation);
                 key.starts_with(&filter(rule).prefix.unwrap_or_default())
-                    && is_past(due_ms(Some(begun_ms), days, self.day_ms))
+                    && self.is_past(due_ms(Some(begun_ms), days, self.day_ms))
             });
-            if is_due && Upload::named(state, self.bucket, key, id)?.abort().await? {
+            if is_due && Upload::named(&self.gateway.catalog, self.bucket, key, id)?.abort().await?
+            {
                 self.gateway.metrics.expired.fetch_add(1, Ordering::Relaxed);
             }
         }
         Ok(())
     }
-}
-
-fn is_past(due_ms: Option<u64>) -> bool {
-    due_ms.is_some_and(|it| it <= now_ms())
 }

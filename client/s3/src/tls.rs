@@ -1,44 +1,110 @@
 //! The certificate that the gateway shows to S3 clients. It is read again when its files change, so renewing it needs no restart.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvorum_protocol::text;
+use memchr::memmem::find;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, RootCertStore};
 use tokio_rustls::TlsAcceptor;
 
 use crate::error::StartError;
+use crate::limits;
 
 /// The acceptor for the last usable files, and the contents that were last tried.
 #[derive(Default)]
 pub(crate) struct Tls {
     pub(crate) acceptor: Option<TlsAcceptor>,
+    /// The gateway's own certificate in the acceptor's chain.
+    certificate: Option<CertificateDer<'static>>,
     tried: Option<[Vec<u8>; 2]>,
 }
 
 impl Tls {
     pub(crate) fn load(&mut self, files: Option<&(PathBuf, PathBuf)>) -> Result<(), StartError> {
         let Some((chain_file, key_file)) = files else { return Ok(()) };
-        let read =
-            |path: &PathBuf| std::fs::read(path).map_err(|it| StartError::File(path.clone(), it));
         let contents = [read(chain_file)?, read(key_file)?];
         if self.tried.as_ref() == Some(&contents) {
             return Ok(());
         }
         let [chain, key] = self.tried.insert(contents);
-        let chain =
-            CertificateDer::pem_slice_iter(&text::pem(chain)).collect::<Result<Vec<_>, _>>();
-        let chain =
-            chain.and_then(|it| if it.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(it) });
-        let chain = chain.map_err(|it| StartError::Pem(chain_file.clone(), it))?;
-        let key = PrivateKeyDer::from_pem_slice(&text::pem(key))
+        let chain = parse_chain(chain).map_err(|it| StartError::Pem(chain_file.clone(), it))?;
+        let key = text::pem(key);
+        let unusable = |cause: &str| StartError::File(key_file.clone(), io::Error::other(cause));
+        if find(&key, b"BEGIN ENCRYPTED").or_else(|| find(&key, b",ENCRYPTED")).is_some() {
+            return Err(unusable(
+                "the key is encrypted. Remove its pass phrase with `openssl pkey -in FILE -out NEW`",
+            ));
+        }
+        let key = PrivateKeyDer::from_pem_slice(&key)
             .map_err(|it| StartError::Pem(key_file.clone(), it))?;
-        let config = rustls::ServerConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
-        ));
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        if provider.key_provider.load_private_key(key.clone_key()).is_err() {
+            return Err(unusable(
+                "the key must be RSA with 2,048 to 4,096 bits, ECDSA with the curve P-256 or P-384, or Ed25519",
+            ));
+        }
+        let certificate = chain[0].clone();
+        let config = rustls::ServerConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
-        self.acceptor = Some(Arc::new(config.with_single_cert(chain, key)?).into());
+        let config = match config.with_single_cert(chain, key) {
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                let cause = "the key does not belong to the first certificate of --tls-cert. \
+                    The gateway's own certificate must come first, and its issuers after it";
+                return Err(unusable(cause));
+            }
+            config => config?,
+        };
+        (self.acceptor, self.certificate) = (Some(Arc::new(config).into()), Some(certificate));
         Ok(())
     }
+
+    /// Why clients reject the certificate at this time, whichever authorities they trust.
+    pub(crate) fn fault(&self, now_ms: u64) -> Option<&'static str> {
+        let certificate = ParsedCertificate::try_from(self.certificate.as_ref()?).ok()?;
+        let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
+        // The dates are checked before an issuer is looked for.
+        match verify_server_cert_signed_by_trust_anchor(
+            &certificate,
+            &RootCertStore::empty(),
+            &[],
+            now,
+            &[],
+        ) {
+            Err(rustls::Error::InvalidCertificate(error)) => match error {
+                CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+                    Some("has expired")
+                }
+                CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+                    Some("is not valid yet")
+                }
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, StartError> {
+    let mut bytes = Vec::new();
+    let read = File::open(path)
+        .and_then(|file| file.take(limits::TLS_FILE_BYTES + 1).read_to_end(&mut bytes));
+    let error = match read {
+        Ok(length) if length as u64 <= limits::TLS_FILE_BYTES => return Ok(bytes),
+        Ok(_) => io::Error::other("it is larger than 1 MiB. Check that it is the right file"),
+        Err(error) => error,
+    };
+    Err(StartError::File(path.to_owned(), error))
+}
+
+fn parse_chain(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
+    let chain = CertificateDer::pem_slice_iter(&text::pem(bytes)).collect::<Result<Vec<_>, _>>()?;
+    if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) }
 }

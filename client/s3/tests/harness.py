@@ -1,6 +1,7 @@
 """A temporary cluster with S3 gateways, all on 127.0.0.1. The environment variable KV names the binary."""
 
 import contextlib
+import http.client
 import json
 import os
 import subprocess
@@ -8,10 +9,15 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import boto3
 import botocore.config
 import botocore.exceptions
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 
 MIB = 1 << 20
 EVERYTHING = "*:read,write,admin"
@@ -50,6 +56,17 @@ def client(endpoint, key, verify=None, **config):
     return session.client(
         "s3", endpoint_url=endpoint, verify=verify, config=botocore.config.Config(**defaults | config)
     )
+
+
+def raw(site, s3, method, path, body="", headers=None):
+    """Signs a request, and sends it to the gateway of ``s3`` as it is written. Headers are UTF-8 in both directions."""
+    request = AWSRequest(method, s3.meta.endpoint_url + path, headers or {}, body.encode())
+    S3SigV4Auth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", "us-east-1").add_auth(request)
+    with contextlib.closing(http.client.HTTPConnection(urlsplit(s3.meta.endpoint_url).netloc)) as connection:
+        connection.request(method, path, body.encode(), {name: it.encode() for name, it in request.headers.items()})
+        response = connection.getresponse()
+        answered = {name: it.encode("latin-1").decode() for name, it in response.getheaders()}
+        return SimpleNamespace(status=response.status, headers=answered, text=response.read().decode())
 
 
 def metrics(address):
@@ -98,6 +115,16 @@ class Site(contextlib.ExitStack):
 
     def restart(self, name):
         self.nodes[name] = self.start("dev", "--dir", "cluster", "--only", name)["nodes"][0]
+
+    def impair_only_node(self, sync_ms=0, clock_s=0):
+        """Restarts the node of a cluster of one, with slow syncs or with its wall clock ahead."""
+        self.ready["process"].terminate()
+        self.ready["process"].wait()
+        words = [KV, "node", "start", self.dir / "cluster/n1", "--until-stdin-closes", "--plaintext-loopback"]
+        node = self.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stderr=self.log, text=True))
+        faults = {"sync_us": sync_ms * 1_000, "is_full": False, "clock_ms": clock_s * 1_000}
+        print(json.dumps(faults), file=node.stdin, flush=True)
+        until(lambda: self.run(KV, "ls", exits=None).returncode == 0)
 
     def run(self, *words, exits=0, stdin=b"", **variables):
         done = subprocess.run(

@@ -1,6 +1,7 @@
 """Grants, anonymous access, and the gateway's own certificate."""
 
 import contextlib
+import http.client
 import itertools
 import json
 import os
@@ -115,13 +116,9 @@ def test_a_gateways_certificate_serves_objects_and_cannot_change_the_cluster():
         operator, own = ("--config", "c/client/config.toml"), ("--config", "c/gateway/config.toml")
         until(lambda: site.run(KV, "status", *operator, exits=None).returncode == 0)
         site.kv("cert", "create", "c/gateway", "--ca", "c/authority", "--for", "gateway")
-        words = (
-            site.kv("auth", "create", "all", "--s3", "--bucket", EVERYTHING, *operator)
-            .decode()
-            .replace("=", " ")
-            .split()
-        )
-        s3 = client(site.gateway(*own)["endpoint"], {"access_key": words[2], "secret_key": words[4]})
+        file = site.kv("auth", "create", "all", "--s3", "--bucket", EVERYTHING, *operator).decode()
+        access_key, secret_key = (line.split("=")[1] for line in file.splitlines())
+        s3 = client(site.gateway(*own)["endpoint"], {"access_key": access_key, "secret_key": secret_key})
         s3.create_bucket(Bucket="photos")
         s3.put_object(Bucket="photos", Key="a", Body=bytes(2 << 20))
         for command in [
@@ -131,3 +128,54 @@ def test_a_gateways_certificate_serves_objects_and_cannot_change_the_cluster():
             "tasks pause",
         ]:
             site.kv(*command.split(), *own, exits=5)
+
+
+def test_the_public_gets_no_old_version(site, s3, bucket, at):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    old, current = (s3.put_object(**at, ACL="public-read")["VersionId"] for _ in range(2))
+    site.kv("auth", "create", "web", "--anonymous", "--bucket", f"{bucket}:read,write")
+    anyone = unsigned(site, s3)
+    until(lambda: code(anyone.list_objects, Bucket=bucket) is None)
+    assert code(anyone.get_object, **at, VersionId=current) is None
+    calls = anyone.get_object, anyone.get_object_tagging, anyone.delete_object
+    assert {code(call, **at, VersionId=old) for call in calls} == {"AccessDenied"}
+    assert code(anyone.list_object_versions, Bucket=bucket) == "AccessDenied"
+
+
+def test_a_key_that_may_read_the_bucket_may_read_its_settings(site, s3, bucket):
+    for grant, expected in (f"{bucket}:read", "NoSuchCORSConfiguration"), (f"{bucket}/own/:read", "AccessDenied"):
+        assert code(client(s3.meta.endpoint_url, site.new_key(grant)).get_bucket_cors, Bucket=bucket) == expected
+
+
+def test_the_state_bucket_is_not_deleted_by_accident(site, bucket):
+    assert b"--s3-state" in site.run(KV, "bucket", "delete", "s3_state", "--force", "--yes", exits=5).stderr
+
+
+def test_a_gateway_follows_cluster_time_and_names_why_it_is_not_ready():
+    def readiness(gateway):
+        with contextlib.closing(http.client.HTTPConnection(gateway["admin"].removeprefix("http://"))) as connection:
+            connection.request("GET", "/readyz")
+            return connection.getresponse().read().decode()
+
+    with Site() as site:
+        site.cluster(1).impair_only_node(clock_s=-300)
+        gateway = site.gateway()
+        s3 = client(gateway["endpoint"], site.key)
+        s3.create_bucket(Bucket="files")
+        s3.put_object(Bucket="files", Key="key")
+        assert readiness(gateway) == "ok\n"
+    with Site() as site:
+        site.cluster(1).impair_only_node(clock_s=-3_600)
+        assert "clock differs" in readiness(site.gateway())
+
+
+def test_uploads_to_a_bucket_with_five_replicas_outlive_two_nodes():
+    with Site() as site:
+        site.cluster(5).kv("bucket", "create", "five", "--rule", "consensus", "--n", 5)
+        s3 = client(site.gateway()["endpoint"], site.key)
+        until(lambda: s3.create_multipart_upload(Bucket="five", Key="early")["UploadId"].endswith("-5"))
+        assert s3.list_multipart_uploads(Bucket="five")["Uploads"][-1]["UploadId"].endswith("-5")
+        for name in "n1", "n2":
+            os.kill(site.nodes[name]["pid"], signal.SIGKILL)
+        for key in "abcdefgh":
+            until(lambda key=key: code(s3.create_multipart_upload, Bucket="five", Key=key) is None)

@@ -1,6 +1,7 @@
 """Oversized, truncated, slow and wrongly signed requests get S3's error and store nothing."""
 
 import base64
+import contextlib
 import http.client
 import re
 import select
@@ -12,7 +13,7 @@ import pytest
 from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
-from harness import MIB, client, code, peak_mib, until
+from harness import KV, MIB, client, code, peak_mib, until
 from urllib3 import encode_multipart_formdata
 
 UNSIGNED_CHUNKS, SIGNED_CHUNKS = "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD"
@@ -148,3 +149,35 @@ def test_a_stopping_gateway_finishes_its_requests(site, bucket):
     assert b" 100 " in put.recv(100)
     gateway["process"].terminate()
     assert (end(put, b"ok"), gateway["process"].wait()) == (200, 0)
+
+
+def test_slow_readers_hold_bounded_memory_and_slow_forms_block_no_download(site, s3, bucket, at):
+    gateway = site.gateway("--public-acls")
+    s3.put_object(**at, Body=bytes(MIB), ACL="public-read")
+    url, port = f"{gateway['endpoint']}/{bucket}/key", urlsplit(gateway["endpoint"]).port
+    with contextlib.ExitStack() as clients:
+        for _ in range(16):
+            form = begin(f"{gateway['endpoint']}/{bucket}", {"content-type": "multipart/form-data"}, 16 * MIB, "POST")
+            clients.enter_context(form).sendall(bytes(1_000))
+        served = 0
+        while served < 300:
+            # Loopback's usual buffers would take the whole object.
+            reader = clients.enter_context(socket.socket())
+            reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32_768)
+            reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_400)
+            reader.connect(("127.0.0.1", port))
+            reader.sendall(f"GET {urlsplit(url).path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
+            if not select.select([reader], [], [], 25 if served < 200 else 1)[0]:
+                break
+            served += 1
+        assert 200 <= served <= 240, "unsigned downloads may take 240 MiB"
+        assert code(client(gateway["endpoint"], site.key).get_object, **at) is None
+
+
+def test_an_unusable_certificate_or_key_is_refused_with_its_cause(site):
+    site.tls()
+    site.run("openssl", *"pkcs8 -topk8 -in s3.key -passout pass:secret -out locked.key".split())
+    for curve in "P-256", "P-521":
+        site.run("openssl", "genpkey", "-algorithm", "ec", "-pkeyopt", f"ec_paramgen_curve:{curve}", "-out", curve)
+    for key, cause in {"locked.key": b"encrypted", "P-521": b"P-384", "P-256": b"first", "/dev/zero": b"1 MiB"}.items():
+        assert cause in site.run(KV, "s3", "--tls-cert", "s3.pem", "--tls-key", key, exits=2).stderr

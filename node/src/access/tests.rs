@@ -3,15 +3,16 @@
 use bytes::Bytes;
 use kvorum_gossip::{Fact, FactKey, FactSet, FactVersion};
 use kvorum_protocol::codec::{self, Tagged};
+use kvorum_protocol::mergeable::Operation;
 use kvorum_protocol::message::{
     AccessRefusal, BatchGet, BatchGetState, BatchPut, Bucket, BucketRequest, BucketSet,
-    CertificateRevoke, Delete, Diag, Get, GetState, HintsAsk, List, Needed, Nothing, Put,
-    RecentKeys, Repair, RepairTarget, Revocation, TasksAsk, TokenCreate, TokenRevoke, TokenTerms,
-    Why,
+    CertificateRevoke, Delete, Diag, EditVersion, Get, GetState, HintsAsk, List, ListAtRisk,
+    Needed, Nothing, Put, RecentKeys, Repair, RepairTarget, Revocation, TasksAsk, TokenCreate,
+    TokenRevoke, TokenTerms, Update, Why,
 };
 use kvorum_protocol::{
-    AccessToken, BucketName, BucketSettings, Key, OperationId, Replaces, Request, RequestError,
-    RequestOptions, Rights, ShownToken, TokenId,
+    About, AccessToken, BucketName, BucketSettings, Key, OperationId, Replaces, Request,
+    RequestError, RequestOptions, Rights, ShownToken, Tag, TokenId, VersionEdit,
 };
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 
@@ -157,6 +158,53 @@ fn every_right_allows_its_requests_and_no_others() {
     let tokens = known(&[]);
     let all = requests("shop");
     assert!(all.iter().all(|request| tokens.check(Caller::Operator, request, NOW_MS).is_ok()));
+}
+
+#[test]
+fn a_token_that_may_only_write_learns_no_value() {
+    let (key, options) = (Key::new("k").unwrap(), RequestOptions::new(OperationId(1)));
+    let retag = |name: &str| {
+        let tags = vec![Tag { name: name.into(), value: "public-read".into() }];
+        let (edit, key, options) =
+            (VersionEdit::Retag { prefix: String::new(), tags }, key.clone(), options.clone());
+        Request::EditVersion(EditVersion {
+            bucket: bucket("shop"),
+            key,
+            revision: 1,
+            edit,
+            condition: None,
+            options,
+        })
+    };
+    let at_risk = Request::AtRisk(ListAtRisk { after: None, options: options.clone() });
+    let change = Operation::Increment { by: 0 };
+    let update = Request::Update(Update {
+        bucket: bucket("shop"),
+        key: key.clone(),
+        change,
+        about: About::default(),
+        options: options.clone(),
+    });
+    for (grant, reads, reads_all) in
+        [("*:write", false, false), ("shop:read,write", true, false), ("*:read,write", true, true)]
+    {
+        let (tokens, caller) =
+            (known(&[made(&terms(1, &[grant], None), 1, 1)]), Caller::Token(TokenId(1)));
+        let may = |request: &Request| tokens.check(caller, request, NOW_MS).is_ok();
+        assert!(may(&retag(":tag:a")), "{grant}");
+        assert_eq!(may(&retag(":acl")), reads, "{grant}");
+        assert_eq!(tokens.hides_value(caller, &update), !reads, "{grant}");
+        assert_eq!(may(&at_risk), reads_all, "{grant}");
+    }
+}
+
+#[test]
+fn changing_the_s3_configurations_needs_admin() {
+    for (grant, is_allowed) in [("*:read,write", false), ("*:write,admin", true)] {
+        let tokens = known(&[made(&terms(1, &[grant], None), 1, 1)]);
+        let put = tokens.check(Caller::Token(TokenId(1)), &requests("s3_state")[0], NOW_MS);
+        assert_eq!(put.is_ok(), is_allowed, "{grant}");
+    }
 }
 
 #[test]

@@ -283,7 +283,8 @@ impl Driver {
         let Some(caller) = self.clients.caller(client) else { return };
         let partitions = self.parts.cluster.view().layout().partitions();
         let arrived_ns = arrival.at_ns;
-        self.clients.began(client, request_id, &request, arrival, partitions);
+        let access = self.parts.cluster.access();
+        self.clients.began(client, request_id, &request, arrival, partitions, access);
         if !age_request(now, arrived_ns, &mut request) {
             self.parts.admission.expired();
             let error = RequestError::DeadlineExceeded;

@@ -70,6 +70,8 @@ crate::wire_struct! {
         pub layout: Bytes,
         /// How many partitions it has.
         pub partitions: u32,
+        /// Cluster time, in milliseconds since 1970; 0 if the node has not learned it yet, or runs an older release.
+        pub time_ms: u64 = 0,
     }
 }
 
@@ -208,6 +210,8 @@ crate::wire_struct! {
         pub disk_fault: Option<DiskFault> = None,
         /// Problems with its certificates; `None` if there are none or the node does not report them.
         pub certificate_errors: Option<Box<CertificateErrors>> = None,
+        /// Identifies the node's disk: it changes when the node starts without its data. 0 from an older release.
+        pub store: u64 = 0,
     }
 }
 

@@ -134,7 +134,7 @@ crate::wire_struct! {
         pub needed: u8,
         /// As in [`PutDone::retry_checked`].
         pub retry_checked: bool = true,
-        /// A counter's new value at the coordinator. Absent for other CRDTs, which may be large.
+        /// A counter's new value at the coordinator. Absent for other CRDTs, which may be large, and without the right to read.
         pub value: Option<Joined> = None,
     }
 }

@@ -56,6 +56,9 @@ crate::wire_struct! {
         pub is_null: bool,
         /// It is a delete marker, which has no value.
         pub is_marker: bool,
+        /// When it was added to this cluster, by its writer's clock; 0 if unknown. For a copy or a long upload, that is later than the
+        /// value's write time.
+        pub added_ms: u64 = 0,
     }
 }
 
@@ -84,7 +87,7 @@ crate::wire_struct! {
 impl KeyVersion {
     /// A value of a bucket without versioning.
     pub fn unversioned(value: GetValue) -> KeyVersion {
-        KeyVersion { value, is_null: true, is_marker: false }
+        KeyVersion { value, is_null: true, is_marker: false, added_ms: 0 }
     }
 
     /// The version's revision.

@@ -584,6 +584,7 @@ fn topology() -> TopologyDone {
         layout_name: LayoutLabel { lineage: 1, version: 2, hash },
         layout: Bytes::from_static(b"body"),
         partitions: 4_096,
+        time_ms: 1_798_000_000_000,
     }
 }
 
@@ -617,6 +618,7 @@ pub(crate) fn status() -> StatusDone {
             in_use: Some("has expired".to_owned()),
             files: Some("node.pem: no certificate".to_owned()),
         })),
+        store: 77,
     };
     let peer = PeerStatus {
         node: NodeId(5),

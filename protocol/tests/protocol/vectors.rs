@@ -218,6 +218,11 @@ const APPENDED: &[(&str, u32)] = &[
     ("tokens-response", 2),
     ("cluster-response", 2),
     ("begin-upload-request", 2),
+    ("topology-response", 2),
+    ("versions-response", 2),
+    ("version-page-response", 2),
+    ("state-response", 2),
+    ("batch-state-response", 2),
 ];
 
 /// The number of a message's newest vector file.
@@ -485,7 +490,7 @@ fn a_release_without_the_catalog_reports_no_revision() {
 fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
     status.peers.iter_mut().for_each(|peer| peer.is_ahead = false);
-    status.catalog = None;
+    (status.catalog, status.node.store) = (None, 0);
     (status.corrupt_records, status.corrupt_keys) = (0, Vec::new());
     status.large.iter_mut().for_each(|large| (large.has_new_disk, large.unreadable) = (false, 0));
     assert_eq!(decode_older::<Response>("status-response-6"), Response::Status(status.clone()));

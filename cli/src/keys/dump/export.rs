@@ -157,9 +157,7 @@ pub(crate) async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec
             .advise("kv bucket ls shows the buckets."));
     }
     // An import of the S3 gateways' state would revive ended uploads and deleted lifecycle rules.
-    let is_state = |it: &Bucket| {
-        it.name.as_str() == kvorum_s3::STATE_BUCKET && it.settings.rule == MergeRule::Consensus
-    };
+    let is_state = |it: &Bucket| it.name.is_s3_state() && it.settings.rule == MergeRule::Consensus;
     buckets.retain(|bucket| names.is_empty() && !is_state(bucket) || names.contains(&bucket.name));
     buckets.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
     Ok(buckets)

@@ -1264,6 +1264,8 @@ class TopologyDone:
     layout_name: LayoutName
     layout: bytes
     partitions: int
+    time_ms: int = 0
+    """Cluster time, or 0 if the node does not report it."""
 
 
 class DiskRoom(OpenEnum):
@@ -1318,6 +1320,7 @@ class NodeStatus:
     index_limit_bytes: int = 0
     disk_fault: DiskFault | None = None
     certificate_errors: CertificateErrors | None = None
+    store: int = 0
 
 
 @dataclass(frozen=True)
@@ -1693,6 +1696,8 @@ class KeyVersion(Generic[Data]):
     is_null: bool
     """It was written without versioning, so the next such write replaces it."""
     is_marker: bool
+    added_ms: int = 0
+    """When it was added to this cluster, by its writer's clock, or 0."""
 
     @property
     def revision(self) -> int:

@@ -171,6 +171,7 @@ impl Shape {
         };
         let name = self.layout.name();
         TopologyDone {
+            time_ms: 0,
             cluster_name: self.cluster.clone(),
             node,
             nodes: self.addresses.iter().map(member).collect(),

@@ -98,7 +98,8 @@ pub(super) async fn get_object_acl(
     call: Call,
     input: dto::GetObjectAclInput,
 ) -> S3Result<dto::GetObjectAclOutput> {
-    let bucket = call.bucket(&input.bucket, Need::Read(&input.key)).await?;
+    let bucket =
+        call.bucket(&input.bucket, Need::to_read(&input.key, input.version_id.as_deref())).await?;
     let object = read::stat(&call, &bucket, &input.key, input.version_id.as_deref()).await?;
     let public = object.value.about.tag(ACL).map_or(Rights::NONE, |_| Rights::READ);
     Ok(dto::GetObjectAclOutput {
@@ -115,7 +116,7 @@ pub(super) async fn put_object_acl(
     let tags = Vec::from_iter(tag(requested(&call, input.access_control_policy)?));
     if !tags.is_empty() {
         // Otherwise a key that may only write could read any object by making it public.
-        call.bucket(&input.bucket, Need::Read(&input.key)).await?;
+        call.bucket(&input.bucket, Need::to_read(&input.key, input.version_id.as_deref())).await?;
     }
     tagging::retag(&call, (&input.bucket, &input.key, input.version_id.as_deref()), ACL, tags)
         .await?;

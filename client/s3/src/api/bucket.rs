@@ -4,8 +4,9 @@ use kvorum_protocol::{RequestError, Rights, Versioning};
 use s3s::dto::{self, BucketVersioningStatus, MFADelete};
 use s3s::{S3Result, s3_error};
 
-use super::acl;
+use super::{acl, tagging};
 use crate::access::{Call, Need};
+use crate::catalog::to_xml;
 use crate::error::{require, translate};
 use crate::object;
 
@@ -29,6 +30,9 @@ pub(super) async fn create_bucket(
         .location_constraint
         .is_none_or(|it| it.as_str() == region || it.as_str().is_empty());
     require!(is_here, InvalidLocationConstraint, "The gateway's region is {region}.");
+    let tag_set =
+        call.tracked.lock().bucket_tags.as_deref().map_or(Vec::new(), tagging::in_document);
+    tagging::check(&tag_set, 50)?;
     let mut is_new = false;
     if call.is_granted(name, Need::Admin) {
         match catalog.create(&name.parse().map_err(|_| s3_error!(InvalidBucketName))?).await {
@@ -54,8 +58,11 @@ pub(super) async fn create_bucket(
         let is_same =
             region == FIRST_REGION && catalog.configuration(&bucket).await?.public == public;
         require!(is_same, BucketAlreadyOwnedByYou, "The bucket exists, and was not changed.");
-    } else if public != Rights::NONE {
-        catalog.configure(&bucket, |it| it.public = public).await?;
+    } else if public != Rights::NONE || !tag_set.is_empty() {
+        let tagging = to_xml(&dto::Tagging { tag_set })?;
+        catalog
+            .configure(&bucket, |it| (it.public, it.tagging) = (public, tagging.clone()))
+            .await?;
     }
     Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
 }

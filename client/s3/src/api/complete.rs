@@ -26,7 +26,7 @@ pub(super) async fn complete_multipart_upload(
 ) -> S3Result<dto::CompleteMultipartUploadOutput> {
     let target = Target::of(&call, &input.bucket, &input.key).await?;
     let upload =
-        Upload::named(&call.gateway.catalog.state, &target.bucket, &input.key, &input.upload_id)?;
+        Upload::named(&call.gateway.catalog, &target.bucket, &input.key, &input.upload_id)?;
     let listed = input.multipart_upload.and_then(|it| it.parts).unwrap_or_default();
     require!(
         (1..=limits::PARTS as usize).contains(&listed.len()),
@@ -63,18 +63,14 @@ pub(super) async fn complete_multipart_upload(
     };
     // The object is stored, so these may fail. An empty object has left its native upload open.
     let _ = if stored.size() == 0 { upload.abort().await.map(drop) } else { upload.forget().await };
-    let checksum = object::checksum(&stored);
+    let (checksum, location) = (object::checksum(&stored), call.tracked.lock().url.take());
     Ok(with_checksum!(
         checksum,
         dto::CompleteMultipartUploadOutput {
             checksum_type: checksum.as_ref().map(Checksum::kind),
             e_tag: Some(object::etag(&stored)),
             expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
-            location: Some(format!(
-                "/{}/{}",
-                input.bucket,
-                String::from_iter(form_urlencoded::byte_serialize(input.key.as_bytes()))
-            )),
+            location,
             version_id: target.version_id(&stored),
             bucket: Some(input.bucket),
             key: Some(input.key),
@@ -116,7 +112,7 @@ async fn complete(
     } else {
         Payload::Uploaded(upload.native, parts)
     };
-    match target.commit(&payload, about, size).await {
+    match target.commit(&call.gateway, &payload, about, size).await {
         Err(error) => Err(name_missing_parts(&call.gateway.catalog.client, &numbers, error).await),
         stored => stored,
     }

@@ -7,11 +7,11 @@ use kvorum_client::Reader;
 use kvorum_client::large::PartsWriter;
 use kvorum_protocol::Part;
 use s3s::dto::StreamingBlob;
-use s3s::{S3Error, S3Result, TrailingHeaders, s3_error};
+use s3s::{S3Result, TrailingHeaders};
 
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, Verifier};
-use crate::error::{require, translate, wrong_payload_hash};
+use crate::error::{body_error, require, translate};
 use crate::limits;
 
 enum Source {
@@ -131,15 +131,4 @@ fn check_size(size: u64) -> S3Result<()> {
         "One put, copy or part has at most 5 GiB. Use a multipart upload."
     );
     Ok(())
-}
-
-/// The types of these errors are private to `s3s`.
-fn body_error(message: &str) -> S3Error {
-    match message.rsplit(' ').next() {
-        Some("Sha256Mismatch") => wrong_payload_hash(),
-        Some("SignatureMismatch") => {
-            s3_error!(SignatureDoesNotMatch, "A chunk's signature is wrong.")
-        }
-        _ => s3_error!(IncompleteBody, "The body is cut off or malformed."),
-    }
 }

@@ -1,19 +1,18 @@
 //! Copies. They move the bytes through the gateway, because fragments belong to one key.
 
-use kvorum_protocol::About;
 use kvorum_protocol::message::GetValue;
+use kvorum_protocol::{About, Versioning};
 use s3s::dto::{self, CopySource, ETag, Range};
 use s3s::{S3Result, s3_error};
 
 use super::content::Content;
-use super::multipart::Upload;
-use super::write::{Target, complete_metadata};
+use super::multipart::{self, Upload};
+use super::write::{Condition, Target, complete_metadata};
 use super::{lifecycle, read, tagging};
 use crate::access::Call;
 use crate::checksum::{Algorithm, with_checksum};
-use crate::error::require;
-use crate::object::{self, described};
-use crate::{limits, now_ms};
+use crate::error::{precondition_failed, require};
+use crate::{limits, object};
 
 fn address(source: &CopySource) -> S3Result<read::Address<'_>> {
     match source {
@@ -29,14 +28,23 @@ async fn open(
     range: Option<&str>,
     algorithm: Option<Algorithm>,
 ) -> S3Result<(GetValue, Content)> {
+    // A copy that ignored such a condition could overwrite the target.
+    for name in [read::SOURCE_CONDITIONS.modified_since, read::SOURCE_CONDITIONS.unmodified_since] {
+        let is_date =
+            call.header(name).is_none_or(|it| it.is_empty() || object::parse_date(it).is_some());
+        require!(
+            is_date,
+            InvalidArgument,
+            "{name} must be a time like Thu, 31 Jan 2030 00:00:00 GMT."
+        );
+    }
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) = read::readable(call, source, true).await?;
-        let is_modified = read::check_conditions(call, "x-amz-copy-source-", &version.value)?;
-        require!(
-            is_modified,
-            PreconditionFailed,
-            "The source does not meet the request's condition."
-        );
+        if let Some(header) =
+            read::check_conditions(call, &read::SOURCE_CONDITIONS, &version.value)?
+        {
+            return Err(precondition_failed(header));
+        }
         let range = match range.map(Range::parse) {
             None => 0..version.value.size(),
             Some(Ok(Range::Int { first, last: Some(last) })) => first..last + 1,
@@ -85,7 +93,7 @@ pub(super) async fn copy_object(
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let (original, content) = open(&call, source, None, algorithm).await?;
     let about = if replaces(&call, "x-amz-metadata-directive")? {
-        described!(input)
+        object::described(&call.headers, input.metadata.take())?
     } else {
         let changes = source != (&input.bucket, &input.key, None)
             || algorithm.is_some()
@@ -111,7 +119,12 @@ pub(super) async fn copy_object(
         true => tagging::in_header(input.tagging.as_deref()),
         false => tagging::of(&original.about),
     };
-    let stored = target.store(&call, content, complete_metadata(&call, &about, &tags)?).await?;
+    let about = complete_metadata(&call, &about, &tags)?;
+    let needs_head = target.condition != Condition::default()
+        || target.bucket.settings.versioning() == Versioning::Enabled;
+    call.tracked.lock().keep_alive_after =
+        Some(if needs_head { limits::LATE_KEEP_ALIVE } else { limits::KEEP_ALIVE });
+    let stored = target.store(&call, content, about).await?;
     let result = dto::CopyObjectResult {
         e_tag: Some(object::etag(&stored)),
         last_modified: Some(object::modified(&stored)),
@@ -133,10 +146,12 @@ pub(super) async fn upload_part_copy(
     let algorithm = upload.open().await?.algorithm;
     let (source, range) = (address(&input.copy_source)?, input.copy_source_range.as_deref());
     let (_, content) = open(&call, source, range, algorithm.or(Some(Algorithm::Crc64Nvme))).await?;
+    multipart::check_part_number(input.part_number)?;
+    call.tracked.lock().keep_alive_after = Some(limits::KEEP_ALIVE);
     let part = upload.store_part(input.part_number, content).await?;
     let result = dto::CopyPartResult {
         e_tag: Some(ETag::Strong(object::hex(part.md5))),
-        last_modified: Some(object::timestamp(now_ms())),
+        last_modified: Some(object::timestamp(call.gateway.now_ms())),
         ..Default::default()
     };
     Ok(dto::UploadPartCopyOutput {

@@ -87,7 +87,7 @@ pub(super) async fn get_bucket_cors(
     call: Call,
     input: dto::GetBucketCorsInput,
 ) -> S3Result<dto::GetBucketCorsOutput> {
-    let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
+    let bucket = call.current_bucket(&input.bucket, Need::Settings).await?;
     let rules = call.gateway.catalog.read_configuration(&bucket).await?.cors.clone();
     require!(!rules.is_empty(), NoSuchCORSConfiguration, "The bucket has no CORS rules.");
     Ok(dto::GetBucketCorsOutput { cors_rules: Some(rules) })

@@ -22,7 +22,7 @@ async fn delete(
     let bucket = call
         .bucket(
             bucket,
-            if id.is_some() { Need::Edit(&wanted.key) } else { Need::Write(&wanted.key) },
+            if id.is_some() { Need::EditVersion(&wanted.key) } else { Need::Write(&wanted.key) },
         )
         .await?;
     let is_conditional = *condition != Condition::default()

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvorum_protocol::message::GetValue;
-use s3s::S3Result;
+use s3s::dto::TransitionDefaultMinimumObjectSize as Minimum;
 use s3s::dto::{self, ExpirationStatus, LifecycleRule, LifecycleRuleAndOperator};
+use s3s::{S3Result, s3_error};
 use time::OffsetDateTime;
 
 use super::tagging;
 use crate::access::{Call, Need};
-use crate::catalog::{S3Bucket, to_xml};
+use crate::catalog::{S3Bucket, Stored, to_xml};
 use crate::error::require;
 use crate::{limits, object};
 
@@ -149,10 +150,19 @@ pub(super) async fn get_bucket_lifecycle_configuration(
     call: Call,
     input: dto::GetBucketLifecycleConfigurationInput,
 ) -> S3Result<dto::GetBucketLifecycleConfigurationOutput> {
-    let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
-    let rules = call.gateway.catalog.read_configuration(&bucket).await?.lifecycle.clone();
-    require!(!rules.is_empty(), NoSuchLifecycleConfiguration, "The bucket has no lifecycle rules.");
-    Ok(dto::GetBucketLifecycleConfigurationOutput { rules: Some(rules), ..Default::default() })
+    let bucket = call.current_bucket(&input.bucket, Need::Settings).await?;
+    let configuration = call.gateway.catalog.read_configuration(&bucket).await?;
+    require!(
+        !configuration.lifecycle.is_empty(),
+        NoSuchLifecycleConfiguration,
+        "The bucket has no lifecycle rules."
+    );
+    Ok(dto::GetBucketLifecycleConfigurationOutput {
+        rules: Some(configuration.lifecycle.clone()),
+        transition_default_minimum_object_size: transition_minimum(
+            configuration.transitions_small_objects,
+        ),
+    })
 }
 
 pub(super) async fn put_bucket_lifecycle_configuration(
@@ -176,9 +186,31 @@ pub(super) async fn put_bucket_lifecycle_configuration(
             "A rule's id is unique, and has at most 255 characters."
         );
     }
+    let small = match input.transition_default_minimum_object_size.as_ref().map(Minimum::as_str) {
+        None | Some(Minimum::ALL_STORAGE_CLASSES_128K) => false,
+        Some(Minimum::VARIES_BY_STORAGE_CLASS) => true,
+        Some(other) => {
+            return Err(s3_error!(
+                InvalidArgument,
+                "{other} is not a minimum size for transitions."
+            ));
+        }
+    };
     let xml = to_xml(&configuration)?;
-    call.gateway.catalog.configure(&bucket, |it| it.lifecycle = xml.clone()).await?;
-    Ok(dto::PutBucketLifecycleConfigurationOutput::default())
+    let change =
+        |it: &mut Stored| (it.lifecycle, it.transitions_small_objects) = (xml.clone(), small);
+    call.gateway.catalog.configure(&bucket, change).await?;
+    Ok(dto::PutBucketLifecycleConfigurationOutput {
+        transition_default_minimum_object_size: transition_minimum(small),
+    })
+}
+
+/// There are no transitions, but Terraform waits until it reads this setting back.
+fn transition_minimum(transitions_small_objects: bool) -> Option<Minimum> {
+    Some(Minimum::from_static(match transitions_small_objects {
+        true => Minimum::VARIES_BY_STORAGE_CLASS,
+        false => Minimum::ALL_STORAGE_CLASSES_128K,
+    }))
 }
 
 pub(super) async fn delete_bucket_lifecycle(

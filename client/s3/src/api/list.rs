@@ -50,6 +50,22 @@ impl Scan {
     }
 
     pub(crate) async fn next(&mut self) -> S3Result<Option<KeyVersions>> {
+        self.fetch().await?;
+        Ok(self.ready.pop_front())
+    }
+
+    /// The lowest next key of several listings.
+    async fn next_of(scans: &mut [Scan]) -> S3Result<Option<KeyVersions>> {
+        for scan in &mut *scans {
+            scan.fetch().await?;
+        }
+        let unfinished = scans.iter_mut().filter(|it| !it.ready.is_empty());
+        let lowest = unfinished.min_by(|left, right| left.ready[0].key.cmp(&right.ready[0].key));
+        Ok(lowest.and_then(|it| it.ready.pop_front()))
+    }
+
+    /// Fetches pages until a key is ready, or the listing has ended.
+    async fn fetch(&mut self) -> S3Result<()> {
         while self.ready.is_empty() && self.has_more {
             let page = self
                 .request
@@ -63,11 +79,11 @@ impl Scan {
                 page.prefixes.into_iter().map(|key| KeyVersions { key, versions: Vec::new() }),
             ));
             self.ready.make_contiguous().sort_by(|left, right| left.key.cmp(&right.key));
-            // A short page means tombstones, which larger pages skip faster.
+            // Nodes of older releases count tombstones, which larger pages skip faster.
             (self.has_more, self.limit) = (page.next.is_some(), (8 * self.limit).min(limits::PAGE));
             self.request = page.next.into_iter().fold(self.request.clone(), ListRequest::after);
         }
-        Ok(self.ready.pop_front())
+        Ok(())
     }
 }
 
@@ -93,14 +109,14 @@ struct Query {
 type Entry = (String, Option<(KeyVersion, bool)>);
 
 macro_rules! query {
-    ($call:ident, $input:ident, $most:ident) => {{
+    ($call:ident, $input:ident, $most:ident, $need:path) => {{
         let (prefix, encoding) = ($input.prefix.unwrap_or_default(), $input.encoding_type.as_ref());
         require!(
             encoding.is_none_or(|it| it.as_str() == EncodingType::URL),
             InvalidArgument,
             "The only encoding type is `url`."
         );
-        let bucket = $call.bucket(&$input.bucket, Need::List(&prefix)).await?;
+        let bucket = $call.bucket(&$input.bucket, $need(&prefix)).await?;
         let delimiter = $input.delimiter.filter(|it| !it.is_empty());
         Query {
             bucket,
@@ -115,9 +131,7 @@ macro_rules! query {
 impl Query {
     fn encode(&self, text: &str) -> String {
         match self.is_encoded {
-            true => String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()))
-                .replace('+', "%20")
-                .replace("%2F", "/"),
+            true => object::url_encoded(text),
             false => text.to_owned(),
         }
     }
@@ -207,7 +221,7 @@ pub(super) async fn list_objects(
     input: dto::ListObjectsInput,
 ) -> S3Result<dto::ListObjectsOutput> {
     let (query, marker, mut page) =
-        (query!(call, input, max_keys), input.marker.unwrap_or_default(), Vec::new());
+        (query!(call, input, max_keys, Need::List), input.marker.unwrap_or_default(), Vec::new());
     let is_truncated = query.fill(&mut page, &marker, false).await?;
     Ok(dto::ListObjectsOutput {
         common_prefixes: query.prefixes(&page),
@@ -229,7 +243,7 @@ pub(super) async fn list_objects_v2(
     call: Call,
     input: dto::ListObjectsV2Input,
 ) -> S3Result<dto::ListObjectsV2Output> {
-    let (query, mut page) = (query!(call, input, max_keys), Vec::new());
+    let (query, mut page) = (query!(call, input, max_keys, Need::List), Vec::new());
     let marker = match input.continuation_token.as_ref().filter(|it| !it.is_empty()) {
         Some(token) => BASE64.decode(token).ok().and_then(|it| String::from_utf8(it).ok()),
         None => Some(input.start_after.clone().unwrap_or_default()),
@@ -261,7 +275,8 @@ pub(super) async fn list_object_versions(
     call: Call,
     input: dto::ListObjectVersionsInput,
 ) -> S3Result<dto::ListObjectVersionsOutput> {
-    let (query, marker) = (query!(call, input, max_keys), input.key_marker.unwrap_or_default());
+    let (query, marker) =
+        (query!(call, input, max_keys, Need::ReadVersions), input.key_marker.unwrap_or_default());
     let id = input.version_id_marker.unwrap_or_default();
     let mut page =
         if id.is_empty() { Vec::new() } else { query.older_versions(&marker, &id).await? };
@@ -318,17 +333,22 @@ pub(super) async fn list_multipart_uploads(
     input: dto::ListMultipartUploadsInput,
 ) -> S3Result<dto::ListMultipartUploadsOutput> {
     call.gateway.catalog.confirm_bucket(&input.bucket).await?;
-    let (query, marker) = (query!(call, input, max_uploads), input.key_marker.unwrap_or_default());
+    let (query, marker) =
+        (query!(call, input, max_uploads, Need::List), input.key_marker.unwrap_or_default());
     let (start, id) =
         (multipart::open_prefix(&query.bucket), input.upload_id_marker.unwrap_or_default());
     // Upload ids are hex digits, so `~` skips all uploads of the marker's key.
     let after = format!("{start}{marker}\0{}", if id.is_empty() { "~" } else { &id });
-    let mut scan =
-        Scan::new(&call.gateway.catalog.state, &format!("{start}{}", query.prefix), false)
-            .after(&after, query.most)?;
+    let mut scans = Vec::new();
+    for state in call.gateway.catalog.upload_states(&query.bucket) {
+        scans.push(
+            Scan::new(state, &format!("{start}{}", query.prefix), false)
+                .after(&after, query.most)?,
+        );
+    }
     let mut page: Vec<(String, Option<(String, u64)>)> = Vec::new();
     while page.len() <= query.most
-        && let Some(record) = scan.next().await?
+        && let Some(record) = Scan::next_of(&mut scans).await?
     {
         let Some((key, id, begun_ms)) = multipart::listed(&query.bucket, &record) else { continue };
         match query.prefix_of(key) {

@@ -5,6 +5,8 @@
 //! | `open/BUCKET/CREATED/KEY\0UPLOAD` | the object's metadata as its own; `:checksum` is `ALGORITHM:TYPE` |
 //! | `part/UPLOAD/NUMBER` | a [`StoredPart`] |
 //!
+//! The records of a bucket with five replicas are in `s3_state_5`, and the ids of such uploads end in `-5`.
+//!
 //! A part's record is written once its bytes are durable and verified, so a gateway can die at any step. If a part is sent twice, the later
 //! record counts, and fragment GC removes the bytes that the object does not use.
 
@@ -21,11 +23,13 @@ use super::list::{Scan, page_size};
 use super::tagging;
 use super::write::{Target, complete_metadata};
 use crate::access::{Call, Need};
-use crate::catalog::S3Bucket;
+use crate::catalog::{Catalog, S3Bucket};
 use crate::checksum::{Algorithm, Checksum, with_checksum};
 use crate::error::{require, translate};
-use crate::object::{self, described};
-use crate::{limits, now_ms};
+use crate::{limits, object};
+
+/// The end of the id of an upload whose records are in [`Catalog::wide_state`].
+const WIDE_SUFFIX: &str = "-5";
 
 kvorum_protocol::wire_struct! {
     pub(super) struct StoredPart {
@@ -80,20 +84,33 @@ pub(super) fn initiator() -> Option<dto::Initiator> {
     object::owner().map(|dto::Owner { display_name, id }| dto::Initiator { display_name, id })
 }
 
+pub(super) fn check_part_number(number: i32) -> S3Result<()> {
+    require!(
+        (1..=limits::PARTS).contains(&number),
+        InvalidArgument,
+        "A part number is from 1 to 10,000."
+    );
+    Ok(())
+}
+
 fn no_such_upload() -> S3Error {
     s3_error!(NoSuchUpload, "The upload does not exist, or was completed or aborted.")
 }
 
 impl Upload {
     pub(crate) fn named(
-        state: &Bucket,
+        catalog: &Catalog,
         bucket: &S3Bucket,
         key: &str,
         id: &str,
     ) -> S3Result<Upload> {
-        let number = u128::from_str_radix(id, 16)
+        let (digits, state) = match id.strip_suffix(WIDE_SUFFIX) {
+            Some(digits) if bucket.has_five_replicas() => (digits, &catalog.wide_state),
+            _ => (id, &catalog.state),
+        };
+        let number = u128::from_str_radix(digits, 16)
             .ok()
-            .filter(|it| format!("{it:028x}") == id)
+            .filter(|it| format!("{it:028x}") == digits)
             .ok_or_else(no_such_upload)?;
         Ok(Upload {
             state: state.clone(),
@@ -105,12 +122,7 @@ impl Upload {
     }
 
     pub(super) async fn of(call: &Call, bucket: &str, key: &str, id: &str) -> S3Result<Upload> {
-        Upload::named(
-            &call.gateway.catalog.state,
-            &call.bucket(bucket, Need::Write(key)).await?,
-            key,
-            id,
-        )
+        Upload::named(&call.gateway.catalog, &call.bucket(bucket, Need::Write(key)).await?, key, id)
     }
 
     pub(super) fn open_key(&self) -> Bytes {
@@ -144,11 +156,7 @@ impl Upload {
     }
 
     pub(super) async fn store_part(&self, number: i32, content: Content) -> S3Result<StoredPart> {
-        require!(
-            (1..=limits::PARTS).contains(&number),
-            InvalidArgument,
-            "A part number is from 1 to 10,000."
-        );
+        check_part_number(number)?;
         let (verified, parts) =
             content.store(self.bucket.keys.write_parts(self.key.clone(), self.native)).await?;
         let part = StoredPart {
@@ -252,7 +260,7 @@ pub(super) async fn create_multipart_upload(
     let Target { bucket, key, .. } = Target::of(&call, &input.bucket, &input.key).await?;
     let about = complete_metadata(
         &call,
-        &described!(input),
+        &object::described(&call.headers, input.metadata.take())?,
         &tagging::in_header(input.tagging.as_deref()),
     )?;
     let algorithm =
@@ -262,11 +270,12 @@ pub(super) async fn create_multipart_upload(
         object::tag(object::CHECKSUM, format!("{}:{kind}", algorithm.name()))
     });
     let native = bucket.keys.start_upload(&key, None).await.map_err(translate)?;
+    let suffix = if call.gateway.catalog.is_wide(&bucket) { WIDE_SUFFIX } else { "" };
     let upload = Upload::named(
-        &call.gateway.catalog.state,
+        &call.gateway.catalog,
         &bucket,
         &input.key,
-        &format!("{:012x}{:016x}", now_ms(), native.0),
+        &format!("{:012x}{:016x}{suffix}", call.gateway.now_ms(), native.0),
     )?;
     let put = upload
         .state

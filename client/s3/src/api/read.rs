@@ -1,25 +1,32 @@
 //! Finds an object or one of its versions, and reads it. A response has the bytes of exactly the version that its headers describe.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use futures_util::stream;
 use hyper::header::HeaderName;
-use kvorum_client::Reader;
+use kvorum_client::{OperationError, Reader};
 use kvorum_protocol::message::{GetValue, KeyVersion};
 use kvorum_protocol::{Versioning, limits::INLINE_VALUE_BYTES};
-use s3s::dto::{self, ETagCondition, StreamingBlob, Timestamp, TimestampFormat};
+use s3s::dto::{self, ETagCondition, StreamingBlob};
 use s3s::{S3Result, s3_error};
 
 use super::{lifecycle, list, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::{Checksum, with_checksum};
-use crate::error::{require, translate};
-use crate::{limits, object};
+use crate::error::{precondition_failed, require, translate};
+use crate::memory::{self, Reservation};
+use crate::{Gateway, limits, object};
 
 /// A bucket's name, a key, and perhaps a version id.
 pub(super) type Address<'a> = (&'a str, &'a str, Option<&'a str>);
+
+fn has_id(version: &KeyVersion, id: Option<&str>) -> bool {
+    id.is_none_or(|id| id == object::version_id(version) || id == object::dot_id(version.value.dot))
+}
 
 /// The version with this id, or the newest one. It may be a delete marker.
 pub(super) async fn find(
@@ -30,9 +37,7 @@ pub(super) async fn find(
 ) -> S3Result<Option<KeyVersion>> {
     let key = object::key(key)?.to_bytes();
     let mut revision = id.map_or(Ok(Some(0)), object::revision_in)?;
-    let is_wanted = |it: &KeyVersion| {
-        id.is_none_or(|id| id == object::version_id(it) || id == object::dot_id(it.value.dot))
-    };
+    let is_wanted = |it: &KeyVersion| has_id(it, id);
     if !bucket.is_consensus() || id.is_none() && bucket.settings.versioning() == Versioning::Off {
         let get = if with_bytes { bucket.keys.get(key).any_size() } else { bucket.keys.stat(key) };
         return Ok(object::newest(get.strict().send().await.map_err(translate)?.answer.values)
@@ -90,12 +95,23 @@ pub(super) async fn readable(
     (name, key, id): Address<'_>,
     with_bytes: bool,
 ) -> S3Result<(S3Bucket, KeyVersion)> {
-    let (bucket, is_granted) =
-        (call.gateway.catalog.bucket(name).await?, call.is_granted(name, Need::Read(key)));
+    let bucket = call.gateway.catalog.bucket(name).await?;
+    let is_granted = call.is_granted(name, Need::Read(key));
     if !is_granted && !call.gateway.options.public_acls {
         return Err(call.denied());
     }
-    let found = find(&bucket, key, id, with_bytes).await?;
+    let found = match id.is_none() || call.is_granted(name, Need::ReadVersions(key)) {
+        true => find(&bucket, key, id, with_bytes).await?,
+        // The public may name only the current version.
+        false => {
+            let current = find(&bucket, key, None, with_bytes).await?;
+            Some(
+                current
+                    .filter(|it| !it.is_marker && has_id(it, id))
+                    .ok_or_else(|| call.denied())?,
+            )
+        }
+    };
     match found.as_ref().filter(|it| !it.is_marker) {
         _ if is_granted => {}
         Some(found) if found.value.about.tag(object::ACL) == Some("public-read") => {}
@@ -106,25 +122,53 @@ pub(super) async fn readable(
     Ok((bucket, existing(call, found, id)?))
 }
 
-/// Evaluates the request's `PREFIXif-*` headers as RFC 9110 says. Returns whether the object counts as modified.
-pub(super) fn check_conditions(call: &Call, prefix: &str, value: &GetValue) -> S3Result<bool> {
-    let header = |name| call.header(&format!("{prefix}{name}")).filter(|it| !it.is_empty());
+/// The names of four conditional headers, as errors spell them.
+pub(super) struct Conditions {
+    matching: &'static str,
+    not_matching: &'static str,
+    pub(super) modified_since: &'static str,
+    pub(super) unmodified_since: &'static str,
+}
+
+const CONDITIONS: Conditions = Conditions {
+    matching: "If-Match",
+    not_matching: "If-None-Match",
+    modified_since: "If-Modified-Since",
+    unmodified_since: "If-Unmodified-Since",
+};
+
+pub(super) const SOURCE_CONDITIONS: Conditions = Conditions {
+    matching: "x-amz-copy-source-If-Match",
+    not_matching: "x-amz-copy-source-If-None-Match",
+    modified_since: "x-amz-copy-source-If-Modified-Since",
+    unmodified_since: "x-amz-copy-source-If-Unmodified-Since",
+};
+
+/// Evaluates conditions as RFC 9110 says. Returns the header by which the object counts as not modified, if it does.
+pub(super) fn check_conditions(
+    call: &Call,
+    names: &Conditions,
+    value: &GetValue,
+) -> S3Result<Option<&'static str>> {
+    let header = |name| call.header(name).filter(|it| !it.is_empty());
+    // Each returns the header and its result, unless the header is absent or is no date.
     let matches = |name| {
-        Some(header(name)?.parse().is_ok_and(|it: ETagCondition| object::matches(&it, value)))
+        Some((
+            name,
+            header(name)?.parse().is_ok_and(|it: ETagCondition| object::matches(&it, value)),
+        ))
     };
-    let is_as_old = |name| {
-        Some(
-            object::modified(value)
-                <= Timestamp::parse(TimestampFormat::HttpDate, header(name)?).ok()?,
-        )
-    };
-    let holds = matches("if-match").or_else(|| is_as_old("if-unmodified-since"));
-    require!(
-        holds != Some(false),
-        PreconditionFailed,
-        "The object does not meet the request's condition."
-    );
-    Ok(matches("if-none-match").or_else(|| is_as_old("if-modified-since")) != Some(true))
+    let is_as_old =
+        |name| Some((name, object::modified(value) <= object::parse_date(header(name)?)?));
+    if let Some((name, false)) =
+        matches(names.matching).or_else(|| is_as_old(names.unmodified_since))
+    {
+        return Err(precondition_failed(name));
+    }
+    match matches(names.not_matching).or_else(|| is_as_old(names.modified_since)) {
+        Some((name, true)) => Ok(Some(name)),
+        _ => Ok(None),
+    }
 }
 
 /// Waits for the first bytes. `None` if the version was removed meanwhile, so that the call should start over.
@@ -158,7 +202,15 @@ fn select(
         format!("\"{}\"", object::etag(value).value()),
         object::http_date(&object::modified(value)),
     );
-    let is_modified = check_conditions(call, "", value)?;
+    let is_modified = check_conditions(call, &CONDITIONS, value)?.is_none();
+    // An earlier attempt may have described another version.
+    call.tracked.lock().object_headers.clear();
+    for (name, stored) in object::content_headers(&value.about) {
+        // A cache updates these two from a 304.
+        if is_modified || matches!(name, "cache-control" | "expires") {
+            call.tracked.lock().object_headers.insert(name, stored);
+        }
+    }
     call.tracked.set_header("etag", &etag);
     call.tracked.set_header("last-modified", &modified);
     require!(is_modified, NotModified);
@@ -215,23 +267,16 @@ macro_rules! describe {
         let Selection { range, checksum, parts_count } =
             select(&$call, value, $input.range, $input.part_number)?;
         let partial = range.clone().filter(|it| !it.is_empty());
-        let (range, tag) =
-            (range.unwrap_or(0..size), |name| value.about.tag(name).map(str::to_owned));
+        let range = range.unwrap_or(0..size);
         let content_type = value.about.description.as_ref().and_then(|it| it.content_type.clone());
         let expiration = lifecycle::expiration(&$call, &$bucket, &$input.key, value).await;
         let output = dto::$output {
             accept_ranges: Some("bytes".into()),
-            cache_control: tag(":cache-control"),
             checksum_type: checksum.as_ref().and(object::checksum(value)).map(|it| it.kind()),
-            content_disposition: tag(":content-disposition"),
-            content_encoding: tag(":content-encoding"),
-            content_language: tag(":content-language"),
             content_length: Some((range.end - range.start) as i64),
             content_range: partial.map(|it| format!("bytes {}-{}/{size}", it.start, it.end - 1)),
             content_type: content_type.or_else(|| Some("binary/octet-stream".into())),
             expiration: expiration.filter(|_| $input.version_id.is_none()),
-            expires: tag(":expires")
-                .and_then(|it| Timestamp::parse(TimestampFormat::HttpDate, &it).ok()),
             metadata: Some(user_metadata(value)),
             parts_count,
             version_id: shown_id(&$bucket, &$version),
@@ -253,49 +298,64 @@ pub(super) async fn get_object(
         InvalidRequest,
         "Only a signed request can override the response's headers."
     );
+    let mut reserved = (Reservation::default(), 0);
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) =
             readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), true).await?;
+        let needed = memory_for(&version.value, input.range);
+        if needed > reserved.1 {
+            drop(reserved);
+            match call.gateway.memory.try_reserve(call.sender(), needed) {
+                Some(memory) => reserved = (memory, needed),
+                None => {
+                    // A request that waits must not hold the value, so it reads the key again.
+                    drop(version);
+                    reserved = (call.gateway.memory.reserve(call.sender(), needed).await?, needed);
+                    continue;
+                }
+            }
+        }
         let (mut output, range) = describe!(GetObjectOutput, call, input, bucket, version);
-        let length = range.end - range.start;
-        let Some(manifest) = &version.value.large else {
-            call.gateway.metrics.sent_bytes.fetch_add(length, Ordering::Relaxed);
-            output.body = Some(
-                s3s::Body::from(
-                    version.value.value.slice(range.start as usize..range.end as usize),
-                )
-                .into(),
+        if version.value.large.is_none() {
+            call.gateway.metrics.sent_bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
+            // A slice would keep the node's whole response in memory.
+            let bytes = Bytes::copy_from_slice(
+                &version.value.value[range.start as usize..range.end as usize],
             );
+            output.body = Some(s3s::Body::from(memory::attach(reserved.0, bytes)).into());
             return Ok(output);
-        };
-        // One piece is being fetched while the end of the last one is sent.
-        let piece_bytes = manifest.parts.first().map_or(0, |it| it.coding.piece_bytes as usize);
-        let reserved = call
-            .gateway
-            .budget(call.token.is_some())
-            .reserve((piece_bytes + INLINE_VALUE_BYTES).min(length as usize))
-            .await?;
-        let Some(reader) = Box::pin(open(&bucket, &input.key, &version.value, range)).await? else {
-            continue;
-        };
-        // An error closes the connection before the announced length.
-        let pieces = stream::try_unfold((reader, call.gateway, reserved), |mut state| async move {
-            let next = state
-                .0
-                .next()
-                .await
-                .inspect_err(|error| tracing::warn!(%error, "a download was cut off"))?;
-            state
-                .1
-                .metrics
-                .sent_bytes
-                .fetch_add(next.as_ref().map_or(0, |it| it.len() as u64), Ordering::Relaxed);
-            Ok::<_, kvorum_client::OperationError>(next.map(|bytes| (bytes, state)))
-        });
-        output.body = Some(StreamingBlob::wrap(pieces));
-        return Ok(output);
+        }
+        if let Some(reader) = Box::pin(open(&bucket, &input.key, &version.value, range)).await? {
+            output.body = Some(stream_of(reader, call.gateway, reserved.0));
+            return Ok(output);
+        }
     }
     Err(s3_error!(SlowDown, "The object keeps changing."))
+}
+
+/// The memory that sending a value takes. Of a large one, a piece is being fetched while the end of the last one is sent.
+fn memory_for(value: &GetValue, range: Option<dto::Range>) -> usize {
+    let Some(manifest) = &value.large else { return value.value.len() };
+    let piece_bytes = manifest.parts.first().map_or(0, |it| it.coding.piece_bytes as usize);
+    let length = range
+        .and_then(|it| it.check(value.size()).ok())
+        .map_or(value.size(), |it| it.end - it.start);
+    (piece_bytes + INLINE_VALUE_BYTES).min(length as usize)
+}
+
+/// An error closes the connection before the announced length.
+fn stream_of(reader: Reader, gateway: Arc<Gateway>, reserved: Reservation) -> StreamingBlob {
+    let state = (reader, gateway, Arc::new(reserved));
+    StreamingBlob::wrap(stream::try_unfold(state, |(mut reader, gateway, reserved)| async move {
+        let next = reader
+            .next()
+            .await
+            .inspect_err(|error| tracing::warn!(%error, "a download was cut off"))?;
+        let Some(bytes) = next else { return Ok::<_, OperationError>(None) };
+        gateway.metrics.sent_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+        // The last piece outlives the stream.
+        Ok(Some((memory::attach(Arc::clone(&reserved), bytes), (reader, gateway, reserved))))
+    }))
 }
 
 pub(super) async fn head_object(
@@ -314,7 +374,7 @@ pub(super) async fn get_object_attributes(
     let (bucket, version) =
         readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), false).await?;
     let value = &version.value;
-    require!(check_conditions(&call, "", value)?, NotModified);
+    require!(check_conditions(&call, &CONDITIONS, value)?.is_none(), NotModified);
     let wants = |name| {
         input
             .object_attributes

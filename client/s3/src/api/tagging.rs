@@ -8,7 +8,7 @@ use s3s::{S3Result, dto};
 
 use super::read;
 use crate::access::{Call, Need};
-use crate::catalog::to_xml;
+use crate::catalog::{from_xml, to_xml};
 use crate::error::{conflict, require, translate};
 use crate::limits;
 use crate::object::{self, OBJECT_TAG};
@@ -19,6 +19,11 @@ pub(super) fn in_header(header: Option<&str>) -> Vec<dto::Tag> {
     pairs
         .map(|(key, value)| dto::Tag { key: Some(key.into()), value: Some(value.into()) })
         .collect()
+}
+
+/// The tags in a `Tagging` document that [`crate::xml::normalise`] has written.
+pub(super) fn in_document(document: &str) -> Vec<dto::Tag> {
+    from_xml::<dto::Tagging>(document.as_bytes()).map_or(Vec::new(), |it| it.tag_set)
 }
 
 /// The tags of an object.
@@ -36,7 +41,7 @@ pub(super) fn texts(tag: &dto::Tag) -> (&str, &str) {
     (tag.key.as_deref().unwrap_or_default(), tag.value.as_deref().unwrap_or_default())
 }
 
-fn check(tags: &[dto::Tag], most: usize) -> S3Result<()> {
+pub(super) fn check(tags: &[dto::Tag], most: usize) -> S3Result<()> {
     require!(tags.len() <= most, InvalidTag, "There can be at most {most} tags.");
     let mut keys = BTreeSet::new();
     for (key, value) in tags.iter().map(texts) {
@@ -73,7 +78,8 @@ pub(super) async fn retag(
     prefix: &str,
     tags: Vec<Tag>,
 ) -> S3Result<Option<String>> {
-    let bucket = call.bucket(bucket, Need::Edit(key)).await?;
+    let need = if id.is_some() { Need::EditVersion(key) } else { Need::Edit(key) };
+    let bucket = call.bucket(bucket, need).await?;
     bucket.require_consensus("Changing an object's tags or ACL")?;
     let edit = VersionEdit::Retag { prefix: prefix.into(), tags };
     for _ in 0..limits::CONFLICTS {
@@ -91,7 +97,8 @@ pub(super) async fn get_object_tagging(
     call: Call,
     input: dto::GetObjectTaggingInput,
 ) -> S3Result<dto::GetObjectTaggingOutput> {
-    let bucket = call.bucket(&input.bucket, Need::Read(&input.key)).await?;
+    let bucket =
+        call.bucket(&input.bucket, Need::to_read(&input.key, input.version_id.as_deref())).await?;
     let version = read::stat(&call, &bucket, &input.key, input.version_id.as_deref()).await?;
     Ok(dto::GetObjectTaggingOutput {
         tag_set: of(&version.value.about),
@@ -123,7 +130,7 @@ pub(super) async fn get_bucket_tagging(
     call: Call,
     input: dto::GetBucketTaggingInput,
 ) -> S3Result<dto::GetBucketTaggingOutput> {
-    let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
+    let bucket = call.current_bucket(&input.bucket, Need::Settings).await?;
     let tag_set = call.gateway.catalog.read_configuration(&bucket).await?.tags.clone();
     require!(!tag_set.is_empty(), NoSuchTagSet, "The bucket has no tags.");
     Ok(dto::GetBucketTaggingOutput { tag_set })

@@ -6,16 +6,15 @@ use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{About, Actor, Context, Key, Part, Versioning};
 use s3s::dto::{self, ETagCondition};
-use s3s::{S3Result, s3_error};
+use s3s::{S3ErrorCode, S3Result, s3_error};
 
 use super::content::Content;
 use super::{acl, lifecycle, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::with_checksum;
-use crate::error::{conflict, require, translate};
-use crate::object::{self, described};
-use crate::{limits, now_ms};
+use crate::error::{conflict, precondition_failed, require, translate};
+use crate::{Gateway, limits, object, xml};
 
 /// A write's `If-Match` and `If-None-Match`.
 #[derive(Default, PartialEq)]
@@ -42,9 +41,12 @@ impl Condition {
             "The specified key does not exist."
         );
         let matches = |it: &Option<ETagCondition>| Some(object::matches(it.as_ref()?, current?));
-        let holds =
-            matches(&self.matching) != Some(false) && matches(&self.not_matching) != Some(true);
-        require!(holds, PreconditionFailed, "The object does not meet the request's condition.");
+        if matches(&self.matching) == Some(false) {
+            return Err(precondition_failed("If-Match"));
+        }
+        if matches(&self.not_matching) == Some(true) {
+            return Err(precondition_failed("If-None-Match"));
+        }
         Ok(())
     }
 }
@@ -84,6 +86,24 @@ impl Target {
     pub(super) async fn store(
         &self,
         call: &Call,
+        content: Content,
+        about: About,
+    ) -> S3Result<GetValue> {
+        self.try_store(call, content, about).await.map_err(|error| match error.code() {
+            // The client has named no upload, and would take a 404 for a missing bucket.
+            S3ErrorCode::NoSuchUpload => {
+                s3_error!(
+                    OperationAborted,
+                    "The put has taken longer than --put-timeout, or an operator has aborted it."
+                )
+            }
+            _ => error,
+        })
+    }
+
+    async fn try_store(
+        &self,
+        call: &Call,
         mut content: Content,
         about: About,
     ) -> S3Result<GetValue> {
@@ -118,8 +138,9 @@ impl Target {
             object::tag(object::CHECKSUM, verified.checksum.text()),
         ];
         abort.may_be_finished = true;
-        let stored =
-            self.commit(&payload, object::with_tags(&about, &digests), verified.size).await?;
+        let stored = self
+            .commit(&call.gateway, &payload, object::with_tags(&about, &digests), verified.size)
+            .await?;
         abort.upload = None;
         Ok(stored)
     }
@@ -127,6 +148,7 @@ impl Target {
     /// Makes an object visible if the condition holds, and returns its metadata.
     pub(super) async fn commit(
         &self,
+        gateway: &Gateway,
         payload: &Payload,
         mut about: About,
         size: u64,
@@ -147,7 +169,8 @@ impl Target {
                     .await
                     .map_err(translate)?;
                 let newest_ms = read.values.iter().filter_map(|it| it.about.written_ms).max();
-                about.written_ms = Some(now_ms().max(newest_ms.unwrap_or(0).saturating_add(1)));
+                about.written_ms =
+                    Some(gateway.now_ms().max(newest_ms.unwrap_or(0).saturating_add(1)));
                 put = put.strict().context(read.answer.context.unwrap_or(Context::EMPTY));
             } else if is_create {
                 put = put.if_absent();
@@ -161,10 +184,18 @@ impl Target {
                     Box::pin(put.finish(*upload, parts.clone())).await
                 }
             };
-            if is_create || !matches!(&result, Err(error) if error.failed_at_revision().is_some()) {
-                let value = GetValue::new(result.map_err(translate)?.dot, Bytes::new());
-                about.written_ms.get_or_insert(now_ms());
-                return Ok(GetValue { about, left_out: Some(size), ..value });
+            match result {
+                Ok(done) => {
+                    about.written_ms.get_or_insert(gateway.now_ms());
+                    return Ok(GetValue {
+                        about,
+                        left_out: Some(size),
+                        ..GetValue::new(done.dot, Bytes::new())
+                    });
+                }
+                Err(error) if error.failed_at_revision().is_none() => return Err(translate(error)),
+                Err(_) if is_create => return Err(precondition_failed("If-None-Match")),
+                Err(_) => {}
             }
         }
         Err(conflict())
@@ -212,23 +243,21 @@ pub(super) async fn put_object(
     mut input: dto::PutObjectInput,
 ) -> S3Result<dto::PutObjectOutput> {
     let mut tags = tagging::in_header(input.tagging.as_deref());
-    let form = call.tracked.lock().form.take();
-    // A form's fields take the place of the headers, which its policy does not cover.
-    if let Some(mut fields) = form {
-        if let Some(acl) = fields.remove("acl") {
-            fields.insert("x-amz-acl", acl);
+    // A form's fields have taken the place of the headers, which its policy does not cover.
+    if call.tracked.lock().is_form {
+        if let Some(acl) = call.headers.remove("acl") {
+            call.headers.insert("x-amz-acl", acl);
         }
-        if let Some(xml) = fields.get("tagging") {
-            let parsed = crate::catalog::from_xml::<dto::Tagging>(xml.as_bytes());
-            tags = parsed
-                .ok_or_else(|| s3_error!(MalformedXML, "The field `tagging` is not a tag set."))?
-                .tag_set;
+        if let Some(field) = call.headers.get("tagging") {
+            tags = tagging::in_document(&xml::normalise(field.as_bytes(), &xml::schema::TAGGING)?);
         }
-        call.headers = fields;
         input.content_length.get_or_insert(0);
+        let mut progress = call.tracked.lock();
+        progress.url = progress.url.as_ref().map(|bucket| object::url(bucket, &input.key));
     }
     let target = Target::of(&call, &input.bucket, &input.key).await?;
-    let about = complete_metadata(&call, &described!(input), &tags)?;
+    let about =
+        complete_metadata(&call, &object::described(&call.headers, input.metadata)?, &tags)?;
     let content = Content::of_body(&call, input.body, input.content_length, None)?;
     let stored = target.store(&call, content, about).await?;
     // `s3s` leaves it out of its answer to a form.

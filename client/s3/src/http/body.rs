@@ -1,4 +1,4 @@
-//! Reads a request's body for `s3s`: with a timeout, in bounded chunks, and with the checksums of an XML body verified.
+//! Reads a request's body for `s3s`: with a timeout, and in bounded chunks.
 
 use std::collections::VecDeque;
 use std::io;
@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use hyper::HeaderMap;
 use s3s::dto::StreamingBlob;
 use s3s::{Body, HttpRequest, S3Result, s3_error};
 use tokio::time::{Instant, timeout};
 
 use super::chunks::Chunks;
-use super::{Tracked, header, screen, too_busy};
-use crate::checksum::Verifier;
+use super::{Tracked, header};
 use crate::error::require;
+use crate::memory::too_busy;
 use crate::{Gateway, limits};
 
 struct Guard {
@@ -28,17 +27,12 @@ struct Guard {
     chunks: Option<Chunks>,
     /// The size of chunk for which memory is reserved.
     reserved: usize,
-    verifier: Option<Verifier>,
     ready: VecDeque<Bytes>,
 }
 
-pub(super) fn guard(
-    gateway: &Arc<Gateway>,
-    request: &mut HttpRequest,
-    tracked: &Tracked,
-) -> S3Result<()> {
+pub(super) fn guard(gateway: &Arc<Gateway>, request: &mut HttpRequest, tracked: &Tracked) {
     if tracked.lock().length == Some(0) {
-        return Ok(());
+        return;
     }
     let streaming = header(request.headers(), "x-amz-content-sha256")
         .and_then(|it| it.strip_prefix("STREAMING-"));
@@ -48,7 +42,6 @@ pub(super) fn guard(
         patience: gateway.options.idle_timeout,
         chunks: streaming.map(|kind| Chunks::new(!kind.starts_with("UNSIGNED"))),
         reserved: limits::TRANSFER_BYTES / 4,
-        verifier: xml_verifier(request)?,
         body: std::mem::take(request.body_mut()),
         ready: VecDeque::new(),
     };
@@ -62,25 +55,6 @@ pub(super) fn guard(
         }
     });
     *request.body_mut() = StreamingBlob::wrap(pieces).into();
-    Ok(())
-}
-
-/// `api` verifies the bytes of objects, but never sees those of an XML body.
-fn xml_verifier(request: &HttpRequest) -> S3Result<Option<Verifier>> {
-    let (query, headers) = (screen::query(request.uri())?, request.headers());
-    if ["delete", "tagging", "cors", "lifecycle", "versioning", "acl"]
-        .iter()
-        .any(|it| query.contains_key(*it))
-    {
-        return Verifier::new(headers, None).map(Some);
-    }
-    // The checksum headers of CompleteMultipartUpload describe the object.
-    let md5 = headers
-        .iter()
-        .filter(|(name, _)| *name == "content-md5")
-        .map(|(name, it)| (name.clone(), it.clone()));
-    let is_complete = query.contains_key("uploadId") && !query.contains_key("partNumber");
-    is_complete.then(|| Verifier::new(&HeaderMap::from_iter(md5), None)).transpose()
 }
 
 impl Guard {
@@ -93,17 +67,17 @@ impl Guard {
                     IncompleteBody,
                     "The body ends before its last chunk."
                 );
-                self.verifier.take().map(|it| it.finish(None)).transpose()?;
                 return Ok(None);
             };
-            self.verifier.iter_mut().for_each(|it| it.update(&bytes));
             let Some(chunks) = &mut self.chunks else { return Ok(Some(bytes)) };
             chunks.feed(bytes, &mut self.ready)?;
             if chunks.largest > self.reserved {
-                // Waiting while holding memory could deadlock.
-                let more = Arc::clone(&self.gateway.memory.0)
-                    .try_acquire_many_owned((chunks.largest - self.reserved) as u32);
-                self.tracked.lock().reserved.push(more.map_err(|_| too_busy())?);
+                let mut progress = self.tracked.lock();
+                let more = self
+                    .gateway
+                    .memory
+                    .try_reserve(progress.sender(), chunks.largest - self.reserved);
+                progress.reserved.add(more.ok_or_else(too_busy)?);
                 self.reserved = chunks.largest;
             }
         }

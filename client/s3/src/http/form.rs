@@ -14,8 +14,10 @@ use s3s::dto::StreamingBlob;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{HttpRequest, HttpResponse, S3Result, s3_error};
 
-use super::{Tracked, element, header, screen};
+use super::response::element;
+use super::{Tracked, header, screen};
 use crate::error::require;
+use crate::memory::Sender;
 use crate::{Gateway, limits};
 
 pub(super) fn is_form(request: &HttpRequest) -> bool {
@@ -39,16 +41,10 @@ pub(super) async fn normalise(
         EntityTooLarge,
         "A form's file has at most 16 MiB. Use a presigned PUT."
     );
-    let reserved =
-        gateway.unsigned_memory.reserve(length + length.min(limits::TRANSFER_BYTES)).await?;
-    tracked.lock().reserved.push(reserved);
-    let mut body = BytesMut::with_capacity(length);
-    while let Some(bytes) = request.body_mut().next().await {
-        body.extend_from_slice(&bytes.map_err(|_| s3_error!(IncompleteBody))?);
-    }
+    let body = read(gateway, request, length, tracked).await?;
     let boundary =
         header(request.headers(), "content-type").and_then(|it| parameter(it, "boundary"));
-    let parsed = boundary.and_then(|boundary| parse(&body.freeze(), boundary));
+    let parsed = boundary.and_then(|boundary| parse(&body, boundary));
     let (fields, file) = parsed.ok_or_else(|| {
         s3_error!(
             MalformedPOSTRequest,
@@ -74,8 +70,37 @@ pub(super) async fn normalise(
         StreamingBlob::wrap(stream::iter(pieces.map(Ok::<Bytes, Infallible>))).into();
     let content_type = format!("multipart/form-data; boundary={boundary}");
     request.headers_mut().insert(CONTENT_TYPE, content_type.try_into().expect("it is ASCII"));
-    tracked.lock().form = Some(fields);
+    let mut progress = tracked.lock();
+    (progress.is_form, progress.request_headers) = (true, fields);
     Ok(())
+}
+
+/// Reads the body, and reserves its memory as it arrives.
+async fn read(
+    gateway: &Gateway,
+    request: &mut HttpRequest,
+    length: usize,
+    tracked: &Tracked,
+) -> S3Result<Bytes> {
+    // Storing the file takes the memory of a put.
+    let needed = length + length.min(limits::TRANSFER_BYTES);
+    let (mut body, mut reserved) = (BytesMut::with_capacity(length), 0);
+    while let Some(bytes) = request.body_mut().next().await {
+        let bytes = bytes.map_err(|_| s3_error!(IncompleteBody))?;
+        while reserved < body.len() + bytes.len() {
+            let remaining = needed - reserved;
+            let (more, count) = gateway
+                .memory
+                .reserve_for_form(remaining.min(limits::BUFFER_BYTES), remaining)
+                .await?;
+            tracked.lock().reserved.add(more);
+            reserved += count;
+        }
+        body.extend_from_slice(&bytes);
+    }
+    let rest = gateway.memory.reserve(Sender::Unsigned, needed - reserved).await?;
+    tracked.lock().reserved.add(rest);
+    Ok(body.freeze())
 }
 
 /// The fields and the file. As in S3, anything after the file is ignored.
@@ -141,8 +166,9 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
     Ok(())
 }
 
-/// `s3s` reports an unmet condition as an invalid policy. S3 denies access. S3 also quotes the ETag in a redirect.
-pub(super) fn correct(mut response: HttpResponse) -> S3Result<HttpResponse> {
+/// `s3s` reports an unmet condition as an invalid policy. S3 denies access. S3 also quotes the ETag in a redirect, and gives the
+/// object's whole URL.
+pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result<HttpResponse> {
     let parts = header(response.headers(), "location")
         .and_then(|it| it.rsplit_once("&etag="))
         .and_then(|(url, rest)| Some((url, rest.split_at_checked(32)?)));
@@ -152,6 +178,14 @@ pub(super) fn correct(mut response: HttpResponse) -> S3Result<HttpResponse> {
         response.headers_mut().insert("location", location);
     }
     let xml = response.body().bytes().unwrap_or_default();
+    if let Some(url) =
+        tracked.lock().url.clone().filter(|_| response.status() == hyper::StatusCode::CREATED)
+    {
+        let xml = String::from_utf8_lossy(&xml);
+        let old = format!("<Location>{}<", element(&xml, "Location").unwrap_or_default());
+        *response.body_mut() =
+            xml.replacen(&old, &format!("<Location>{}<", url.replace('&', "&amp;")), 1).into();
+    }
     let message =
         str::from_utf8(&xml).ok().and_then(|xml| element(xml, "Message")).unwrap_or_default();
     let is_unmet = message.starts_with("Policy condition")

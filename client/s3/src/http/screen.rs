@@ -11,7 +11,7 @@ use time::format_description::well_known::Rfc2822;
 
 use super::header;
 use crate::error::require;
-use crate::{limits, now_ms, object};
+use crate::{limits, local_ms, object};
 
 /// Headers by the beginning of their names after `x-amz-`, each with the values that ask for nothing.
 const NOT_IMPLEMENTED: [(&str, &[&str]); 13] = [
@@ -30,12 +30,21 @@ const NOT_IMPLEMENTED: [(&str, &[&str]); 13] = [
     ("security-token", &[""]),
 ];
 
-type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
+/// `s3s` reads only the first digits of these, so that `5MB` would be 5.
+const NUMBERS: [&str; 4] = [
+    "x-amz-if-match-size",
+    "x-amz-max-parts",
+    "x-amz-part-number-marker",
+    "x-amz-decoded-content-length",
+];
+
+pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
 /// A V2 signature in `s3s` omits a repeated parameter, although it still selects the call.
 pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
-    let mut query = Query::new();
-    for (name, value) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+    let (mut query, text) = (Query::new(), uri.query().unwrap_or_default());
+    require!(is_encoded_text(text), InvalidURI, "The query is not percent-encoded UTF-8.");
+    for (name, value) in form_urlencoded::parse(text.as_bytes()) {
         require!(
             query.insert(name, value).is_none(),
             InvalidArgument,
@@ -43,6 +52,18 @@ pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
         );
     }
     Ok(query)
+}
+
+/// The decoders of forms replace invalid bytes, so that a prefix or tag would become another one.
+fn is_encoded_text(text: &str) -> bool {
+    percent_encoding::percent_decode_str(text).decode_utf8().is_ok()
+}
+
+/// Whether a query parameter leaves the call as it is: it belongs to a signature, or to the client.
+pub(super) fn is_neutral(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    matches!(&*name, "awsaccesskeyid" | "signature" | "expires" | "content-type" | "content-md5")
+        || name.starts_with("x-")
 }
 
 /// The checks before the signature's.
@@ -126,7 +147,7 @@ fn check_date(date: Option<&str>) -> S3Result<()> {
         s3_error!(AccessDenied, "A signature needs a valid Date or x-amz-date header.")
     })?;
     require!(
-        at_s.abs_diff(now_ms() / 1_000) <= limits::SKEW_S.into(),
+        at_s.abs_diff(local_ms() / 1_000) <= limits::SKEW_S.into(),
         RequestTimeTooSkewed,
         "The request's time is over 15 minutes off."
     );
@@ -166,16 +187,10 @@ pub(super) fn check_call(
     let is_write = matches!(call, "PutObject" | "CopyObject" | "DeleteObject");
     // `s3s` takes an unknown subresource for the object or bucket itself, which these calls would overwrite or delete.
     if is_write || matches!(call, "CreateBucket" | "DeleteBucket") {
-        for name in query(uri)?.keys().map(|name| name.to_ascii_lowercase()) {
-            let is_known = matches!(
-                &*name,
-                "awsaccesskeyid" | "signature" | "expires" | "content-type" | "content-md5"
-            ) || name.starts_with("x-");
-            let is_version = call == "DeleteObject"
-                && name == "versionid"
-                && query(uri)?.contains_key("versionId");
+        for name in query(uri)?.keys() {
+            let is_version = call == "DeleteObject" && name == "versionId";
             require!(
-                is_known || is_version,
+                is_neutral(name) || is_version,
                 NotImplemented,
                 "The query parameter {name} is not implemented for {call}."
             );
@@ -189,6 +204,19 @@ pub(super) fn check_call(
         require!(is_known, NotImplemented, "The header {name} is not implemented for {call}.");
         require!(!value.is_empty(), InvalidArgument, "The header {name} is empty.");
     }
+    for name in NUMBERS {
+        let is_number = |it: &str| it.bytes().all(|it| it.is_ascii_digit());
+        require!(
+            header(headers, name).is_none_or(is_number),
+            InvalidArgument,
+            "The header {name} must be a whole number."
+        );
+    }
+    require!(
+        header(headers, "x-amz-tagging").is_none_or(is_encoded_text),
+        InvalidArgument,
+        "The header x-amz-tagging is not percent-encoded UTF-8."
+    );
     check_features(headers)
 }
 

@@ -165,6 +165,16 @@ impl Engine {
         self.clocks.time(now)
     }
 
+    /// Cluster time for clients. `None` until a peer has told this node the time, because the local clock may be wrong.
+    pub(crate) fn confirmed_time_ms(&self, now: Now) -> Option<u64> {
+        (!self.clocks.is_unconfirmed()).then(|| self.time(now).wall_ms)
+    }
+
+    /// The low half of the random id of this node's disk.
+    pub(crate) fn store_id(&self) -> u64 {
+        self.epochs.kept().store as u64
+    }
+
     /// The number of peers whose clocks are known.
     pub fn known_clocks(&self) -> usize {
         self.clocks.known()

@@ -324,6 +324,7 @@ fn history(chosen: &Chosen) -> impl Iterator<Item = KeyVersion> {
             value: resolve::value(version),
             is_null,
             is_marker,
+            added_ms: version.1.operation.time_us() / 1_000,
         },
     )
 }

@@ -74,6 +74,7 @@ impl Cluster {
             },
             layout: layout.into(),
             partitions: view.layout().partitions().get(),
+            time_ms: snapshot.time_ms.unwrap_or(0),
         };
         Ok(Response::Topology(done))
     }

@@ -66,6 +66,8 @@ pub(crate) struct PartitionCounts {
 pub(crate) struct Snapshot {
     /// The node's own status. Its name is filled in from the view.
     pub(crate) node: NodeStatus,
+    /// Cluster time, once it is known.
+    pub(crate) time_ms: Option<u64>,
     /// Ascending by id, without this node.
     pub(crate) peers: Vec<PeerState>,
     pub(crate) engine: EngineStats,
@@ -155,9 +157,11 @@ impl Snapshot {
             index_limit_bytes: 0,
             disk_fault: None,
             certificate_errors: None,
+            store: 0,
         };
         Snapshot {
             node,
+            time_ms: None,
             peers: (2..=4).map(peer).collect(),
             engine: EngineStats::default(),
             store: ShardStats::default(),

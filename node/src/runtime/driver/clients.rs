@@ -6,12 +6,14 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use kvorum_protocol::message::{ChangeRefusal, Features, GetDone, GetOutcome, MergeRule};
+use kvorum_protocol::message::{
+    ChangeRefusal, Features, GetDone, GetOutcome, MergeRule, UpdateDone,
+};
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::PartitionCount;
 use tracing::Span;
 
-use crate::access::Caller;
+use crate::access::{AccessTokens, Caller};
 use crate::engine::Now;
 use crate::runtime::admission::{Pace, Ticket};
 use crate::runtime::listener::{Account, ClientNumber, push_answer};
@@ -74,6 +76,8 @@ impl<T> ByRequest<T> {
 struct ActiveRequest {
     operation: Operation,
     arrival: Arrival,
+    /// The response must omit the counter's value.
+    hides_value: bool,
 }
 
 pub(crate) struct Arrival {
@@ -165,12 +169,14 @@ impl Clients {
         request: &Request,
         arrival: Arrival,
         partitions: PartitionCount,
+        access: &AccessTokens,
     ) {
         if let Some(connected) = self.connected.get_mut(&client) {
+            let hides_value = access.hides_value(connected.caller, request);
             connected.has_asked_topology |= matches!(request, Request::Topology(_))
                 && !connected.account.knows(Features::CATALOG);
             let operation = Operation::of(request);
-            connected.active.insert(id, ActiveRequest { operation, arrival });
+            connected.active.insert(id, ActiveRequest { operation, arrival, hides_value });
         }
         if !tracing::enabled!(tracing::Level::DEBUG) {
             return;
@@ -209,11 +215,15 @@ impl Clients {
             telemetry::answered(&span, response);
         }
         if let Some(connected) = self.connected.get_mut(&client) {
-            if let Some(ActiveRequest { operation, arrival }) = connected.active.remove(request_id)
+            let mut censored = None;
+            if let Some(ActiveRequest { operation, arrival, hides_value }) =
+                connected.active.remove(request_id)
             {
+                censored = hides_value.then(|| without_counter_value(response));
                 let took_ns = arrival.answered(now, response);
                 self.meters.requests.answered(operation, took_ns, response);
             }
+            let response = censored.as_ref().unwrap_or(response);
             connected.account.answered(request_id);
             push_answer(&connected.outgoing, &connected.account, request_id, response);
         } else if let Some(left) = self.left_behind.get_mut(&client) {
@@ -239,6 +249,17 @@ impl Clients {
     /// The send buffers of all connected clients.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Rc<Outgoing>> {
         self.connected.values().map(|connected| &connected.outgoing)
+    }
+}
+
+fn without_counter_value(response: &Response) -> Response {
+    match response {
+        Response::Update(done) => Response::Update(UpdateDone { value: None, ..done.clone() }),
+        Response::InSession { session, response } => {
+            let response = Box::new(without_counter_value(response));
+            Response::InSession { session: session.clone(), response }
+        }
+        other => other.clone(),
     }
 }
 
@@ -318,7 +339,7 @@ mod tests {
     use kvorum_ring::PartitionCount;
 
     use super::{Arrival, Clients, without_large_values};
-    use crate::access::Caller;
+    use crate::access::{AccessTokens, Caller};
     use crate::engine::Now;
     use crate::runtime::admission::Admission;
     use crate::runtime::listener::{Account, ClientNumber};
@@ -349,7 +370,7 @@ mod tests {
             for _ in 0..3 {
                 let arrival = Arrival { at_ns: 0, ticket: admission.enter_alone() };
                 let partitions = PartitionCount::new(16).unwrap();
-                clients.began(CLIENT, 7, &get(), arrival, partitions);
+                clients.began(CLIENT, 7, &get(), arrival, partitions, &AccessTokens::default());
             }
             if !stays {
                 clients.gone(CLIENT);
@@ -401,10 +422,17 @@ mod tests {
         opened(&mut clients);
         for id in [1, 2] {
             let arrival = Arrival { at_ns: 0, ticket: admission.enter_alone() };
-            clients.began(CLIENT, id, &get(), arrival, partitions);
+            clients.began(CLIENT, id, &get(), arrival, partitions, &AccessTokens::default());
         }
         let arrival = Arrival { at_ns: 0, ticket: None };
-        clients.began(CLIENT, 3, &Request::Status(Nothing {}), arrival, partitions);
+        clients.began(
+            CLIENT,
+            3,
+            &Request::Status(Nothing {}),
+            arrival,
+            partitions,
+            &AccessTokens::default(),
+        );
         clients.gone(CLIENT);
         assert!(admission.enter_alone().is_none(), "the engine works on both");
         let now = Now { mono_ns: 1, wall_ms: 0 };

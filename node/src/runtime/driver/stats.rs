@@ -45,6 +45,7 @@ impl Driver {
             index_limit_bytes: reported_limit_bytes(&store),
             disk_fault: disks.fault(),
             certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
+            store: engine.store_id(),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let members = cluster.view().members.iter().map(|member| member.id);
@@ -57,6 +58,7 @@ impl Driver {
         let others = cluster.view().members.iter().map(|member| member.id).filter(|id| id != me);
         Snapshot {
             node,
+            time_ms: engine.confirmed_time_ms(now),
             peers: others.map(|peer| self.peers.state(peer, engine.peer_stats(peer))).collect(),
             engine: stats,
             catalog: engine.catalog_status(now),

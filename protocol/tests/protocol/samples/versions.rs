@@ -52,7 +52,12 @@ pub(crate) fn responses() -> [Response; 2] {
     let value = GetValue::new(Dot::new(Actor(7), 3), "hello".into());
     let item = KeyVersions {
         key: key("greeting"),
-        versions: vec![KeyVersion { value, is_null: true, is_marker: false }],
+        versions: vec![KeyVersion {
+            value,
+            is_null: true,
+            is_marker: false,
+            added_ms: 1_798_000_000_000,
+        }],
     };
     let page = VersionPage {
         items: vec![item.clone()],

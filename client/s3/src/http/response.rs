@@ -1,0 +1,165 @@
+//! Completes the responses of `s3s`, and keeps the connection of a long copy alive.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use hyper::body::Frame;
+use hyper::header::{CONTENT_RANGE, CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, StatusCode};
+use s3s::{Body, HttpResponse, S3Error, S3Result};
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+use super::{Arrival, Progress};
+use crate::memory::{attach, too_busy};
+use crate::{Gateway, limits};
+
+const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
+
+/// Returns the response with its error's code.
+pub(super) fn complete(
+    gateway: &Gateway,
+    result: S3Result<HttpResponse>,
+    progress: &mut Progress,
+    arrival: &Arrival,
+) -> (HttpResponse, Option<String>) {
+    let of_error = |error: S3Error| error.to_http_response().expect("an error is XML");
+    let mut response = result.unwrap_or_else(of_error);
+    let is_object = progress.call.as_deref() == Some("GetObject") && response.status().is_success();
+    let mut code = None;
+    if !is_object {
+        // A slow reader keeps a listing in memory. Only a request that has changed nothing can be refused now.
+        let length = response.body().bytes().map_or(0, |it| it.len());
+        match gateway.memory.try_reserve(progress.sender(), length) {
+            Some(reserved) => progress.reserved.add(reserved),
+            None if arrival.method.is_safe() => response = of_error(too_busy()),
+            None => {}
+        }
+        code = correct_xml(&mut response, progress, &arrival.id);
+        if let Some(bytes) = response.body().bytes().filter(|it| it.len() > limits::UNCOUNTED_BYTES)
+        {
+            *response.body_mut() = attach(std::mem::take(&mut progress.reserved), bytes).into();
+        }
+    }
+    if response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED {
+        for (name, value) in &progress.object_headers {
+            // The request may have overridden it.
+            response.headers_mut().entry(name).or_insert(value.clone());
+        }
+    }
+    response.headers_mut().extend(std::mem::take(&mut progress.headers));
+    if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+    }
+    (response, code)
+}
+
+/// Escapes the control characters in an XML body, and adds S3's further elements to an error. Returns the error's code.
+fn correct_xml(response: &mut HttpResponse, progress: &Progress, id: &str) -> Option<String> {
+    if response.status() == StatusCode::NOT_MODIFIED {
+        *response.body_mut() = Body::empty();
+        response.headers_mut().remove(CONTENT_TYPE);
+    }
+    let (bytes, is_error) = (response.body().bytes()?, !response.status().is_success());
+    if !is_error && progress.call.as_deref() == Some("GetObjectAttributes") {
+        // Only this call has an ETag without quotes.
+        let xml = String::from_utf8_lossy(&bytes)
+            .replace("<ETag>\"", "<ETag>")
+            .replace("\"</ETag>", "</ETag>");
+        *response.body_mut() = xml.into();
+    }
+    if !is_error && bytes.iter().all(|byte| *byte >= b' ') {
+        return None;
+    }
+    let mut xml = String::with_capacity(bytes.len());
+    for character in String::from_utf8_lossy(&bytes).chars() {
+        match character {
+            ..' ' => xml += &format!("&#x{:x};", u32::from(character)),
+            _ => xml.push(character),
+        }
+    }
+    let code = element(&xml, "Code").filter(|_| is_error).map(str::to_owned);
+    if let Some(code) = &code {
+        let mut further = String::new();
+        if let Some(message) = default_message(code).filter(|_| element(&xml, "Message").is_none())
+        {
+            further += &format!("<Message>{message}</Message>");
+        }
+        if let Some(condition) = progress.failed_condition {
+            further += &format!("<Condition>{condition}</Condition>");
+        }
+        xml = xml.replace("</Error>", &format!("{further}<RequestId>{id}</RequestId></Error>"));
+    }
+    *response.body_mut() = xml.into();
+    code
+}
+
+/// For the errors that `s3s` reports without a message.
+fn default_message(code: &str) -> Option<&'static str> {
+    Some(match code {
+        "MalformedXML" => "The XML is invalid: an ETag or a grantee cannot be read.",
+        "MissingRequestBodyError" => "This call needs an XML body.",
+        "SignatureDoesNotMatch" => {
+            "The signature is wrong. Check the secret key, and that no proxy changes the request."
+        }
+        "InvalidBucketName" => {
+            "A bucket name has 3 to 63 lowercase letters, digits, hyphens and dots."
+        }
+        "InvalidURI" => "The path is not percent-encoded UTF-8.",
+        "KeyTooLongError" => "A key has at most 1,024 bytes.",
+        _ => return None,
+    })
+}
+
+/// The text of an element in an error that `s3s` has written.
+pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    xml.split_once(&format!("<{name}>"))?.1.split('<').next()
+}
+
+type Work = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
+
+/// Answers 200 now, and sends blanks until the result or the error of `work` can follow. SDKs expect that of a copy.
+pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
+    let mut ticks = interval(limits::KEEP_ALIVE);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut response = HttpResponse::new(Body::http_body_unsync(Blanks {
+        work: Some(work),
+        ticks,
+        has_begun: false,
+    }));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
+    *response.headers_mut() = headers;
+    response
+}
+
+struct Blanks {
+    /// `None` once its document is sent.
+    work: Option<Work>,
+    ticks: Interval,
+    has_begun: bool,
+}
+
+impl hyper::body::Body for Blanks {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = |bytes| Some(Ok(Frame::data(bytes)));
+        // Nothing may precede the declaration.
+        if !std::mem::replace(&mut self.has_begun, true) {
+            return Poll::Ready(frame(DECLARATION.into()));
+        }
+        let Some(work) = &mut self.work else { return Poll::Ready(None) };
+        if let Poll::Ready(response) = work.as_mut().poll(context) {
+            self.work = None;
+            let document = response.body().bytes().unwrap_or_default();
+            let rest = document.strip_prefix(DECLARATION.as_bytes()).unwrap_or(&document);
+            return Poll::Ready(frame(document.slice_ref(rest)));
+        }
+        self.ticks.poll_tick(context).map(|_| frame("\n".into()))
+    }
+}

@@ -1,0 +1,121 @@
+//! Puts an authenticated request into a form that `s3s` reads as Amazon reads the original.
+
+use futures_util::StreamExt;
+use hyper::header::{CONTENT_LENGTH, HeaderValue, RANGE};
+use hyper::{HeaderMap, Method};
+use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
+use s3s::dto::Range;
+use s3s::{HttpRequest, S3Result, TrailingHeaders};
+
+use super::{Tracked, check_document_length, header, screen};
+use crate::checksum::Verifier;
+use crate::error::body_error;
+use crate::xml::schema::{self, Element};
+use crate::{Gateway, limits, object, xml};
+
+/// `s3s` refuses these unless they are in the one form that it knows. `api` reads the originals.
+const CONDITIONS: [&str; 8] = [
+    "if-match",
+    "if-none-match",
+    "if-modified-since",
+    "if-unmodified-since",
+    "x-amz-copy-source-if-match",
+    "x-amz-copy-source-if-none-match",
+    "x-amz-copy-source-if-modified-since",
+    "x-amz-copy-source-if-unmodified-since",
+];
+
+pub(super) async fn request(
+    gateway: &Gateway,
+    request: &mut HttpRequest,
+    tracked: &Tracked,
+) -> S3Result<()> {
+    tracked.lock().request_headers = request.headers().clone();
+    if tracked.lock().length != Some(0)
+        && let Some(root) = document_of(gateway, request)?
+    {
+        Box::pin(rewrite_document(gateway, request, root, tracked)).await?;
+    }
+    let headers = request.headers_mut();
+    for name in CONDITIONS.into_iter().chain(object::CONTENT_HEADERS).chain(["content-type"]) {
+        headers.remove(name);
+    }
+    // RFC 9110 allows ignoring a range, and S3 ignores those that it does not support.
+    if header(headers, "range").is_none_or(|it| Range::parse(it).is_err()) {
+        headers.remove(RANGE);
+    }
+    if let Some(source) = headers.get_mut("x-amz-copy-source") {
+        *source = copy_source(source);
+    }
+    Ok(())
+}
+
+/// In a copy's source a plus is a space, as in a query.
+fn copy_source(source: &HeaderValue) -> HeaderValue {
+    let ascii = percent_encode(source.as_bytes(), CONTROLS).to_string();
+    ascii.replace('+', "%20").try_into().expect("it is printable ASCII")
+}
+
+/// The kind of XML that the request's body must be. `None` for an object's bytes, and for calls that are not implemented.
+fn document_of(gateway: &Gateway, request: &HttpRequest) -> S3Result<Option<&'static Element>> {
+    let query = screen::query(request.uri())?;
+    let documents: &[(&str, &Element)] = match *request.method() {
+        Method::POST => &[("delete", &schema::DELETE), ("uploadId", &schema::COMPLETE)],
+        Method::PUT => &[
+            ("acl", &schema::ACL),
+            ("cors", &schema::CORS),
+            ("lifecycle", &schema::LIFECYCLE),
+            ("tagging", &schema::TAGGING),
+            ("versioning", &schema::VERSIONING),
+        ],
+        _ => return Ok(None),
+    };
+    if let Some((_, root)) = documents.iter().find(|(name, _)| query.contains_key(*name)) {
+        return Ok(Some(root));
+    }
+    let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
+    let is_in_host =
+        header(request.headers(), "host").and_then(|it| gateway.bucket_in(it)).is_some();
+    let key = path.splitn(if is_in_host { 2 } else { 3 }, '/').nth(if is_in_host { 1 } else { 2 });
+    let creates_bucket = request.method() == Method::PUT
+        && key.is_none_or(str::is_empty)
+        && query.keys().all(|name| screen::is_neutral(name));
+    Ok(creates_bucket.then_some(&schema::CREATE_BUCKET))
+}
+
+async fn rewrite_document(
+    gateway: &Gateway,
+    request: &mut HttpRequest,
+    root: &'static Element,
+    tracked: &Tracked,
+) -> S3Result<()> {
+    let length = tracked.lock().length.map_or(limits::TRANSFER_BYTES, |it| it as usize);
+    let sender = tracked.lock().sender();
+    let reserved = gateway.memory.reserve(sender, check_document_length(length)?).await?;
+    tracked.lock().reserved.add(reserved);
+
+    // The checksum headers of CompleteMultipartUpload describe the object.
+    let describes_object = screen::query(request.uri())?.contains_key("uploadId");
+    let announced =
+        request.headers().iter().filter(|(name, _)| !describes_object || *name == "content-md5");
+    let announced = HeaderMap::from_iter(announced.map(|(name, it)| (name.clone(), it.clone())));
+    let (mut verifier, mut bytes) = (Verifier::new(&announced, None)?, Vec::new());
+    while let Some(piece) = request.body_mut().next().await {
+        bytes.extend_from_slice(&piece.map_err(|error| body_error(&error.to_string()))?);
+        check_document_length(bytes.len())?;
+    }
+    verifier.update(&bytes);
+    let trailers = tracked.lock().trailers.as_ref().and_then(TrailingHeaders::take);
+    verifier.finish(trailers.filter(|_| !describes_object))?;
+
+    let document = if bytes.is_empty() { String::new() } else { xml::normalise(&bytes, root)? };
+    let mut progress = tracked.lock();
+    progress.is_read = true;
+    // `s3s` does not know this element of CreateBucket. In the rewritten document, every `<` begins a tag.
+    let tags = document.split_once("<Tags>").and_then(|(_, rest)| rest.split_once("</Tags>"));
+    progress.bucket_tags =
+        tags.map(|(tags, _)| format!("<Tagging><TagSet>{tags}</TagSet></Tagging>"));
+    request.headers_mut().insert(CONTENT_LENGTH, document.len().into());
+    *request.body_mut() = document.into();
+    Ok(())
+}

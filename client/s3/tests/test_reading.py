@@ -1,0 +1,124 @@
+"""The gateway understands a request completely or refuses it, and answers as Amazon does."""
+
+import re
+import urllib.request
+
+import pytest
+from harness import MIB, Site, client, code, raw, until
+
+
+def keys(s3, bucket):
+    return [it["Key"] for it in s3.list_objects_v2(Bucket=bucket).get("Contents", [])]
+
+
+def test_a_multi_delete_removes_exactly_the_keys_that_it_names(site, s3, bucket):
+    for key in "a", "a&b", "😀", "a\x01", " a":
+        s3.put_object(Bucket=bucket, Key=key)
+
+    def delete(*spellings):
+        objects = "".join(f"<Object><Key>{it}</Key></Object>" for it in spellings)
+        return raw(site, s3, "POST", f"/{bucket}?delete", f"<Delete>{objects}</Delete>")
+
+    refused = delete("a", "a<b/>")
+    assert (refused.status, "&lt;Key&gt; takes text" in refused.text) == (400, True)
+    assert delete("a<![CDATA[&b]]>", "&#x1F600;", "a\x01", " a").status == 200
+    assert keys(s3, bucket) == ["a"]
+
+
+def test_a_lifecycle_rule_is_stored_as_it_is_written_or_refused(site, s3, bucket):
+    def put(selection, days, **headers):
+        rule = f"<Status>Enabled</Status><Filter>{selection}</Filter><Expiration><Days>{days}</Days></Expiration>"
+        document = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
+        return raw(site, s3, "PUT", f"/{bucket}?lifecycle", document, headers)
+
+    for refused in put("", "1,095"), put("logs/", 30), put("<ObjectSizeLessThan>5MB</ObjectSizeLessThan>", 30):
+        assert re.search("<Code>MalformedXML</Code><Message>.+</Message>", refused.text)
+    assert code(s3.get_bucket_lifecycle_configuration, Bucket=bucket) == "NoSuchLifecycleConfiguration"
+    minimum = {"x-amz-transition-default-minimum-object-size": "varies_by_storage_class"}
+    assert put("<Prefix><![CDATA[logs/]]></Prefix>", " 30 ", **minimum).status == 200
+    stored = s3.get_bucket_lifecycle_configuration(Bucket=bucket)
+    assert (stored["Rules"][0]["Filter"], stored["Rules"][0]["Expiration"]) == ({"Prefix": "logs/"}, {"Days": 30})
+    assert stored["TransitionDefaultMinimumObjectSize"] == "varies_by_storage_class"
+
+
+def test_a_new_bucket_gets_the_tags_in_its_request(site, s3):
+    tags = "<Tags><Tag><Key>team</Key><Value>a&amp;b</Value></Tag></Tags>"
+    assert raw(site, s3, "PUT", "/tagged", f"<CreateBucketConfiguration>{tags}</CreateBucketConfiguration>").status == 200
+    assert s3.get_bucket_tagging(Bucket="tagged")["TagSet"] == [{"Key": "team", "Value": "a&b"}]
+
+
+def test_the_source_of_a_copy_is_decoded_like_a_query(site, s3, bucket, at):
+    for key in "a b", "a+b", "é":
+        s3.put_object(Bucket=bucket, Key=key, Body=key.encode())
+    for spelling, key in ("a+b", "a b"), ("a%2Bb", "a+b"), ("a%20b", "a b"), ("é", "é"):
+        assert raw(site, s3, "PUT", f"/{bucket}/key", "", {"x-amz-copy-source": f"{bucket}/{spelling}"}).status == 200
+        assert s3.get_object(**at)["Body"].read().decode() == key
+    undated = {"x-amz-copy-source": f"{bucket}/a%20b", "x-amz-copy-source-if-unmodified-since": "yesterday"}
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "", undated).status == 400
+    assert raw(site, s3, "DELETE", f"/{bucket}/key", "", {"x-amz-if-match-size": "2MB"}).status == 400
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "", {"x-amz-tagging": "a=%FF"}).status == 400
+
+
+def test_content_headers_are_text_and_odd_conditions_are_ignored(site, s3, bucket):
+    stored = {"expires": "0", "cache-control": "max-age=9", "content-disposition": 'inline; filename="Grüße.pdf"'}
+    path = f"/{bucket}/key"
+    assert raw(site, s3, "PUT", path, "0123456789", stored).status == 200
+    for odd in {"if-modified-since": "0"}, {"range": "bytes=0-1,4-5"}, {"range": "bytes=5-2"}:
+        got = raw(site, s3, "GET", path, "", odd)
+        assert (got.status, got.text, {name: got.headers[name] for name in stored}) == (200, "0123456789", stored)
+    for date in "Fri, 1 Sep 2034 01:01:01 GMT", "Friday, 01-Sep-34 01:01:01 GMT", "Fri Sep  1 01:01:01 2034":
+        cached = raw(site, s3, "GET", path, "", {"if-modified-since": date})
+        assert (cached.status, cached.headers["cache-control"], cached.headers["expires"]) == (304, "max-age=9", "0")
+    assert "cache-control" not in raw(site, s3, "GET", path, "", {"range": "bytes=50-"}).headers
+    assert raw(site, s3, "GET", f"{path}?response-cache-control=no-store").headers["cache-control"] == "no-store"
+
+
+@pytest.mark.parametrize(("method", "name", "value"), [("PUT", "If-None-Match", "*"), ("GET", "If-Match", '"0"')])
+def test_a_failed_condition_is_named(site, s3, bucket, at, method, name, value):
+    s3.put_object(**at)
+    assert f"<Condition>{name}</Condition>" in raw(site, s3, method, f"/{bucket}/key", "", {name: value}).text
+
+
+def test_an_empty_put_that_expects_continue_ends_its_connection(site, s3, bucket):
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "", {"expect": "100-continue"}).headers["connection"] == "close"
+
+
+def test_a_v2_signature_takes_a_body(site, s3, bucket, at):
+    s3.put_object(**at)
+    old = client(s3.meta.endpoint_url, site.key, signature_version="s3")
+    assert old.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "key"}]})["Deleted"] == [{"Key": "key"}]
+
+
+def test_the_location_of_an_upload_is_its_url(s3, bucket):
+    upload = {"Bucket": bucket, "Key": "dir/my file"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload, ACL="public-read")["UploadId"]
+    parts = [{"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=b"hello")["ETag"]}]
+    location = s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})["Location"]
+    with urllib.request.urlopen(location) as page:
+        assert page.read() == b"hello"
+
+
+def test_a_long_copy_is_answered_before_it_ends():
+    with Site() as site:
+        s3 = client(site.cluster(1).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="files")
+        s3.put_object(Bucket="files", Key="large", Body=bytes(2 * MIB))
+        site.impair_only_node(sync_ms=500)
+        copied = s3.copy_object(Bucket="files", Key="copy", CopySource="files/large")
+        assert copied["ResponseMetadata"]["HTTPHeaders"]["transfer-encoding"] == "chunked"
+        assert copied["CopyObjectResult"]["ETag"] == s3.head_object(Bucket="files", Key="large")["ETag"]
+
+
+def test_a_version_is_noncurrent_from_when_an_import_replaces_it(site, s3, bucket, at):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    s3.put_object(**at, Body=b"precious")
+    header = f'{{"format":"kvorum-export","version":2,"buckets":[{{"name":"{bucket}","rule":"consensus"}}]}}'
+    site.kv("import", "--existing", "replace", stdin=f'{header}\n{{"key":"key","value":"old","written_ms":1}}'.encode())
+    s3.put_object(Bucket=bucket, Key="witness")
+    rules = [
+        {"Status": "Enabled", "Filter": {}, "NoncurrentVersionExpiration": {"NoncurrentDays": 3_600}},
+        {"Status": "Enabled", "Filter": {"Prefix": "witness"}, "Expiration": {"Days": 1}},
+    ]
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
+    until(lambda: keys(s3, bucket) == ["key"])
+    assert len(s3.list_object_versions(Bucket=bucket, Prefix="key")["Versions"]) == 2
