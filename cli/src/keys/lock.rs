@@ -1,27 +1,32 @@
-//! `kv lock`: runs a command under a lease, which is a key with a time to live in a `consensus` bucket.
+//! `kv lock`: runs a command under a [`lease`], as `flock` does under a file lock.
 //!
-//! The lease is timed on this machine's monotonic clock from before its write was sent, so it ends here before it ends in the cluster.
-//! `lock/group.rs` stops the command.
+//! The process that the user starts is only the [`caller`]. It starts itself again as the *guard*, which holds the lease and is the parent
+//! of the command's [`job`]. The guard has a process group of its own. So Ctrl-Z stops the caller and the command, and the lock stays held.
+//! If one of the two processes is killed, the other kills the command.
 
-mod group;
+mod caller;
+mod job;
+mod lease;
+mod processes;
+mod relay;
 
 use std::ffi::OsString;
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Args;
-use kvorum_client::{Bucket, Client, ErrorKind, OperationError};
-use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError, Versioning};
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use kvorum_client::{Client, ErrorKind, OperationError};
+use kvorum_protocol::{BucketName, ErrorClass, RequestError, Versioning};
+use rustix::process::{Pid, getppid};
+use tokio::time::{Instant, sleep};
 
-use self::group::Group;
+use self::job::Job;
+use self::lease::{Lease, POLL};
 use crate::connect::{check_consensus, connect, explain};
 use crate::terminal::args::{self, ConnectionArguments, duration, duration_in};
 use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;
-use crate::terminal::signals::Signals;
 
 pub(crate) const LOCK_EXAMPLES: &str = "\
 Examples:
@@ -30,9 +35,9 @@ Examples:
   kv lock report --no-wait -- ./report.sh      exit 4 if the lock is held
   kv get report --bucket locks                 shows the holder
 
-The command finds a fencing token in KV_LOCK_TOKEN: a number that is higher for each new holder. It runs in its own process
-group, so it cannot read from a terminal. Its exit code is passed on. If the lease cannot be renewed, the group
-gets SIGTERM and then SIGKILL before the lease ends, and the exit code is 9.
+The command finds a fencing token in KV_LOCK_TOKEN: a number that is higher for each new holder. It can use the terminal, gets
+the signals that kv gets, and its exit code is passed on. If the lease cannot be renewed, all its processes get SIGTERM and then
+SIGKILL before the lease ends, and the exit code is 9.
 ";
 
 /// Arguments of `kv lock`.
@@ -67,104 +72,41 @@ fn lease_time(text: &str) -> Result<Duration, String> {
     )
 }
 
-/// The mean pause between attempts to take or renew a lease.
-const POLL: Duration = Duration::from_millis(200);
-/// The shares of the time to live after which the lease is renewed, the command gets SIGTERM, and it gets SIGKILL. The rest is a margin
-/// for the nodes' clocks.
-const RENEW_AT: f64 = 0.25;
-const TERMINATE_AT: f64 = 0.7;
-const KILL_AT: f64 = 0.85;
-
-struct Lease {
-    bucket: Bucket,
-    key: Key,
-    /// The key's value, which is unique to this process.
-    holder: Bytes,
-    ttl: Duration,
-    timeout: Duration,
-    /// The revision of the last acknowledged write, and when that write was sent.
-    revision: u64,
-    sent: Instant,
-}
-
-impl Lease {
-    fn at(&self, share: f64) -> Instant {
-        self.sent + self.ttl.mul_f64(share)
-    }
-
-    /// The key's value and revision. A write with an unknown outcome may have changed the revision of this process's own lease.
-    async fn read(&self) -> Result<(Option<Bytes>, u64), OperationError> {
-        let read = self.bucket.get(self.key.to_bytes()).deadline(self.timeout).send().await?;
-        Ok((read.values.first().map(|it| it.value.clone()), read.revision()))
-    }
-
-    async fn write(&mut self, revision: u64) -> Result<(), OperationError> {
-        let (sent, put) =
-            (Instant::now(), self.bucket.put(self.key.to_bytes(), self.holder.clone()));
-        let done = put.if_revision(revision).ttl(self.ttl).deadline(self.timeout).send().await?;
-        (self.revision, self.sent) = (done.revision(), sent);
-        Ok(())
-    }
-
-    /// Tries to take the lease. Returns the other holder if there is one.
-    async fn take(&mut self) -> Result<Option<Bytes>, OperationError> {
-        loop {
-            let (holder, revision) = self.read().await?;
-            if holder.as_ref().is_some_and(|holder| *holder != self.holder) {
-                return Ok(holder);
-            }
-            match self.write(revision).await {
-                Ok(()) if Instant::now() < self.at(TERMINATE_AT) => return Ok(None),
-                Err(error) if error.failed_at_revision().is_none() => return Err(error),
-                _ => {}
-            }
-        }
-    }
-
-    /// Renews the lease for as long as that works. Returns why it is lost.
-    async fn keep(&mut self) -> &'static str {
-        loop {
-            sleep_until(self.at(RENEW_AT)).await;
-            match timeout_at(self.at(TERMINATE_AT), self.renew()).await {
-                Ok(true) => {}
-                Ok(false) => return "its key has expired, or was changed by another client",
-                Err(_) => return "it could not be renewed in time",
-            }
-        }
-    }
-
-    /// Retries until the lease is renewed. Returns false if it has ended.
-    async fn renew(&mut self) -> bool {
-        let mut revision = self.revision;
-        while self.write(revision).await.is_err() {
-            match self.read().await {
-                Ok((Some(holder), current)) if holder == self.holder => revision = current,
-                Ok(_) => return false,
-                Err(_) => {}
-            }
-            sleep(POLL.min(self.ttl / 20)).await;
-        }
-        true
-    }
-
-    /// Deletes the key if it is still this process's. Returns whether it was.
-    async fn release(&self) -> Result<bool, OperationError> {
-        loop {
-            let (holder, revision) = self.read().await?;
-            if holder.as_ref() != Some(&self.holder) {
-                return Ok(false);
-            }
-            let delete = self.bucket.delete(self.key.to_bytes()).if_revision(revision);
-            match delete.deadline(self.timeout).send().await {
-                // An interrupted renewal has arrived meanwhile.
-                Err(error) if error.failed_at_revision().is_some() => {}
-                result => return result.map(|_| true),
-            }
-        }
-    }
-}
-
 pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<ExitCode> {
+    let caller =
+        std::env::var(caller::CALLER_VARIABLE).ok().and_then(|it| Pid::from_raw(it.parse().ok()?));
+    let Some(caller) = caller else { return caller::run().await };
+    #[cfg(target_os = "linux")]
+    let _ = rustix::thread::set_name(caller::GUARD_NAME);
+    let mut lease = tokio::select! {
+        lease = take_lease(options, caller, output) => lease?,
+        () = end_of(caller) => return Ok(ExitCode::Unknown),
+    };
+    let name = key_text(&lease.key);
+    output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
+    let ran = supervise(&mut lease, &options.command, caller).await;
+    let released = lease.release().await;
+    let code = ran?;
+    match released {
+        Ok(true) => {}
+        Ok(false) => {
+            return Err(lost(&lease, "its key had expired or changed when the command ended"));
+        }
+        Err(error) => output
+            .remark(&format!("kv: cannot release the lock {name}, so it will expire: {error}")),
+    }
+    // The command's exit code need not be one of kv's.
+    std::process::exit(code)
+}
+
+/// Returns when the caller has been killed.
+async fn end_of(caller: Pid) {
+    while getppid() == Some(caller) {
+        sleep(POLL / 4).await;
+    }
+}
+
+async fn take_lease(options: &LockArguments, caller: Pid, output: Output) -> Outcome<Lease> {
     let key = args::key(options.name.clone(), false)?;
     let client = connect(&options.connection, output).await?;
     check_consensus(&client, &options.bucket)?;
@@ -180,37 +122,16 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
         ))
         .advise("Use another bucket for locks."));
     }
-    let (system, process, unique) =
-        (rustix::system::uname(), std::process::id(), rand::random::<u64>());
-    let mut lease = Lease {
-        bucket: client.bucket_named(options.bucket.clone()),
-        key,
-        holder: format!(
-            "process {process} on {} ({unique:016x})",
-            system.nodename().to_string_lossy()
-        )
-        .into(),
-        ttl: options.ttl,
-        timeout: options.connection.timeout.min(options.ttl / 2),
-        revision: 0,
-        sent: Instant::now(),
-    };
+    let (system, unique) = (rustix::system::uname(), rand::random::<u64>());
+    let holder = format!(
+        "process {} on {} ({unique:016x})",
+        caller.as_raw_pid(),
+        system.nodename().to_string_lossy()
+    );
+    let bucket = client.bucket_named(options.bucket.clone());
+    let mut lease = Lease::new(bucket, key, holder.into(), options.ttl, options.connection.timeout);
     acquire(&mut lease, &client, options, output).await?;
-    let name = key_text(&lease.key);
-    output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
-    let ran = supervise(&mut lease, &options.command).await;
-    let released = lease.release().await;
-    let code = ran?;
-    match released {
-        Ok(true) => {}
-        Ok(false) => {
-            return Err(lost(&lease, "its key had expired or changed when the command ended"));
-        }
-        Err(error) => output
-            .remark(&format!("kv: cannot release the lock {name}, so it will expire: {error}")),
-    }
-    // The command's exit code need not be one of kv's.
-    std::process::exit(code)
+    Ok(lease)
 }
 
 /// Waits for the lease. An outage ends the wait only if the cluster was unavailable from the start.
@@ -260,24 +181,25 @@ fn not_taken(lease: &Lease, client: &Client, error: &OperationError) -> Failure 
     }
 }
 
-/// Runs the command while the lease lasts, and returns its exit code. No process of its group is left afterwards.
-async fn supervise(lease: &mut Lease, command: &[OsString]) -> Outcome<i32> {
-    let mut signals = Signals::watch()?;
-    let mut group = Group::start(command, lease.revision)?;
-    let reason = {
-        let mut keeping = std::pin::pin!(lease.keep());
-        loop {
-            tokio::select! {
-                code = group.wait() => return code,
-                reason = &mut keeping => break reason,
-                () = signals.first() => group.terminate(),
-            }
+/// Runs the command while the lease lasts, and returns its exit code.
+async fn supervise(lease: &mut Lease, command: &[OsString], caller: Pid) -> Outcome<i32> {
+    let mut job = Job::start(command, lease.revision)?;
+    let reason = tokio::select! {
+        biased;
+        reason = lease.keep() => reason,
+        code = job.run() => return Ok(code),
+        () = end_of(caller) => {
+            job.stop(Duration::ZERO).await;
+            return Ok(ExitCode::Unknown as i32);
         }
     };
-    group.terminate();
-    let grace = Instant::now() + lease.ttl.mul_f64(KILL_AT - TERMINATE_AT);
-    let _ = timeout_at(grace.min(lease.at(KILL_AT)), group.wait()).await;
-    Err(lost(lease, &format!("{reason}; the command was stopped")))
+    let survivors = job.stop(lease.grace()).await;
+    if survivors.is_empty() {
+        return Err(lost(lease, &format!("{reason}; the command was stopped")));
+    }
+    let ids = Vec::from_iter(survivors.iter().map(|it| it.as_raw_pid().to_string())).join(", ");
+    Err(lost(lease, &format!("{reason}; the command could NOT be stopped"))
+        .advise(format!("These processes still run, perhaps as another user: {ids}. Stop them.")))
 }
 
 fn lost(lease: &Lease, reason: &str) -> Failure {

@@ -22,19 +22,13 @@ impl Signals {
     /// # Errors
     /// A handler cannot be installed.
     pub(crate) fn watch() -> Outcome<Signals> {
-        let watch = |kind| {
-            signal(kind)
-                .map_err(|error| Failure::unavailable(format!("cannot watch signals: {error}")))
-        };
-        let hang_up = SignalKind::hangup();
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         Ok(Signals {
             interrupt: watch(SignalKind::interrupt())?,
             terminate: watch(SignalKind::terminate())?,
             quit: watch(SignalKind::quit())?,
-            hang_up: match is_ignored(&status, hang_up) {
+            hang_up: match is_hang_up_ignored() {
                 true => None,
-                false => Some(watch(hang_up)?),
+                false => Some(watch(SignalKind::hangup())?),
             },
         })
     }
@@ -54,6 +48,16 @@ impl Signals {
             _ = hung_up => {}
         }
     }
+}
+
+/// Installs a handler for one signal.
+pub(crate) fn watch(kind: SignalKind) -> Outcome<Signal> {
+    signal(kind).map_err(|error| Failure::unavailable(format!("cannot watch signals: {error}")))
+}
+
+/// Whether the process runs under `nohup`.
+pub(crate) fn is_hang_up_ignored() -> bool {
+    is_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default(), SignalKind::hangup())
 }
 
 /// Whether `/proc/PID/status` says that the process ignores a signal. False if the status is empty.

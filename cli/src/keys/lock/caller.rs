@@ -1,0 +1,70 @@
+//! The process that the user has started. It starts the guard, passes signals on to it, and ends as the guard does.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::process::{Pid, Signal, WaitOptions, getpid, waitpid};
+
+use super::processes;
+use super::relay::Relay;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// Tells a process that it is the guard, and its caller's process id.
+pub(super) const CALLER_VARIABLE: &str = "KV_LOCK_CALLER";
+
+/// The guard's process name. It differs from `kv`, so that `pkill kv` leaves the guard to stop the command.
+pub(super) const GUARD_NAME: &std::ffi::CStr = c"lock-guard";
+
+/// How a shell reports a command that Ctrl-C has ended.
+const INTERRUPTED: i32 = 128 + Signal::INT.as_raw();
+
+pub(super) async fn run() -> Outcome<ExitCode> {
+    let (mut relay, mut is_interrupted) = (Relay::watch()?, false);
+    // A shell that has replaced itself with `kv` may have had children, which are not the command's.
+    let unrelated = BTreeSet::from_iter(
+        processes::descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid),
+    );
+    processes::adopt_orphans();
+    let failed =
+        |error| Failure::unavailable(format!("cannot run the lock's guard process: {error}"));
+    let guard = start_guard().map_err(failed)?;
+    loop {
+        let signal = relay.next().await;
+        if signal != Signal::CHILD {
+            is_interrupted |= signal == Signal::INT;
+            processes::signal(&[guard], signal);
+            continue;
+        }
+        let waited = waitpid(Some(guard), WaitOptions::NOHANG | WaitOptions::UNTRACED);
+        let Some((_, status)) = waited.map_err(|error| failed(error.into()))? else { continue };
+        match (status.exit_status(), status.terminating_signal()) {
+            // A shell stops its script only if the command has died of the signal.
+            (Some(INTERRUPTED), _) if is_interrupted => die_of(Signal::INT.as_raw()),
+            (Some(code), _) => std::process::exit(code),
+            (_, Some(signal)) => {
+                processes::kill_all(|| processes::descendants(&unrelated)).await;
+                die_of(signal)
+            }
+            // A stopped guard would neither renew the lease nor stop the command.
+            (None, None) => processes::signal(&[guard], Signal::CONT),
+        }
+    }
+}
+
+fn start_guard() -> io::Result<Pid> {
+    let mut guard = Command::new(std::env::current_exe()?);
+    guard.arg0(&*GUARD_NAME.to_string_lossy()).args(std::env::args_os().skip(1));
+    guard.env(CALLER_VARIABLE, getpid().as_raw_pid().to_string());
+    Ok(Pid::from_child(&guard.spawn()?))
+}
+
+/// The signal has a handler here, which only `exec` removes.
+fn die_of(signal: i32) -> ! {
+    let _ = Command::new("/bin/sh")
+        .args(["-c", &format!("ulimit -c 0; kill -{signal} $$; exit {}", 128 + signal)])
+        .exec();
+    std::process::exit(128 + signal)
+}

@@ -1,0 +1,217 @@
+//! The command with all its processes, as the guard runs it.
+//!
+//! The command is in the caller's process group, so it can use the terminal, and gets the signals that are sent to that group. Passing such
+//! a signal on would deliver it twice, which many programs take as an order to exit without cleaning up. An idle *probe* process in the
+//! group tells the two cases apart: it dies of a signal that was sent to the whole group.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getsid, setpgid, wait};
+use tokio::time::{sleep, timeout};
+
+use super::caller::CALLER_VARIABLE;
+use super::processes;
+use super::relay::{Relay, STOPPING};
+use crate::terminal::failure::{Failure, Outcome};
+
+/// How long the processes that the command leaves behind get for each step: to handle an interrupt, and to handle `SIGTERM`.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// `timeout` and some service managers signal a process first, and its group a moment later.
+const GROUP_SIGNAL_DELAY: Duration = Duration::from_millis(20);
+
+/// The interval for checking whether processes have ended that are not this one's children.
+const POLL: Duration = Duration::from_millis(50);
+
+pub(super) struct Job {
+    relay: Relay,
+    /// The caller's process group.
+    group: Pid,
+    command: Pid,
+    /// The command's exit code, or 128 plus its signal as a shell has it.
+    code: Option<i32>,
+    probe: Option<Child>,
+    /// The signal that the probe has died of.
+    group_signal: Option<i32>,
+    /// The last signal that has asked the command to end.
+    stopped_by: Option<Signal>,
+}
+
+impl Job {
+    /// Leaves the caller's process group, and starts the program `words[0]` in it, with the fencing token in its environment.
+    pub(super) fn start(words: &[OsString], token: u64) -> Outcome<Job> {
+        let (relay, group) = (Relay::watch()?, getpgrp());
+        processes::adopt_orphans();
+        let probe = start_probe(group).ok();
+        let mut command = Command::new(&words[0]);
+        command
+            .args(&words[1..])
+            .env("KV_LOCK_TOKEN", token.to_string())
+            .env_remove(CALLER_VARIABLE);
+        die_with_parent(command.process_group(group.as_raw_pid()));
+        let started = setpgid(None, None).map_err(io::Error::from).and_then(|()| command.spawn());
+        let command = Pid::from_child(&started.map_err(|error| {
+            rejoin(group);
+            Failure::file("run", words[0].as_ref(), &error)
+        })?);
+        Ok(Job { relay, group, command, code: None, probe, group_signal: None, stopped_by: None })
+    }
+
+    /// Passes signals on until the command and its background processes have ended. Returns the command's exit code.
+    pub(super) async fn run(&mut self) -> i32 {
+        let code = loop {
+            match self.code {
+                Some(code) => break code,
+                None => {
+                    let signal = self.relay.next().await;
+                    self.handle(signal).await;
+                }
+            }
+        };
+        // A signal to the group may have ended the command before the caller has passed it on.
+        self.end_probe();
+        let group_signal = self.group_signal.and_then(Signal::from_named_raw);
+        if group_signal == Some(Signal::KILL) {
+            self.stop(Duration::ZERO).await;
+            return code;
+        }
+        self.stopped_by = self.stopped_by.or(group_signal.filter(|it| STOPPING.contains(it)));
+        if group_signal.is_none() {
+            self.probe = start_probe(self.group).ok();
+        }
+        match self.stopped_by {
+            // Its sender decides when the time for cleaning up is over.
+            Some(Signal::TERM) => self.await_end().await,
+            Some(_) => drop(timeout(GRACE, self.await_end()).await),
+            None => {}
+        }
+        terminate(&self.attached());
+        let _ = timeout(GRACE, self.await_end()).await;
+        processes::kill_all(|| self.attached()).await;
+        code
+    }
+
+    /// Ends all processes, even daemons, within `grace`. Returns those that cannot be killed.
+    pub(super) async fn stop(&mut self, grace: Duration) -> Vec<Pid> {
+        self.end_probe();
+        if !grace.is_zero() {
+            terminate(&self.all());
+            let ended = async {
+                while !self.all().is_empty() {
+                    sleep(POLL).await;
+                }
+            };
+            let _ = timeout(grace, ended).await;
+        }
+        processes::kill_all(|| self.all()).await
+    }
+
+    fn all(&self) -> Vec<Pid> {
+        let probe = self.probe.iter().map(|it| it.id() as i32);
+        processes::descendants(&BTreeSet::from_iter(probe))
+    }
+
+    /// The processes that have not made themselves daemons by starting a session.
+    fn attached(&self) -> Vec<Pid> {
+        let sessions = [getsid(None).ok(), Some(self.command)];
+        let mut all = self.all();
+        all.retain(|it| sessions.contains(&getsid(Some(*it)).ok()));
+        all
+    }
+
+    async fn await_end(&mut self) {
+        while !self.attached().is_empty() {
+            if let Ok(signal) = timeout(POLL, self.relay.next()).await {
+                self.handle(signal).await;
+            }
+        }
+    }
+
+    async fn handle(&mut self, signal: Signal) {
+        if signal == Signal::CHILD {
+            return self.reap();
+        }
+        sleep(GROUP_SIGNAL_DELAY).await;
+        self.relay.forget(signal);
+        self.end_probe();
+        let has_reached_group = self.group_signal.take() == Some(signal.as_raw());
+        self.probe = start_probe(self.group).ok();
+        let is_stopping = STOPPING.contains(&signal);
+        let mut targets = match is_stopping {
+            true => self.attached(),
+            false => Vec::from_iter(self.code.is_none().then_some(self.command)),
+        };
+        targets.retain(|it| !has_reached_group || getpgid(Some(*it)) != Ok(self.group));
+        processes::signal(&targets, signal);
+        if is_stopping {
+            self.stopped_by = Some(signal);
+            processes::signal(&targets, Signal::CONT);
+        }
+    }
+
+    /// Collects the children that have ended, adopted orphans included.
+    fn reap(&mut self) {
+        while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
+            if child == self.command && self.code.is_none() {
+                self.code = status.exit_status().or(status.terminating_signal().map(|it| 128 + it));
+            } else if self.probe.take_if(|it| Pid::from_child(it) == child).is_some() {
+                self.group_signal = status.terminating_signal();
+            }
+        }
+    }
+
+    /// Ends the probe, and notes the signal that it had received before.
+    fn end_probe(&mut self) {
+        if let Some(mut probe) = self.probe.take() {
+            // It ends when its input does, unless Ctrl-Z has stopped it.
+            processes::signal(&[Pid::from_child(&probe)], Signal::CONT);
+            self.group_signal = probe.wait().ok().and_then(|status| status.signal());
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        self.end_probe();
+        rejoin(self.group);
+    }
+}
+
+/// Only the foreground group may be allowed to write to the terminal.
+fn rejoin(group: Pid) {
+    let _ = setpgid(None, Some(group));
+}
+
+/// Asks processes to end, including those that are stopped.
+fn terminate(targets: &[Pid]) {
+    processes::signal(targets, Signal::TERM);
+    processes::signal(targets, Signal::CONT);
+}
+
+fn start_probe(group: Pid) -> io::Result<Child> {
+    let mut probe = Command::new("/bin/sh");
+    // `bash` would ignore SIGQUIT, and that signal must not leave a core file.
+    probe.args(["-c", "ulimit -c 0; PATH=/usr/bin:/bin:$PATH; exec cat"]);
+    probe
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(group.as_raw_pid())
+        .spawn()
+}
+
+/// Has the kernel kill the command if the caller and the guard are both killed.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code)] // The closure makes one system call, which is safe between `fork` and `exec`.
+fn die_with_parent(command: &mut Command) {
+    let ask = || Ok(rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?);
+    unsafe { command.pre_exec(ask) };
+}
+
+#[cfg(not(target_os = "linux"))]
+fn die_with_parent(_: &mut Command) {}

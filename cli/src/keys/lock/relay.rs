@@ -1,0 +1,48 @@
+//! The signals that `kv lock` passes on to its command.
+
+use std::future::poll_fn;
+use std::task::Poll;
+
+use rustix::process::Signal;
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::terminal::failure::Outcome;
+use crate::terminal::signals::{is_hang_up_ignored, watch};
+
+/// The signals that ask a job to end. All of the command's processes get them, as from a terminal.
+pub(super) const STOPPING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+
+/// The signals whose meaning a program chooses. Only the command itself gets them.
+const OTHERS: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::ALARM];
+
+pub(super) struct Relay(Vec<(Signal, unix::Signal)>);
+
+impl Relay {
+    /// Catches these signals, and `SIGCHLD`. Under `nohup`, `SIGHUP` stays ignored, also for the command.
+    pub(super) fn watch() -> Outcome<Relay> {
+        let all = STOPPING.into_iter().chain(OTHERS).chain([Signal::CHILD]);
+        let caught = all.filter(|it| *it != Signal::HUP || !is_hang_up_ignored());
+        caught
+            .map(|it| Ok((it, watch(SignalKind::from_raw(it.as_raw()))?)))
+            .collect::<Outcome<_>>()
+            .map(Relay)
+    }
+
+    pub(super) async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let arrived = self.0.iter_mut().find_map(|(signal, stream)| {
+                stream.poll_recv(context).is_ready().then_some(*signal)
+            });
+            arrived.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// Drops a repetition of this signal that has arrived meanwhile.
+    pub(super) fn forget(&mut self, signal: Signal) {
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        for (_, stream) in self.0.iter_mut().filter(|(other, _)| *other == signal) {
+            let _ = stream.poll_recv(&mut context);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+"""``kv lock`` with terminals and signals. The lease itself is tested in ``tests/processes/locks.rs``."""
+
+import contextlib
+import os
+import pty
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from harness import KV, until
+from support import Cluster
+
+# It logs each signal, and ends at the end of its input.
+LOGGER = """
+import signal, sys
+log = open(sys.argv[1], "w", buffering=1)
+for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2:
+    signal.signal(number, lambda number, _: print(signal.Signals(number).name, file=log))
+print("ready", file=log)
+sys.stdin.read()
+"""
+
+
+@pytest.fixture(scope="module")
+def site():
+    with Cluster() as site:
+        site.cluster(1).kv("bucket", "create", "locks", "--rule", "consensus")
+        yield site
+
+
+def start(site, *words, **options):
+    return subprocess.Popen(list(map(str, words)), cwd=site.dir, env=site.environment, **options)
+
+
+def lines(site, name, count):
+    """The lines of a file, once it has that many."""
+    file = site.dir / name
+    until(lambda: file.exists() and file.read_text().count("\n") >= count)
+    return file.read_text().splitlines()
+
+
+def state(pid):
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/stat").read_text().rsplit(")")[1].split()[0]
+    return "Z"
+
+
+@contextlib.contextmanager
+def terminal(site, script):
+    """Runs a script on a terminal, and yields the shell and a function that types."""
+    keyboard, screen = pty.openpty()
+    shell = start(site, "setsid", "--ctty", "bash", "-c", script, KV, stdin=screen, stdout=screen, stderr=screen)
+    try:
+        yield shell, lambda keys: os.write(keyboard, keys)
+    finally:
+        os.close(keyboard)
+        os.close(screen)
+
+
+def test_each_signal_arrives_once_as_it_was_sent(site):
+    words = KV, "lock", "signals", "--", sys.executable, "-c", LOGGER, "signals"
+    holder, expected = start(site, *words, stdin=subprocess.PIPE, process_group=0), ["ready"]
+    for send, number in [
+        (os.kill, signal.SIGUSR1),
+        (os.killpg, signal.SIGINT),
+        (os.kill, signal.SIGHUP),
+        (os.killpg, signal.SIGTERM),
+        (os.kill, signal.SIGUSR2),
+    ]:
+        assert lines(site, "signals", len(expected)) == expected
+        send(holder.pid, number)
+        expected.append(number.name)
+    assert lines(site, "signals", len(expected)) == expected
+    holder.stdin.close()
+    assert holder.wait() == 0
+
+
+def test_a_command_can_ask_and_ctrl_c_ends_the_calling_script(site):
+    script = """ "$0" lock ask -- sh -c 'read answer; echo $answer >answer; exec sleep 900'; echo >next """
+    with terminal(site, script) as (shell, type_keys):
+        type_keys(b"yes\n")
+        assert lines(site, "answer", 1) == ["yes"]
+        type_keys(b"\x03")
+        assert shell.wait() == -signal.SIGINT
+    assert not (site.dir / "next").exists()
+    site.kv("lock", "ask", "--no-wait", "--", "true")
+
+
+def test_a_stopped_job_keeps_its_lock(site):
+    def revision():
+        return site.doc("get", "stopped", "-b", "locks")["revision"]
+
+    words = KV, "lock", "stopped", "--ttl", "8s", "--", "sh", "-c", "echo $$ >stopped; read line; exit 42"
+    holder = start(site, *words, stdin=subprocess.PIPE, process_group=0)
+    [command] = lines(site, "stopped", 1)
+    os.killpg(holder.pid, signal.SIGTSTP)
+    until(lambda: state(command) == state(holder.pid) == "T")
+    before = revision()
+    until(lambda: revision() > before)
+    os.killpg(holder.pid, signal.SIGCONT)
+    holder.stdin.close()
+    assert holder.wait() == 42
+
+
+@pytest.mark.parametrize("end", ["lease", "caller", "group", "guard"])
+def test_no_process_of_the_command_outlives_the_lock(site, end):
+    script = f"echo $PPID >>{end}; (setsid sleep 900 & echo $! >>{end}); timeout 900 sh -c 'echo $$ >>{end}; exec sleep 900'"
+    holder = start(site, KV, "lock", end, "--ttl", "8s", "--", "sh", "-c", script, process_group=0)
+    guard, *processes = lines(site, end, 3)
+    match end:
+        case "lease":
+            site.kv("put", end, "other", "-b", "locks")
+        case "caller":
+            holder.kill()
+        case "group":
+            os.killpg(holder.pid, signal.SIGKILL)
+        case "guard":
+            os.kill(int(guard), signal.SIGKILL)
+    assert holder.wait() == (9 if end == "lease" else -signal.SIGKILL)
+    until(lambda: {state(pid) for pid in processes} == {"Z"})
+
+
+def test_the_children_of_a_script_may_clean_up_and_a_daemon_stays(site):
+    child = 'trap "sleep 0.3; echo saved >>cleanup; exit" TERM; echo ready >cleanup; while :; do sleep 0.1; done'
+    holder = start(site, KV, "lock", "cleanup", "--", "sh", "-c", 'sh -c "$0"; echo ended', child)
+    lines(site, "cleanup", 1)
+    holder.terminate()
+    assert (holder.wait(), lines(site, "cleanup", 1)) == (128 + signal.SIGTERM, ["ready", "saved"])
+
+    script = "setsid sh -c 'echo $$ >daemon; exec sleep 900' & until [ -s daemon ]; do :; done; sleep 900 & echo $! >job"
+    assert start(site, KV, "lock", "daemon", "--", "sh", "-c", script).wait() == 0
+    assert state(lines(site, "job", 1)[0]) == "Z"
+    assert state(daemon := int(lines(site, "daemon", 1)[0])) != "Z"
+    os.kill(daemon, signal.SIGKILL)
