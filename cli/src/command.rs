@@ -290,7 +290,7 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
         Verb::Lock(options) => wait(lock::run(&options, output)),
         Verb::Ls(options) => wait(ls::run(&options, output)),
         Verb::Uploads(verb) => wait(uploads::run(verb, output)),
-        Verb::Watch(options) => wait(watch::run(&options, output)),
+        Verb::Watch(options) => watch::run(&options, output),
         Verb::Backup(verb) => wait(backup::run(verb, output)),
         Verb::Restore(options) => wait(backup::restore::run(&options, output)),
         Verb::Mirror(options) => wait(mirror::run(&options, output)),

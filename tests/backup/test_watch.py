@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import subprocess
 
 from harness import KV, until
 from support import Writers
@@ -58,3 +59,13 @@ def test_a_watch_resumes_and_sees_only_what_its_token_may_read(cluster):
     assert events(process.stdout.readline()) == [("cart/2", ["eggs"])]
     site.kv("auth", "revoke", "carts")
     assert (process.wait(60), process.stdout.read()) == (5, b"")
+
+
+def test_a_watch_ends_with_its_reader_and_refuses_an_endless_state(cluster):
+    site = cluster(1)
+    site.kv("put", "only", "x")
+    watch = site.spawn(KV, "watch", stdout=subprocess.PIPE)
+    assert b"only" in watch.stdout.readline()
+    watch.stdout.close()
+    assert watch.wait(60) == 0
+    site.kv("watch", "--once", "--state", "/dev/zero", exits=2)

@@ -18,6 +18,7 @@ use crate::terminal::args::{self, ConnectionArguments};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
+use crate::terminal::question;
 
 /// The subcommands of `kv bucket`.
 #[derive(Debug, Clone, Subcommand)]
@@ -45,15 +46,7 @@ pub(crate) enum BucketVerb {
     },
     /// Delete an empty bucket
     #[command(aliases = ["rm", "remove"], after_help = DELETE_EXAMPLES)]
-    Delete {
-        /// The bucket
-        name: BucketName,
-        /// First delete all its keys and their versions, permanently
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        connection: ConnectionArguments,
-    },
+    Delete(DeleteArguments),
     /// Show a bucket's settings
     #[command(after_help = SHOW_EXAMPLES)]
     Show {
@@ -68,6 +61,24 @@ pub(crate) enum BucketVerb {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
+}
+
+/// Arguments of `kv bucket delete`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DeleteArguments {
+    /// The bucket
+    name: BucketName,
+    /// First delete all its keys and their versions, permanently; asks on a terminal
+    #[arg(long)]
+    force: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    yes: bool,
+    /// Allow deleting s3_state, and with it the lifecycle rules, CORS rules, tags, ACLs and multipart uploads of all S3 buckets
+    #[arg(long)]
+    s3_state: bool,
+    #[command(flatten)]
+    connection: ConnectionArguments,
 }
 
 const CREATE_EXAMPLES: &str = "\
@@ -92,7 +103,7 @@ Examples:
 const DELETE_EXAMPLES: &str = "\
 Examples:
   kv bucket delete shop                       exit 4 if it has keys
-  kv bucket delete shop --force
+  kv bucket delete shop --force --yes         with all its keys, without asking
 ";
 
 const SHOW_EXAMPLES: &str = "\
@@ -169,9 +180,7 @@ pub(crate) async fn run(verb: BucketVerb, output: Output) -> Outcome<ExitCode> {
                 shown.map_err(|error| failed(&client, &format!("show bucket {name}"), &error))?;
             one(&client, &shown.with_warning(output), output)
         }
-        BucketVerb::Delete { name, force, connection } => {
-            delete(&connect(&connection, output).await?, name, force, output).await
-        }
+        BucketVerb::Delete(options) => delete(&options, output).await,
         BucketVerb::Ls { connection } => {
             let client = connect(&connection, output).await?;
             let list =
@@ -221,12 +230,33 @@ async fn create(
     one(&client, &made.buckets, output)
 }
 
-async fn delete(
-    client: &Client,
-    name: BucketName,
-    force: bool,
-    output: Output,
-) -> Outcome<ExitCode> {
+/// Refuses a bucket that the S3 gateways use, so that a loop over all buckets spares it.
+fn check_not_s3_state(client: &Client, options: &DeleteArguments) -> Outcome<()> {
+    let name = &options.name;
+    if options.s3_state || !name.is_s3_state() || !client.topology().is_consensus(name) {
+        return Ok(());
+    }
+    let message = format!(
+        "bucket {name} holds the configurations and multipart uploads of S3 buckets; nothing was deleted"
+    );
+    Err(Failure::new(ExitCode::Refused, message)
+        .advise("If no S3 gateway is in use any more, add --s3-state."))
+}
+
+/// Scripts are not asked: for them, `--force` is the confirmation.
+fn confirm_delete(options: &DeleteArguments, output: Output) -> Outcome<()> {
+    let text =
+        format!("Permanently delete bucket {} with all its keys and versions?", options.name);
+    if options.yes || !question::can_ask(output) || question::ask(&text)? {
+        return Ok(());
+    }
+    Err(Failure::new(ExitCode::Refused, "nothing was deleted"))
+}
+
+async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> {
+    let (name, force) = (&options.name, options.force);
+    let client = &connect(&options.connection, output).await?;
+    check_not_s3_state(client, options)?;
     let (failure, mut keys) = (|error| failed(client, &format!("delete bucket {name}"), &error), 0);
     let exact = match force {
         true => {
@@ -238,6 +268,7 @@ async fn delete(
     // The first try shows that the caller may delete this bucket, before any key is deleted.
     match client.delete_bucket(exact.clone()).await {
         Err(error) if force && error.refusal() == Some(&RequestError::BucketNotEmpty) => {
+            confirm_delete(options, output)?;
             let mut progress = KeyProgress::begin(output, "Deleting", None);
             let cleared = client
                 .bucket_named(exact.clone())

@@ -4,7 +4,6 @@
 //! The client plans the new layout; the nodes agree on it and move the data. [`plan`] and [`loss`] are pure functions of a [`Survey`] of
 //! the cluster. The other modules print their results, ask for confirmation and send the change.
 
-use std::io::{self, BufRead, IsTerminal, Write};
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
@@ -24,6 +23,7 @@ use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::question;
 
 mod cancel;
 mod commit;
@@ -420,7 +420,7 @@ impl Operator {
         if self.consent.yes {
             return Ok(());
         }
-        if !(io::stdin().is_terminal() && self.output.is_watched()) {
+        if !question::can_ask(self.output) {
             if self.output.is_json() {
                 self.output.json(document)?;
             }
@@ -428,14 +428,9 @@ impl Operator {
                 "nothing was changed: there is no terminal to confirm on. Add --yes",
             ));
         }
-        let mut stderr = io::stderr().lock();
-        write!(stderr, "{question} [y/N] ")?;
-        stderr.flush()?;
-        let mut answer = String::new();
-        io::stdin().lock().read_line(&mut answer)?;
-        match answer.trim().to_ascii_lowercase().as_str() {
-            "y" | "yes" => Ok(()),
-            _ => Err(Failure::new(ExitCode::Refused, "nothing was changed")),
+        match question::ask(question)? {
+            true => Ok(()),
+            false => Err(Failure::new(ExitCode::Refused, "nothing was changed")),
         }
     }
 

@@ -1,7 +1,5 @@
 //! `kv delete --prefix`: deletes all keys with a prefix, after a confirmation.
 
-use std::io::{self, BufRead, IsTerminal, Write};
-
 use kvorum_client::{Client, ErrorKind, OperationError};
 use kvorum_protocol::message::ArgumentKind;
 use kvorum_protocol::{Key, RequestError};
@@ -14,6 +12,7 @@ use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::question;
 
 /// The command stops after this many failures.
 const FAULTS: usize = 10;
@@ -25,8 +24,7 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
             "an empty prefix would delete the whole bucket: nothing was deleted",
         ));
     }
-    let can_ask = io::stdin().is_terminal() && output.is_watched();
-    if !options.yes && !can_ask {
+    if !options.yes && !question::can_ask(output) {
         return Err(Failure::usage(
             "nothing was deleted: there is no terminal to confirm on. Add --yes",
         )
@@ -46,7 +44,7 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
         .detail("found", 0)
         .detail("deleted", 0));
     }
-    if !options.yes && !confirm(&what)? {
+    if !options.yes && !question::ask(&format!("Delete {what}?"))? {
         return Err(Failure::new(ExitCode::Refused, "nothing was deleted"));
     }
     let progress = KeyProgress::begin(output, "Deleting", Some(found));
@@ -86,15 +84,6 @@ async fn list(client: &Client, options: &PrefixArguments) -> Outcome<Vec<Key>> {
             Err(error) => return Err(failed("list the keys", &error, client)),
         }
     }
-}
-
-fn confirm(what: &str) -> Outcome<bool> {
-    let mut stderr = io::stderr().lock();
-    write!(stderr, "Delete {what}? [y/N] ")?;
-    stderr.flush()?;
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
 struct Deleted {

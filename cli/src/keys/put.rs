@@ -355,11 +355,14 @@ pub(super) fn failed(
     if let ErrorKind::Answered { error: RequestError::NoSuchUpload, .. } = error.kind
         && error.is_not_applied()
     {
-        let what = format!("cannot {doing}: its upload was aborted, so the key is unchanged");
+        let what = format!(
+            "cannot {doing}: its upload was aborted or taken over, so this put has not changed the key"
+        );
         return Failure::new(ExitCode::Conflict, what)
             .detail("operation", error.operation.to_string())
             .detail("attempts", error.attempts)
-            .advise("kv uploads abort and the deletion of the bucket both abort an upload. If the bucket still exists, put the value again.");
+            .advise("Another put of the same value takes an upload over. kv uploads abort and the deletion of the bucket abort it.")
+            .advise("kv stat shows what the key has now. If that is not your value, put it again.");
     }
     let failure = explain::write(doing, error, &client.topology());
     let bytes = source.and_then(Source::bytes);

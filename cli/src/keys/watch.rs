@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::io::{BufRead, BufReader};
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use kvorum_client::Topology;
 use kvorum_client::watch::{Event, Watch};
 use kvorum_protocol::{BucketName, Key};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until};
@@ -20,9 +22,10 @@ use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET};
 use crate::terminal::encoding::{base64, from_base64, inert, key_json, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{read_state, write_state};
+use crate::terminal::files::{open_state, write_state};
 use crate::terminal::output::Output;
 use crate::terminal::signals::Signals;
+use crate::terminal::wait_on;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -80,7 +83,14 @@ impl Origin {
     }
 }
 
-pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
+/// Printing blocks while the reader is busy. A second thread lets the client follow the cluster's members meanwhile.
+pub(crate) fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
+    let mut runtime = tokio::runtime::Builder::new_multi_thread();
+    runtime.worker_threads(1);
+    wait_on(runtime, follow(options, output))
+}
+
+async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     let (state, origin) = options.load()?;
     let client = connect(&options.connection, output).await?;
     options.check_origin(origin, &client.topology())?;
@@ -110,6 +120,9 @@ pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<Exi
                 continue;
             }
         }
+        if is_output_closed() {
+            break Ok(());
+        }
         let began = Instant::now();
         if !std::mem::replace(&mut is_saved, true) {
             save(&watch)?;
@@ -136,25 +149,29 @@ pub(crate) async fn run(options: &WatchArguments, output: Output) -> Outcome<Exi
 impl WatchArguments {
     fn load(&self) -> Outcome<(BTreeMap<Key, u128>, Option<Origin>)> {
         let Some(path) = &self.state else { return Ok(Default::default()) };
-        let Some(bytes) = read_state(path)?.filter(|it| !it.is_empty()) else {
-            return Ok(Default::default());
-        };
+        let Some(file) = open_state(path)? else { return Ok(Default::default()) };
+        // A state can be large, so it has no size limit. Another file is refused at its first bytes.
+        let mut input = BufReader::new(file);
+        match input
+            .fill_buf()
+            .map_err(|error| Failure::file("read", path, &error))?
+            .trim_ascii_start()
+            .first()
+        {
+            None => return Ok(Default::default()),
+            Some(b'{') => {}
+            Some(_) => return Err(not_a_state(path)),
+        }
         let fits = |it: &Saved| {
             it.bucket == self.bucket.as_str() && it.prefix == base64(self.prefix.as_bytes())
         };
         let pair = |(key, digest): (String, u128)| {
             Some((Key::new(from_base64(key.as_bytes())?).ok()?, digest))
         };
-        let saved = serde_json::from_slice(&bytes).ok().filter(fits);
+        let saved = serde_json::from_reader(input).ok().filter(fits);
         let decoded =
             |it: Saved| Some((it.digests.into_iter().map(pair).collect::<Option<_>>()?, it.origin));
-        saved.and_then(decoded).ok_or_else(|| {
-            Failure::usage(format!(
-                "{} is not the state of a watch of this bucket and prefix",
-                path.display()
-            ))
-            .advise("Give --state a new file, to start with all keys.")
-        })
+        saved.and_then(decoded).ok_or_else(|| not_a_state(path))
     }
 
     /// Refuses the state of another cluster. Its keys would be reported as deleted.
@@ -187,6 +204,22 @@ impl WatchArguments {
         };
         write_state(path, &serde_json::to_vec(&saved).expect("its keys are text"))
     }
+}
+
+fn not_a_state(path: &Path) -> Failure {
+    Failure::usage(format!(
+        "{} is not the state of a watch of this bucket and prefix",
+        path.display()
+    ))
+    .advise("Give --state a new file, to start with all keys.")
+}
+
+/// Whether standard output is a pipe whose reader has ended, as `head` does.
+fn is_output_closed() -> bool {
+    let stdout = std::io::stdout();
+    let mut polled = [PollFd::new(&stdout, PollFlags::empty())];
+    poll(&mut polled, Some(&Timespec::default())).is_ok()
+        && polled[0].revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
 fn print(event: &Event, has_revisions: bool, output: Output) -> Outcome<()> {

@@ -46,6 +46,12 @@ pub(crate) fn read_text(path: &Path) -> Outcome<String> {
 /// As for [`read_text`].
 pub(crate) fn read_text_up_to(path: &Path, most_bytes: u64) -> Outcome<String> {
     let file = if is_standard(path) { duplicate(io::stdin().as_fd()) } else { File::open(path) };
+    let bytes = read_up_to(file, path, most_bytes)?;
+    let text = text::decode(&bytes).map(Cow::into_owned);
+    text.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+}
+
+fn read_up_to(file: io::Result<File>, path: &Path, most_bytes: u64) -> Outcome<Vec<u8>> {
     let mut bytes = Vec::new();
     let read = file.and_then(|file| file.take(most_bytes + 1).read_to_end(&mut bytes));
     if read.map_err(|error| Failure::file("read", path, &error))? as u64 > most_bytes {
@@ -53,8 +59,7 @@ pub(crate) fn read_text_up_to(path: &Path, most_bytes: u64) -> Outcome<String> {
         let failure = Failure::usage(format!("{path} is too large: the limit is {most}"));
         return Err(failure.advise("Check that it is the right file."));
     }
-    let text = text::decode(&bytes).map(Cow::into_owned);
-    text.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+    Ok(bytes)
 }
 
 /// Writes text to a file or stream. A file is overwritten in place.
@@ -85,12 +90,17 @@ pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
     write().map_err(|error| Failure::file("write", path, &error))
 }
 
-/// The bytes of a file; `None` if it does not exist.
-pub(crate) fn read_state(path: &Path) -> Outcome<Option<Vec<u8>>> {
-    match fs::read(path) {
+/// Opens a file with a program's state; `None` if it does not exist.
+pub(crate) fn open_state(path: &Path) -> Outcome<Option<File>> {
+    match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).map_err(|error| Failure::file("read", path, &error)),
+        opened => opened.map(Some).map_err(|error| Failure::file("read", path, &error)),
     }
+}
+
+/// The bytes of a small file with a program's state; `None` if it does not exist.
+pub(crate) fn read_state(path: &Path) -> Outcome<Option<Vec<u8>>> {
+    open_state(path)?.map(|file| read_up_to(Ok(file), path, TEXT_BYTES)).transpose()
 }
 
 /// The destination of a write.

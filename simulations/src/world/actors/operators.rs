@@ -74,9 +74,7 @@ fn has_majority_without(cluster: &ClusterDone, lost: &[NodeId]) -> bool {
 impl World {
     /// Whether an operator task is unfinished, or a node is still in a layout change.
     pub(crate) fn is_changing(&self) -> bool {
-        let rests = |node: &u16| {
-            self.epoch_of(*node).is_settled()
-        };
+        let rests = |node: &u16| self.epoch_of(*node).is_settled();
         self.operator_tasks.iter().any(|task| !task.is_over) || !self.present().iter().all(rests)
     }
 

@@ -1,0 +1,21 @@
+//! Asks for confirmation on the terminal.
+
+use std::io::{self, BufRead, IsTerminal, Write};
+
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::Output;
+
+/// Whether a person can see a question and answer it.
+pub(crate) fn can_ask(output: Output) -> bool {
+    io::stdin().is_terminal() && output.is_watched()
+}
+
+/// Whether the answer is yes.
+pub(crate) fn ask(question: &str) -> Outcome<bool> {
+    let mut stderr = io::stderr().lock();
+    write!(stderr, "{question} [y/N] ")?;
+    stderr.flush()?;
+    let mut answer = String::new();
+    io::stdin().lock().read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
