@@ -7,8 +7,8 @@ use clap_complete::{Shell, generate};
 
 use crate::admin::{auth, bucket, cert, init, invite, node, rebalance, s3};
 use crate::copy::{backup, mirror};
+use crate::copy::{export, import};
 use crate::inspect::{diag, hints, repair, ring, stats, status, tasks, tombstones, top, why};
-use crate::keys::dump::{export, import};
 use crate::keys::{
     conflicts, crdt, delete, delete_prefix, get, lock, ls, put, stat, uploads, versions, watch,
 };

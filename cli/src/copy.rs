@@ -1,15 +1,17 @@
-//! Backup, restore and mirror: copy keys by comparing their state.
+//! Export, import, backup, restore and mirror: copy keys by comparing their state.
 //!
-//! A [`scan`] lists keys with their digests, and only the keys that differ are read. A [`target`] writes them as ordinary new versions, with
-//! the code of `kv import`. Vector clocks are never copied: the source forgets tombstones that the target would still need.
+//! An [`export`] is JSON Lines ([`mod@line`]) in a fixed order, so equal clusters have equal exports. A [`backup`] or [`mirror`] lists keys
+//! with their digests ([`scan`]), and reads only those that differ. [`import`], restore and mirror all [`mod@write`] keys as ordinary new
+//! versions. Vector clocks are never copied: the source forgets tombstones that the target would still need.
 
 pub(crate) mod backup;
 mod buckets;
-mod history;
+pub(crate) mod export;
+pub(crate) mod import;
+pub(crate) mod line;
 pub(crate) mod mirror;
-mod salvage;
 mod scan;
-mod target;
+pub(crate) mod write;
 
 /// The ids of a cluster's nodes. Two clusters may have the same name, but they share no node.
 fn members(client: &kvorum_client::Client) -> std::collections::BTreeSet<String> {

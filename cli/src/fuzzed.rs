@@ -15,10 +15,10 @@ use serde_json::{Map, Value};
 
 use crate::command::Arguments;
 use crate::connect::config_file::ClientConfig;
-use crate::keys::dump::fingerprint::Fingerprint;
-use crate::keys::dump::line::{self, Body, Held};
-use crate::keys::dump::source::{Item, Source};
-use crate::keys::dump::table::TableOptions;
+use crate::copy::import::source::{Item, Source};
+use crate::copy::import::table::TableOptions;
+use crate::copy::line::{self, Body, Held};
+use crate::copy::write::fingerprint::Fingerprint;
 use crate::state::metrics::{Interval, Metrics};
 use crate::terminal::args::{duration, long_duration, ttl};
 use crate::terminal::encoding::{base64, from_base64};

@@ -4,7 +4,6 @@ pub(crate) mod conflicts;
 pub(crate) mod crdt;
 pub(crate) mod delete;
 pub(crate) mod delete_prefix;
-pub(crate) mod dump;
 pub(crate) mod get;
 pub(crate) mod lock;
 pub(crate) mod lost;

@@ -24,8 +24,8 @@ use tokio::time::sleep;
 
 use crate::connect::{Environment, connect_in, connect_with};
 use crate::copy::buckets;
+use crate::copy::export;
 use crate::copy::scan::{KeyRange, retry};
-use crate::keys::dump::export;
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;

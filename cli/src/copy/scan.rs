@@ -15,16 +15,16 @@ use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 
-pub(super) const BATCH_KEYS: usize = 256;
+pub(crate) const BATCH_KEYS: usize = 256;
 
 /// A batch ends at this size, and counts as at least this size, so that eight are in flight.
 const BATCH_BYTES: u64 = BYTES_IN_FLIGHT / 8;
 
 /// The pause before failed work is repeated.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Repeats idempotent work while the cluster is unavailable, so that a brief outage does not end a run of hours.
-pub(super) async fn retry<T, F: Future<Output = Outcome<T>>>(
+pub(crate) async fn retry<T, F: Future<Output = Outcome<T>>>(
     patience: Duration,
     work: impl Fn() -> F,
 ) -> Outcome<T> {
@@ -44,28 +44,28 @@ pub(super) async fn retry<T, F: Future<Output = Outcome<T>>>(
 
 /// The keys of a bucket that begin with a prefix.
 #[derive(Clone)]
-pub(super) struct KeyRange {
-    pub(super) client: Client,
+pub(crate) struct KeyRange {
+    pub(crate) client: Client,
     /// It may name a generation.
-    pub(super) bucket: BucketName,
-    pub(super) prefix: Bytes,
+    pub(crate) bucket: BucketName,
+    pub(crate) prefix: Bytes,
     /// How long to [`retry`].
-    pub(super) patience: Duration,
+    pub(crate) patience: Duration,
 }
 
 impl KeyRange {
-    pub(super) fn keys(&self) -> kvorum_client::Bucket {
+    pub(crate) fn keys(&self) -> kvorum_client::Bucket {
         self.client.bucket_named(self.bucket.clone())
     }
 
     /// Reads keys completely: siblings, versions and CRDT states, but only the manifests of large values.
-    pub(super) async fn read(&self, keys: &[Key]) -> Vec<Outcome<KeyState>> {
+    pub(crate) async fn read(&self, keys: &[Key]) -> Vec<Outcome<KeyState>> {
         let states = self.keys().states(keys, true).await;
         keys.iter().zip(states).map(|(key, state)| self.explained(key, state)).collect()
     }
 
     /// Like [`KeyRange::read`], with retries.
-    pub(super) async fn read_one(&self, key: &Key) -> Outcome<KeyState> {
+    pub(crate) async fn read_one(&self, key: &Key) -> Outcome<KeyState> {
         retry(self.patience, || async {
             self.explained(key, self.keys().state(key.clone(), true).await)
         })
@@ -83,7 +83,7 @@ impl KeyRange {
     }
 
     /// Names one of a key's `count` versions or siblings, as in `revision 7 of report of bucket docs`.
-    pub(super) fn name_version(&self, key: &Key, version: &KeyVersion, count: usize) -> String {
+    pub(crate) fn name_version(&self, key: &Key, version: &KeyVersion, count: usize) -> String {
         let bucket = self.bucket.plain();
         let key = format!("{} of bucket {bucket}", key_text(key));
         match count {
@@ -95,12 +95,12 @@ impl KeyRange {
         }
     }
 
-    pub(super) async fn is_empty(&self) -> Outcome<bool> {
+    pub(crate) async fn is_empty(&self) -> Outcome<bool> {
         Ok(self.count_up_to(1).await? == 0)
     }
 
     /// Counts the keys, and stops at `limit`.
-    pub(super) async fn count_up_to(&self, limit: usize) -> Outcome<usize> {
+    pub(crate) async fn count_up_to(&self, limit: usize) -> Outcome<usize> {
         let (mut scan, mut count) = (self.scan(), 0);
         while count < limit
             && let Some(key) = scan.peek().await?
@@ -115,7 +115,7 @@ impl KeyRange {
     }
 
     /// Whether no bucket of this range's cluster is known to have a key with the prefix.
-    pub(super) async fn cluster_looks_empty(&self) -> bool {
+    pub(crate) async fn cluster_looks_empty(&self) -> bool {
         for bucket in self.client.topology().buckets.keys().cloned() {
             if (KeyRange { bucket, ..self.clone() }).is_empty().await == Ok(false) {
                 return false;
@@ -124,7 +124,7 @@ impl KeyRange {
         true
     }
 
-    pub(super) fn scan(&self) -> Scan {
+    pub(crate) fn scan(&self) -> Scan {
         Scan {
             range: self.clone(),
             items: VecDeque::new(),
@@ -149,7 +149,7 @@ impl KeyRange {
 }
 
 /// A quorum listing in key order, which fetches one page ahead.
-pub(super) struct Scan {
+pub(crate) struct Scan {
     range: KeyRange,
     items: VecDeque<KeyDigest>,
     /// Where the page in `next` begins.
@@ -159,7 +159,7 @@ pub(super) struct Scan {
 
 impl Scan {
     /// The next key. After an error, another call resumes the listing.
-    pub(super) async fn peek(&mut self) -> Outcome<Option<Key>> {
+    pub(crate) async fn peek(&mut self) -> Outcome<Option<Key>> {
         while self.items.is_empty()
             && let Some(page) = self.next.join_next().await
         {
@@ -176,39 +176,39 @@ impl Scan {
     }
 
     /// Takes the next key if it is this one.
-    pub(super) fn take(&mut self, key: &Key) -> Option<KeyDigest> {
+    pub(crate) fn take(&mut self, key: &Key) -> Option<KeyDigest> {
         self.items.front().filter(|it| it.key == *key)?;
         self.items.pop_front()
     }
 }
 
 /// The lower of two next keys, for merging two sorted lists.
-pub(super) fn lower(one: Option<Key>, other: Option<Key>) -> Option<Key> {
+pub(crate) fn lower(one: Option<Key>, other: Option<Key>) -> Option<Key> {
     one.into_iter().chain(other).min()
 }
 
 /// Keys that are read or written with one request.
-pub(super) struct Batch<T> {
-    pub(super) items: Vec<T>,
+pub(crate) struct Batch<T> {
+    pub(crate) items: Vec<T>,
     bytes: u64,
 }
 
 impl<T> Batch<T> {
-    pub(super) fn new() -> Batch<T> {
+    pub(crate) fn new() -> Batch<T> {
         Batch { items: Vec::new(), bytes: 0 }
     }
 
-    pub(super) fn push(&mut self, item: T, value_bytes: u64) {
+    pub(crate) fn push(&mut self, item: T, value_bytes: u64) {
         self.items.push(item);
         self.bytes += value_bytes;
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.items.len() < BATCH_KEYS && self.bytes < BATCH_BYTES
     }
 
     /// Its share of the bytes in flight.
-    pub(super) fn weight(&self) -> u64 {
+    pub(crate) fn weight(&self) -> u64 {
         self.bytes.max(BATCH_BYTES)
     }
 }

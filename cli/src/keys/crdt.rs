@@ -449,7 +449,7 @@ fn number_json(negative: bool, magnitude: u64) -> Value {
 }
 
 /// A value as JSON, with its kind. A number is also given as text, because many programs read JSON numbers as floating point.
-pub(super) fn shown(value: &Joined) -> Map<String, Value> {
+pub(crate) fn shown(value: &Joined) -> Map<String, Value> {
     let document = match value {
         Joined::Counter { negative, magnitude } => {
             let text = number(*negative, *magnitude);

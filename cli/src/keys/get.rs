@@ -261,7 +261,7 @@ pub(super) async fn each_key<'a, R: Request<Error = OperationError>>(
 }
 
 /// The worse of two exit codes: an unknown outcome, then other failures, then a missing key.
-pub(super) fn worse(one: ExitCode, other: ExitCode) -> ExitCode {
+pub(crate) fn worse(one: ExitCode, other: ExitCode) -> ExitCode {
     let order = [ExitCode::Success, ExitCode::NotFound, ExitCode::Conflict, ExitCode::Unavailable];
     let rank = |code: ExitCode| match code {
         ExitCode::Unknown => usize::MAX,
@@ -374,7 +374,7 @@ struct Found<'a> {
 }
 
 /// The JSON document of a key that could not be read or written.
-pub(super) fn failed(key: &Key, failure: &Failure) -> Value {
+pub(crate) fn failed(key: &Key, failure: &Failure) -> Value {
     let mut document = key_json(key);
     merge(&mut document, failure.to_json());
     document

@@ -24,9 +24,10 @@ use crate::copy::backup::chain::{
 };
 use crate::copy::backup::repository::{Location, Repository};
 use crate::copy::buckets::s3_configuration;
+use crate::copy::export;
 use crate::copy::members;
 use crate::copy::scan::{Batch, KeyRange, lower, retry};
-use crate::keys::dump::{export, pieces};
+use crate::copy::write::pieces;
 use crate::keys::transfer::{InFlight, KeyProgress, deadline, has_large};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};

@@ -7,27 +7,27 @@
 use kvorum_protocol::Key;
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
 
-use crate::copy::history;
-use crate::copy::target::Target;
-use crate::keys::dump::missing::{Done, Existing, WritePolicy};
+use crate::copy::write::history;
+use crate::copy::write::missing::{Done, Existing, WritePolicy};
+use crate::copy::write::target::Target;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 
 /// The result of mirroring a key.
-pub(super) struct Salvaged {
-    pub(super) done: Done,
+pub(crate) struct Salvaged {
+    pub(crate) done: Done,
     /// The lost versions that keep the target from being equal to the source.
-    pub(super) lost: Vec<KeyVersion>,
+    pub(crate) lost: Vec<KeyVersion>,
 }
 
 impl Salvaged {
-    pub(super) fn complete(done: Done) -> Salvaged {
+    pub(crate) fn complete(done: Done) -> Salvaged {
         Salvaged { done, lost: Vec::new() }
     }
 }
 
 /// Writes all versions of a key that can be read.
-pub(super) async fn write(target: &Target, wanted: &KeyVersions) -> Outcome<Salvaged> {
+pub(crate) async fn write(target: &Target, wanted: &KeyVersions) -> Outcome<Salvaged> {
     let (key, has_history) = (&wanted.key, target.copies_history(wanted));
     let found = target.range.read_one(key).await?.versions;
     let mut is_copied = Vec::new();

@@ -21,9 +21,9 @@ use kvorum_protocol::{
 use kvorum_ring::KeyHash;
 
 use crate::connect::explain::code_of;
-use crate::keys::dump::fingerprint::Fingerprint;
-use crate::keys::dump::line::Held;
-use crate::keys::dump::pieces::Incoming;
+use crate::copy::line::Held;
+use crate::copy::write::fingerprint::Fingerprint;
+use crate::copy::write::pieces::Incoming;
 use crate::terminal::exit_code::ExitCode;
 
 /// What to do with a key that has other values than the file.
@@ -355,7 +355,7 @@ mod tests {
     use kvorum_protocol::About;
 
     use super::{Compared, Content, compare};
-    use crate::keys::dump::line::Held;
+    use crate::copy::line::Held;
 
     #[test]
     fn a_description_counts_where_the_file_has_one() {

@@ -22,9 +22,9 @@ use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
 use crate::connect::{explain, find_and_connect};
-use crate::keys::dump::fingerprint::Fingerprint;
-use crate::keys::dump::line::{self, Held};
-use crate::keys::dump::pieces;
+use crate::copy::line::{self, Held};
+use crate::copy::write::fingerprint::Fingerprint;
+use crate::copy::write::pieces;
 use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;

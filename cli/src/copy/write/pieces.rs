@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
 
 use crate::connect::explain;
-use crate::keys::dump::fingerprint::{Fingerprint, Hasher};
+use crate::copy::write::fingerprint::{Fingerprint, Hasher};
 use crate::terminal::failure::Outcome;
 
 /// The bytes of a large value. Nothing is read before the first piece is requested.

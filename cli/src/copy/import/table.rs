@@ -6,12 +6,13 @@ use std::io::BufRead;
 
 use kvorum_protocol::BucketName;
 
-use crate::keys::dump::csv::Cell;
-use crate::keys::dump::input::BINARY;
-use crate::keys::dump::line::Held;
-use crate::keys::dump::lines::{Lines, Wrong, excerpt};
-use crate::keys::dump::source::{Entry, Item};
-use crate::keys::dump::{csv, line};
+use crate::copy::import::csv;
+use crate::copy::import::csv::Cell;
+use crate::copy::import::input::BINARY;
+use crate::copy::import::lines::{Lines, Wrong, excerpt};
+use crate::copy::import::source::{Entry, Item};
+use crate::copy::line;
+use crate::copy::line::Held;
 use crate::terminal::output::units;
 
 /// The separators that are tried.
@@ -288,7 +289,7 @@ impl<R: BufRead> Table<R> {
 #[cfg(test)]
 mod tests {
     use super::{Blanks, TableOptions};
-    use crate::keys::dump::source::tests::{options, read, read_with};
+    use crate::copy::import::source::tests::{options, read, read_with};
 
     #[test]
     fn a_table_means_the_same_however_a_spreadsheet_saved_it() {

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, Key, MergeRule};
 
-use crate::keys::dump::line::{self, Body, Held, Shows};
-use crate::keys::dump::lines::{LINE_BYTES, Lines, Wrong};
-use crate::keys::dump::pieces::Announced;
-use crate::keys::dump::table::{Table, TableOptions};
+use crate::copy::import::lines::{LINE_BYTES, Lines, Wrong};
+use crate::copy::import::table::{Table, TableOptions};
+use crate::copy::line::{self, Body, Held, Shows};
+use crate::copy::write::pieces::Announced;
 use crate::terminal::output::units;
 
 /// An item of the input.
@@ -250,7 +250,7 @@ impl Nesting {
 #[cfg(test)]
 pub(super) mod tests {
     use super::{Item, Source, TableOptions};
-    use crate::keys::dump::fingerprint::Fingerprint;
+    use crate::copy::write::fingerprint::Fingerprint;
 
     pub(crate) fn options() -> TableOptions {
         let bucket = "shop".parse().expect("a name");

@@ -9,9 +9,9 @@ use kvorum_protocol::limits::VERSIONS;
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use kvorum_protocol::{Key, RequestError, VersionEdit};
 
-use crate::copy::target::{Target, is_lost};
-use crate::keys::dump::missing::{Done, Existing};
-use crate::keys::dump::pieces::Incoming;
+use crate::copy::write::missing::{Done, Existing};
+use crate::copy::write::pieces::Incoming;
+use crate::copy::write::target::{Target, is_lost};
 use crate::terminal::failure::Outcome;
 
 pub(super) async fn write(target: &Target, wanted: &KeyVersions) -> Outcome<Done> {

@@ -10,9 +10,9 @@ use kvorum_protocol::mergeable::State;
 use kvorum_protocol::message::GetDone;
 use kvorum_protocol::{ErrorClass, Key, MergeRule};
 
-use crate::keys::dump::line::Held;
-use crate::keys::dump::missing::{self, Content, Done, WritePolicy};
-use crate::keys::dump::pieces::Incoming;
+use crate::copy::line::Held;
+use crate::copy::write::missing::{self, Content, Done, WritePolicy};
+use crate::copy::write::pieces::Incoming;
 use crate::terminal::output::units;
 
 /// The maximum number of attempts to write a key.

@@ -16,13 +16,13 @@ use kvorum_protocol::{
 };
 use tokio::sync::Semaphore;
 
-use crate::copy::history;
+use crate::copy::line::Held;
 use crate::copy::scan::{KeyRange, RETRY_PAUSE, retry};
-use crate::keys::dump::equal::Replacement;
-use crate::keys::dump::fingerprint::{Fingerprint, Hasher};
-use crate::keys::dump::line::Held;
-use crate::keys::dump::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
-use crate::keys::dump::pieces::{self, Incoming, Pieces};
+use crate::copy::write::equal::Replacement;
+use crate::copy::write::fingerprint::{Fingerprint, Hasher};
+use crate::copy::write::history;
+use crate::copy::write::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
+use crate::copy::write::pieces::{self, Incoming, Pieces};
 use crate::keys::transfer::{failed, has_large, read_quorum};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
@@ -42,15 +42,15 @@ const SINGLE_WRITES: usize = 256;
 const FINGERPRINTS: usize = 100_000;
 
 /// Opens a large value of the source.
-pub(super) type Open = Box<dyn Fn(&Key, &GetValue) -> Pieces + Send + Sync>;
+pub(crate) type Open = Box<dyn Fn(&Key, &GetValue) -> Pieces + Send + Sync>;
 
-pub(super) struct Target {
-    pub(super) range: KeyRange,
-    pub(super) policy: WritePolicy,
+pub(crate) struct Target {
+    pub(crate) range: KeyRange,
+    pub(crate) policy: WritePolicy,
     /// Whether the source's bucket has versioning. If not, the target keeps any history of its own.
     has_history: bool,
     /// Whether large versions that the target already has are read, to check their fragments.
-    pub(super) verifies_versions: bool,
+    pub(crate) verifies_versions: bool,
     open: Open,
     single_writes: Semaphore,
     /// The fingerprints that took a read of the whole value, by the hash of its manifest.
@@ -58,7 +58,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub(super) fn new(
+    pub(crate) fn new(
         range: KeyRange,
         [source, settings]: [&BucketSettings; 2],
         (existing, deadline): (Existing, Duration),
@@ -86,7 +86,7 @@ impl Target {
     }
 
     /// Writes keys, given their states in the target where these are known. A key without versions is deleted.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         &self,
         keys: &[(KeyVersions, Option<KeyState>)],
     ) -> Vec<Outcome<Done>> {
@@ -170,11 +170,11 @@ impl Target {
     }
 
     /// A mirror may read a key's first versions before it learns that the bucket has versioning.
-    pub(super) fn copies_history(&self, wanted: &KeyVersions) -> bool {
+    pub(crate) fn copies_history(&self, wanted: &KeyVersions) -> bool {
         self.has_history || wanted.versions.iter().any(|it| !it.is_null || it.is_marker)
     }
 
-    pub(super) async fn write_one(&self, wanted: &KeyVersions) -> Outcome<Done> {
+    pub(crate) async fn write_one(&self, wanted: &KeyVersions) -> Outcome<Done> {
         let _permit = self.single_writes.acquire().await;
         if self.copies_history(wanted) {
             return history::write(self, wanted).await;
@@ -183,7 +183,7 @@ impl Target {
     }
 
     /// Writes the values of a key that has no history.
-    pub(super) async fn write_values(
+    pub(crate) async fn write_values(
         &self,
         wanted: &KeyVersions,
         policy: &WritePolicy,
@@ -222,7 +222,7 @@ impl Target {
         }
     }
 
-    pub(super) fn failure(&self, key: &Key, error: PutError) -> Failure {
+    pub(crate) fn failure(&self, key: &Key, error: PutError) -> Failure {
         let doing = format!("write {} of bucket {}", key_text(key), self.range.bucket.plain());
         let other = Failure::usage(format!("cannot {doing}: {error}"));
         match error {
@@ -236,12 +236,12 @@ impl Target {
     }
 
     /// The bytes of a value of the source, if it is large.
-    pub(super) fn incoming(&self, key: &Key, value: &GetValue) -> Option<Incoming> {
+    pub(crate) fn incoming(&self, key: &Key, value: &GetValue) -> Option<Incoming> {
         value.large.is_some().then(|| Incoming::new(value.size(), (self.open)(key, value)))
     }
 
     /// Whether a version is large, and the source can no longer read it. This reads the whole value.
-    pub(super) async fn is_lost_in_source(&self, key: &Key, version: &KeyVersion) -> Outcome<bool> {
+    pub(crate) async fn is_lost_in_source(&self, key: &Key, version: &KeyVersion) -> Outcome<bool> {
         Ok(version.value.large.is_some() && is_lost((self.open)(key, &version.value)).await?)
     }
 
@@ -270,7 +270,7 @@ impl Target {
     }
 
     /// Whether the target's version is a copy of the source's, apart from its tags.
-    pub(super) async fn is_copy(
+    pub(crate) async fn is_copy(
         &self,
         key: &Key,
         wanted: &KeyVersion,
@@ -309,12 +309,12 @@ impl Target {
     }
 
     /// The bytes of a value of the target.
-    pub(super) fn pieces(&self, key: &Key, value: &GetValue) -> Pieces {
+    pub(crate) fn pieces(&self, key: &Key, value: &GetValue) -> Pieces {
         pieces::of_value(&self.range.client, (&self.range.bucket, key), value, ..)
     }
 
     /// Whether the target has exactly the wanted versions. Siblings may be in any order. It does not check that fragments are intact.
-    pub(super) async fn is_equal(&self, wanted: &KeyVersions, found: &KeyState) -> Outcome<bool> {
+    pub(crate) async fn is_equal(&self, wanted: &KeyVersions, found: &KeyState) -> Outcome<bool> {
         let mut left = Vec::from_iter(&found.versions);
         let candidates = if self.copies_history(wanted) { 1 } else { usize::MAX };
         'wanted: for version in &wanted.versions {
@@ -333,7 +333,7 @@ impl Target {
 }
 
 /// Reads a value to its end. A manifest outlives the loss of its fragments, so only that shows whether the value is lost.
-pub(super) async fn is_lost(pieces: Pieces) -> Outcome<bool> {
+pub(crate) async fn is_lost(pieces: Pieces) -> Outcome<bool> {
     match pieces.try_for_each(|_| async { Ok(()) }).await {
         Err(failure) if failure.code() == ExitCode::Damaged => Ok(true),
         read => read.map(|()| false),
@@ -341,7 +341,7 @@ pub(super) async fn is_lost(pieces: Pieces) -> Outcome<bool> {
 }
 
 /// Drops what has expired. As in a cluster, an expired current version becomes a delete marker, so that no older value takes its place.
-pub(super) fn drop_expired(versions: &mut Vec<KeyVersion>) {
+pub(crate) fn drop_expired(versions: &mut Vec<KeyVersion>) {
     let is_live =
         |it: &KeyVersion| it.value.expires_at_ms.is_none_or(|at_ms| at_ms > units::now_ms());
     let has_history = versions.iter().any(|it| !it.is_null) && versions.iter().any(is_live);

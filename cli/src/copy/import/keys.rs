@@ -7,12 +7,12 @@ use kvorum_protocol::limits::{INLINE_VALUE_BYTES, SIBLING_BYTES, SIBLINGS};
 use kvorum_protocol::{BucketName, Key, MergeRule};
 use kvorum_ring::KeyHash;
 
-use crate::keys::dump::input::Input;
-use crate::keys::dump::line::Held;
-use crate::keys::dump::lines::Wrong;
-use crate::keys::dump::missing::Existing;
-use crate::keys::dump::seen::Seen;
-use crate::keys::dump::source::{Entry, Item, Source};
+use crate::copy::import::input::Input;
+use crate::copy::import::lines::Wrong;
+use crate::copy::import::seen::Seen;
+use crate::copy::import::source::{Entry, Item, Source};
+use crate::copy::line::Held;
+use crate::copy::write::missing::Existing;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
 
@@ -238,13 +238,13 @@ mod tests {
     use std::io::Cursor;
 
     use super::Keys;
-    use crate::keys::dump::missing::Existing;
-    use crate::keys::dump::source::Source;
-    use crate::keys::dump::source::tests::{HEAD, options};
+    use crate::copy::import::source::Source;
+    use crate::copy::import::source::tests::{HEAD, options};
+    use crate::copy::write::missing::Existing;
 
     /// The number of keys, or the lines of the error message.
     fn check(text: String, existing: Existing) -> Result<u64, Vec<String>> {
-        let input = crate::keys::dump::input::text(Cursor::new(text)).expect("text");
+        let input = crate::copy::import::input::text(Cursor::new(text)).expect("text");
         let source = Source::open(input, &options(), |_| serde_json::Map::new()).expect("opened");
         let checked = Keys::new(source, Vec::new(), "".into(), existing).check("f");
         checked

@@ -2,7 +2,7 @@
 
 use std::io::BufRead;
 
-use crate::keys::dump::lines::{LINE_BYTES, Lines, Wrong};
+use crate::copy::import::lines::{LINE_BYTES, Lines, Wrong};
 use crate::terminal::output::units;
 
 /// One cell of a row.
@@ -134,8 +134,8 @@ fn quoted_cell(text: &str) -> Result<(String, &str), &'static str> {
 #[cfg(test)]
 mod tests {
     use super::next_row;
-    use crate::keys::dump::lines::Lines;
-    use crate::keys::dump::table::SEPARATORS;
+    use crate::copy::import::lines::Lines;
+    use crate::copy::import::table::SEPARATORS;
 
     fn cells(row: &str, separator: char) -> Result<Vec<String>, &'static str> {
         Ok(super::cells(row, separator)?.into_iter().map(|cell| cell.text).collect())

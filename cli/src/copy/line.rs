@@ -26,8 +26,8 @@ use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::keys::dump::fingerprint::Fingerprint;
-use crate::keys::dump::lines::excerpt;
+use crate::copy::import::lines::excerpt;
+use crate::copy::write::fingerprint::Fingerprint;
 use crate::terminal::encoding::{base64, from_base64};
 use crate::terminal::output::units;
 

@@ -2,6 +2,16 @@
 //!
 //! A file is validated in a first pass, so nothing is written if a line is invalid. Standard input can be read only once, so the lines
 //! before an invalid one are imported. An import can always be repeated.
+//!
+//! It decodes its [`input`], splits it into [`lines`], parses them as an export ([`source`]) or a [`table`], and groups them by key ([`keys`]).
+
+mod csv;
+pub(crate) mod input;
+pub(crate) mod keys;
+pub(crate) mod lines;
+mod seen;
+pub(crate) mod source;
+pub(crate) mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -21,16 +31,15 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::connect::connect;
+use crate::copy::import::keys::{Keys, Wanted};
+use crate::copy::import::lines::Wrong;
+use crate::copy::import::source::{Item, Source};
+use crate::copy::import::table::{Blanks, TableOptions};
+use crate::copy::line::Held;
+use crate::copy::write::equal::Replacement;
+use crate::copy::write::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
+use crate::copy::write::pieces::Feed;
 use crate::keys::crdt;
-use crate::keys::dump::equal::Replacement;
-use crate::keys::dump::input;
-use crate::keys::dump::keys::{Keys, Wanted};
-use crate::keys::dump::line::Held;
-use crate::keys::dump::lines::Wrong;
-use crate::keys::dump::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
-use crate::keys::dump::pieces::Feed;
-use crate::keys::dump::source::{Item, Source};
-use crate::keys::dump::table::{Blanks, TableOptions};
 use crate::keys::transfer::{InFlight, KeyProgress, deadline, failed, read_quorum};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{bytes_text, key_text};
