@@ -6,12 +6,16 @@
 
 pub(crate) mod backup;
 mod buckets;
+mod disks;
 pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod line;
 pub(crate) mod mirror;
 mod scan;
 pub(crate) mod write;
+
+/// A mirror or a backup accepts that fewer keys vanish all at once, as released locks do.
+const GUARDED_DELETES: usize = 10;
 
 /// The ids of a cluster's nodes. Two clusters may have the same name, but they share no node.
 fn members(client: &kvorum_client::Client) -> std::collections::BTreeSet<String> {

@@ -13,12 +13,18 @@ use crate::terminal::failure::Outcome;
 use crate::terminal::output::Output;
 
 mod chain;
+mod choice;
 mod create;
+mod location;
 mod maintain;
+mod prune;
 mod repository;
 pub(crate) mod restore;
+mod s3;
+mod source;
 
-use repository::Location;
+use choice::Choice;
+use location::Location;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -43,23 +49,23 @@ pub(crate) enum BackupVerb {
     Verify {
         #[command(flatten)]
         location: Location,
-        /// Only the files that this backup needs
-        #[arg(long, value_name = "NUMBER")]
-        backup: Option<u64>,
+        /// Only the files that this backup needs: a number, latest, or the newest that began by a time in UTC
+        #[arg(long, value_name = "WHICH")]
+        backup: Option<Choice>,
     },
     /// Remove old backups, and the files of interrupted runs
     #[command(after_help = EXAMPLES)]
-    Prune(maintain::PruneArguments),
+    Prune(prune::PruneArguments),
 }
 
 pub(crate) async fn run(verb: BackupVerb, output: Output) -> Outcome<ExitCode> {
     match verb {
         BackupVerb::Create(options) => create::run(&options, output).await,
-        BackupVerb::Ls(location) => maintain::list(&location.open()?, output).await,
+        BackupVerb::Ls(location) => maintain::list(&location.open().await?, output).await,
         BackupVerb::Verify { location, backup } => {
-            maintain::verify(&location.open()?, backup, output).await
+            maintain::verify(&location.open().await?, backup, output).await
         }
-        BackupVerb::Prune(options) => maintain::prune(&options, output).await,
+        BackupVerb::Prune(options) => prune::run(&options, output).await,
     }?;
     Ok(ExitCode::Success)
 }

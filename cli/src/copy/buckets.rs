@@ -7,6 +7,7 @@ use kvorum_protocol::{BucketName, BucketSettings, MergeRule, RequestError, Versi
 use kvorum_s3::{STATE_BUCKET, configuration_key};
 
 use crate::connect::explain;
+use crate::copy::export;
 use crate::keys::transfer::failed;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -17,6 +18,13 @@ pub(super) async fn show(target: &Client, name: &BucketName) -> Outcome<Option<B
         Err(error) if error.refusal() == Some(&RequestError::NoSuchBucket) => Ok(None),
         Err(error) => Err(failed(&format!("use the target's bucket {name}"), &error, target)),
     }
+}
+
+/// Those of the named buckets that exist, or all buckets if none is named.
+pub(super) async fn remaining(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
+    let mut buckets = export::listed(client).await?;
+    buckets.retain(|it| export::is_chosen(it, names));
+    Ok(buckets)
 }
 
 /// Like [`show`], but refuses a bucket with another merge rule.
@@ -91,43 +99,38 @@ fn state_bucket() -> BucketName {
     STATE_BUCKET.parse().expect("a bucket name")
 }
 
-fn can_have_s3_configuration(client: &Client, settings: &BucketSettings) -> bool {
-    settings.rule == MergeRule::Consensus && client.topology().is_consensus(&state_bucket())
-}
-
 /// Gives the target's bucket the configuration of the source's, or an empty one.
 pub(super) async fn copy_s3_configuration(
     (source, from): (&Client, &Bucket),
     (target, to): (&Client, &Bucket),
 ) -> Outcome<()> {
-    if !can_have_s3_configuration(source, &from.settings) {
-        return Ok(());
-    }
-    let wanted = s3_configuration(source, from).await?.unwrap_or_default();
+    let Some(wanted) = s3_configuration(source, from).await? else { return Ok(()) };
     if s3_configuration(target, to).await?.unwrap_or_default() == wanted {
         return Ok(());
     }
     set_s3_configuration(target, to, wanted).await
 }
 
-/// A bucket's lifecycle rules, CORS rules, tags and ACL, if it has any and the client can see the gateway's state.
+/// A bucket's lifecycle rules, CORS rules, tags and ACL. They are empty if it has none, and `None` if the client may not read them.
 pub(super) async fn s3_configuration(
     client: &Client,
     Bucket { name, settings }: &Bucket,
 ) -> Outcome<Option<Bytes>> {
-    if !can_have_s3_configuration(client, settings) {
-        return Ok(None);
+    if settings.rule != MergeRule::Consensus {
+        return Ok(Some(Bytes::new()));
     }
-    let read =
-        client.bucket_named(state_bucket()).get(configuration_key(name, settings)).send().await;
-    let read = read.map_err(|error| {
-        explain::read(
-            &format!("read the S3 configuration of bucket {name}"),
-            &error,
-            &client.topology(),
-        )
-    })?;
-    Ok(read.values.first().map(|it| it.value.clone()))
+    match client.bucket_named(state_bucket()).get(configuration_key(name, settings)).send().await {
+        Ok(read) => Ok(Some(read.values.first().map(|it| it.value.clone()).unwrap_or_default())),
+        Err(error) => match error.refusal() {
+            Some(RequestError::NoSuchBucket) => Ok(Some(Bytes::new())),
+            Some(RequestError::Forbidden { .. }) => Ok(None),
+            _ => Err(explain::read(
+                &format!("read the S3 configuration of bucket {name}"),
+                &error,
+                &client.topology(),
+            )),
+        },
+    }
 }
 
 pub(super) async fn set_s3_configuration(

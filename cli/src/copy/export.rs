@@ -147,20 +147,30 @@ fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
 
 /// The named buckets in ascending order, or all buckets if none is named.
 pub(crate) async fn chosen(client: &Client, names: &[BucketName]) -> Outcome<Vec<Bucket>> {
-    let list = client.list_buckets().await;
-    let mut buckets =
-        list.map_err(|error| failed("list the buckets", &error, client))?.answer.buckets;
+    let mut buckets = listed(client).await?;
     if let Some(missing) =
         names.iter().find(|name| !buckets.iter().any(|known| known.name == **name))
     {
         return Err(Failure::new(ExitCode::NotFound, format!("there is no bucket {missing}"))
             .advise("kv bucket ls shows the buckets."));
     }
-    // An import of the S3 gateways' state would revive ended uploads and deleted lifecycle rules.
-    let is_state = |it: &Bucket| it.name.is_s3_state() && it.settings.rule == MergeRule::Consensus;
-    buckets.retain(|bucket| names.is_empty() && !is_state(bucket) || names.contains(&bucket.name));
+    buckets.retain(|bucket| is_chosen(bucket, names));
+    Ok(buckets)
+}
+
+/// All buckets in ascending order.
+pub(super) async fn listed(client: &Client) -> Outcome<Vec<Bucket>> {
+    let list = client.list_buckets().await;
+    let mut buckets =
+        list.map_err(|error| failed("list the buckets", &error, client))?.answer.buckets;
     buckets.sort_by(|one, other| one.name.as_str().cmp(other.name.as_str()));
     Ok(buckets)
+}
+
+pub(super) fn is_chosen(bucket: &Bucket, names: &[BucketName]) -> bool {
+    // An import of the S3 gateways' state would revive ended uploads and deleted lifecycle rules.
+    let is_state = bucket.name.is_s3_state() && bucket.settings.rule == MergeRule::Consensus;
+    names.is_empty() && !is_state || names.contains(&bucket.name)
 }
 
 /// The number of keys, for the progress bar.

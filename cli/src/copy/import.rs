@@ -20,10 +20,12 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
-use kvorum_client::{Client, PutError};
+use kvorum_client::Client;
 use kvorum_protocol::BucketName;
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, LARGE_VALUE_COPIES, PART_BYTES, PIECE_BYTES};
 use kvorum_protocol::message::Bucket;
@@ -36,11 +38,13 @@ use crate::copy::import::lines::Wrong;
 use crate::copy::import::source::{Item, Source};
 use crate::copy::import::table::{Blanks, TableOptions};
 use crate::copy::line::Held;
-use crate::copy::write::equal::Replacement;
-use crate::copy::write::missing::{Done, Existing, WritePolicy, add_missing, has_expired};
+use crate::copy::scan::KeyRange;
 use crate::copy::write::pieces::Feed;
+use crate::copy::write::target::Target;
+use crate::copy::write::value::Value;
+use crate::copy::write::{Done, Doubts, Existing, KeyWrite, WritePolicy};
 use crate::keys::crdt;
-use crate::keys::transfer::{InFlight, KeyProgress, deadline, failed, read_quorum};
+use crate::keys::transfer::{InFlight, KeyProgress, deadline, failed};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;
@@ -183,15 +187,23 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     {
         takes_large_values(&buckets[0], &name, line)?;
     }
-    let policy = |bucket: &Bucket| WritePolicy {
-        settings: bucket.settings.clone(),
-        read_quorum: read_quorum(&client, &bucket.settings),
-        existing: options.existing,
-        compares_times: false,
-        bucket_ttl: keys.source.is_table(),
-        deadline: deadline(&options.connection),
+    let target = |Bucket { name, settings }: &Bucket| {
+        let policy = WritePolicy {
+            settings: settings.clone(),
+            existing: options.existing,
+            compares_times: false,
+            bucket_ttl: keys.source.is_table(),
+            deadline: deadline(&options.connection),
+        };
+        let range = KeyRange {
+            client: client.clone(),
+            bucket: name.clone(),
+            prefix: Bytes::new(),
+            patience: Duration::ZERO,
+        };
+        (name.clone(), Arc::new(Target::new(range, policy)))
     };
-    let buckets = buckets.iter().map(|bucket| (bucket.name.clone(), policy(bucket))).collect();
+    let buckets = buckets.iter().map(target).collect();
     let progress = KeyProgress::begin(output, "Importing", checked.map(|checked| checked.keys));
     let mut import = Import { client, buckets, progress, output, tally };
     let wrong = import.write(keys).await;
@@ -275,14 +287,11 @@ fn table_bucket<'a>(
 
 struct Import {
     client: Client,
-    buckets: BTreeMap<BucketName, WritePolicy>,
+    buckets: BTreeMap<BucketName, Arc<Target>>,
     progress: KeyProgress,
     output: Output,
     tally: Tally,
 }
-
-/// The result for a key; `None` if its values have expired.
-type Ended = Result<Option<Done>, Failure>;
 
 impl Import {
     /// Writes the keys. Stops at the first invalid line and returns it.
@@ -297,7 +306,7 @@ impl Import {
                 }
             }
         });
-        let mut writes: InFlight<Ended> = InFlight::new();
+        let mut writes: InFlight<Outcome<Done>> = InFlight::new();
         let (mut wrong, mut feed) = (None, Feed::default());
         while let Some(next) = wanted.recv().await {
             match next {
@@ -324,58 +333,47 @@ impl Import {
         wrong
     }
 
-    fn key(&self, wanted: Wanted, feed: &mut Feed) -> impl Future<Output = Ended> + Send + use<> {
-        let client = self.client.clone();
-        let policy = self.buckets[&wanted.bucket].clone();
+    fn key(
+        &self,
+        wanted: Wanted,
+        feed: &mut Feed,
+    ) -> impl Future<Output = Outcome<Done>> + Send + use<> {
         let Wanted { line, bucket, key, held } = wanted;
-        let now_ms = units::now_ms();
-        let (mut incoming, held): (Vec<_>, Vec<_>) = held
-            .into_iter()
-            .map(|held| (held.large.map(|large| feed.open(large.bytes)), held))
-            .filter(|(_, held)| held.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms))
-            .unzip();
-        async move {
-            if held.is_empty() {
-                return Ok(None);
+        let (target, now_ms) = (Arc::clone(&self.buckets[&bucket]), self.client.time_ms());
+        let mut values = Vec::new();
+        for held in held {
+            // The pieces of an expired value pass unread.
+            let pieces = held.large.map(|large| feed.open(large.bytes));
+            if held.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms) {
+                values.push(Value::of_line(held, pieces));
             }
-            let (bucket, key, policy) = (&client.bucket_named(bucket), &key, &policy);
-            let mut replacement = Replacement { bucket, key, policy, has_written: false };
-            let done = match policy.existing {
-                Existing::Replace => replacement.make_equal(&held, &mut incoming).await,
-                _ => add_missing(bucket, key, &held, &mut incoming, policy).await.map(Some),
-            };
-            let doing = || format!("import {} (line {line})", key_text(key));
-            let failure = match done {
-                Ok(Some(done)) => return Ok(Some(done)),
-                Ok(None) => Failure::new(
-                    ExitCode::Unknown,
-                    format!("cannot {}: another client is writing the key", doing()),
-                ),
-                Err(PutError::Operation(error)) if has_expired(&error) => return Ok(None),
-                Err(PutError::Operation(error)) => failed(&doing(), &error, &client),
-                Err(error) => {
-                    // If the key has several values, some may already have been written.
-                    let code = if held.len() > 1 { ExitCode::Unknown } else { ExitCode::Usage };
-                    Failure::new(code, format!("cannot {}: {error}", doing()))
+        }
+        async move {
+            if values.is_empty() {
+                return Ok(Done::Expired);
+            }
+            let doing = format!("import {} (line {line})", key_text(&key));
+            let doubts = Doubts { target_may_be_damaged: true, source_lacks_before_ms: None };
+            let mut write = KeyWrite::new(&target, &key, doing, doubts);
+            match write.write_values(&values).await {
+                Err(failure) if write.has_written => {
+                    Err(Failure::new(ExitCode::Unknown, failure.message()).advise(
+                        "The key was changed, and may lack values until the import is repeated.",
+                    ))
                 }
-            };
-            Err(match replacement.has_written {
-                true => Failure::new(ExitCode::Unknown, failure.message()).advise(
-                    "The key was changed, and may lack values until the import is repeated.",
-                ),
-                false => failure,
-            })
+                done => done,
+            }
         }
     }
 
-    fn note(&mut self, ended: Ended) {
+    fn note(&mut self, ended: Outcome<Done>) {
         self.progress.advance();
         let tally = &mut self.tally;
         match ended {
-            Ok(None) => tally.expired += 1,
-            Ok(Some(Done::Unchanged)) => tally.unchanged += 1,
-            Ok(Some(Done::Written)) => tally.written += 1,
-            Ok(Some(Done::Kept)) => tally.kept += 1,
+            Ok(Done::Expired) => tally.expired += 1,
+            Ok(Done::Unchanged) => tally.unchanged += 1,
+            Ok(Done::Written) => tally.written += 1,
+            Ok(Done::Kept) => tally.kept += 1,
             Err(failure) => tally.failures.push(failure),
         }
     }

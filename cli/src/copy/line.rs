@@ -198,11 +198,6 @@ impl Held {
             about: About::default(),
         }
     }
-
-    /// The length and hash of the value, whether it is inline or large.
-    pub(crate) fn fingerprint(&self) -> Fingerprint {
-        self.large.unwrap_or_else(|| Fingerprint::of(&self.stored))
-    }
 }
 
 /// A parsed line.

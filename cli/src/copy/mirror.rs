@@ -23,9 +23,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::{Environment, connect_in, connect_with};
-use crate::copy::buckets;
 use crate::copy::export;
 use crate::copy::scan::{KeyRange, retry};
+use crate::copy::{GUARDED_DELETES, buckets};
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
@@ -34,10 +34,14 @@ use crate::terminal::output::{Output, Step, units};
 use crate::terminal::signals::Signals;
 
 mod bucket;
+mod losses;
+mod nodes;
+mod scan;
 mod state;
 mod status;
 
-use bucket::{BucketMirror, GUARDED_DELETES};
+use bucket::BucketMirror;
+use nodes::Nodes;
 use state::State;
 use status::Status;
 
@@ -65,7 +69,7 @@ pub(crate) struct MirrorArguments {
     /// Exit once the target has everything that was written before the start
     #[arg(long)]
     once: bool,
-    /// Allow a target that has other data, and a scan that deletes most keys of a bucket
+    /// Allow a target that has other data, and deleting keys that the source may have lost
     #[arg(long)]
     overwrite: bool,
     /// Serve /metrics at this address, over plain HTTP
@@ -95,6 +99,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
     let (stop, mut stopped) = mpsc::channel(1);
     let mirror = Mirror {
         options,
+        nodes: Arc::new(Nodes::new(source.clone(), target.clone())),
         source,
         target,
         state,
@@ -184,6 +189,7 @@ struct Mirror<'a> {
     options: &'a MirrorArguments,
     source: Client,
     target: Client,
+    nodes: Arc<Nodes>,
     state: State,
     status: Arc<Status>,
     /// Takes a failure that ends the mirror.
@@ -248,8 +254,7 @@ impl Mirror<'_> {
 
     /// Creates and changes the target's buckets, and keeps a task running for each. It checks all buckets before it changes any.
     async fn copy_buckets(&self) -> Outcome<()> {
-        let (began, wanted) =
-            (Instant::now(), export::chosen(&self.source, &self.options.buckets).await?);
+        let (began, wanted) = (Instant::now(), self.chosen_buckets().await?);
         let pinned = pinned_names(&wanted);
         let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
         let found = try_join_all(checks).await?;
@@ -278,6 +283,19 @@ impl Mirror<'_> {
         }
         self.status.note_buckets(began);
         Ok(())
+    }
+
+    /// An unknown name is a mistake, unless that bucket was mirrored before. Its deletion must not stop the others.
+    async fn chosen_buckets(&self) -> Outcome<Vec<Bucket>> {
+        let remaining = buckets::remaining(&self.source, &self.options.buckets).await?;
+        let is_known = |name: &BucketName| {
+            self.state.knows(name) || remaining.iter().any(|it| it.name == *name)
+        };
+        let may_go_on = !remaining.is_empty() || !self.tasks.borrow().is_empty();
+        match may_go_on && self.options.buckets.iter().all(is_known) {
+            true => Ok(remaining),
+            false => export::chosen(&self.source, &self.options.buckets).await,
+        }
     }
 
     async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<Found> {
@@ -333,8 +351,8 @@ impl Mirror<'_> {
                 settings.each_ref(),
                 self.options,
                 self.state.pairs(&source.name)?,
-                self.status.clone(),
-            );
+                (self.nodes.clone(), self.status.clone()),
+            )?;
             let stop = self.stop.clone();
             let task = async move { drop(stop.send(Arc::new(bucket).run().await).await) };
             tasks.insert(source.name.clone(), (settings, JoinSet::from_iter([task])));

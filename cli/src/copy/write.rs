@@ -1,9 +1,280 @@
-//! Writes the keys of an import, a restore or a mirror.
+//! Writes one key of an import, a restore or a mirror.
+//!
+//! All three describe the key as a list of [`value`]s, and [`compare`] it with the list in the target. Then they add the [`missing`] values,
+//! make the key [`equal`], or copy its [`history`]. Each of these can be repeated.
+//!
+//! **Nothing is removed before its replacement is stored.** A value that must be written again is read from the target's own copy, so the
+//! source may have lost it. A lost value that the target lacks is reported, and the key keeps what that value would have replaced.
 
-pub(super) mod equal;
+mod compare;
+mod equal;
 pub(crate) mod fingerprint;
 mod history;
-pub(super) mod missing;
+mod missing;
 pub(super) mod pieces;
-pub(super) mod salvage;
 pub(super) mod target;
+pub(super) mod value;
+
+use std::time::Duration;
+
+use kvorum_client::large::PutFromRequest;
+use kvorum_client::{Bucket, ErrorKind, OperationError, PutError};
+use kvorum_protocol::mergeable::Operation;
+use kvorum_protocol::message::{ArgumentKind, KeyVersion};
+use kvorum_protocol::{BucketSettings, Context, Dot, Key, MergeRule, RequestError};
+
+use self::target::Target;
+use self::value::Value;
+use crate::keys::transfer::failed;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// What to do with a key that has other values than the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Existing {
+    /// Keep both: as siblings, or merged by the bucket's rule; in a consensus bucket, the same as keep
+    Beside,
+    /// Leave the key as it is; CRDTs and lossy-lww values of an export are still merged
+    Keep,
+    /// Replace the key's values with those in the file
+    Replace,
+}
+
+/// The result for a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Done {
+    /// The key already had all values.
+    Unchanged,
+    /// Missing values were written.
+    Written,
+    /// The key has different values, which were kept.
+    Kept,
+    /// All values have expired, so none was written.
+    Expired,
+}
+
+/// How the keys of a bucket are written.
+#[derive(Debug, Clone)]
+pub(crate) struct WritePolicy {
+    /// The bucket's settings in the cluster.
+    pub(super) settings: BucketSettings,
+    pub(super) existing: Existing,
+    /// Whether values without an expiry get the bucket's default TTL, as in a normal put. If not, they never expire.
+    pub(super) bucket_ttl: bool,
+    /// Whether `replace` also restores the time of a plain value that is otherwise equal.
+    pub(super) compares_times: bool,
+    pub(super) deadline: Duration,
+}
+
+/// What is known about the state of one key beforehand.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Doubts {
+    /// The target may have lost large values. A manifest outlives its fragments, so such a value counts only once it has been read.
+    pub(super) target_may_be_damaged: bool,
+    /// The source may lack large values from before this time, because it could not read them. The target keeps those that it has.
+    pub(super) source_lacks_before_ms: Option<u64>,
+}
+
+/// The values that a read has found in the target.
+struct Found {
+    values: Vec<Value>,
+    context: Option<Context>,
+}
+
+/// The outcome of putting one value.
+enum Put {
+    Stored(Dot),
+    /// It has expired by the nodes' clocks.
+    Expired,
+    /// Its bytes cannot be read from where they are.
+    Lost,
+    /// Another write to a `consensus` key has intervened.
+    Overtaken,
+    /// The key has too many versions.
+    NoRoom(Failure),
+}
+
+/// The writing of one key.
+pub(crate) struct KeyWrite<'a> {
+    target: &'a Target,
+    bucket: Bucket,
+    key: &'a Key,
+    /// Completes "cannot ..".
+    doing: String,
+    doubts: Doubts,
+    /// Whether the key was changed, even if a later step failed.
+    pub(super) has_written: bool,
+    /// The values that the target lacks, and the source has lost.
+    pub(super) lost: Vec<Dot>,
+}
+
+impl<'a> KeyWrite<'a> {
+    pub(super) fn new(
+        target: &'a Target,
+        key: &'a Key,
+        doing: String,
+        doubts: Doubts,
+    ) -> KeyWrite<'a> {
+        KeyWrite {
+            target,
+            bucket: target.range.keys(),
+            key,
+            doing,
+            doubts,
+            has_written: false,
+            lost: Vec::new(),
+        }
+    }
+
+    /// Writes the siblings or the one value of a key that has no history. Without any, it deletes the key.
+    pub(super) async fn write_values(&mut self, wanted: &[Value]) -> Outcome<Done> {
+        match self.policy().existing == Existing::Replace || wanted.is_empty() {
+            true => self.make_equal(wanted).await,
+            false => self.add_missing(wanted).await,
+        }
+    }
+
+    fn policy(&self) -> &'a WritePolicy {
+        &self.target.policy
+    }
+
+    fn rule(&self) -> MergeRule {
+        self.policy().settings.rule
+    }
+
+    /// The result once nothing is left to write.
+    fn done(&self) -> Done {
+        match self.has_written {
+            true => Done::Written,
+            false if self.lost.is_empty() => Done::Unchanged,
+            false => Done::Kept,
+        }
+    }
+
+    /// Reads the key's current values. `beside` only adds values, so a stale read is harmless. The other modes need a strict quorum, but
+    /// `keep` falls back to the bucket's R if that read fails.
+    ///
+    /// An import must work with nodes that know no `GetState`.
+    async fn read(&self, existing: Existing) -> Outcome<Found> {
+        let request = || {
+            self.bucket.get_stored(self.key.to_bytes()).any_size().deadline(self.policy().deadline)
+        };
+        let strict = || request().strict().r(self.target.read_quorum).send();
+        let read = match existing {
+            Existing::Beside => request().send().await,
+            Existing::Replace => strict().await,
+            Existing::Keep => match strict().await {
+                Err(_) => request().send().await,
+                read => read,
+            },
+        };
+        let answer = read.map_err(|error| self.failed(&error))?.answer;
+        let versions = Vec::from_iter(answer.values.into_iter().map(KeyVersion::unversioned));
+        Ok(Found { values: self.target.found(self.key, &versions), context: answer.context })
+    }
+
+    /// Merges a CRDT state or a timestamped value into the key. Returns false if it has expired.
+    async fn join(&mut self, value: &Value) -> Outcome<bool> {
+        let (stored, expires_at_ms) = (value.stored.clone(), value.expires_at_ms);
+        let change = match self.rule() {
+            MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
+            _ => Operation::Join { state: stored },
+        };
+        let update = self.bucket.update(self.key.to_bytes(), change).about(value.about.clone());
+        match update.deadline(self.policy().deadline).send().await {
+            Ok(_) => self.has_written = true,
+            Err(error) if has_expired(&error) => return Ok(false),
+            Err(error) => return Err(self.failed(&error)),
+        }
+        Ok(true)
+    }
+
+    /// Puts a plain value. Its bytes come from `copy`, an equal value in the target, unless that is lost. `complete` says what it replaces.
+    async fn put(
+        &mut self,
+        value: &Value,
+        copy: Option<&Value>,
+        complete: impl Fn(PutFromRequest) -> PutFromRequest,
+    ) -> Outcome<Put> {
+        if let Some(copy) = copy.filter(|_| value.is_large()) {
+            match self.put_from(value, copy, &complete).await? {
+                Put::Lost => {}
+                put => return Ok(put),
+            }
+        }
+        let put = self.put_from(value, value, &complete).await?;
+        if let Put::Lost = put {
+            self.lost.extend(value.dot);
+        }
+        Ok(put)
+    }
+
+    async fn put_from(
+        &mut self,
+        value: &Value,
+        bytes: &Value,
+        complete: impl Fn(PutFromRequest) -> PutFromRequest,
+    ) -> Outcome<Put> {
+        let Some(source) = bytes.source() else { return Err(self.contended()) };
+        let request = self.bucket.put_from(self.key.to_bytes(), source).about(value.about.clone());
+        let request = match value.expires_at_ms {
+            Some(at_ms) => request.expires_at_ms(at_ms),
+            None if self.policy().bucket_ttl => request,
+            None => request.ttl(Duration::ZERO),
+        };
+        match complete(request).deadline(self.policy().deadline).send().await {
+            Ok(done) => {
+                self.has_written = true;
+                Ok(Put::Stored(done.dot))
+            }
+            Err(PutError::Operation(error)) if has_expired(&error) => Ok(Put::Expired),
+            Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {
+                Ok(Put::Overtaken)
+            }
+            Err(PutError::Operation(error))
+                if error.refusal() == Some(&RequestError::TooManyVersions) =>
+            {
+                Ok(Put::NoRoom(self.failed(&error)))
+            }
+            Err(PutError::Operation(error)) => Err(self.failed(&error)),
+            Err(error) => {
+                let other = Failure::usage(format!("cannot {}: {error}", self.doing));
+                let PutError::Source(cause) = error else { return Err(other) };
+                match cause.downcast::<Failure>() {
+                    Ok(unread) if unread.code() == ExitCode::Damaged => Ok(Put::Lost),
+                    Ok(unread) => Err(self.unread(unread)),
+                    Err(_) => Err(other),
+                }
+            }
+        }
+    }
+
+    /// Whether this value of the target may be the last copy of one that the source could not read.
+    async fn may_be_last_copy(&self, found: &Value) -> Outcome<bool> {
+        let Some(before_ms) = self.doubts.source_lacks_before_ms else { return Ok(false) };
+        let is_older = found.about.written_ms.is_none_or(|at_ms| at_ms <= before_ms);
+        Ok(found.is_large() && is_older && !found.is_lost().await.map_err(|it| self.unread(it))?)
+    }
+
+    fn failed(&self, error: &OperationError) -> Failure {
+        failed(&self.doing, error, &self.target.range.client)
+    }
+
+    /// The failure to read a large value.
+    fn unread(&self, failure: Failure) -> Failure {
+        failure.prefix(&format!("cannot {}: ", self.doing))
+    }
+
+    fn contended(&self) -> Failure {
+        Failure::new(
+            ExitCode::Unknown,
+            format!("cannot {}: another client is writing the key", self.doing),
+        )
+    }
+}
+
+/// Whether the value expired before it reached the node.
+fn has_expired(error: &OperationError) -> bool {
+    let expired = RequestError::InvalidArgument { argument: ArgumentKind::Expired };
+    matches!(&error.kind, ErrorKind::Answered { error, .. } if *error.of_attempt() == expired)
+}

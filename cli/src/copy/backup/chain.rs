@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::copy::backup::repository::Repository;
+use crate::copy::disks::DiskIds;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// The version of the repository's format.
@@ -23,6 +24,9 @@ pub(super) struct Manifest {
     pub(super) is_full: bool,
     pub(super) scope: Scope,
     pub(super) members: BTreeSet<String>,
+    /// Missing in the backups of earlier releases.
+    #[serde(default)]
+    pub(super) disks: DiskIds,
     pub(super) began_ms: u64,
     pub(super) ended_ms: u64,
     pub(super) counts: Counts,
@@ -54,12 +58,13 @@ pub(super) struct Counts {
 pub(super) struct SavedBucket {
     #[serde(with = "encoded")]
     pub(super) bucket: Bucket,
+    /// Empty if the bucket has none. `None` if that is unknown.
     #[serde(with = "encoded")]
     pub(super) s3_configuration: Option<Bytes>,
     /// In key order.
     pub(super) chunks: Vec<Chunk>,
     pub(super) parts: Option<File>,
-    /// Keys that could not be read in full. They have their intact versions, or else the state of the previous backup.
+    /// Keys that could not be read in full. They have their intact versions, or else the state of the previous backup in the chain.
     #[serde(with = "encoded")]
     pub(super) left_out: Vec<Key>,
 }
@@ -310,6 +315,14 @@ impl Cursor {
     pub(super) fn take(&mut self, key: &Key) -> u128 {
         let layers = self.layers.iter_mut().rev().filter(|it| it.is_at(key));
         layers.filter_map(|it| it.keys.pop_front()).fold(0, |_, (_, newer)| newer)
+    }
+
+    /// Like [`Cursor::take_entry`], but skips all lower keys first.
+    pub(super) async fn seek_entry(&mut self, key: Key) -> Outcome<(u128, KeyVersions)> {
+        while let Some(earlier) = self.peek().await?.filter(|it| *it < key) {
+            self.take(&earlier);
+        }
+        self.take_entry(key).await
     }
 
     /// Like [`Cursor::take`], with the key's values.

@@ -2,33 +2,31 @@
 //!
 //! It saves the digest of each read, not that of the listing. Otherwise an old value could stay under a new digest.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use futures_util::TryStreamExt;
-use futures_util::future::join_all;
-use kvorum_client::Client;
+use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
-use kvorum_protocol::message::{Bucket, GetValue, KeyState, KeyVersions};
-use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Key};
-use object_store::PutMode;
+use kvorum_protocol::message::{Bucket, KeyVersions, StatusDone};
+use kvorum_protocol::{BucketName, ContentHash, ErrorClass};
+use kvorum_ring::NodeId;
 
 use crate::connect::find_and_connect;
 use crate::copy::backup::chain::{
-    Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, Parts, SavedBucket, Scope, hex, is_part,
-    parts_of,
+    Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
-use crate::copy::backup::repository::{Location, Repository};
-use crate::copy::buckets::s3_configuration;
-use crate::copy::export;
-use crate::copy::members;
+use crate::copy::backup::location::Location;
+use crate::copy::backup::repository::Repository;
+use crate::copy::backup::source::{Read, Source, Stored};
+use crate::copy::disks::{self, Disks, Loss};
 use crate::copy::scan::{Batch, KeyRange, lower, retry};
-use crate::copy::write::pieces;
-use crate::keys::transfer::{InFlight, KeyProgress, deadline, has_large};
+use crate::copy::{GUARDED_DELETES, buckets, export, members};
+use crate::keys::transfer::{InFlight, KeyProgress, deadline};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
@@ -41,8 +39,11 @@ const CHUNK_BYTES: usize = 4 << 20;
 /// After a chain of this length, the next backup is a full one. Reading a chain takes memory for one chunk of each backup.
 const CHAIN_BACKUPS: usize = 32;
 
-/// How often a key is read whose large value is replaced during the copy.
-const KEY_ATTEMPTS: usize = 3;
+/// How long a failed run tries to remove its files.
+const CLEAN_UP_PATIENCE: Duration = Duration::from_secs(10);
+
+/// The digest of a key that does not exist.
+const ABSENT: u128 = 0;
 
 /// The backup fails if more keys of a bucket cannot be read.
 const LEFT_OUT_KEYS: usize = 10_000;
@@ -54,7 +55,7 @@ pub(crate) struct CreateArguments {
     /// Store all keys, so that older backups can be pruned
     #[arg(long)]
     full: bool,
-    /// Rely on no earlier backup, and store unchanged large values again: after damage, or for a new cluster
+    /// Rely on no earlier backup, and store unchanged large values again: after damage, or for a new or emptied cluster
     #[arg(long, requires = "full")]
     no_reuse: bool,
     /// Only this bucket; may be given several times
@@ -68,23 +69,24 @@ pub(crate) struct CreateArguments {
 }
 
 pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()> {
-    let (began_ms, patience) = (units::now_ms(), deadline(&options.connection));
+    let patience = deadline(&options.connection);
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
-    let buckets = export::chosen(&client, &options.buckets).await?;
+    let (began_ms, repository) = (client.time_ms(), options.location.create().await?);
     let named = BTreeSet::from_iter(options.buckets.iter().map(ToString::to_string));
     let scope = Scope {
         cluster: client.topology().cluster.clone(),
         buckets: Vec::from_iter(named),
         prefix: options.prefix.clone().into_vec().into(),
     };
-    let repository = options.location.create()?;
     let (number, chain) = previous(&repository, &scope, options.no_reuse).await?;
-    if let Some(previous) = chain.manifests.first() {
-        check_source(&client, &buckets, previous, output).await?;
+    let buckets = chosen_buckets(&client, options, number).await?;
+    match chain.manifests.first() {
+        Some(previous) => check_source(&client, &buckets, previous, output).await?,
+        None => repository.check_can_commit().await?,
     }
-    let is_full = options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
-    warn_of_nodes(&client, options, output).await;
+    let statuses = disks::statuses(&client, options.connection.timeout).await;
+    warn_of_nodes(&client, &statuses, output);
     if options.buckets.is_empty() && found.token.is_some() && !output.is_json() {
         let names = Vec::from_iter(buckets.iter().map(|it| it.name.as_str()));
         output.remark(&format!(
@@ -93,48 +95,45 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         ));
     }
 
-    let progress = KeyProgress::begin(
-        output,
-        &format!("Backup {number}"),
-        chain.manifests.first().map(|it| it.counts.keys),
-    );
-    let folder = format!("{number}/{:016x}", rand::random::<u64>());
-    let mut backup = Backup {
-        chain,
-        number,
-        is_full,
-        folder,
-        files: 0,
-        counts: Counts::default(),
-        worst: None,
-        progress,
-        output,
+    let mut backup = Backup::new(chain, number, options, output);
+    let saving = async {
+        let saved = backup.save_all(&client, buckets, (&scope.prefix, options)).await?;
+        backup.check_missing_keys(&client, options).await.map(|()| saved)
     };
-    let mut saved = Vec::new();
-    for bucket in buckets {
-        let range = KeyRange {
-            client: client.clone(),
-            bucket: bucket.name.clone(),
-            prefix: scope.prefix.clone(),
-            patience,
-        };
-        let result = backup.save(bucket, range, !options.no_reuse).await;
-        saved.push(unless_overtaken(&repository, number, result).await?);
-    }
-    let Backup { counts, progress, worst, .. } = backup;
+    let saved = match unless_overtaken(&repository, number, saving.await).await {
+        Ok(saved) => saved,
+        Err(failure) => {
+            backup.remove_files().await;
+            return Err(failure);
+        }
+    };
+    let Backup { is_full, counts, progress, worst, .. } = backup;
     let manifest = Manifest {
         format: FORMAT,
         number,
         is_full,
         scope,
         began_ms,
-        ended_ms: units::now_ms(),
+        ended_ms: client.time_ms(),
         members: members(&client),
+        disks: Disks::of(&statuses).ids,
         counts,
         buckets: saved,
     };
-    commit(&repository, &manifest).await?;
+    commit(&repository, &manifest, output).await?;
     report(&manifest, worst, progress, output)
+}
+
+/// An unknown name is a mistake in the first backup. Later, that bucket has been deleted, which must not end the backups of the others.
+async fn chosen_buckets(
+    client: &Client,
+    options: &CreateArguments,
+    number: u64,
+) -> Outcome<Vec<Bucket>> {
+    match buckets::remaining(client, &options.buckets).await? {
+        remaining if number > 1 && !remaining.is_empty() => Ok(remaining),
+        _ => export::chosen(client, &options.buckets).await,
+    }
 }
 
 fn report(
@@ -168,7 +167,8 @@ fn report(
             code,
             format!("Backup {number} is complete except for {count} that could not be read in full."),
         )
-        .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup."))
+        .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup, unless --no-reuse was given.")
+        .advise("kv repair ls names lost values. kv backup prune keeps an older backup that has one."))
     })
 }
 
@@ -199,7 +199,7 @@ async fn previous(repository: &Repository, scope: &Scope, no_reuse: bool) -> Out
     let newest = numbers.last().copied().unwrap_or(0);
     let chain = async {
         let chain = Chain::read(repository, if no_reuse { 0 } else { newest }).await?;
-        chain.check_files(&repository.list("").await?).await.map(|_| chain)
+        chain.check_files(&repository.list_backups().await?).await.map(|_| chain)
     };
     Ok((newest + 1, unless_overtaken(repository, newest + 1, chain.await).await?))
 }
@@ -253,140 +253,33 @@ async fn check_source(
 }
 
 /// A write that was acknowledged with the help of a fallback may be on too few owners for a scan to find it.
-async fn warn_of_nodes(client: &Client, options: &CreateArguments, output: Output) {
-    let topology = client.topology();
-    let asked = topology
-        .nodes
-        .iter()
-        .map(|node| tokio::time::timeout(options.connection.timeout, client.status_of(node.id)));
-    for (node, status) in topology.nodes.iter().zip(join_all(asked).await) {
+fn warn_of_nodes(client: &Client, statuses: &[(NodeId, Option<StatusDone>)], output: Output) {
+    for (node, status) in statuses {
         let fault = match status {
-            Ok(Ok(status)) if status.node.hinted_keys == 0 => continue,
-            Ok(Ok(_)) => "holds hints",
-            _ => "does not answer",
+            Some(status) if status.node.hinted_keys == 0 => continue,
+            Some(_) => "holds hints",
+            None => "does not answer",
         };
-        output.warn(&format!("node {} {fault}. Writes that depend on undelivered hints may be only in the next backup.", node.name));
+        let name = client.topology().name_of(*node);
+        output.warn(&format!("node {name} {fault}. Writes that depend on undelivered hints may be only in the next backup."));
     }
 }
 
-async fn commit(repository: &Repository, manifest: &Manifest) -> Outcome<()> {
-    let (file, content) = (
-        format!("manifests/{}", manifest.number),
-        Bytes::from(serde_json::to_vec(manifest).expect("its keys are text")),
-    );
-    match repository.write(&file, content.clone(), PutMode::Create).await {
-        // A retried request finds the file that its first attempt has written.
-        Err(_) if repository.read(&file).await == Ok(content) => Ok(()),
-        written => unless_overtaken(repository, manifest.number, written.map(drop)).await,
+async fn commit(repository: &Repository, manifest: &Manifest, output: Output) -> Outcome<()> {
+    let (number, content) =
+        (manifest.number, Bytes::from(serde_json::to_vec(manifest).expect("its keys are text")));
+    let file = format!("manifests/{number}");
+    match repository.create(&file, content.clone()).await {
+        // The file is this run's own, but could not be synced.
+        Err(failure) if repository.read(&file).await == Ok(content) => return Err(failure),
+        created => unless_overtaken(repository, number, created).await?,
     }
-}
-
-/// A key, its digest in the previous backup, and its state now.
-type Read = (Key, u128, Outcome<Stored>);
-
-/// The versions of a key whose parts are all in the repository.
-struct Stored {
-    state: KeyState,
-    /// The name of each other version, and why it could not be read.
-    lost: Vec<(String, Failure)>,
-}
-
-/// Reads keys, and stores the parts of their large values.
-struct Source {
-    range: KeyRange,
-    repository: Repository,
-    number: u64,
-    parts: Mutex<KnownParts>,
-}
-
-struct KnownParts {
-    stored_by: BTreeMap<[u8; 16], u64>,
-    /// The size of the files that this run has written.
-    bytes: u64,
-}
-
-impl Source {
-    fn parts(&self) -> MutexGuard<'_, KnownParts> {
-        self.parts.lock().expect("it is not poisoned")
+    if let Err(failure) = repository.mark_completed(number).await {
+        output.warn(&format!(
+            "{failure}. The backup is complete, but the loss of its manifest would not be noticed."
+        ));
     }
-
-    /// Fails unless every error concerns only its key.
-    async fn read(self: Arc<Self>, batch: Vec<(Key, u128)>) -> Outcome<Vec<Read>> {
-        let keys = Vec::from_iter(batch.iter().map(|(key, _)| key.clone()));
-        let mut reads = Vec::new();
-        for ((key, before), state) in batch.into_iter().zip(self.range.read(&keys).await) {
-            let stored = match state {
-                Ok(state) if !has_large(&state.versions) => Ok(Stored { state, lost: Vec::new() }),
-                state => Box::pin(self.complete(&key, state.ok())).await,
-            };
-            match stored {
-                Err(failure)
-                    if !matches!(failure.code(), ExitCode::Conflict | ExitCode::Damaged) =>
-                {
-                    return Err(failure);
-                }
-                stored => reads.push((key, before, stored)),
-            }
-        }
-        Ok(reads)
-    }
-
-    /// Reads a key unless its state is known, and stores its parts. A lost value counts as stored if an earlier backup has its parts.
-    async fn complete(&self, key: &Key, mut known: Option<KeyState>) -> Outcome<Stored> {
-        'attempts: for _ in 0..KEY_ATTEMPTS {
-            let state = match known.take() {
-                Some(state) => state,
-                None => self.range.read_one(key).await?,
-            };
-            let (count, mut versions, mut lost) = (state.versions.len(), Vec::new(), Vec::new());
-            for version in state.versions {
-                match retry(self.range.patience, || self.store_parts(key, &version.value)).await {
-                    Err(failure) if failure.code() == ExitCode::Conflict => continue 'attempts,
-                    Err(failure) if failure.code() == ExitCode::Damaged => {
-                        lost.push((self.range.name_version(key, &version, count), failure));
-                    }
-                    Err(failure) => return Err(failure),
-                    Ok(()) => versions.push(version),
-                }
-            }
-            return Ok(Stored { state: KeyState { versions, ..state }, lost });
-        }
-        Err(Failure::new(
-            ExitCode::Conflict,
-            format!("Its value was replaced {KEY_ATTEMPTS} times during the copy."),
-        ))
-    }
-
-    async fn store_parts(&self, key: &Key, value: &GetValue) -> Outcome<()> {
-        let (Some(manifest), mut end) = (&value.large, 0) else { return Ok(()) };
-        for part in &manifest.parts {
-            let range = end..end + u64::from(part.length);
-            end = range.end;
-            if self.parts().stored_by.contains_key(&part.hash.0) {
-                continue;
-            }
-            let mut pieces =
-                pieces::of_value(&self.range.client, (&self.range.bucket, key), value, range);
-            let mut bytes = Vec::with_capacity(part.length as usize);
-            while let Some(piece) = pieces.try_next().await? {
-                bytes.extend_from_slice(&piece);
-            }
-            if !is_part(&bytes, part) {
-                return Err(Failure::new(
-                    ExitCode::Damaged,
-                    "A part of its value has a wrong hash.",
-                ));
-            }
-            let file =
-                format!("{}/{}", Parts::folder(&self.range.bucket, self.number), hex(part.hash));
-            let written = self.repository.write(&file, bytes.into(), PutMode::Overwrite).await?;
-            let mut parts = self.parts();
-            if parts.stored_by.insert(part.hash.0, self.number).is_none() {
-                parts.bytes += written;
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// The backup that is being written.
@@ -398,6 +291,8 @@ struct Backup {
     folder: String,
     files: u64,
     counts: Counts,
+    /// The keys that the previous backup has too.
+    surviving_keys: u64,
     /// The exit code for the keys that were left out.
     worst: Option<ExitCode>,
     progress: KeyProgress,
@@ -416,6 +311,108 @@ struct Draft {
 }
 
 impl Backup {
+    fn new(chain: Chain, number: u64, options: &CreateArguments, output: Output) -> Backup {
+        let keys = chain.manifests.first().map(|it| it.counts.keys);
+        Backup {
+            is_full: options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len()),
+            chain,
+            number,
+            folder: format!("{number}/{:016x}", rand::random::<u64>()),
+            files: 0,
+            counts: Counts::default(),
+            surviving_keys: 0,
+            worst: None,
+            progress: KeyProgress::begin(output, &format!("Backup {number}"), keys),
+            output,
+        }
+    }
+
+    /// Leaves out a bucket that is deleted meanwhile, as if that had happened before the start.
+    async fn save_all(
+        &mut self,
+        client: &Client,
+        buckets: Vec<Bucket>,
+        (prefix, options): (&Bytes, &CreateArguments),
+    ) -> Outcome<Vec<SavedBucket>> {
+        let mut saved = Vec::new();
+        // A name with its generation never reaches a later bucket of that name.
+        for (pinned, bucket) in pinned_names(&buckets).into_iter().zip(buckets) {
+            let (name, before) =
+                (bucket.name.clone(), (self.counts, self.surviving_keys, self.worst));
+            let patience = deadline(&options.connection);
+            let range = KeyRange {
+                client: client.clone(),
+                bucket: pinned.clone(),
+                prefix: prefix.clone(),
+                patience,
+            };
+            match self.save(bucket, range, !options.no_reuse).await {
+                Ok(bucket) => saved.push(bucket),
+                Err(failure) if failure.code() == ExitCode::NotFound => {
+                    if pinned_names(&export::listed(client).await?).contains(&pinned) {
+                        return Err(failure);
+                    }
+                    (self.counts, self.surviving_keys, self.worst) = before;
+                    self.output.warn(&format!(
+                        "bucket {name} was deleted during the backup, which does not contain it."
+                    ));
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(saved)
+    }
+
+    /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
+    async fn check_missing_keys(&self, client: &Client, options: &CreateArguments) -> Outcome<()> {
+        let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
+        let (before, number) = (previous.counts.keys, previous.number);
+        let missing = before.saturating_sub(self.surviving_keys);
+        if missing == 0 {
+            return Ok(());
+        }
+        let copies = previous
+            .buckets
+            .iter()
+            .map(|it| disks::least_copies(client, &it.bucket.settings))
+            .min();
+        let disks = Disks::of(&disks::statuses(client, options.connection.timeout).await);
+        let may_be_lost = disks.loss_since(&previous.disks, copies.unwrap_or(1)) == Loss::Possible;
+        let is_emptied = self.counts.keys == 0 && before >= GUARDED_DELETES as u64;
+        let mut what = format!(
+            "the cluster lacks {} of the {} in backup {number}",
+            units::count(missing),
+            units::plural(before, "key")
+        );
+        if may_be_lost {
+            what += ", and enough disks were replaced since then to lose writes";
+        }
+        if is_emptied || may_be_lost && missing * 2 > before {
+            return Err(Failure::new(ExitCode::Refused, format!("no backup was made: {what}"))
+                .advise(
+                    "If the cluster has lost them, kv restore --existing keep brings them back.",
+                )
+                .advise("If they were deleted on purpose, continue with --full --no-reuse."));
+        }
+        if may_be_lost {
+            self.output.warn(&format!("{what}. If they were not deleted, run kv restore --backup {number} --existing keep."));
+        }
+        Ok(())
+    }
+
+    /// Frees the space of a failed run, which may have filled the disk. The parts of large values stay for the next run.
+    async fn remove_files(&self) {
+        let repository = &self.chain.repository;
+        let removal = async {
+            for file in repository.list(&self.folder).await?.keys() {
+                repository.remove(file).await?;
+            }
+            Outcome::Ok(())
+        };
+        // The store may be what has failed. A prune after the next backup removes the rest.
+        let _ = tokio::time::timeout(CLEAN_UP_PATIENCE, removal).await;
+    }
+
     async fn save(
         &mut self,
         bucket: Bucket,
@@ -423,9 +420,9 @@ impl Backup {
         reuses: bool,
     ) -> Outcome<SavedBucket> {
         let [mut before, previous] =
-            [(); 2].map(|()| self.chain.cursor(&range.bucket, &range.prefix));
+            [(); 2].map(|()| self.chain.cursor(&bucket.name, &range.prefix));
         let s3_configuration =
-            retry(range.patience, || s3_configuration(&range.client, &bucket)).await?;
+            retry(range.patience, || buckets::s3_configuration(&range.client, &bucket)).await?;
         let saved = SavedBucket {
             bucket,
             s3_configuration,
@@ -436,7 +433,7 @@ impl Backup {
         let mut draft =
             Draft { saved, keys: Vec::new(), data: Vec::new(), parts: BTreeSet::new(), previous };
         let (mut scan, mut reads) = (range.scan(), InFlight::new());
-        let source = Arc::new(self.source(range, reuses).await?);
+        let source = Arc::new(Source::new(range, &self.chain, self.number, reuses).await?);
         loop {
             let mut batch = Batch::new();
             while batch.has_room()
@@ -445,6 +442,7 @@ impl Backup {
                 let (listed, digest) = (scan.take(&key), before.take(&key));
                 if !self.is_full && listed.as_ref().is_some_and(|it| it.digest == Some(digest)) {
                     self.counts.keys += 1;
+                    self.surviving_keys += 1;
                     self.progress.advance();
                 } else {
                     // A copy, so that the key does not keep its page in memory.
@@ -473,24 +471,6 @@ impl Backup {
         Ok(draft.saved)
     }
 
-    async fn source(&self, range: KeyRange, reuses: bool) -> Outcome<Source> {
-        let (repository, number) = (self.chain.repository.clone(), self.number);
-        let mut stored_by = self.chain.parts(&range.bucket).await?.stored_by;
-        if reuses {
-            // The parts that an interrupted run has stored.
-            let files = repository.list(&Parts::folder(&range.bucket, number)).await?;
-            let hashes =
-                files.keys().filter_map(|it| u128::from_str_radix(it.rsplit_once('/')?.1, 16).ok());
-            stored_by.extend(hashes.map(|hash| (hash.to_be_bytes(), number)));
-        }
-        Ok(Source {
-            range,
-            repository,
-            number,
-            parts: Mutex::new(KnownParts { stored_by, bytes: 0 }),
-        })
-    }
-
     async fn add(&mut self, draft: &mut Draft, reads: Vec<Read>) -> Outcome<()> {
         for (key, before, stored) in reads {
             let (digest, entry) = match stored {
@@ -507,12 +487,17 @@ impl Backup {
                     self.leave_out(draft, nothing, vec![(name, failure)]).await?
                 }
             };
-            self.counts.keys += u64::from(digest != 0);
+            self.counts.keys += u64::from(digest != ABSENT);
+            self.surviving_keys += u64::from(digest != ABSENT && before != ABSENT);
             self.progress.advance();
-            if digest == if self.is_full { 0 } else { before } {
+            let saved = if self.is_full { ABSENT } else { before };
+            if digest == saved {
                 continue;
             }
-            *(if digest == 0 { &mut self.counts.deleted } else { &mut self.counts.changed }) += 1;
+            match digest {
+                ABSENT => self.counts.deleted += 1,
+                _ => self.counts.changed += 1,
+            }
             for part in parts_of(&entry) {
                 draft.parts.insert(part.hash.0);
                 self.progress.carry(part.length as usize);
@@ -548,10 +533,7 @@ impl Backup {
             let digest = u128::from_be_bytes(ContentHash::of_piece(&encode(&intact)).0).max(1);
             return Ok((digest, intact));
         }
-        while let Some(earlier) = draft.previous.peek().await?.filter(|it| *it < key) {
-            draft.previous.take(&earlier);
-        }
-        draft.previous.take_entry(key).await
+        draft.previous.seek_entry(key).await
     }
 
     async fn end_chunk(&mut self, draft: &mut Draft) -> Outcome<()> {
@@ -569,8 +551,7 @@ impl Backup {
             name: format!("{}/{kind}-{}", self.folder, self.files),
             hash: hex(ContentHash::of_piece(&content)),
         };
-        self.counts.bytes +=
-            self.chain.repository.write(&file.name, content.into(), PutMode::Overwrite).await?;
+        self.counts.bytes += self.chain.repository.write(&file.name, content.into()).await?;
         Ok(file)
     }
 }

@@ -1,22 +1,18 @@
-//! `kv backup ls`, `verify` and `prune`. They need no cluster.
+//! `kv backup ls` and `verify`. They need no cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use clap::Args;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvorum_protocol::Key;
 use kvorum_protocol::message::KeyVersions;
 use serde_json::{Value, json};
 
 use crate::copy::backup::chain::{Chain, Counts, Manifest, parts_of};
-use crate::copy::backup::repository::{Location, Repository, backup_of};
+use crate::copy::backup::choice::Choice;
+use crate::copy::backup::repository::Repository;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Table, units};
-
-/// The files that a prune removes at the same time.
-const REMOVALS: usize = 16;
 
 pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()> {
     let columns = [
@@ -65,9 +61,13 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
 
 pub(super) async fn verify(
     repository: &Repository,
-    only: Option<u64>,
+    only: Option<Choice>,
     output: Output,
 ) -> Outcome<()> {
+    let only = match only {
+        Some(choice) => Some(choice.resolve(repository).await?),
+        None => None,
+    };
     let (document, verdict) = check(repository, only, output).await?;
     if output.is_json() {
         output.json(&document)?;
@@ -76,12 +76,12 @@ pub(super) async fn verify(
 }
 
 /// Returns the report for `--json`, and a failure if there is damage.
-async fn check(
+pub(super) async fn check(
     repository: &Repository,
     only: Option<u64>,
     output: Output,
 ) -> Outcome<(Value, Outcome<()>)> {
-    let mut numbers = repository.chosen(only).await?;
+    let mut numbers = repository.existing().await?;
     if let Some(number) = only {
         numbers = Chain::read(repository, number)
             .await?
@@ -95,7 +95,16 @@ async fn check(
         Check { repository, parts: BTreeMap::new(), faults: BTreeSet::new(), is_intact: false };
     let (mut intact, mut damaged) = (Vec::new(), Vec::new());
     for number in numbers {
+        let faults = check.faults.clone();
         check.backup(number, output).await?;
+        if !check.is_intact && repository.is_pruned(number).await {
+            if only == Some(number) {
+                return Err(repository.pruned(number));
+            }
+            output.remark(&format!("kv: backup {number} was pruned meanwhile"));
+            check.faults = faults;
+            continue;
+        }
         if check.is_intact { &mut intact } else { &mut damaged }.push(number);
     }
     let document = json!({ "intact": intact, "damaged": damaged, "faults": check.faults });
@@ -180,68 +189,5 @@ impl Check<'_> {
             }
             read => read.map(Some),
         }
-    }
-}
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct PruneArguments {
-    #[command(flatten)]
-    location: Location,
-    /// Keep this many full backups, each with its incremental ones
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-    keep_full: u32,
-    /// Only show what would be removed
-    #[arg(long)]
-    dry_run: bool,
-    /// Remove old backups without reading all files of the newest one first
-    #[arg(long)]
-    no_verify: bool,
-}
-
-pub(super) async fn prune(options: &PruneArguments, output: Output) -> Outcome<()> {
-    let (repository, &PruneArguments { keep_full, dry_run, no_verify, .. }) =
-        (&options.location.open()?, options);
-    let mut pruned = repository.chosen(None).await?;
-    let newest = pruned[pruned.len() - 1];
-    let (mut files, mut needed, mut kept) =
-        (repository.list("").await?, BTreeSet::new(), Vec::new());
-    for _ in 0..keep_full {
-        let Some(&last) = pruned.last() else { break };
-        // Nothing is removed unless the backups that stay have all their files.
-        let chain = Chain::read(repository, last).await?;
-        needed.extend(chain.check_files(&files).await?);
-        kept.splice(..0, pruned.drain(pruned.len().saturating_sub(chain.manifests.len())..));
-    }
-    if !(pruned.is_empty() || dry_run || no_verify) {
-        check(repository, Some(newest), output)
-            .await?
-            .1
-            .map_err(|it| it.advise("Nothing was removed."))?;
-    }
-    // A higher number belongs to a run that may still be writing.
-    files
-        .retain(|file, _| backup_of(file).is_some_and(|it| it <= newest) && !needed.contains(file));
-    let step =
-        Step::begin(output, if dry_run { "Would prune" } else { "Pruning" }, files.len() as u64);
-    if !dry_run {
-        if let Some(&last) = pruned.last() {
-            repository.mark_pruned(last).await?;
-        }
-        let removals = stream::iter(files.keys())
-            .map(|file| repository.remove(file))
-            .buffer_unordered(REMOVALS);
-        removals.map_ok(|()| step.advance(1)).try_collect::<()>().await?;
-        (1..=newest).for_each(|number| repository.remove_leftovers(number));
-    }
-    let bytes = files.values().sum();
-    step.end(&format!(
-        "{}, {}; backup {} is the oldest that stays",
-        units::plural(pruned.len() as u64, "backup"),
-        units::bytes(bytes),
-        kept[0]
-    ));
-    match output.is_json() {
-        true => output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run })),
-        false => Ok(()),
     }
 }

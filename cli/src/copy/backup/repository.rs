@@ -6,27 +6,22 @@
 //! 17/ATTEMPT/data-N       msgpack: the values of those keys
 //! 17/ATTEMPT/parts-N      msgpack: for each part of a bucket's large values, the backup that stores it
 //! 17/parts/BUCKET/HASH    one part
+//! completed/17            empty; written after the manifest, so that the loss of the newest one is noticed
 //! pruned/12               empty; written before the backups up to 12 are removed
 //! ```
 //!
 //! A file is a zstd frame, followed by a skippable frame with the first 16 bytes of its BLAKE3 hash. It appears whole or not at all.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use clap::Args;
-use futures_util::TryStreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use kvorum_protocol::ContentHash;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::local::LocalFileSystem;
-use object_store::path::Path;
-use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use tokio::task::spawn_blocking;
 
 use crate::terminal::exit_code::ExitCode;
@@ -38,99 +33,6 @@ const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
 /// No file is larger when it is decompressed.
 const FILE_BYTES: usize = 1 << 30;
 
-/// The default time for one S3 request: enough for a part of 64 MiB at 1 Mbit/s.
-const S3_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// One of these must be set. The library would otherwise ask the cloud's metadata service, and hang on other machines.
-const CREDENTIALS: [&str; 5] = [
-    "AWS_ACCESS_KEY_ID",
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_METADATA_ENDPOINT",
-];
-
-#[derive(Debug, Clone, Args)]
-pub(crate) struct Location {
-    /// A directory, or s3://BUCKET/PATH; AWS_ENDPOINT_URL selects another store than Amazon's
-    repository: PathBuf,
-}
-
-impl Location {
-    fn url(&self) -> Option<(&str, &str)> {
-        let text = self.repository.to_str()?;
-        // A mistyped URL must not become a local directory.
-        text.split_once("://").or(text.starts_with("s3:").then_some(("", "")))
-    }
-
-    pub(super) fn create(&self) -> Outcome<Repository> {
-        if self.url().is_none() {
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.repository);
-            made.map_err(|error| Failure::file("create", &self.repository, &error))?;
-        }
-        self.open()
-    }
-
-    pub(super) fn open(&self) -> Outcome<Repository> {
-        let (path, name) = (&self.repository, self.repository.display().to_string());
-        let store = match self.url() {
-            None => {
-                fs::read_dir(path).map_err(|error| Failure::file("open", path, &error))?;
-                let files = LocalFileSystem::new_with_prefix(path);
-                files.map(|it| Arc::new(it.with_fsync(true)) as _)
-            }
-            Some(("s3", _))
-                if CREDENTIALS
-                    .iter()
-                    .all(|it| std::env::var_os(it).is_none_or(|it| it.is_empty())) =>
-            {
-                return Err(Failure::usage(format!("there are no credentials for {name}"))
-                    .advise("Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."));
-            }
-            Some(("s3", rest)) if rest.starts_with(|it: char| it.is_ascii_alphanumeric()) => {
-                s3(rest.split_once('/').unwrap_or((rest, "")))
-            }
-            Some(_) => {
-                return Err(Failure::usage(format!(
-                    "{name} is neither a directory nor s3://BUCKET/PATH"
-                )));
-            }
-        };
-        let store =
-            store.map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
-        Ok(Repository {
-            store,
-            name: name.into(),
-            directory: self.url().is_none().then(|| path.clone()),
-        })
-    }
-}
-
-fn s3((bucket, path): (&str, &str)) -> Result<Arc<dyn ObjectStore>, Error> {
-    // This fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    // Plain HTTP is used only if the endpoint's URL says so.
-    let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_allow_http(true);
-    if std::env::var_os("AWS_TIMEOUT").is_none() {
-        builder = builder.with_config(
-            AmazonS3ConfigKey::Client(ClientConfigKey::Timeout),
-            format!("{}s", S3_TIMEOUT.as_secs()),
-        );
-    }
-    // The library panics on an invalid URL.
-    let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-    let url = format!("{}/{bucket}", endpoint.as_deref().unwrap_or("https://s3.amazonaws.com"));
-    if !url.parse::<hyper::Uri>().is_ok_and(|it| matches!(it.scheme_str(), Some("http" | "https")))
-        || reqwest::Url::parse(&url).is_err()
-    {
-        return Err(Error::Generic {
-            store: "S3",
-            source: format!("{url} is not an HTTP URL. Check AWS_ENDPOINT_URL").into(),
-        });
-    }
-    Ok(Arc::new(PrefixStore::new(builder.build()?, Path::parse(path)?)))
-}
-
 #[derive(Clone)]
 pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
@@ -139,6 +41,14 @@ pub(super) struct Repository {
 }
 
 impl Repository {
+    pub(super) fn new(
+        store: Arc<dyn ObjectStore>,
+        name: &str,
+        directory: Option<PathBuf>,
+    ) -> Repository {
+        Repository { store, name: name.into(), directory }
+    }
+
     pub(super) fn damaged(&self, file: &str, fault: &str) -> Failure {
         Failure::new(ExitCode::Damaged, format!("the repository {} is damaged or incomplete: {file} {fault}", self.name))
             .detail("file", file)
@@ -156,21 +66,72 @@ impl Repository {
             _ if text.contains("NoSuchBucket") => ExitCode::Usage,
             _ => ExitCode::Unavailable,
         };
-        let root =
-            std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source()).last();
-        let cause = root.map_or(text, |it| it.to_string()).replace('\n', " ");
+        let cause = root_cause(error);
         let element = |name| Some(cause.split_once(name)?.1.split_once('<')?.0);
         let cause = element("<Code>")
             .map_or(cause.clone(), |code| format!("{code} {}", element("<Message>").unwrap_or("")));
-        Failure::new(code, format!("cannot {doing} {}/{file}: {}", self.name, cause.trim_end()))
+        let failure = Failure::new(
+            code,
+            format!("cannot {doing} {}/{file}: {}", self.name, cause.trim_end()),
+        );
+        if cause.contains("UnknownIssuer") {
+            failure.advise("Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.")
+        } else if cause.contains("CaUsedAsEndEntity") {
+            failure.advise("The store's certificate is marked as an authority. Make one with basicConstraints=CA:FALSE.")
+        } else {
+            failure
+        }
+    }
+
+    /// Fails unless the store answers a listing, or reports a failure of its own.
+    pub(super) async fn check_answers(&self) -> Outcome<()> {
+        match self.store.list(Some(&"pruned".into())).next().await {
+            Some(Err(error)) if !error.to_string().contains("status code: 5") => {
+                Err(self.failure("list", "", &error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if an S3 store refuses the conditional put with which a backup ends.
+    pub(super) async fn check_can_commit(&self) -> Outcome<()> {
+        if self.directory.is_some() {
+            return Ok(());
+        }
+        let file = "completed/0";
+        match self.store.put_opts(&file.into(), Bytes::new().into(), PutMode::Create.into()).await {
+            Ok(_) | Err(Error::AlreadyExists { .. }) => Ok(()),
+            Err(error) => Err(self
+                .failure("write", file, &error)
+                .advise("The store must allow puts, also with If-None-Match.")),
+        }
+    }
+
+    /// Stores a file unless it exists.
+    pub(super) async fn create(&self, file: &str, content: Bytes) -> Outcome<()> {
+        let Some(directory) = &self.directory else {
+            let put = self
+                .store
+                .put_opts(&file.into(), pack(&content).into(), PutMode::Create.into())
+                .await;
+            return match put {
+                // A retried request finds the file that its first attempt has written.
+                Err(_) if self.read(file).await == Ok(content) => Ok(()),
+                put => put.map(drop).map_err(|error| self.failure("write", file, &error)),
+            };
+        };
+        let created = create_file(&directory.join(file), &pack(&content));
+        created.map_err(|error| {
+            Failure::unavailable(format!("cannot write {}/{file}: {error}", self.name))
+        })
     }
 
     /// Compresses and stores a file, and returns its size.
-    pub(super) async fn write(&self, file: &str, content: Bytes, mode: PutMode) -> Outcome<u64> {
+    pub(super) async fn write(&self, file: &str, content: Bytes) -> Outcome<u64> {
         let packed =
             spawn_blocking(move || pack(&content)).await.expect("compressing does not panic");
         let bytes = packed.len() as u64;
-        let put = self.store.put_opts(&file.into(), packed.into(), mode.into()).await;
+        let put = self.store.put(&file.into(), packed.into()).await;
         put.map(|_| bytes).map_err(|error| self.failure("write", file, &error))
     }
 
@@ -189,7 +150,41 @@ impl Repository {
     pub(super) async fn list(&self, folder: &str) -> Outcome<BTreeMap<String, u64>> {
         let files =
             self.store.list(Some(&folder.into())).map_ok(|it| (it.location.to_string(), it.size));
-        files.try_collect().await.map_err(|error| self.failure("list", "", &error))
+        files.try_collect().await.map_err(|error| self.failure("list", folder, &error))
+    }
+
+    /// The files below all numbered folders. Other folders, such as `lost+found`, may be unreadable.
+    pub(super) async fn list_backups(&self) -> Outcome<BTreeMap<String, u64>> {
+        let names = match &self.directory {
+            Some(directory) => {
+                let entries =
+                    fs::read_dir(directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+                let entries = entries.map_err(|error| Failure::file("list", directory, &error))?;
+                Vec::from_iter(
+                    entries
+                        .iter()
+                        .filter(|it| it.path().is_dir())
+                        .map(|it| it.file_name().display().to_string()),
+                )
+            }
+            None => {
+                let top = self
+                    .store
+                    .list_with_delimiter(None)
+                    .await
+                    .map_err(|error| self.failure("list", "", &error))?;
+                let paths = top
+                    .common_prefixes
+                    .into_iter()
+                    .chain(top.objects.into_iter().map(|it| it.location));
+                paths.filter_map(|it| Some(it.parts().next()?.as_ref().to_owned())).collect()
+            }
+        };
+        let mut files = BTreeMap::new();
+        for number in BTreeSet::from_iter(names.iter().filter_map(|it| it.parse::<u32>().ok())) {
+            files.append(&mut self.list(&number.to_string()).await?);
+        }
+        Ok(files)
     }
 
     /// The numbers of the backups that are not pruned, including those whose manifests are missing.
@@ -201,30 +196,71 @@ impl Repository {
                 .collect()
         };
         let pruned = numbers(self.list("pruned").await?).last().copied().unwrap_or(0);
-        let newest = numbers(self.list("manifests").await?).last().copied().unwrap_or(0);
+        let mut known = numbers(self.list("completed").await?);
+        known.append(&mut numbers(self.list("manifests").await?));
+        let newest = known.last().copied().unwrap_or(0);
         // A prune always keeps a backup.
         Ok((pruned + 1..=newest.max(pruned + u64::from(pruned > 0))).collect())
     }
 
-    /// Like [`Repository::numbers`], for commands that need a backup. With `only`, just that one.
-    pub(super) async fn chosen(&self, only: Option<u64>) -> Outcome<Vec<u64>> {
-        let mut numbers = self.numbers().await?;
-        numbers.retain(|it| only.is_none_or(|only| only == *it));
-        let which = only.map_or(String::new(), |it| format!(" {it}"));
-        match numbers.is_empty() {
-            true => {
-                Err(Failure::new(ExitCode::NotFound, format!("{} has no backup{which}", self.name))
-                    .advise("kv backup ls lists the backups that are complete and not pruned."))
+    /// Like [`Repository::numbers`], for commands that need a backup.
+    pub(super) async fn existing(&self) -> Outcome<Vec<u64>> {
+        let numbers = self.numbers().await?;
+        if numbers.is_empty() {
+            return Err(Failure::new(ExitCode::NotFound, format!("{} has no backup", self.name))
+                .advise("kv backup ls lists the backups that are complete and not pruned."));
+        }
+        Ok(numbers)
+    }
+
+    /// Whether a prune has removed this backup, perhaps while it was being read.
+    pub(super) async fn is_pruned(&self, number: u64) -> bool {
+        self.numbers()
+            .await
+            .is_ok_and(|numbers| numbers.first().is_some_and(|oldest| number < *oldest))
+    }
+
+    /// Replaces a report of damage if a prune has caused it.
+    pub(super) async fn unless_pruned<T>(&self, number: u64, result: Outcome<T>) -> Outcome<T> {
+        match result {
+            Err(failure) if failure.code() == ExitCode::Damaged && self.is_pruned(number).await => {
+                Err(self.pruned(number))
             }
-            false => Ok(numbers),
+            result => result,
         }
     }
 
-    /// Marks all backups up to this one as removed, in one step.
-    pub(super) async fn mark_pruned(&self, number: u64) -> Outcome<()> {
-        let file = format!("pruned/{number}");
+    pub(super) fn pruned(&self, number: u64) -> Failure {
+        Failure::new(
+            ExitCode::NotFound,
+            format!("backup {number} of {} was pruned meanwhile", self.name),
+        )
+    }
+
+    /// Records that the manifest of this backup has been written.
+    pub(super) async fn mark_completed(&self, number: u64) -> Outcome<()> {
+        let file = format!("completed/{number}");
         let put = self.store.put(&file.as_str().into(), Bytes::new().into()).await;
         put.map(drop).map_err(|error| self.failure("write", &file, &error))
+    }
+
+    /// Marks all backups up to this one as removed, in one step. If the disk has no room for that, it first removes some `unneeded` files.
+    pub(super) async fn mark_pruned(
+        &self,
+        number: u64,
+        unneeded: impl IntoIterator<Item = &String>,
+    ) -> Outcome<()> {
+        let (file, mut unneeded) = (format!("pruned/{number}"), unneeded.into_iter());
+        loop {
+            let Err(error) = self.store.put(&file.as_str().into(), Bytes::new().into()).await
+            else {
+                return Ok(());
+            };
+            match unneeded.next().filter(|_| is_full(&error)) {
+                Some(other) => self.remove(other).await?,
+                None => return Err(self.failure("write", &file, &error)),
+            }
+        }
     }
 
     pub(super) async fn remove(&self, file: &str) -> Outcome<()> {
@@ -236,7 +272,7 @@ impl Repository {
 
     /// In a directory, removes a finished backup's empty folders, and the half-written files of killed runs, which no listing shows.
     pub(super) fn remove_leftovers(&self, number: u64) {
-        fn clean(root: &std::path::Path, folder: &str) {
+        fn clean(root: &Path, folder: &str) {
             for entry in fs::read_dir(root.join(folder)).into_iter().flatten().flatten() {
                 let file = format!("{folder}/{}", entry.file_name().display());
                 if entry.file_type().is_ok_and(|it| it.is_dir()) {
@@ -250,6 +286,42 @@ impl Repository {
         }
         self.directory.iter().for_each(|root| clean(root, &number.to_string()));
     }
+}
+
+fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
+}
+
+pub(super) fn root_cause(error: &Error) -> String {
+    causes(error).last().map(|it| it.to_string().replace('\n', " ")).unwrap_or_default()
+}
+
+fn is_full(error: &Error) -> bool {
+    let mut kinds = causes(error).filter_map(|it| Some(it.downcast_ref::<io::Error>()?.kind()));
+    kinds.any(|it| matches!(it, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+}
+
+/// Writes a file durably unless it exists. The library would need hard links for that, which FAT and exFAT lack.
+fn create_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let folder = path.parent().expect("it is in the repository");
+    fs::create_dir_all(folder)?;
+    // These are a new file's usual permissions, which the umask narrows.
+    let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+    let mut file = tempfile::Builder::new().permissions(permissions).tempfile_in(folder)?;
+    file.write_all(bytes)?;
+    file.as_file().sync_all()?;
+    match file.persist_noclobber(path) {
+        Ok(_) => {}
+        Err(refused) if refused.error.kind() == io::ErrorKind::AlreadyExists => {
+            return Err(refused.error);
+        }
+        // Some file systems have neither links nor an exclusive rename. An empty file then takes the name first.
+        Err(refused) => {
+            File::create_new(path)?;
+            refused.file.persist(path)?;
+        }
+    }
+    folder.ancestors().take(2).try_for_each(|it| File::open(it)?.sync_all())
 }
 
 /// The backup under whose number a file is stored; `None` for manifests, markers and the files of other programs.

@@ -4,22 +4,25 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use kvorum_client::Client;
-use kvorum_protocol::message::{Bucket, KeyState, KeyVersions};
+use kvorum_protocol::message::{Bucket, KeyState};
 use kvorum_protocol::{BucketName, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
-use crate::copy::backup::repository::Location;
+use crate::copy::backup::choice::Choice;
+use crate::copy::backup::location::Location;
 use crate::copy::buckets;
 use crate::copy::scan::{Batch, KeyRange, lower};
-use crate::copy::write::missing::{Done, Existing};
-use crate::copy::write::target::{Open, Target, drop_expired};
+use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
+use crate::copy::write::value::LargeValues;
+use crate::copy::write::{Done, Doubts, Existing};
 use crate::keys::transfer::{InFlight, KeyProgress, deadline};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};
@@ -32,17 +35,24 @@ Examples:
   kv restore backups                                     the newest backup, into an empty cluster
   kv restore backups --bucket shop --existing keep       only the keys that are missing
   kv restore backups --backup 17 --bucket shop --into old
+  kv restore backups --backup 2030-01-31                 the last backup of that day, or before it
   kv restore s3://acme/kv --existing replace --delete    exactly the state of the backup
 ";
+
+/// The restore stops once this many keys have failed for reasons of their own.
+const FAILED_KEYS: usize = 100;
+
+/// S3 gateways apply lifecycle rules for up to a second after their removal.
+const GATEWAY_DELAY: Duration = Duration::from_secs(2);
 
 /// Arguments of `kv restore`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RestoreArguments {
     #[command(flatten)]
     location: Location,
-    /// The backup [default: the newest]
-    #[arg(long, value_name = "NUMBER")]
-    backup: Option<u64>,
+    /// The backup: a number, latest, or the newest that began by a time in UTC, such as 2030-01-31
+    #[arg(long, value_name = "WHICH", default_value = "latest")]
+    backup: Choice,
     /// Only this bucket; may be given several times
     #[arg(long = "bucket", short, value_name = "BUCKET")]
     buckets: Vec<BucketName>,
@@ -70,22 +80,26 @@ struct Tally {
     kept: u64,
     deleted: u64,
     expired: u64,
+    /// The keys that the backup could not read in full.
+    left_out: u64,
+    #[serde(skip)]
+    failures: Vec<Failure>,
 }
 
 pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<ExitCode> {
-    let repository = options.location.open()?;
-    let backup = repository.chosen(options.backup).await?.pop().expect("one is chosen");
+    let repository = options.location.open().await?;
+    let backup = options.backup.resolve(&repository).await?;
     let chain = Chain::read(&repository, backup).await?;
     let (chosen, prefix) = options.select(&chain.manifests[0])?;
     let client =
         connect_with(&options.connection, output, |it| it.deadline(deadline(&options.connection)))
             .await?;
-    let restore = Restore { options, chain: &chain, client, prefix };
+    let restore = Restore { options, chain: &chain, client, prefix, output };
     let mut found = Vec::new();
     for saved in &chosen {
         found.push(restore.check_target(saved).await?);
     }
-    let total = restore.check_files(&chosen, output).await?;
+    let total = repository.unless_pruned(backup, restore.check_files(&chosen).await).await?;
     if total == 0 && !options.prefix.is_empty() && !options.delete {
         return Err(Failure::new(
             ExitCode::NotFound,
@@ -102,38 +116,16 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         Tally { backup, ..Tally::default() },
     );
     for (saved, target) in chosen.iter().zip(targets) {
-        if let Err(failure) = restore.write(saved, &target, (&mut progress, &mut tally)).await {
-            let again = if options.existing.is_some() { "" } else { " with --existing replace" };
-            let stopped = Failure::new(
-                ExitCode::Unknown,
-                format!("The restore is incomplete. Run it again{again}."),
-            );
-            return Err(failure
-                .advice()
-                .iter()
-                .fold(stopped.advise(failure.message()), Failure::advise)
-                .detail("done", serde_json::json!(tally)));
+        tally.left_out +=
+            saved.left_out.iter().filter(|it| it.as_bytes().starts_with(&restore.prefix)).count()
+                as u64;
+        let written = restore.write(saved, &target, (&mut progress, &mut tally)).await;
+        if let Err(failure) = repository.unless_pruned(backup, written).await {
+            tally.failures.push(failure);
+            break;
         }
     }
-    let others = [
-        (tally.unchanged, "unchanged"),
-        (tally.kept, "kept with a different value"),
-        (tally.deleted, "deleted"),
-        (tally.expired, "had expired"),
-    ];
-    let others = others
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, what)| format!(", {} {what}", units::count(*count)));
-    progress.end(&format!(
-        "{} written{}",
-        units::plural(tally.written, "key"),
-        String::from_iter(others)
-    ));
-    if output.is_json() {
-        output.json(&tally)?;
-    }
-    Ok(ExitCode::Success)
+    tally.report(options, progress, output)
 }
 
 impl RestoreArguments {
@@ -168,6 +160,7 @@ struct Restore<'a> {
     chain: &'a Chain,
     client: Client,
     prefix: Bytes,
+    output: Output,
 }
 
 impl Restore<'_> {
@@ -219,7 +212,8 @@ impl Restore<'_> {
     }
 
     /// Reads all files that the restore needs, and counts its keys.
-    async fn check_files(&self, chosen: &[&SavedBucket], output: Output) -> Outcome<u64> {
+    async fn check_files(&self, chosen: &[&SavedBucket]) -> Outcome<u64> {
+        let output = self.output;
         let (mut progress, mut keys) = (
             KeyProgress::begin(
                 output,
@@ -257,22 +251,46 @@ impl Restore<'_> {
             Some(found) => found,
             None => buckets::create(&self.client, &self.wanted(saved)).await?,
         };
-        if is_new || self.replaces_bucket() {
+        let takes_settings = is_new || self.replaces_bucket();
+        if takes_settings {
             buckets::update(&self.client, &mut bucket, &saved.bucket.settings).await?;
-            // A copy under another name must not become public, or expire its objects.
-            if let Some(configuration) =
-                saved.s3_configuration.clone().filter(|_| bucket.name == saved.bucket.name)
-            {
-                buckets::set_s3_configuration(&self.client, &bucket, configuration).await?;
-            }
         }
+        self.restore_s3_configuration(saved, &bucket, takes_settings).await?;
         Ok(bucket)
     }
 
-    async fn target(&self, saved: &SavedBucket, bucket: &Bucket) -> Outcome<Target> {
+    async fn restore_s3_configuration(
+        &self,
+        saved: &SavedBucket,
+        bucket: &Bucket,
+        takes_settings: bool,
+    ) -> Outcome<()> {
+        let found = buckets::s3_configuration(&self.client, bucket).await?.unwrap_or_default();
+        // A copy under another name must not become public, or expire its objects.
+        let wanted = saved
+            .s3_configuration
+            .clone()
+            .filter(|_| takes_settings && bucket.name == saved.bucket.name);
+        match wanted {
+            Some(wanted) if wanted != found => {
+                buckets::set_s3_configuration(&self.client, bucket, wanted).await?;
+                if !found.is_empty() {
+                    tokio::time::sleep(GATEWAY_DELAY).await;
+                }
+            }
+            None if !found.is_empty() && saved.s3_configuration.as_ref() != Some(&found) => self.output.warn(&format!(
+                "bucket {} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects.",
+                bucket.name
+            )),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    async fn copier(&self, saved: &SavedBucket, bucket: &Bucket) -> Outcome<Copier> {
         let source =
             Arc::new((self.chain.parts(&saved.bucket.name).await?, self.chain.repository.clone()));
-        let open: Open = Box::new(move |_, value| {
+        let large_values = LargeValues::new(move |_, value| {
             let (source, parts) =
                 (source.clone(), value.large.clone().map_or(Vec::new(), |it| it.parts));
             stream::iter(parts)
@@ -282,14 +300,12 @@ impl Restore<'_> {
                 })
                 .boxed()
         });
-        let mut target = Target::new(
+        Ok(Copier::new(
             self.range(bucket),
             [&saved.bucket.settings, &bucket.settings],
             (self.existing(), deadline(&self.options.connection)),
-            open,
-        );
-        target.verifies_versions = true;
-        Ok(target)
+            large_values,
+        ))
     }
 
     async fn write(
@@ -298,10 +314,10 @@ impl Restore<'_> {
         bucket: &Bucket,
         (progress, tally): (&mut KeyProgress, &mut Tally),
     ) -> Outcome<()> {
-        let target = Arc::new(self.target(saved, bucket).await?);
+        let copier = Arc::new(self.copier(saved, bucket).await?);
         let (mut cursor, mut scan, mut writes) = (
             self.chain.cursor(&saved.bucket.name, &self.prefix),
-            target.range.scan(),
+            copier.target.range.scan(),
             InFlight::new(),
         );
         loop {
@@ -311,14 +327,16 @@ impl Restore<'_> {
             {
                 let is_listed = scan.take(&key).is_some();
                 let (digest, mut entry) = cursor.take_entry(key).await?;
-                drop_expired(&mut entry.versions);
+                drop_expired(&mut entry.versions, self.client.time_ms());
                 tally.expired += u64::from(digest != 0 && entry.versions.is_empty());
-                let deletes = self.options.delete
-                    && is_listed
-                    && saved.left_out.binary_search(&entry.key).is_err();
+                let is_left_out = saved.left_out.binary_search(&entry.key).is_ok();
+                let deletes = self.options.delete && is_listed && !is_left_out;
                 if deletes || !entry.versions.is_empty() {
                     let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
-                    batch.push(entry, bytes);
+                    let source_lacks_before_ms =
+                        is_left_out.then_some(self.chain.manifests[0].ended_ms);
+                    let doubts = Doubts { target_may_be_damaged: true, source_lacks_before_ms };
+                    batch.push(Wanted { entry, found: None, doubts }, bytes);
                 }
             }
             if batch.items.is_empty() {
@@ -327,7 +345,7 @@ impl Restore<'_> {
             for done in writes
                 .begin(
                     batch.weight(),
-                    write_batch(target.clone(), batch.items, self.options.existing.is_none()),
+                    write_batch(copier.clone(), batch.items, self.options.existing.is_none()),
                 )
                 .await
             {
@@ -343,35 +361,112 @@ impl Restore<'_> {
 
 /// The keys of a target that `is_empty` need not be read first.
 async fn write_batch(
-    target: Arc<Target>,
-    entries: Vec<KeyVersions>,
+    copier: Arc<Copier>,
+    mut keys: Vec<Wanted>,
     is_empty: bool,
-) -> Vec<(KeyVersions, Outcome<Done>)> {
+) -> Vec<(Wanted, Outcome<Written>)> {
     let found = match is_empty {
-        true => vec![Ok(KeyState::default()); entries.len()],
-        false => target.range.read(&Vec::from_iter(entries.iter().map(|it| it.key.clone()))).await,
+        true => vec![Ok(KeyState::default()); keys.len()],
+        false => {
+            copier
+                .target
+                .range
+                .read(&Vec::from_iter(keys.iter().map(|it| it.entry.key.clone())))
+                .await
+        }
     };
-    let keys = Vec::from_iter(entries.into_iter().zip(found.into_iter().map(Result::ok)));
-    let done = target.write(&keys).await;
-    keys.into_iter().map(|(entry, _)| entry).zip(done).collect()
+    for (wanted, found) in keys.iter_mut().zip(found) {
+        wanted.found = found.ok();
+    }
+    let written = copier.write(&keys).await;
+    keys.into_iter().zip(written).collect()
 }
 
 impl Tally {
+    /// A failure that concerns only its key does not stop the others.
     fn add(
         &mut self,
-        done: Vec<(KeyVersions, Outcome<Done>)>,
+        batch: Vec<(Wanted, Outcome<Written>)>,
         progress: &mut KeyProgress,
     ) -> Outcome<()> {
-        for (entry, done) in done {
-            *match done? {
-                Done::Written if entry.versions.is_empty() => &mut self.deleted,
-                Done::Written => &mut self.written,
-                Done::Unchanged => &mut self.unchanged,
-                Done::Kept => &mut self.kept,
-            } += 1;
+        for (Wanted { entry, .. }, written) in batch {
+            let done = written.and_then(|Written { done, lost }| match lost.is_empty() {
+                true => Ok(done),
+                false => {
+                    let message = format!(
+                        "cannot write {}: a file of its value was pruned or damaged meanwhile",
+                        key_text(&entry.key)
+                    );
+                    Err(Failure::new(ExitCode::Damaged, message))
+                }
+            });
+            match done {
+                Ok(Done::Written) if entry.versions.is_empty() => self.deleted += 1,
+                Ok(Done::Written) => self.written += 1,
+                Ok(Done::Unchanged) => self.unchanged += 1,
+                Ok(Done::Kept) => self.kept += 1,
+                Ok(Done::Expired) => self.expired += 1,
+                Err(failure) => {
+                    let is_of_key = matches!(
+                        failure.code(),
+                        ExitCode::Damaged | ExitCode::Conflict | ExitCode::Usage
+                    );
+                    if !is_of_key || self.failures.len() >= FAILED_KEYS {
+                        return Err(failure);
+                    }
+                    self.failures.push(failure);
+                }
+            }
             progress.advance();
             parts_of(&entry).for_each(|part| progress.carry(part.length as usize));
         }
         Ok(())
+    }
+
+    fn report(
+        &self,
+        options: &RestoreArguments,
+        progress: KeyProgress,
+        output: Output,
+    ) -> Outcome<ExitCode> {
+        if let Some(last) = self.failures.last() {
+            let again = if options.existing.is_some() { "" } else { " with --existing replace" };
+            let stopped = Failure::new(
+                ExitCode::Unknown,
+                format!("The restore is incomplete. Run it again{again}."),
+            );
+            let causes = self
+                .failures
+                .iter()
+                .map(Failure::message)
+                .chain(last.advice().iter().map(String::as_str));
+            return Err(causes
+                .fold(stopped, Failure::advise)
+                .detail("done", serde_json::json!(self)));
+        }
+        let others = [
+            (self.unchanged, "unchanged"),
+            (self.kept, "kept with a different value"),
+            (self.deleted, "deleted"),
+            (self.expired, "had expired"),
+        ];
+        let others = others
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, what)| format!(", {} {what}", units::count(*count)));
+        progress.end(&format!(
+            "{} written{}",
+            units::plural(self.written, "key"),
+            String::from_iter(others)
+        ));
+        if output.is_json() {
+            output.json(self)?;
+        }
+        if self.left_out == 0 {
+            return Ok(ExitCode::Success);
+        }
+        let count = units::plural(self.left_out, "key");
+        Err(Failure::new(ExitCode::Damaged, format!("The restore is complete except for {count} that the backup could not read in full."))
+            .advise("An older backup may have the missing values: restore it with --prefix KEY --existing beside."))
     }
 }

@@ -78,7 +78,14 @@ impl<R: Read> Read for Decoded<R> {
         self.decoder.read(buffer).map_err(|error| {
             let format = self.format;
             let cause = format!("cannot decode the {format} data, which may be cut off or damaged");
-            io::Error::new(error.kind(), format!("{cause}: {error}"))
+            // These decoders refuse some sound files, such as those with trailing zeros or a very long window.
+            let advice = match format {
+                "UTF-16" => String::new(),
+                tool => {
+                    format!(". If `{tool} -t FILE` accepts it, run: {tool} -dc FILE | kv import")
+                }
+            };
+            io::Error::new(error.kind(), format!("{cause}: {error}{advice}"))
         })
     }
 }

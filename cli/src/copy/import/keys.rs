@@ -12,7 +12,7 @@ use crate::copy::import::lines::Wrong;
 use crate::copy::import::seen::Seen;
 use crate::copy::import::source::{Entry, Item, Source};
 use crate::copy::line::Held;
-use crate::copy::write::missing::Existing;
+use crate::copy::write::Existing;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
 
@@ -240,7 +240,7 @@ mod tests {
     use super::Keys;
     use crate::copy::import::source::Source;
     use crate::copy::import::source::tests::{HEAD, options};
-    use crate::copy::write::missing::Existing;
+    use crate::copy::write::Existing;
 
     /// The number of keys, or the lines of the error message.
     fn check(text: String, existing: Existing) -> Result<u64, Vec<String>> {

@@ -2,7 +2,7 @@
 //!
 //! `members.json` identifies source and target by their nodes. `BUCKET.pairs` lists keys in order, each with a digest of the source and one
 //! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
-//! source's bucket that the target's is a copy of.
+//! source's bucket that the target's is a copy of. `BUCKET.disks` has the ids of the source's disks.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -52,7 +52,7 @@ impl State {
             for entry in fs::read_dir(directory).map_err(unusable)?.flatten() {
                 let file = entry.path();
                 let extension = file.extension().unwrap_or_default();
-                if extension == "pairs" || extension == "generation" {
+                if ["pairs", "generation", "disks"].iter().any(|it| extension == *it) {
                     fs::remove_file(&file).map_err(unusable)?;
                 }
             }

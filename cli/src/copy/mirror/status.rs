@@ -27,8 +27,9 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 /// Once the buckets have not been compared for this long, that counts as lag: a new one may be missing.
 const BUCKETS_LATE: Duration = Duration::from_secs(30);
 
-/// The most keys with lost versions to remember. Further ones count as failures, and are retried.
+/// The most keys of a bucket with lost values to remember, and to warn of. Further ones are only counted.
 const INCOMPLETE_KEYS: usize = 10_000;
+const WARNED_KEYS: usize = 100;
 
 /// The metrics endpoint serves this many connections at once, each for at most this long.
 const SCRAPES: usize = 16;
@@ -55,8 +56,25 @@ struct Progress {
     /// The times of the first and the latest failure since the last success, and that failure.
     failing: Option<([Instant; 2], Failure)>,
     warned_at: Option<Instant>,
-    /// For each key, the names of the versions that could not be copied because the source has lost them.
-    lost: BTreeMap<(BucketName, Key), Vec<String>>,
+    lost: BTreeMap<BucketName, Losses>,
+    /// Why the target's own lost values are unknown.
+    unchecked: Option<Failure>,
+}
+
+/// How a key of the target differs from the source for good.
+#[derive(PartialEq)]
+pub(super) enum Lost {
+    /// The target lacks the values with these names, and the source can no longer read them.
+    Values(Vec<String>),
+    /// The target keeps the key with this name, which the source seems to have lost with its disks.
+    Key(String),
+}
+
+/// The losses of a bucket since its last scan began.
+#[derive(Default)]
+struct Losses {
+    keys: BTreeMap<Key, Lost>,
+    further_keys: usize,
 }
 
 impl Status {
@@ -68,6 +86,7 @@ impl Status {
             failing: None,
             warned_at: None,
             lost: BTreeMap::new(),
+            unchecked: None,
         };
         Status { output, progress: Mutex::new(progress) }
     }
@@ -77,16 +96,15 @@ impl Status {
     }
 
     pub(super) fn add(&self, bucket: BucketName, changes: Arc<Changes>) {
-        // The bucket may be a new one of that name. If not, its first scan finds the lost versions again.
-        self.progress().lost.retain(|(other, _), _| *other != bucket);
         self.progress().buckets.insert(bucket, changes);
     }
 
     pub(super) fn remove(&self, bucket: &BucketName) {
         self.progress().buckets.remove(bucket);
-        self.progress().lost.retain(|(other, _), _| other != bucket);
-        self.output
-            .warn(&format!("the source no longer has bucket {bucket}. The target keeps it."));
+        self.forget_losses(bucket);
+        self.output.warn(&format!(
+            "the source no longer has bucket {bucket}. The target's bucket stays, but lacks the keys whose deletes were copied before."
+        ));
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
@@ -111,45 +129,95 @@ impl Status {
             Some(([progress.failing.as_ref().map_or(now, |([first, _], _)| *first), now], failure));
     }
 
-    /// Records the versions of a key that the source has lost, and warns of each once.
-    pub(super) fn note_lost(
-        &self,
-        bucket: &BucketName,
-        key: &Key,
-        names: Vec<String>,
-    ) -> Outcome<()> {
-        let (mut progress, place) = (self.progress(), (bucket.plain().detached(), key.detached()));
-        let known = progress.lost.remove(&place).unwrap_or_default();
-        let message = |name: &str| format!("cannot copy {name}: it is lost in the source");
-        if progress.lost.len() >= INCOMPLETE_KEYS {
-            return Err(Failure::new(ExitCode::Damaged, message(&names.join(", "))));
-        }
-        for name in names.iter().filter(|name| !known.contains(name)) {
-            self.output.warn(&message(name));
-        }
-        progress.lost.insert(place, names);
-        Ok(())
+    /// A scan finds the losses again.
+    pub(super) fn forget_losses(&self, bucket: &BucketName) {
+        self.progress().lost.remove(&bucket.plain());
     }
 
-    /// Records that the target has all versions of a key.
-    pub(super) fn note_complete(&self, bucket: &BucketName, key: &Key) {
+    /// Records what the source has lost of a key, and warns of it.
+    pub(super) fn note_lost(&self, bucket: &BucketName, key: &Key, lost: Lost) {
         let mut progress = self.progress();
-        if !progress.lost.is_empty() {
-            progress.lost.remove(&(bucket.plain().into_owned(), key.clone()));
+        let losses = progress.lost.entry(bucket.plain().detached()).or_default();
+        let known = losses.keys.remove(key);
+        match &lost {
+            _ if known.as_ref() == Some(&lost) || losses.keys.len() > WARNED_KEYS => {}
+            _ if losses.keys.len() == WARNED_KEYS => {
+                self.output.warn(&format!(
+                    "the source has lost further keys of bucket {}, which are not named",
+                    bucket.plain()
+                ));
+            }
+            Lost::Values(names) => names.iter().for_each(|name| {
+                self.output.warn(&format!("cannot copy {name}: it is lost in the source"))
+            }),
+            Lost::Key(name) => self.output.warn(&format!(
+                "the target keeps {name}: the source may have lost it with its replaced disks"
+            )),
+        }
+        match losses.keys.len() < INCOMPLETE_KEYS {
+            true => drop(losses.keys.insert(key.detached(), lost)),
+            false => losses.further_keys += 1,
         }
     }
 
-    /// Fails if the target lacks a version that the source has lost.
-    pub(super) fn check_complete(&self) -> Outcome<()> {
-        let lost = Vec::from_iter(self.progress().lost.values().flatten().cloned());
-        if lost.is_empty() {
-            return Ok(());
+    /// Records that the target has a key as the source has it.
+    pub(super) fn note_complete(&self, bucket: &BucketName, key: &Key) {
+        if let Some(losses) = self.progress().lost.get_mut(&bucket.plain()) {
+            losses.keys.remove(key);
         }
-        let count = units::plural(lost.len() as u64, "value");
-        let message = format!("The copy is complete except for {count} that the source has lost.");
-        Err(Failure::new(ExitCode::Damaged, message)
-            .detail("lost", lost)
-            .advise("kv repair ls, run against the source, says how to remove a lost value."))
+    }
+
+    /// Whether the target keeps keys of this bucket that the source seems to have lost.
+    pub(super) fn keeps_keys(&self, bucket: &BucketName) -> bool {
+        let keeps = |it: &Losses| {
+            it.further_keys > 0 || it.keys.values().any(|it| matches!(it, Lost::Key(_)))
+        };
+        self.progress().lost.get(&bucket.plain()).is_some_and(keeps)
+    }
+
+    /// Records why the target's lost values cannot be listed, if they cannot.
+    pub(super) fn note_unchecked(&self, failure: Option<Failure>) {
+        let before = std::mem::replace(&mut self.progress().unchecked, failure.clone());
+        if let (None, Some(failure)) = (before, failure) {
+            self.output
+                .warn(&format!("the target has lost large values, but the mirror {failure}"));
+        }
+    }
+
+    /// Fails if a loss keeps the target from being equal to the source.
+    pub(super) fn check_complete(&self) -> Outcome<()> {
+        let progress = self.progress();
+        let (mut values, mut keys) = (Vec::new(), Vec::new());
+        for lost in progress.lost.values().flat_map(|it| it.keys.values()) {
+            match lost {
+                Lost::Values(names) => values.extend(names.iter().cloned()),
+                Lost::Key(name) => keys.push(name.clone()),
+            }
+        }
+        let count = values.len()
+            + keys.len()
+            + progress.lost.values().map(|it| it.further_keys).sum::<usize>();
+        if count == 0 {
+            let Some(failure) = &progress.unchecked else { return Ok(()) };
+            return Err(Failure::new(ExitCode::Damaged, format!("The target has lost large values, but the mirror {failure}"))
+                .advise("Give its token the right *:read, and upgrade the target's nodes. The mirror then copies those values again."));
+        }
+        let message = format!(
+            "The copy is complete except for {} that the source has lost.",
+            units::plural(count as u64, "value")
+        );
+        let mut failure = Failure::new(ExitCode::Damaged, message);
+        if !values.is_empty() {
+            failure = failure
+                .advise("kv repair ls, run against the source, says how to remove a lost value.");
+        }
+        if !keys.is_empty() {
+            failure = failure
+                .advise("Disks of the source were replaced, and the target keeps the keys that have vanished or gone back since.")
+                .advise("Export them from the target, and import them into the source. Or accept the loss with --once --overwrite.");
+        }
+        values.append(&mut keys);
+        Err(failure.detail("lost", values))
     }
 
     /// The latest failure, if there has been nothing but failures for this long.
@@ -219,7 +287,8 @@ impl Status {
     fn metrics(&self) -> String {
         let Counts { written, deleted, scans, errors, .. } = self.counts();
         let pending: usize = self.progress().buckets.values().map(|it| it.queue().len()).sum();
-        let incomplete = self.progress().lost.len();
+        let incomplete: usize =
+            self.progress().lost.values().map(|it| it.keys.len() + it.further_keys).sum();
         let metrics = [
             (
                 "lag_seconds",
@@ -229,7 +298,7 @@ impl Status {
             ("pending_keys", "Keys that wait to be copied.", pending as f64),
             (
                 "incomplete_keys",
-                "Keys that lack a value because the source has lost it.",
+                "Keys that differ because the source has lost a value.",
                 incomplete as f64,
             ),
             ("written_total", "Keys written to the target.", written as f64),

@@ -1,187 +1,199 @@
 //! Makes a key hold exactly the wanted values: for `--existing replace` of an import or a restore, and for a mirror.
 //!
-//! The key is read from a quorum and compared. Plain values are put with the context of that read, under random operation ids, so that the
-//! nodes do not treat them as retries of an earlier import. A CRDT state or timestamped value is merged in if the merge yields exactly that
-//! value. Otherwise the key is deleted first, and is briefly absent. Another read confirms the result.
+//! The key is read from a quorum and compared. A put can replace only all siblings of that read at once. So if one must go, every wanted
+//! value is put as a further sibling, and only the last put carries the context. The operation ids are random, so that the nodes do not
+//! treat these puts as retries of an earlier import. Another read confirms the result.
+//!
+//! A CRDT state or timestamped value is merged in if the merge yields exactly that value. Otherwise the key is deleted first, and is
+//! briefly absent.
 
-use kvorum_client::{Bucket, OperationError, PutError};
-use kvorum_protocol::limits::INLINE_VALUE_BYTES;
-use kvorum_protocol::mergeable::State;
-use kvorum_protocol::message::GetDone;
-use kvorum_protocol::{ErrorClass, Key, MergeRule};
+use kvorum_protocol::limits::{INLINE_VALUE_BYTES, SIBLING_BYTES, SIBLINGS};
+use kvorum_protocol::{ErrorClass, MergeRule};
 
-use crate::copy::line::Held;
-use crate::copy::write::missing::{self, Content, Done, WritePolicy};
-use crate::copy::write::pieces::Incoming;
-use crate::terminal::output::units;
+use crate::copy::write::compare::{Comparison, Difference, Expiry, has_seen, joined};
+use crate::copy::write::value::Value;
+use crate::copy::write::{Done, Existing, Found, KeyWrite, Put};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
 
 /// The maximum number of attempts to write a key.
 const ATTEMPTS: usize = 3;
 
-/// The replacement of one key.
-pub(crate) struct Replacement<'a> {
-    pub(crate) bucket: &'a Bucket,
-    pub(crate) key: &'a Key,
-    pub(crate) policy: &'a WritePolicy,
-    /// Whether the key was changed, even if a later step failed.
-    pub(crate) has_written: bool,
-}
-
-impl Replacement<'_> {
-    /// Replaces the key's values. `incoming[i]` streams the bytes of `wanted[i]` if that value is large. Returns `None` if other writes
-    /// keep interfering.
-    ///
-    /// # Errors
-    /// All values [have expired](missing::has_expired), or the key cannot be read or written.
-    pub(crate) async fn make_equal(
-        &mut self,
-        wanted: &[Held],
-        incoming: &mut [Option<Incoming>],
-    ) -> Result<Option<Done>, PutError> {
-        let merged = merged(self.policy.settings.rule, wanted);
+impl KeyWrite<'_> {
+    pub(super) async fn make_equal(&mut self, wanted: &[Value]) -> Outcome<Done> {
+        let merged = merged(self.rule(), wanted);
         let wanted = merged.as_ref().map_or(wanted, std::slice::from_ref);
-        // Streamed pieces cannot be read twice.
-        let attempts = if incoming.iter().any(Option::is_some) { 1 } else { ATTEMPTS };
-        let mut expired_ms = 0;
-        for attempt in 0..=attempts {
-            let found = self.policy.read(self.bucket, self.key).await?;
-            if self.is_equal(&found, wanted, units::now_ms().max(expired_ms)).await? {
-                return Ok(Some(if self.has_written { Done::Written } else { Done::Unchanged }));
+        // Values have expired up to this time. A node may know of a later one.
+        let mut now_ms = self.target.range.client.time_ms();
+        for attempt in 0..=ATTEMPTS {
+            let live = Vec::from_iter(wanted.iter().filter(|it| it.is_live(now_ms)));
+            wanted.iter().filter(|it| !it.is_live(now_ms)).for_each(Value::skip);
+            if live.is_empty() && !wanted.is_empty() {
+                return Ok(Done::Expired);
+            }
+            let found = self.read(Existing::Replace).await?;
+            let (difference, spared) = self.differ(live, &found, now_ms).await?;
+            let has_no_room = self.rule() == MergeRule::Consensus && !spared.is_empty();
+            // A value that was just written and is absent has expired by the nodes' clocks.
+            let may_expire = self.is_renewed()
+                || attempt > 1 && merged.as_ref().is_some_and(|it| it.expires_at_ms.is_some());
+            if difference.is_empty() || self.has_written && may_expire && found.values.is_empty() {
+                return Ok(self.done());
             }
             match &merged {
-                // The key was deleted and restored, and is still absent. So the value has expired by the nodes' clocks.
-                Some(held)
-                    if attempt > 1 && held.expires_at_ms.is_some() && found.values.is_empty() =>
-                {
-                    return Ok(Some(Done::Written));
+                _ if has_no_room => return Ok(Done::Kept),
+                _ if attempt == ATTEMPTS => {}
+                _ if wanted.is_empty() && spared.is_empty() => self.delete(&found).await?,
+                Some(value) if !self.restore(&found, value, attempt > 0).await? => {
+                    return Ok(Done::Expired);
                 }
-                _ if attempt == attempts => {}
-                _ if wanted.is_empty() => self.delete(&found).await?,
-                Some(held) => self.restore(&found, held, attempt > 0).await?,
-                None => expired_ms = self.put(&found, wanted, incoming).await?,
+                Some(_) => {}
+                None => now_ms = now_ms.max(self.put_siblings(&found, difference, spared).await?),
+            }
+            if !self.lost.is_empty() {
+                return Ok(self.done());
             }
         }
-        Ok(None)
+        Err(self.contended())
     }
 
-    async fn is_equal(
+    /// Importing a CSV row restarts the bucket's default TTL, so it is written even if the value is unchanged.
+    fn is_renewed(&self) -> bool {
+        self.policy().bucket_ttl && self.policy().settings.ttl_ms.is_some_and(|ttl_ms| ttl_ms > 0)
+    }
+
+    /// Also returns the values that are not wanted, but must stay.
+    async fn differ<'v>(
         &self,
-        found: &GetDone,
-        wanted: &[Held],
+        wanted: Vec<&'v Value>,
+        found: &'v Found,
         now_ms: u64,
-    ) -> Result<bool, OperationError> {
-        let WritePolicy { settings, bucket_ttl, .. } = self.policy;
-        // Importing a CSV row restarts the bucket's default TTL, so write it even if the value is unchanged.
-        let is_renewed = *bucket_ttl && settings.ttl_ms.is_some_and(|ttl_ms| ttl_ms > 0);
-        if is_renewed && !self.has_written {
-            return Ok(false);
-        }
-        let has_stamp_to_ignore =
-            wanted.iter().all(|it| it.plain) && settings.rule == MergeRule::LossyLww;
-        let lacks_time = |it: &Held| {
-            it.plain
-                && it.about.written_ms.is_some()
-                && found.values.iter().all(|there| there.about.written_ms != it.about.written_ms)
+    ) -> Outcome<(Difference<'v>, Vec<&'v Value>)> {
+        let comparison = Comparison {
+            times: self.policy().compares_times,
+            expiry: if self.is_renewed() { Expiry::NoEarlierIfGiven } else { Expiry::Equal },
+            verifies: self.doubts.target_may_be_damaged && !self.has_written,
+            ..Comparison::EXACT
         };
-        if self.policy.compares_times && !self.has_written && wanted.iter().any(lacks_time) {
-            return Ok(false);
+        let comparisons =
+            if self.is_renewed() && !self.has_written { &[][..] } else { &[comparison] };
+        let found = found.values.iter().filter(|it| it.is_live(now_ms)).collect();
+        let mut difference =
+            Difference::between(wanted, found, comparisons).await.map_err(|it| self.unread(it))?;
+        let mut spared = Vec::new();
+        for value in std::mem::take(&mut difference.extra) {
+            match self.may_be_last_copy(value).await? {
+                true => spared.push(value),
+                false => difference.extra.push(value),
+            }
         }
-        let verify = if self.has_written { &[] } else { wanted };
-        let mut there = Vec::new();
-        for value in &found.values {
-            let content = Content::read(self.bucket, self.key, value, has_stamp_to_ignore, verify);
-            let Some(content) = content.await? else { return Ok(false) };
-            let expires_at_ms = content.expires_at_ms.filter(|_| !is_renewed);
-            there.push(Content { expires_at_ms, ..content });
-        }
-        let mut wanted: Vec<Content> = wanted.iter().map(Content::of).collect();
-        for values in [&mut there, &mut wanted] {
-            values.retain(|value| value.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
-            values.sort();
-        }
-        Ok(there == wanted || (is_renewed && there.is_empty()))
+        Ok((difference, spared))
     }
 
-    /// Puts all values with the context of `found`, so that they replace the stored values and become siblings of each other. Returns
-    /// the latest expiry time that has passed by the nodes' clocks, or 0.
-    async fn put(
+    /// Puts the missing values, and removes the extra ones. Returns the latest expiry time that has passed by the nodes' clocks, or 0.
+    async fn put_siblings(
         &mut self,
-        found: &GetDone,
-        wanted: &[Held],
-        incoming: &mut [Option<Incoming>],
-    ) -> Result<u64, PutError> {
-        let (mut expired_ms, mut live) = (0, wanted.len());
-        for (held, incoming) in wanted.iter().zip(incoming) {
-            let (pieces, context) = (incoming.take(), found.context.as_ref());
-            match self.policy.put(self.bucket, self.key, held, pieces, context, None).await {
-                Ok(_) => self.has_written = true,
-                Err(PutError::Operation(error)) if missing::has_expired(&error) && live > 1 => {
-                    live -= 1;
-                    expired_ms = expired_ms.max(held.expires_at_ms.unwrap_or(0));
+        found: &Found,
+        difference: Difference<'_>,
+        spared: Vec<&Value>,
+    ) -> Outcome<u64> {
+        let Difference { present, missing, extra } = difference;
+        present.iter().for_each(|(value, _)| value.skip());
+        let mut puts = Vec::from_iter(missing.into_iter().map(|value| (value, None)));
+        // A large value may turn out to be lost, which must be known before anything is removed.
+        puts.sort_by_key(|(value, _)| !value.is_large());
+        if !extra.is_empty() {
+            let kept = present.into_iter().map(|(value, copy)| (value, Some(copy)));
+            puts.extend(kept.chain(spared.into_iter().map(|copy| (copy, Some(copy)))));
+        }
+        let (mut count, mut bytes) =
+            (found.values.len(), found.values.iter().map(|it| it.stored.len()).sum::<usize>());
+        let (mut expired_ms, mut has_removed) = (0, found.values.is_empty());
+        for (index, &(value, copy)) in puts.iter().enumerate() {
+            let is_complete = self.lost.is_empty();
+            if !is_complete && copy.is_some() && !has_removed {
+                break;
+            }
+            // A put that replaces nothing is refused at these limits. Only then does a removal come before the last put.
+            let is_crowded = count >= SIBLINGS || bytes >= SIBLING_BYTES;
+            let removes =
+                !extra.is_empty() && is_complete && (is_crowded || index + 1 == puts.len());
+            if removes && !has_removed {
+                self.check_can_be_written_again(&puts[index + 1..]).await?;
+            }
+            let context = found.context.clone().filter(|_| removes || has_removed);
+            let put = self.put(value, copy.filter(|_| !has_removed), |put| match &context {
+                Some(context) => put.context(context.clone()),
+                None => put.sibling(),
+            });
+            match put.await? {
+                Put::Stored(_) => {
+                    (count, bytes, has_removed) =
+                        (count + 1, bytes + value.stored.len(), has_removed || removes)
                 }
-                // Another write has intervened, which the next read shows.
-                Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {}
-                Err(error) => return Err(error),
+                Put::Expired => expired_ms = expired_ms.max(value.expires_at_ms.unwrap_or(0)),
+                Put::NoRoom(failure) => return Err(failure),
+                // The next read shows what another write has left.
+                Put::Lost | Put::Overtaken => {}
             }
         }
         Ok(expired_ms)
     }
 
-    async fn delete(&mut self, found: &GetDone) -> Result<(), OperationError> {
+    /// Refuses to remove the target's large values before their turn, unless the source still has them.
+    async fn check_can_be_written_again(&self, later: &[(&Value, Option<&Value>)]) -> Outcome<()> {
+        for (value, copy) in later.iter().filter(|(value, _)| value.is_large()) {
+            let is_spared = copy.is_some_and(|copy| std::ptr::eq(copy, *value));
+            if is_spared || value.is_lost().await.map_err(|it| self.unread(it))? {
+                let cause = "the source has lost one of its values, and the key has no room for further siblings";
+                return Err(Failure::new(
+                    ExitCode::Damaged,
+                    format!("cannot {}: {cause}", self.doing),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete(&mut self, found: &Found) -> Outcome<()> {
         let Some(context) = found.context.clone().filter(|it| !it.is_empty()) else {
             return Ok(());
         };
-        match self
-            .bucket
-            .delete(self.key.to_bytes())
-            .context(context)
-            .deadline(self.policy.deadline)
-            .send()
-            .await
-        {
+        let delete = self.bucket.delete(self.key.to_bytes()).context(context);
+        match delete.deadline(self.policy().deadline).send().await {
             Ok(_) => self.has_written = true,
             // Another write has intervened, which the next read shows.
             Err(error) if matches!(error.class(), ErrorClass::NotFound | ErrorClass::Conflict) => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(self.failed(&error)),
         }
         Ok(())
     }
 
     /// Writes a CRDT state or timestamped value, deleting the key first if a merge would give another result. It always deletes after a
-    /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge.
-    async fn restore(
-        &mut self,
-        found: &GetDone,
-        held: &Held,
-        has_failed: bool,
-    ) -> Result<(), OperationError> {
-        let rule = self.policy.settings.rule;
+    /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge. Returns false if the value
+    /// has expired.
+    async fn restore(&mut self, found: &Found, value: &Value, has_failed: bool) -> Outcome<bool> {
+        let rule = self.rule();
         let is_in_the_way = found.values.iter().any(|there| match rule {
-            MergeRule::LossyLww => missing::has_seen(rule, &there.value, &held.stored),
-            _ => joined(&there.value, held).is_none_or(|joined| joined != held.stored),
+            MergeRule::LossyLww => has_seen(rule, &there.stored, &value.stored),
+            _ => joined(&there.stored, &value.stored).is_none_or(|joined| joined != value.stored),
         });
         // The cluster rejects an oversized state, so the key must not be deleted for it.
-        let fits = !rule.is_mergeable() || held.stored.len() <= INLINE_VALUE_BYTES;
+        let fits = !rule.is_mergeable() || value.stored.len() <= INLINE_VALUE_BYTES;
         if fits && (is_in_the_way || has_failed) {
             self.delete(found).await?;
         }
-        self.policy.join(self.bucket, self.key, held).await?;
-        self.has_written = true;
-        Ok(())
+        self.join(value).await
     }
 }
 
 /// Merges a key's lines into one value, if they are CRDT states or timestamped values.
-fn merged(rule: MergeRule, wanted: &[Held]) -> Option<Held> {
-    wanted.iter().filter(|held| !held.plain).cloned().reduce(|one, other| match rule {
-        MergeRule::LossyLww if missing::has_seen(rule, &one.stored, &other.stored) => one,
+fn merged(rule: MergeRule, wanted: &[Value]) -> Option<Value> {
+    let values =
+        wanted.iter().filter(|value| !value.is_plain).map(|it| it.with_stored(it.stored.clone()));
+    values.reduce(|one, other| match rule {
+        MergeRule::LossyLww if has_seen(rule, &one.stored, &other.stored) => one,
         MergeRule::LossyLww => other,
-        _ => Held { stored: joined(&one.stored, &other).expect("checked when read"), ..other },
+        _ => other.with_stored(joined(&one.stored, &other.stored).expect("checked when read")),
     })
-}
-
-/// Merges `held` into the stored CRDT state `there`; `None` if they cannot be decoded or merged.
-fn joined(there: &bytes::Bytes, held: &Held) -> Option<bytes::Bytes> {
-    let [there, other] = [there, &held.stored].map(|stored| State::decode(stored.clone()).ok());
-    Some(there?.taking_in(&other?).ok()?.encode())
 }

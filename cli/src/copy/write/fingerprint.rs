@@ -35,18 +35,9 @@ impl Fingerprint {
         value: &GetValue,
     ) -> Result<Fingerprint, OperationError> {
         let Some(manifest) = &value.large else { return Ok(Fingerprint::of(&value.value)) };
-        match Fingerprint::of_manifest(manifest) {
-            Some(known) => Ok(known),
-            None => Fingerprint::by_reading(bucket, key, value).await,
+        if let Some(known) = Fingerprint::of_manifest(manifest) {
+            return Ok(known);
         }
-    }
-
-    /// Reads all of a large value, which also shows that enough of its fragments are intact.
-    pub(super) async fn by_reading(
-        bucket: &Bucket,
-        key: &Key,
-        value: &GetValue,
-    ) -> Result<Fingerprint, OperationError> {
         let mut reader = bucket.open(key.to_bytes(), value).send().await?;
         let mut hasher = Hasher::default();
         while let Some(bytes) = reader.next().await? {

@@ -1,124 +1,155 @@
 //! Makes the versions of a key in a bucket with versioning equal to those of the source.
 //!
-//! A version can only be added as the newest. So the oldest wanted versions stay as far as the target has them in order, the rest is
-//! appended, and all other versions are removed. If the target lacks an old version, readers briefly see it as the current one.
-//! A version that has to be appended again, but is lost in the source, is read from the target's own copy.
+//! A version can only be added as the newest. So the oldest wanted versions stay as far as the target has them in order, and the rest is
+//! appended. Only then are the other versions removed. If the target lacks an old version, readers briefly see it as the current one.
 
-use kvorum_client::{PutError, Source};
-use kvorum_protocol::limits::VERSIONS;
-use kvorum_protocol::message::{KeyVersion, KeyVersions};
-use kvorum_protocol::{Key, RequestError, VersionEdit};
+use kvorum_protocol::{RequestError, VersionEdit};
 
-use crate::copy::write::missing::{Done, Existing};
-use crate::copy::write::pieces::Incoming;
-use crate::copy::write::target::{Target, is_lost};
+use crate::copy::write::compare::{Comparison, Metadata};
+use crate::copy::write::value::Value;
+use crate::copy::write::{Done, Existing, KeyWrite, Put};
 use crate::terminal::failure::Outcome;
 
-pub(super) async fn write(target: &Target, wanted: &KeyVersions) -> Outcome<Done> {
-    let (key, found) = (&wanted.key, target.range.read_one(&wanted.key).await?.versions);
-    let (mut missing, mut edits) = (&wanted.versions[..], Vec::new());
-    for there in found.iter().rev() {
-        match missing.split_last() {
-            Some((oldest, newer))
-                if target.is_copy(key, oldest, there).await?
-                    && is_intact(target, key, there).await? =>
-            {
-                missing = newer;
-                let tags = oldest.value.about.tags();
-                if tags != there.value.about.tags() {
-                    edits.push((
-                        there.revision(),
-                        VersionEdit::Retag { prefix: String::new(), tags: tags.to_vec() },
-                    ));
-                }
+/// The steps that make a history equal. Each list has the oldest version first.
+struct Plan<'v> {
+    /// Versions of the target, each with the wanted one whose tags it gets.
+    retags: Vec<(&'v Value, &'v Value)>,
+    appends: Vec<&'v Value>,
+    removals: Vec<&'v Value>,
+}
+
+impl KeyWrite<'_> {
+    /// `wanted` has the newest version first.
+    pub(super) async fn write_history(&mut self, wanted: &[Value]) -> Outcome<Done> {
+        // Each round but the last finds a version that the source has lost.
+        loop {
+            let is_lost = |value: &&Value| value.dot.is_some_and(|dot| self.lost.contains(&dot));
+            let (lost, intact): (Vec<&Value>, Vec<&Value>) = wanted.iter().partition(is_lost);
+            if intact.is_empty() && !lost.is_empty() {
+                // The target's older values are better than none.
+                return Ok(self.done());
             }
-            _ => edits.push((there.revision(), VersionEdit::Remove)),
+            let found =
+                self.target.found(self.key, &self.target.range.read_one(self.key).await?.versions);
+            let plan = self.plan(intact, &found, lost.iter().any(|it| it.is_null)).await?;
+            let changes_existing = !plan.retags.is_empty() || !plan.removals.is_empty();
+            if changes_existing && self.policy().existing != Existing::Replace && !wanted.is_empty()
+            {
+                return Ok(Done::Kept);
+            }
+            if self.apply(plan).await? {
+                return Ok(self.done());
+            }
         }
     }
-    if missing.is_empty() && edits.is_empty() {
-        return Ok(Done::Unchanged);
-    }
-    if target.policy.existing != Existing::Replace
-        && !edits.is_empty()
-        && !wanted.versions.is_empty()
-    {
-        return Ok(Done::Kept);
-    }
-    let mut appends = Vec::new();
-    for version in missing.iter().rev() {
-        let is_removed = |it: &&KeyVersion| edits.contains(&(it.revision(), VersionEdit::Remove));
-        let removed = match version.value.large {
-            Some(_) => Vec::from_iter(found.iter().filter(is_removed)),
-            None => Vec::new(),
-        };
-        let copy = last_copy(target, key, version, &removed).await?;
-        edits.retain(|(revision, _)| copy.is_none_or(|it| it.revision() != *revision));
-        appends.push((version, copy));
-    }
-    // The newest goes last if there is room, so that no older value becomes current meanwhile.
-    let last = edits.pop_if(|_| wanted.versions.len() < VERSIONS);
-    edit(target, key, edits).await?;
-    for (version, copy) in appends {
-        append(target, key, version, copy).await?;
-    }
-    edit(target, key, Vec::from_iter(last)).await?;
-    Ok(Done::Written)
-}
 
-/// The copy of a version among those that the target would remove, if the version is lost in the source.
-async fn last_copy<'a>(
-    target: &Target,
-    key: &Key,
-    version: &KeyVersion,
-    removed: &[&'a KeyVersion],
-) -> Outcome<Option<&'a KeyVersion>> {
-    for there in removed {
-        if target.is_copy(key, version, there).await? {
-            return Ok(target.is_lost_in_source(key, version).await?.then_some(*there));
+    fn comparison(&self) -> Comparison {
+        let verifies = self.doubts.target_may_be_damaged;
+        Comparison { metadata: Metadata::ContentType, roles: true, verifies, ..Comparison::EXACT }
+    }
+
+    /// If the source's null version is lost, the target keeps the one that it has replaced.
+    async fn plan<'v>(
+        &self,
+        mut wanted: Vec<&'v Value>,
+        found: &'v [Value],
+        is_null_lost: bool,
+    ) -> Outcome<Plan<'v>> {
+        let (mut retags, mut removals) = (Vec::new(), Vec::new());
+        for there in found.iter().rev() {
+            let is_next = match wanted.last() {
+                Some(oldest) => {
+                    self.comparison().holds(oldest, there).await.map_err(|it| self.unread(it))?
+                }
+                None => false,
+            };
+            if let Some(oldest) = wanted.pop_if(|_| is_next) {
+                retags
+                    .extend((oldest.about.tags() != there.about.tags()).then_some((there, oldest)));
+            } else if !(is_null_lost && there.is_null || self.is_spared(there, &wanted).await?) {
+                removals.push(there);
+            }
+        }
+        wanted.reverse();
+        Ok(Plan { retags, appends: wanted, removals })
+    }
+
+    /// Whether a version stays although the source lacks it.
+    async fn is_spared(&self, there: &Value, wanted: &[&Value]) -> Outcome<bool> {
+        if !self.may_be_last_copy(there).await? {
+            return Ok(false);
+        }
+        for value in wanted {
+            if self.comparison().holds(value, there).await.map_err(|it| self.unread(it))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns false if it has stopped at a lost version.
+    async fn apply(&mut self, Plan { retags, appends, mut removals }: Plan<'_>) -> Outcome<bool> {
+        for (there, wanted) in retags {
+            self.edit(
+                there,
+                VersionEdit::Retag { prefix: String::new(), tags: wanted.about.tags().to_vec() },
+            )
+            .await?;
+        }
+        for version in appends {
+            let index =
+                self.comparison().find(version, &removals).await.map_err(|it| self.unread(it))?;
+            if !self.append(version, index.map(|index| removals[index]), &mut removals).await? {
+                return Ok(false);
+            }
+        }
+        // The newest goes last, so that no older value becomes current meanwhile.
+        for there in removals {
+            self.edit(there, VersionEdit::Remove).await?;
+        }
+        Ok(true)
+    }
+
+    /// Adds a version as the newest. Only if the key is full does one of the `removals` come first. Returns false if the version is lost.
+    async fn append(
+        &mut self,
+        version: &Value,
+        copy: Option<&Value>,
+        removals: &mut Vec<&Value>,
+    ) -> Outcome<bool> {
+        loop {
+            let put = self.put(version, copy, |put| {
+                let put = put.version(version.is_null, version.is_marker);
+                // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
+                if version.expires_at_ms.is_some() { put.retry() } else { put }
+            });
+            let failure = match put.await? {
+                Put::Stored(_) | Put::Expired => return Ok(true),
+                Put::Lost => return Ok(false),
+                Put::Overtaken => return Err(self.contended()),
+                Put::NoRoom(failure) => failure,
+            };
+            // A large version may be the last copy, unlike a small one, which is in memory.
+            let is_other = |it: &&Value| copy.is_none_or(|copy| !std::ptr::eq(*it, copy));
+            let first = removals
+                .iter()
+                .position(|it| !it.is_large())
+                .or_else(|| removals.iter().position(is_other));
+            let Some(index) = first.or((!removals.is_empty()).then_some(0)) else {
+                return Err(failure);
+            };
+            self.edit(removals.remove(index), VersionEdit::Remove).await?;
         }
     }
-    Ok(None)
-}
 
-/// Adds a version as the newest. If `copy` is given, the bytes come from that version of the target, which is then removed.
-async fn append(
-    target: &Target,
-    key: &Key,
-    KeyVersion { value, is_null, is_marker, .. }: &KeyVersion,
-    copy: Option<&KeyVersion>,
-) -> Outcome<()> {
-    let incoming = match copy {
-        Some(copy) => Some(Incoming::new(value.size(), target.pieces(key, &copy.value))),
-        None => target.incoming(key, value),
-    };
-    let source = incoming.map_or_else(|| value.value.clone().into(), Source::stream);
-    let put = target.range.keys().put_from(key.to_bytes(), source).version(*is_null, *is_marker);
-    let mut put = put.about(value.about.clone()).ttl(Default::default());
-    if let Some(at_ms) = value.expires_at_ms {
-        // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
-        put = put.expires_at_ms(at_ms).retry();
-    }
-    put.send().await.map_err(|error| target.failure(key, error))?;
-    edit(target, key, Vec::from_iter(copy.map(|it| (it.revision(), VersionEdit::Remove)))).await
-}
-
-/// A restore reads the large versions that it would keep, because they may have lost their fragments.
-async fn is_intact(target: &Target, key: &Key, version: &KeyVersion) -> Outcome<bool> {
-    if !target.verifies_versions || version.value.large.is_none() {
-        return Ok(true);
-    }
-    Ok(!is_lost(target.pieces(key, &version.value)).await?)
-}
-
-async fn edit(target: &Target, key: &Key, edits: Vec<(u64, VersionEdit)>) -> Outcome<()> {
-    for (revision, edit) in edits {
-        let edited = target.range.keys().edit_version(key.to_bytes(), revision, edit, None).await;
-        // A new null version has already replaced the old one.
-        if let Some(error) =
-            edited.err().filter(|it| it.refusal() != Some(&RequestError::NoSuchVersion))
-        {
-            return Err(target.failure(key, PutError::Operation(error)));
+    async fn edit(&mut self, version: &Value, edit: VersionEdit) -> Outcome<()> {
+        let revision = version.dot.expect("it was read from the target").counter;
+        match self.bucket.edit_version(self.key.to_bytes(), revision, edit, None).await {
+            Ok(_) => self.has_written = true,
+            // A new null version has already replaced the old one.
+            Err(error) if error.refusal() == Some(&RequestError::NoSuchVersion) => {}
+            Err(error) => return Err(self.failed(&error)),
         }
+        Ok(())
     }
-    Ok(())
 }

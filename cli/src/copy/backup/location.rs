@@ -1,0 +1,128 @@
+//! Where a backup repository is: a directory, or a path in an S3 store.
+
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use object_store::local::LocalFileSystem;
+use rustix::fs::Mode;
+use rustix::process::umask;
+
+use crate::copy::backup::repository::Repository;
+use crate::copy::backup::s3;
+use crate::terminal::failure::{Failure, Outcome};
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Location {
+    /// A directory, or s3://BUCKET/PATH; AWS_ENDPOINT_URL selects another store than Amazon's
+    repository: PathBuf,
+}
+
+impl Location {
+    fn url(&self) -> Option<(&str, &str)> {
+        let text = self.repository.to_str()?;
+        // A mistyped URL must not become a local directory.
+        text.split_once("://").or(text.starts_with("s3:").then_some(("", "")))
+    }
+
+    /// Opens the repository for a new backup, and creates its directory if necessary.
+    pub(super) async fn create(&self) -> Outcome<Repository> {
+        let path = &self.repository;
+        if self.url().is_none() {
+            check_is_local(path)?;
+            create_directory(path).map_err(|error| Failure::file("create", path, &error))?;
+        }
+        self.open().await
+    }
+
+    pub(super) async fn open(&self) -> Outcome<Repository> {
+        let (path, name) = (&self.repository, self.repository.display().to_string());
+        match self.url() {
+            None => {
+                if let Err(error) = fs::read_dir(path) {
+                    check_is_local(path)?;
+                    return Err(Failure::file("open", path, &error));
+                }
+                let files = LocalFileSystem::new_with_prefix(path);
+                let files = files
+                    .map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
+                Ok(Repository::new(Arc::new(files.with_fsync(true)), &name, Some(path.clone())))
+            }
+            Some(("s3", rest)) if rest.starts_with(|it: char| it.is_ascii_alphanumeric()) => {
+                s3::open(&name, rest.split_once('/').unwrap_or((rest, ""))).await
+            }
+            Some(_) => {
+                Err(Failure::usage(format!("{name} is neither a directory nor s3://BUCKET/PATH")))
+            }
+        }
+    }
+}
+
+/// Refuses a name that was meant for another machine, or for a shell to expand. Its backups would be on the machine that they protect.
+fn check_is_local(path: &Path) -> Outcome<()> {
+    let first = path.as_os_str().as_bytes().split(|byte| *byte == b'/').next().unwrap_or_default();
+    // The colons in a time of day name no host.
+    let is_in_time = |at: usize| {
+        at > 0
+            && first[at - 1].is_ascii_digit()
+            && first.get(at + 1).is_some_and(u8::is_ascii_digit)
+    };
+    let advice = match first.iter().position(|byte| *byte == b':') {
+        Some(at) if !is_in_time(at) => {
+            "kv writes only to a directory or to s3://BUCKET/PATH. Mount the other machine's directory."
+        }
+        _ if first.starts_with(br"\\") => "Mount that share, and name its directory.",
+        _ if matches!(first.first(), Some(b'~' | b'$')) => {
+            "No shell has expanded it. Write the whole path."
+        }
+        _ => return Ok(()),
+    };
+    let name = path.display();
+    Err(Failure::usage(format!("{name} does not look like a local directory"))
+        .advise(advice)
+        .advise(format!("If it is one, write ./{name}")))
+}
+
+/// Creates the directory durably, and makes sure that other users cannot read the files that this process writes to it.
+fn create_directory(path: &Path) -> std::io::Result<()> {
+    let absolute = std::path::absolute(path)?;
+    let missing = absolute.ancestors().take_while(|it| !it.exists()).count();
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    for parent in absolute.ancestors().skip(1).take(missing) {
+        // A directory that may be written but not read cannot be opened.
+        if let Ok(parent) = File::open(parent) {
+            parent.sync_all()?;
+        }
+    }
+    // A directory that is closed to others protects its files, and may be shared with a group on purpose.
+    if fs::metadata(path)?.permissions().mode() & 0o001 != 0 {
+        umask(Mode::RWXG | Mode::RWXO);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_is_local;
+
+    #[test]
+    fn a_name_for_another_machine_or_for_a_shell_is_no_directory() {
+        for name in [
+            "sftp:me@nas:/backups",
+            "me@nas:/backups",
+            "10.0.0.1:/kv",
+            "b2:bucket:kv",
+            "~/kv",
+            "$HOME/kv",
+            r"\\nas\kv",
+        ] {
+            assert!(check_is_local(name.as_ref()).is_err(), "{name}");
+        }
+        for name in ["backups", "/srv/a:b", "./me@nas:/backups", "kv-2030-01-31T10:00", "old/~kv"] {
+            assert!(check_is_local(name.as_ref()).is_ok(), "{name}");
+        }
+    }
+}

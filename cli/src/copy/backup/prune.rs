@@ -1,0 +1,148 @@
+//! `kv backup prune`: removes the oldest backups, but never the last copy of a value that the cluster has lost.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kvorum_protocol::message::{KeyVersion, KeyVersions};
+use kvorum_protocol::{BucketName, Key};
+use serde_json::json;
+
+use crate::copy::backup::chain::Chain;
+use crate::copy::backup::location::Location;
+use crate::copy::backup::maintain::check;
+use crate::copy::backup::repository::{Repository, backup_of};
+use crate::terminal::encoding::key_text;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::Outcome;
+use crate::terminal::output::{Output, Step, units};
+
+/// The files that are removed at the same time.
+const REMOVALS: usize = 16;
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct PruneArguments {
+    #[command(flatten)]
+    location: Location,
+    /// Keep this many full backups, each with its incremental ones
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_full: u32,
+    /// Only show what would be removed
+    #[arg(long)]
+    dry_run: bool,
+    /// Remove old backups without reading all files of the newest one first
+    #[arg(long)]
+    no_verify: bool,
+}
+
+pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()> {
+    let &PruneArguments { keep_full, dry_run, no_verify, .. } = options;
+    let repository = &options.location.open().await?;
+    let mut pruned = repository.existing().await?;
+    let newest = pruned[pruned.len() - 1];
+    let last_copy = oldest_with_last_copy(repository, &pruned, output).await?;
+    let (mut files, mut needed) = (repository.list_backups().await?, BTreeSet::new());
+    let (mut kept, mut chains) = (Vec::new(), 0);
+    while let Some(&last) = pruned.last()
+        && (chains < keep_full || last_copy.is_some_and(|number| number <= last))
+    {
+        // Nothing is removed unless the backups that stay have all their files.
+        let chain = Chain::read(repository, last).await?;
+        needed.extend(repository.unless_pruned(last, chain.check_files(&files).await).await?);
+        kept.splice(..0, pruned.drain(pruned.len().saturating_sub(chain.manifests.len())..));
+        chains += 1;
+    }
+    if !(pruned.is_empty() || dry_run || no_verify) {
+        let (_, verdict) = check(repository, Some(newest), output).await?;
+        verdict.map_err(|it| it.advise("Nothing was removed."))?;
+    }
+    // A higher number belongs to a run that may still be writing.
+    files
+        .retain(|file, _| backup_of(file).is_some_and(|it| it <= newest) && !needed.contains(file));
+    let step =
+        Step::begin(output, if dry_run { "Would prune" } else { "Pruning" }, files.len() as u64);
+    if !dry_run {
+        if let Some(&last) = pruned.last() {
+            repository.mark_pruned(last, files.keys()).await?;
+        }
+        let removals = stream::iter(files.keys())
+            .map(|file| repository.remove(file))
+            .buffer_unordered(REMOVALS);
+        removals.map_ok(|()| step.advance(1)).try_collect::<()>().await?;
+        (1..=newest).for_each(|number| repository.remove_leftovers(number));
+    }
+    let bytes = files.values().sum();
+    step.end(&format!(
+        "{}, {}; backup {} is the oldest that stays",
+        units::plural(pruned.len() as u64, "backup"),
+        units::bytes(bytes),
+        kept[0]
+    ));
+    match output.is_json() {
+        true => output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run })),
+        false => Ok(()),
+    }
+}
+
+/// The oldest backup that must stay, because it has a value of a key that the newest one could not read in full.
+async fn oldest_with_last_copy(
+    repository: &Repository,
+    numbers: &[u64],
+    output: Output,
+) -> Outcome<Option<u64>> {
+    let (newest, older) = numbers.split_last().expect("there is a backup");
+    let (newest, mut oldest) = (Chain::read(repository, *newest).await?, None);
+    for saved in newest.manifests[0].buckets.iter().filter(|it| !it.left_out.is_empty()) {
+        let name = &saved.bucket.name;
+        let mut open = entries(&newest, name, &saved.left_out).await?;
+        for number in older.iter().rev() {
+            let keys = Vec::from_iter(open.iter().map(|it| it.key.clone()));
+            let read = async {
+                let chain = Chain::read(repository, *number).await?;
+                Outcome::Ok((entries(&chain, name, &keys).await?, chain))
+            };
+            let (earlier, chain) = match read.await {
+                Err(failure) if failure.code() == ExitCode::Damaged => continue,
+                read => read?,
+            };
+            let left_out = chain.manifests[0]
+                .buckets
+                .iter()
+                .find(|it| it.bucket.name == *name)
+                .map(|it| &it.left_out[..]);
+            for (now, then) in std::mem::take(&mut open).into_iter().zip(earlier) {
+                if has_lost_value(&then, &now) {
+                    let key = key_text(&now.key);
+                    output.warn(&format!("backup {number} stays: it has a value of {key} of bucket {name} that the newest backup could not read."));
+                    oldest = Some(oldest.map_or(*number, |it: u64| it.min(*number)));
+                } else if left_out.is_some_and(|keys| keys.binary_search(&now.key).is_ok()) {
+                    open.push(now);
+                }
+            }
+            if open.is_empty() {
+                break;
+            }
+        }
+    }
+    Ok(oldest)
+}
+
+/// What a backup has for these keys, which are in order.
+async fn entries(chain: &Chain, bucket: &BucketName, keys: &[Key]) -> Outcome<Vec<KeyVersions>> {
+    let (mut cursor, mut entries) = (chain.cursor(bucket, &Bytes::new()), Vec::new());
+    for key in keys {
+        entries.push(cursor.seek_entry(key.clone()).await?.1);
+    }
+    Ok(entries)
+}
+
+/// Only a large value can be lost alone. A small one that is gone beside others was replaced.
+fn has_lost_value(then: &KeyVersions, now: &KeyVersions) -> bool {
+    let is_gone =
+        |version: &&KeyVersion| now.versions.iter().all(|it| it.value.dot != version.value.dot);
+    then.versions
+        .iter()
+        .filter(is_gone)
+        .any(|it| it.value.large.is_some() || now.versions.is_empty())
+}

@@ -1,0 +1,140 @@
+//! Opens a repository in an S3 store, with the `AWS_` variables checked first. The library panics on some wrong values, and ignores others.
+
+use std::env;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{BackoffConfig, ClientConfigKey, Error, RetryConfig};
+
+use crate::copy::backup::repository::{Repository, root_cause};
+use crate::terminal::failure::{Failure, Outcome};
+
+/// The default time for one request: enough for a part of 64 MiB at 1 Mbit/s.
+const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A failed request is repeated for about six minutes, which outlasts a restart of the store. One that stalls is tried three times.
+const RETRIES: RetryConfig = RetryConfig {
+    backoff: BackoffConfig {
+        init_backoff: Duration::from_secs(1),
+        max_backoff: Duration::from_secs(10),
+        base: 3.0,
+    },
+    max_retries: 60,
+    retry_timeout: Duration::from_secs(2 * TIMEOUT.as_secs() + 60),
+};
+
+/// All variables of one of these sets must be there. The library would otherwise ask the cloud's metadata service, and hang elsewhere.
+const CREDENTIALS: [&[&str]; 5] = [
+    &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+    &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
+    &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+    &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+    &["AWS_METADATA_ENDPOINT"],
+];
+
+/// These go into headers and URLs.
+const WORDS: [&str; 6] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_SESSION_TOKEN",
+    "AWS_TOKEN",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+];
+
+/// The store's address, in the order of precedence.
+const ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
+const OTHER_URLS: [&str; 3] =
+    ["AWS_ENDPOINT_URL_STS", "AWS_METADATA_ENDPOINT", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
+
+fn variable(name: &str) -> Option<String> {
+    env::var_os(name).map(|it| it.to_string_lossy().into_owned())
+}
+
+fn is_set(name: &&str) -> bool {
+    variable(name).is_some_and(|it| !it.is_empty())
+}
+
+pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
+    check_credentials(name)?;
+    let endpoint = check_urls(name, bucket)?;
+    // This fails only if a provider is installed already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // Plain HTTP is used only if the endpoint's URL says so. Some stores lack DeleteObjects, which would not save a request here.
+    let mut builder = AmazonS3Builder::from_env()
+        .with_bucket_name(bucket)
+        .with_allow_http(true)
+        .with_disable_bulk_delete(true);
+    if variable("AWS_TIMEOUT").is_none() {
+        builder = builder.with_config(
+            AmazonS3ConfigKey::Client(ClientConfigKey::Timeout),
+            format!("{}s", TIMEOUT.as_secs()),
+        );
+    }
+    if endpoint.starts_with("http:") && CREDENTIALS[0].iter().all(is_set) {
+        builder = builder
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true");
+    }
+    let build = |builder: AmazonS3Builder| -> Result<Repository, Error> {
+        Ok(Repository::new(
+            Arc::new(PrefixStore::new(builder.build()?, Path::parse(path)?)),
+            name,
+            None,
+        ))
+    };
+    let unusable =
+        |error: Error| Failure::usage(format!("cannot open {name}: {}", root_cause(&error)));
+    // A mistyped endpoint fails within seconds. A store that answers with an error of its own is waited for.
+    build(builder.clone()).map_err(unusable)?.check_answers().await?;
+    build(builder.with_retry(RETRIES)).map_err(unusable)
+}
+
+fn check_credentials(name: &str) -> Outcome<()> {
+    for word in WORDS {
+        if variable(word).is_some_and(|it| !it.bytes().all(|byte| byte.is_ascii_graphic())) {
+            return Err(Failure::usage(format!(
+                "{word} contains a line end, a space or another character that it cannot have"
+            ))
+            .advise(
+                "If it comes from a file, check that the file's lines do not end with CR LF.",
+            ));
+        }
+    }
+    if CREDENTIALS.iter().any(|set| set.iter().all(is_set)) {
+        return Ok(());
+    }
+    let set = CREDENTIALS.into_iter().find(|set| is_set(&set[0])).unwrap_or(CREDENTIALS[0]);
+    Err(Failure::usage(format!("there are no credentials for {name}"))
+        .advise(format!("Set {}.", set.join(" and "))))
+}
+
+/// Returns the store's endpoint.
+fn check_urls(name: &str, bucket: &str) -> Outcome<String> {
+    let is_url = |url: &str| {
+        url.parse::<hyper::Uri>().is_ok_and(|it| matches!(it.scheme_str(), Some("http" | "https")))
+            && reqwest::Url::parse(url).is_ok()
+    };
+    let endpoint = ENDPOINTS.into_iter().find(|it| variable(it).is_some());
+    for url in endpoint.into_iter().chain(OTHER_URLS) {
+        if let Some(wrong) = variable(url).filter(|it| !is_url(it)) {
+            return Err(Failure::usage(format!(
+                "cannot open {name}: {url} is {wrong:?}, which is not an HTTP URL"
+            ))
+            .advise("Write it like https://s3.example.com:9000."));
+        }
+    }
+    let region =
+        variable("AWS_REGION").or(variable("AWS_DEFAULT_REGION")).unwrap_or("us-east-1".into());
+    let endpoint =
+        endpoint.and_then(variable).unwrap_or(format!("https://s3.{region}.amazonaws.com"));
+    match is_url(&format!("{endpoint}/{bucket}")) {
+        true => Ok(endpoint),
+        false => Err(Failure::usage(format!(
+            "cannot open {name}: {endpoint}/{bucket} is not an HTTP URL"
+        ))),
+    }
+}

@@ -1,0 +1,152 @@
+//! Reads the keys of a bucket for a backup, and stores the parts of their large values.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use futures_util::TryStreamExt;
+use kvorum_protocol::Key;
+use kvorum_protocol::message::{GetValue, KeyState};
+
+use crate::copy::backup::chain::{Chain, Parts, hex, is_part};
+use crate::copy::backup::repository::Repository;
+use crate::copy::scan::{KeyRange, retry};
+use crate::copy::write::pieces;
+use crate::keys::transfer::has_large;
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// How often a key is read whose large value is replaced during the copy.
+const KEY_ATTEMPTS: usize = 3;
+
+/// A key, its digest in the previous backup, and its state now.
+pub(super) type Read = (Key, u128, Outcome<Stored>);
+
+/// The versions of a key whose parts are all in the repository.
+pub(super) struct Stored {
+    pub(super) state: KeyState,
+    /// The name of each other version, and why it could not be read.
+    pub(super) lost: Vec<(String, Failure)>,
+}
+
+pub(super) struct Source {
+    range: KeyRange,
+    repository: Repository,
+    number: u64,
+    parts: Mutex<KnownParts>,
+}
+
+pub(super) struct KnownParts {
+    pub(super) stored_by: BTreeMap<[u8; 16], u64>,
+    /// The size of the files that this run has written.
+    pub(super) bytes: u64,
+}
+
+impl Source {
+    /// For the backup of this number. With `resumes`, it uses the parts that an interrupted run has stored.
+    pub(super) async fn new(
+        range: KeyRange,
+        chain: &Chain,
+        number: u64,
+        resumes: bool,
+    ) -> Outcome<Source> {
+        let (repository, bucket) = (chain.repository.clone(), range.bucket.plain().into_owned());
+        let mut stored_by = chain.parts(&bucket).await?.stored_by;
+        if resumes {
+            let files = repository.list(&Parts::folder(&bucket, number)).await?;
+            let hashes =
+                files.keys().filter_map(|it| u128::from_str_radix(it.rsplit_once('/')?.1, 16).ok());
+            stored_by.extend(hashes.map(|hash| (hash.to_be_bytes(), number)));
+        }
+        Ok(Source {
+            range,
+            repository,
+            number,
+            parts: Mutex::new(KnownParts { stored_by, bytes: 0 }),
+        })
+    }
+
+    pub(super) fn parts(&self) -> MutexGuard<'_, KnownParts> {
+        self.parts.lock().expect("it is not poisoned")
+    }
+
+    /// Fails unless every error concerns only its key.
+    pub(super) async fn read(self: Arc<Self>, batch: Vec<(Key, u128)>) -> Outcome<Vec<Read>> {
+        let keys = Vec::from_iter(batch.iter().map(|(key, _)| key.clone()));
+        let mut reads = Vec::new();
+        for ((key, before), state) in batch.into_iter().zip(self.range.read(&keys).await) {
+            let stored = match state {
+                Ok(state) if !has_large(&state.versions) => Ok(Stored { state, lost: Vec::new() }),
+                state => Box::pin(self.complete(&key, state.ok())).await,
+            };
+            match stored {
+                Err(failure)
+                    if !matches!(failure.code(), ExitCode::Conflict | ExitCode::Damaged) =>
+                {
+                    return Err(failure);
+                }
+                stored => reads.push((key, before, stored)),
+            }
+        }
+        Ok(reads)
+    }
+
+    /// Reads a key unless its state is known, and stores its parts. A lost value counts as stored if an earlier backup has its parts.
+    async fn complete(&self, key: &Key, mut known: Option<KeyState>) -> Outcome<Stored> {
+        'attempts: for _ in 0..KEY_ATTEMPTS {
+            let state = match known.take() {
+                Some(state) => state,
+                None => self.range.read_one(key).await?,
+            };
+            let (count, mut versions, mut lost) = (state.versions.len(), Vec::new(), Vec::new());
+            for version in state.versions {
+                match retry(self.range.patience, || self.store_parts(key, &version.value)).await {
+                    Err(failure) if failure.code() == ExitCode::Conflict => continue 'attempts,
+                    Err(failure) if failure.code() == ExitCode::Damaged => {
+                        lost.push((self.range.name_version(key, &version, count), failure));
+                    }
+                    Err(failure) => return Err(failure),
+                    Ok(()) => versions.push(version),
+                }
+            }
+            return Ok(Stored { state: KeyState { versions, ..state }, lost });
+        }
+        Err(Failure::new(
+            ExitCode::Conflict,
+            format!("Its value was replaced {KEY_ATTEMPTS} times during the copy."),
+        ))
+    }
+
+    async fn store_parts(&self, key: &Key, value: &GetValue) -> Outcome<()> {
+        let (Some(manifest), mut end) = (&value.large, 0) else { return Ok(()) };
+        for part in &manifest.parts {
+            let range = end..end + u64::from(part.length);
+            end = range.end;
+            if self.parts().stored_by.contains_key(&part.hash.0) {
+                continue;
+            }
+            let mut pieces =
+                pieces::of_value(&self.range.client, (&self.range.bucket, key), value, range);
+            let mut bytes = Vec::with_capacity(part.length as usize);
+            while let Some(piece) = pieces.try_next().await? {
+                bytes.extend_from_slice(&piece);
+            }
+            if !is_part(&bytes, part) {
+                return Err(Failure::new(
+                    ExitCode::Damaged,
+                    "A part of its value has a wrong hash.",
+                ));
+            }
+            let file = format!(
+                "{}/{}",
+                Parts::folder(&self.range.bucket.plain(), self.number),
+                hex(part.hash)
+            );
+            let written = self.repository.write(&file, bytes.into()).await?;
+            let mut parts = self.parts();
+            if parts.stored_by.insert(part.hash.0, self.number).is_none() {
+                parts.bytes += written;
+            }
+        }
+        Ok(())
+    }
+}
