@@ -128,9 +128,8 @@ pub const FLOOR_MIB_PER_S: std::ops::RangeInclusive<u64> = 1..=1_024;
 /// but capped at half of the deadline. It also bounds the time between any two reports.
 pub const WHY_PATIENCE_MS: u32 = 2_000;
 
-/// Maximum live versions per record in a replica report. A coordinator rejects more than [`SIBLINGS`], so only concurrent coordinators can
-/// exceed that number.
-pub const WHY_VERSIONS: usize = 256;
+/// Maximum live versions per record in a replica report: all that a key in a `consensus` bucket can have. Earlier releases report 256.
+pub const WHY_VERSIONS: usize = VERSIONS + CONSENSUS_UPLOADS;
 
 /// Maximum events in a replica report. This covers days for a manually written key, or about a second for a busy counter.
 pub const WHY_EVENTS: usize = 128;

@@ -83,9 +83,28 @@ fn a_partition_is_repaired_by_its_number_and_nonsense_is_refused() {
     let told = dev.kv(&["repair", "partition", &partition, "--from", &last, "--json"]).expect(0);
     assert_eq!(told.json()["compared"], 0, "it begins behind the key");
     dev.kv(&["repair", "partition", "4000000"]).expect(2);
+    dev.kv(&["repair", "partition", &partition, "--class", "9"]).expect(2);
+    dev.kv(&["repair", "node", &dev.node_names()[0], "--from", "4000000"]).expect(2);
     dev.kv(&["repair", "node", "nobody"]).expect(2);
     dev.kv(&["repair", "key", "k", "--bucket", "none"]).expect(1);
     // A key that was never written is the same everywhere.
     let told = dev.kv(&["repair", "key", "never", "--json"]).expect(0).json();
     assert_eq!(told["after"]["kind"], "nothing");
+}
+
+#[test]
+fn a_partition_is_repaired_in_every_class_and_keys_in_json_are_not_quoted() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 3);
+    dev.kv(&["bucket", "create", "two", "--n", "2"]).expect(0);
+    dev.kv(&["put", "a\tb", "v", "-b", "two"]).expect(0);
+    let place = dev.kv(&["ring", "where", "a\tb", "-b", "two", "--json"]).expect(0).json();
+    let partition = place["partition"].as_u64().expect("a number").to_string();
+    let told = dev.kv(&["repair", "partition", &partition, "--json"]).expect(0).json();
+    assert_eq!(told["compared"], 1);
+    let repaired = dev.kv(&["repair", "key", "a\tb", "-b", "two", "--json"]).expect(0).json();
+    let explained = dev.kv(&["key", "why", "a\tb", "-b", "two", "--json"]).expect(0).json();
+    for document in [place, repaired, explained] {
+        assert_eq!((&document["key"], &document["key_base64"]), (&"a\tb".into(), &"YQli".into()));
+    }
 }

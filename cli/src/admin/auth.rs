@@ -202,18 +202,31 @@ async fn create(
         Some(_) if output.is_json() => String::new(),
         Some(_) => return print(&made.tokens, output),
     };
-    if output.is_json() {
-        output.json(&document)?;
-        return Ok(ExitCode::Success);
+    let printed = if output.is_json() {
+        output.json(&document)
+    } else {
+        output.remark(&format!(
+            "token {} ({}): {}; this is the only time that it is shown",
+            listed.id,
+            listed.name,
+            rights(listed)
+        ));
+        output.line(&shown)
+    };
+    match printed {
+        Ok(()) => Ok(ExitCode::Success),
+        Err(failure) => Err(revoke_unshown(client, listed, &failure).await),
     }
-    output.remark(&format!(
-        "token {} ({}): {}; this is the only time that it is shown",
-        listed.id,
-        listed.name,
-        rights(listed)
-    ));
-    output.line(&shown)?;
-    Ok(ExitCode::Success)
+}
+
+/// Revokes a new token that could not be printed. Nobody could use it, and the command's failure must mean that no token was added.
+async fn revoke_unshown(client: &Client, token: &ListedToken, failure: &Failure) -> Failure {
+    let cause = failure.message();
+    match client.revoke_token(token.id, units::now_ms()).await {
+        Ok(_) => Failure::usage(format!("{cause}; the new token was revoked")),
+        Err(_) => Failure::new(ExitCode::Unknown, format!("{cause}; the new token is still valid"))
+            .advise(format!("Revoke it: kv auth revoke {}", token.id)),
+    }
 }
 
 async fn list(client: &Client) -> Outcome<Listed<Vec<ListedToken>>> {

@@ -18,11 +18,11 @@ use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
 use crate::inspect::repair::corrupt::CorruptRecords;
-use crate::keys::get::merge;
+use crate::inspect::why::obstacles;
 use crate::keys::lost::KeyValues;
 use crate::state::health::Health;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
-use crate::terminal::encoding::{key_arguments, key_text, quoted};
+use crate::terminal::encoding::{key_arguments, key_text, merge, quoted, with_key};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
@@ -59,9 +59,9 @@ pub(crate) struct PartitionArguments {
     /// The partition's number, as shown by kv ring where KEY
     #[arg(value_name = "PARTITION", value_parser = partition)]
     pub(crate) partition: PartitionId,
-    /// The replication class: 0 for buckets with 3 copies, else their number of copies
-    #[arg(long, value_name = "CLASS", default_value = "0", value_parser = class)]
-    pub(crate) class: ClassId,
+    /// Repair only this replication class: 0 for buckets with 3 copies, else their number of copies [default: all]
+    #[arg(long, value_name = "CLASS", value_parser = class)]
+    pub(crate) class: Option<ClassId>,
     /// Resume at this hash, which an interrupted repair printed
     #[arg(long, value_name = "HASH", value_parser = hash)]
     pub(crate) from: Option<KeyHash>,
@@ -180,11 +180,12 @@ async fn repair_key(
             })
         };
         let owners: Vec<Value> = reply.owners.iter().map(owner).collect();
-        output.json(&json!({
-            "key": key_text(&key.key), "bucket": key.bucket.to_string(), "led_by": topology.name_of(reply.node),
+        let document = json!({
+            "bucket": key.bucket.to_string(), "led_by": topology.name_of(reply.node),
             "agreed": agree, "after": reply.after.map(holding_json), "owners": owners,
             "large": values.map(|values| values_json(values, stored.as_ref(), &topology)),
-        }))?;
+        });
+        output.json(&with_key(&key.key, document))?;
         return Ok(code);
     }
     let style = output.style();
@@ -200,6 +201,10 @@ async fn repair_key(
         table.row(vec![style.name(&topology.name_of(owner.node)), held, now]);
     }
     output.table(&table)?;
+    let skipped = reply.owners.iter().filter(|owner| owner.cause.is_some());
+    for obstacle in obstacles::ask(&client, skipped.map(|owner| owner.node)).await {
+        output.line(&obstacle)?;
+    }
     if let Some(after) = reply.after.filter(|_| agree) {
         output.line(&format!("all owners hold {}, durably", holding_text(after)))?;
     }
@@ -331,19 +336,24 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
     let client = connect(&options.connection, output).await?;
     let topology = client.topology();
     let PartitionArguments { class, partition, .. } = *options;
-    let Some(preference) = topology.layout.preference(class, partition) else {
-        let count = topology.layout.partitions().get();
-        let message =
-            format!("class {} has no partition {}: there are {count}", class.0, partition.0);
-        return Err(Failure::usage(message));
-    };
-    let owners: Vec<NodeId> = preference.owners().collect();
-    let place = Place { class, partition };
+    check_partition(&topology, partition)?;
+    let classes = topology.layout.classes().map(|class| class.id());
+    let selected = classes.filter(|known| class.is_none_or(|class| class == *known));
+    let places: Vec<Place> = selected.map(|class| Place { class, partition }).collect();
+    if let (Some(class), []) = (class, &places[..]) {
+        let failure = Failure::usage(format!("the cluster has no class {}", class.0));
+        return Err(failure.advise("Without --class, all classes are repaired."));
+    }
     let mut signals = Signals::watch()?;
     let step = Step::measured(output, &format!("repair partition {}", partition.0), PARTS);
-    let mut walk = Walk::new(&client, place, &owners, None, options.from.unwrap_or(KeyHash(0)));
+    let from = options.from.unwrap_or(KeyHash(0));
+    let walk = |place: &Place| Walk::new(&client, *place, None, from);
+    let mut walks: Vec<Walk<'_>> = places.iter().map(walk).collect();
     let mut sums = Sums::default();
-    while let Some(from) = walk.next() {
+    // The class that is furthest behind takes the next step, so that one hash says where all of them resume.
+    while let Some((from, walk)) =
+        walks.iter_mut().filter_map(|walk| Some((walk.next()?, walk))).min_by_key(|(from, _)| *from)
+    {
         let said = format!("{} compared", units::plural(sums.compared, "key"));
         step.reach_saying(parts_done(&topology, partition, from), said);
         let ended = tokio::select! {
@@ -359,19 +369,30 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
             }
         }
     }
-    if walk.next() != walk.rest() {
-        sums.give_up(place);
+    for walk in walks.iter().filter(|walk| walk.next() != walk.rest()) {
+        sums.give_up(walk.place);
     }
     sums.end_partition();
-    if walk.rest().is_none() {
-        sums.repair_corrupt(&client, &[place]).await;
+    let rest = walks.iter().filter_map(Walk::rest).min();
+    if rest.is_none() {
+        sums.repair_corrupt(&client, &places).await;
     }
     step.end(&sums.told());
-    let of_class = if class.0 == 0 { String::new() } else { format!(" --class {}", class.0) };
+    let of_class = class.map(|class| format!(" --class {}", class.0)).unwrap_or_default();
     let command = |hash: KeyHash| {
         format!("kv repair partition {}{of_class} --from {:032x}", partition.0, hash.0)
     };
-    report((&sums, None), &topology, walk.rest().map(command), output)
+    report((&sums, None), &topology, rest.map(command), output)
+}
+
+/// Fails if the cluster has no such partition.
+fn check_partition(topology: &Topology, partition: PartitionId) -> Outcome<()> {
+    let count = topology.layout.partitions().get();
+    if partition.0 < count {
+        return Ok(());
+    }
+    let last = count - 1;
+    Err(Failure::usage(format!("there is no partition {}: they are 0 to {last}", partition.0)))
 }
 
 /// The progress bar's position for a repair that has reached `from`. A partition covers the hashes that begin with its number.
@@ -389,6 +410,9 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         let failure = Failure::usage(format!("{} owns no partitions", topology.name_of(node)));
         return Err(failure.advise("kv cluster status shows its role."));
     }
+    if let Some(from) = options.from {
+        check_partition(&topology, from)?;
+    }
     let places = places_of(&topology, node, options.from);
     let mut signals = Signals::watch()?;
     let step =
@@ -396,11 +420,8 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
     let mut sums = Sums::default();
     let mut resume = None;
     'places: for place in places.iter().copied() {
-        let preference = topology.layout.preference(place.class, place.partition);
-        let owners: Vec<NodeId> =
-            preference.into_iter().flat_map(|owners| owners.owners()).collect();
         // The node under repair may lack many records, so prefer the other owners as coordinators.
-        let mut walk = Walk::new(&client, place, &owners, Some(node), KeyHash(0));
+        let mut walk = Walk::new(&client, place, Some(node), KeyHash(0));
         while walk.next().is_some() {
             let ended = tokio::select! {
                 biased;
@@ -414,6 +435,9 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
                     break 'places;
                 }
                 Some(Ok(done)) => sums.add(&done),
+                Some(Err(error)) if explain::code_of(error.class()) == ExitCode::Refused => {
+                    return Err(explain::operation("repair the node", &error, &topology));
+                }
                 Some(Err(error)) => {
                     sums.fail(place, &error);
                     break;
@@ -523,13 +547,13 @@ impl<'a> Walk<'a> {
     pub(super) fn new(
         client: &'a Client,
         place: Place,
-        owners: &[NodeId],
         last: Option<NodeId>,
         from: KeyHash,
     ) -> Walk<'a> {
         let topology = client.topology();
         let is_up = |node: &NodeId| topology.node(*node).is_some_and(|known| known.up);
-        let mut leaders = owners.to_vec();
+        let preference = topology.layout.preference(place.class, place.partition);
+        let mut leaders: Vec<NodeId> = preference.iter().flat_map(|it| it.owners()).collect();
         leaders.sort_by_key(|node| (!is_up(node), Some(*node) == last));
         Walk { client, place, leaders, rest: Some(from), stalled: 0 }
     }

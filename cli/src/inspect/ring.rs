@@ -13,7 +13,7 @@ use crate::state::machines::label;
 use crate::state::progress::{Progress, Role};
 use crate::state::survey::{is_gone, members_if_available};
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
-use crate::terminal::encoding::key_text;
+use crate::terminal::encoding::{key_text, with_key};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Style, Table, units};
@@ -250,11 +250,12 @@ pub(crate) async fn locate(
             });
             named.collect()
         };
-        output.json(&json!({
-            "key": key_text(&key.key), "bucket": key.bucket.to_string(), "hash": format!("{:032x}", place.hash.0),
+        let document = json!({
+            "bucket": key.bucket.to_string(), "hash": format!("{:032x}", place.hash.0),
             "partition": place.partition.0, "class": place.class.0,
             "owners": nodes(&place.owners), "fallbacks": nodes(&place.fallbacks), "next_owners": nodes(&next),
-        }))?;
+        });
+        output.json(&with_key(&key.key, document))?;
         return Ok(ExitCode::Success);
     }
     let style = output.style();

@@ -9,16 +9,15 @@ use clap::Subcommand;
 use kvorum_client::Topology;
 use kvorum_protocol::Dot;
 use kvorum_protocol::explain::{
-    Behind, Explanation, Finding, Forgotten, Hint, Lack, Mending, Outage, Reason, Suspect, Verdict,
-    WaitsFor, explain,
+    Behind, Explanation, Finding, Forgotten, Hint, Lack, Mending, Outage, Reason, Sibling, Suspect,
+    Verdict, WaitsFor, explain,
 };
 use kvorum_protocol::message::{
-    Happened, KeptCopy, KeptRecord, TaskKind, Testimony, Way, WhyDone, WriteMode,
+    Happened, KeptCopy, KeptRecord, Testimony, Way, WhyDone, WriteMode,
 };
 use kvorum_ring::NodeId;
 
 use crate::connect::{connect, explain};
-use crate::inspect::tasks;
 use crate::inspect::why::history::History;
 use crate::inspect::why::large::LargeValues;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
@@ -54,7 +53,7 @@ pub(crate) enum KeyVerb {
 mod document;
 mod history;
 mod large;
-mod pauses;
+pub(super) mod obstacles;
 
 /// A key, its replica reports and their analysis.
 struct KeyReport<'a> {
@@ -62,8 +61,8 @@ struct KeyReport<'a> {
     topology: &'a Topology,
     done: &'a WhyDone,
     explanation: &'a Explanation,
-    /// The paused tasks of each node, if there is a finding that they could explain.
-    pauses: &'a [(NodeId, Vec<TaskKind>)],
+    /// What delays a repair, if there is a finding.
+    obstacles: &'a [String],
     /// Set in a `consensus` bucket.
     history: Option<History>,
     large: LargeValues,
@@ -116,9 +115,9 @@ pub(crate) async fn run(
     let topology = client.topology();
     let explanation = explain(&reply.answer);
     let done = &reply.answer;
-    let pauses = match explanation.findings.is_empty() {
+    let obstacles = match explanation.findings.is_empty() {
         true => Vec::new(),
-        false => pauses::ask(&client, done).await,
+        false => obstacles::ask(&client, done.testimonies.iter().map(|it| it.node)).await,
     };
     let history = match topology.is_consensus(&key.bucket) {
         true => Some(History::of(&bucket, &key.key, &explanation).await),
@@ -129,7 +128,7 @@ pub(crate) async fn run(
         topology: &topology,
         done,
         explanation: &explanation,
-        pauses: &pauses,
+        obstacles: &obstacles,
         history,
         large: LargeValues::check(&client, key, &explanation).await,
     };
@@ -221,12 +220,13 @@ fn first_behind(report: &KeyReport<'_>) -> Option<String> {
         Finding::Behind(behind) if behind.shows => Some(behind),
         _ => None,
     })?;
-    Some(format!("{} is behind by {}", report.name(behind.node), by(behind)))
+    Some(format!("{} is behind by {}", report.name(behind.node), by(report, behind)))
 }
 
-fn by(behind: &Behind) -> String {
+fn by(report: &KeyReport<'_>, behind: &Behind) -> String {
     let live = behind.lacks.iter().filter(|lack| lack.live).count();
     match live {
+        0 if report.history.is_some() => "a removal, a change of tags or an upload".to_owned(),
         0 => "a delete or a replacement".to_owned(),
         live => units::plural(live as u64, "version"),
     }
@@ -245,12 +245,27 @@ fn findings(report: &KeyReport<'_>) -> Vec<String> {
         lines.extend(sibling_lines(report));
     }
     lines.extend(report.large.lines());
-    for (node, kinds) in report.pauses {
-        let tasks: Vec<&str> = kinds.iter().map(|kind| tasks::label(*kind)).collect();
-        let (name, tasks) = (report.name(*node), tasks.join(", "));
-        lines.push(format!("{name} has paused {tasks}: kv tasks resume --node {name}"));
+    lines.extend(expiry_lines(report));
+    let is_behind = matches!(report.explanation.verdict, Verdict::Behind { .. });
+    if is_behind && report.done.unchanged_ms == Some(0) {
+        lines.push(
+            "a layout change is in progress, and new owners receive the key by rebalancing: kv cluster status shows how far it is"
+                .to_owned(),
+        );
     }
+    lines.extend_from_slice(report.obstacles);
     lines
+}
+
+/// A line for each version that is still stored, but has expired by the clock of every node that answered.
+fn expiry_lines(report: &KeyReport<'_>) -> Vec<String> {
+    let now_ms = report.done.testimonies.iter().map(|it| it.now_ms).min().unwrap_or(0);
+    let line = |sibling: &Sibling| {
+        let ago_ms = now_ms.checked_sub(sibling.version.expires_at_ms?)?;
+        let ago = units::duration(Duration::from_millis(ago_ms));
+        Some(format!("version {} expired {ago} ago, so gets do not return it", sibling.version.dot))
+    };
+    report.explanation.siblings.0.iter().filter_map(line).collect()
 }
 
 fn sentence(report: &KeyReport<'_>, finding: &Finding) -> String {
@@ -295,7 +310,7 @@ fn sentence(report: &KeyReport<'_>, finding: &Finding) -> String {
             format!("{cause}; the tombstone stays until {}", waits.join(", "))
         }
         Finding::Behind(behind) => {
-            format!("{} is behind by {}", report.name(behind.node), by(behind))
+            format!("{} is behind by {}", report.name(behind.node), by(report, behind))
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::keys::ls::item_json;
 use crate::keys::put::Source;
 use crate::keys::{get, put};
 use crate::terminal::args::{ConnectionArguments, KeyArguments, WriteArguments};
-use crate::terminal::encoding::{key_arguments, key_json, key_text};
+use crate::terminal::encoding::{key_arguments, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
@@ -247,7 +247,7 @@ fn print(found: &Found, output: Output) -> Outcome<()> {
 
 fn conflict_json((bucket, item): &(BucketName, ListItem)) -> Value {
     let mut document = item_json(item);
-    get::merge(&mut document, json!({ "bucket": bucket.to_string() }));
+    merge(&mut document, json!({ "bucket": bucket.to_string() }));
     document
 }
 
@@ -297,7 +297,7 @@ pub(super) async fn show(
             "bucket": key.bucket.to_string(), "siblings": siblings,
             "context": shown.read.context.as_ref().map(ToString::to_string),
         });
-        get::merge(&mut document, more);
+        merge(&mut document, more);
         output.json(&document)?;
         return Ok(ExitCode::Success);
     }
@@ -363,7 +363,7 @@ fn sibling_json(client: &Client, shown: &Shown, value: &GetValue) -> Value {
             .and_then(|sibling| sibling.writer)
             .map(|node| client.topology().name_of(node)),
     });
-    get::merge(&mut document, known);
+    merge(&mut document, known);
     document
 }
 
@@ -380,7 +380,7 @@ async fn resolve(options: &ResolveArguments, output: Output) -> Outcome<ExitCode
     if let ([_], None) = (&shown.read.values[..], &options.context) {
         if output.is_json() {
             let mut document = key_json(&options.key.key);
-            get::merge(&mut document, json!({ "resolved": false, "siblings": 1 }));
+            merge(&mut document, json!({ "resolved": false, "siblings": 1 }));
             output.json(&document)?;
         } else {
             output.remark(&format!("kv: {name} holds one version: there is nothing to resolve"));

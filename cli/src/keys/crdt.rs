@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use crate::connect::{Access, Read, SessionFile, Write, check_rule, connect, explain};
 use crate::keys::get;
 use crate::terminal::args::{KeyArguments, ReadArguments, WriteArguments};
-use crate::terminal::encoding::{base64, bytes_text, key_json, key_text};
+use crate::terminal::encoding::{base64, bytes_text, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
@@ -393,8 +393,8 @@ fn document(key: &Key, read: &Reply<MergedDone>) -> Value {
         "context": read.context.as_ref().map(ToString::to_string), "complete": read.complete,
         "answered": { "owners": owners, "fallbacks": fallbacks, "needed": needed },
     });
-    get::merge(&mut document, about);
-    get::merge(&mut document, Value::Object(value));
+    merge(&mut document, about);
+    merge(&mut document, Value::Object(value));
     document
 }
 

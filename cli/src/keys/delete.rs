@@ -11,10 +11,10 @@ use kvorum_protocol::{BucketName, Context, Key, OperationId};
 use kvorum_ring::KeyHash;
 
 use crate::connect::{SessionFile, Write, check_consensus, connect, explain};
-use crate::keys::get::{each_key, failed, merge};
+use crate::keys::get::{each_key, failed};
 use crate::keys::put;
 use crate::terminal::args::{KeysArguments, ReplacesArguments, WriteArguments};
-use crate::terminal::encoding::{key_json, key_text};
+use crate::terminal::encoding::{key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Output;

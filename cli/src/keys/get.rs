@@ -20,7 +20,7 @@ use crate::keys::partial::Partial;
 use crate::keys::stat::about_json;
 use crate::keys::transfer::ByteProgress;
 use crate::terminal::args::{KeysArguments, ReadArguments, RouteArguments};
-use crate::terminal::encoding::{base64, key_arguments, key_json, key_text};
+use crate::terminal::encoding::{base64, key_arguments, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_standard;
@@ -571,13 +571,6 @@ pub(super) fn value_json(value: &GetValue) -> Value {
     });
     merge(&mut document, about_json(&value.about));
     document
-}
-
-/// Adds the fields of one JSON object to another.
-pub(crate) fn merge(document: &mut Value, more: Value) {
-    if let (Value::Object(fields), Value::Object(more)) = (document, more) {
-        fields.extend(more);
-    }
 }
 
 #[cfg(test)]

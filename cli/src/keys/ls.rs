@@ -13,11 +13,10 @@ use kvorum_protocol::{BucketName, Key};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
-use crate::keys::get::merge;
 use crate::keys::stat::MetadataTable;
 use crate::keys::transfer::{InFlight, deadline};
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET, key};
-use crate::terminal::encoding::{base64, key_argument, key_json, key_text};
+use crate::terminal::encoding::{base64, key_argument, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Output, units};

@@ -7,9 +7,9 @@ use serde_json::{Map, Value, json};
 
 use crate::connect::{Read, SessionFile, connect, explain};
 use crate::keys::crdt;
-use crate::keys::get::{failed, merge, not_found, worse};
+use crate::keys::get::{failed, not_found, worse};
 use crate::terminal::args::{KeysArguments, ReadArguments};
-use crate::terminal::encoding::{bytes_text, key_json, key_text};
+use crate::terminal::encoding::{bytes_text, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};

@@ -13,9 +13,8 @@ use kvorum_protocol::{Actor, BucketName};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain, together};
-use crate::keys::get::merge;
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET, KeyArguments};
-use crate::terminal::encoding::{key_json, key_text};
+use crate::terminal::encoding::{key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};

@@ -11,10 +11,9 @@ use kvorum_protocol::{BucketName, VersionEdit};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
-use crate::keys::get::merge;
 use crate::keys::stat::known_json;
 use crate::terminal::args::{ConnectionArguments, KeyArguments};
-use crate::terminal::encoding::{key_json, key_text};
+use crate::terminal::encoding::{key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};

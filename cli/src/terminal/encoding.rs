@@ -78,6 +78,20 @@ pub(crate) fn key_json(key: &Key) -> Value {
     json!({ "key": std::str::from_utf8(bytes).ok(), "key_base64": base64(bytes) })
 }
 
+/// Adds the fields of one JSON object to another.
+pub(crate) fn merge(document: &mut Value, more: Value) {
+    if let (Value::Object(fields), Value::Object(more)) = (document, more) {
+        fields.extend(more);
+    }
+}
+
+/// A JSON object with the fields of [`key_json`], followed by those of `fields`.
+pub(crate) fn with_key(key: &Key, fields: Value) -> Value {
+    let mut document = key_json(key);
+    merge(&mut document, fields);
+    document
+}
+
 fn printable(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok().filter(|text| !text.chars().any(is_unseen))
 }

@@ -14,11 +14,13 @@ impl Reports<'_> {
         let value = shown(&newest.versions).next().map(|version| version.dot);
         let change = Dot::new(Actor(ballots.accepted.actor), ballots.count.max(1));
         let dot = value.unwrap_or(change);
-        let versions =
-            |report: &Testimony| record(&report.owned).map_or(Vec::new(), |it| it.versions.clone());
+        // The digest also covers tags, and the versions that a report omits.
+        let has_newest = |report: &&Testimony| match record(&report.owned) {
+            Some(owned) => owned.digest == newest.digest && owned.versions == newest.versions,
+            None => newest.versions.is_empty(),
+        };
         let read = self.owners().filter(|report| !matches!(report.owned, KeptCopy::Unread { .. }));
-        let (holders, others): (Vec<_>, Vec<_>) =
-            read.partition(|it| versions(it) == newest.versions);
+        let (holders, others): (Vec<_>, Vec<_>) = read.partition(has_newest);
         let behind = others.into_iter().map(|report| {
             let reason = match report.owned {
                 KeptCopy::Damaged { .. } => Reason::Damaged,
@@ -35,14 +37,14 @@ impl Reports<'_> {
             };
             let mut missed = missed(record(&report.owned), newest);
             if missed.is_empty() {
-                // The difference is an open upload, or among the versions that the reports omit.
+                // The difference is an open upload or a tag, or among the versions that the reports omit.
                 missed.push((change, false));
             }
             let sight = report.peers.iter().find(|peer| peer.node == source);
             Behind {
                 node: report.node,
                 lacks: missed.into_iter().map(lack).collect(),
-                shows: !shown(&versions(report)).eq(shown(&newest.versions)),
+                shows: may_read_differently(record(&report.owned), newest),
                 mending: vec![Mending::Exchange {
                     with: source,
                     compared_ms: sight.and_then(|it| it.compared_ms),
@@ -66,4 +68,13 @@ fn missed(owned: Option<&KeptRecord>, newest: &KeptRecord) -> Vec<(Dot, bool)> {
     }
     missed.sort_by_key(|(dot, _)| dot.counter);
     missed
+}
+
+/// Whether a read of a stale owner may differ from a read of the newest state. The digest does not tell an open upload from a tag, so only
+/// a key without visible versions is known to read alike.
+fn may_read_differently(owned: Option<&KeptRecord>, newest: &KeptRecord) -> bool {
+    let has_visible = |record: &KeptRecord| {
+        shown(&record.versions).next().is_some() || record.live as usize > record.versions.len()
+    };
+    has_visible(newest) || owned.is_some_and(has_visible)
 }

@@ -379,3 +379,15 @@ fn a_stale_owner_of_a_history_is_told_by_the_revisions_that_differ() {
     assert_eq!(missed(&[1], &[1, 2, 3]), [(2, true), (3, true)]);
     assert_eq!(missed(&[1], &[2]), [(2, true)]);
 }
+
+#[test]
+fn an_owner_that_differs_only_in_its_digest_is_behind() {
+    let state = |count: u64, digest: u128| {
+        let accepted = Ballot { round: count, actor: 7 };
+        let ballots = Some(Box::new(KeptBallots { promised: accepted, accepted, count }));
+        KeptRecord { ballots, digest: LeafSum(digest), ..record(&[], &[dot(1, 1)]) }
+    };
+    let verdict = |third| explain(&done([state(9, 1), state(9, 1), third])).verdict;
+    assert_eq!(verdict(state(8, 2)), Verdict::Behind { owners: 1 });
+    assert_eq!(verdict(state(8, 1)), Verdict::Agree);
+}

@@ -172,8 +172,10 @@ crate::wire_enum! {
         /// The value was replaced or deleted while it was read. Read the key again.
         #[error("the value was replaced while it was read")]
         29 = Replaced,
-        /// A member runs a release that does not support the request. Nothing was applied. Upgrade that node.
-        #[error("node {node} runs a release that does not support this request: update it")]
+        /// A member runs a release that does not support the request, or has never run. Nothing was applied. Upgrade or start it.
+        #[error(
+            "node {node} runs a release that does not support this request, or has never been started: update or start it"
+        )]
         30 = OldNode {
             /// The node's name.
             node: String,

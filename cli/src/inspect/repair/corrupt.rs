@@ -8,7 +8,7 @@ use kvorum_ring::{ClassId, PartitionId};
 use serde_json::{Value, json};
 
 use crate::state::health::Health;
-use crate::terminal::encoding::{key_arguments, key_text};
+use crate::terminal::encoding::{key_arguments, key_text, with_key};
 use crate::terminal::output::{Align, Style, Table, units};
 
 /// The records that the nodes have found corrupt, and have not repaired.
@@ -38,7 +38,9 @@ impl CorruptRecords {
     }
 
     pub(super) fn json(&self) -> Value {
-        let one = |(CorruptKey { bucket, key }, nodes): (&CorruptKey, _)| json!({ "bucket": bucket.as_str(), "key": key_text(key), "nodes": nodes });
+        let one = |(CorruptKey { bucket, key }, nodes): (&CorruptKey, _)| {
+            with_key(key, json!({ "bucket": bucket.as_str(), "nodes": nodes }))
+        };
         json!({ "keys": self.keys.iter().map(one).collect::<Vec<_>>(), "unnamed": self.unnamed })
     }
 

@@ -13,11 +13,10 @@ use tokio::time::sleep;
 
 use crate::connect::{connect, explain};
 use crate::inspect::repair::corrupt::CorruptRecords;
-use crate::keys::get::merge;
 use crate::keys::lost::{KeyValues, Role};
 use crate::state::health::{Health, NodeHealth};
-use crate::terminal::args::ConnectionArguments;
-use crate::terminal::encoding::key_text;
+use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET};
+use crate::terminal::encoding::{key_text, merge, with_key};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Align, Output, Step, Style, Table, units};
@@ -104,8 +103,7 @@ impl Report {
     fn json(&self) -> Vec<Value> {
         let one = |Row { bucket, key, role, advice, .. }: &Row| {
             let state = if advice.is_some() { "lost" } else { "at_risk" };
-            let mut document =
-                json!({ "bucket": bucket.as_str(), "key": key_text(key), "state": state });
+            let mut document = with_key(key, json!({ "bucket": bucket.as_str(), "state": state }));
             merge(&mut document, role.json());
             document
         };
@@ -125,7 +123,11 @@ impl Report {
                 None => style.warn("below full redundancy"),
             };
             let key = key_text(&row.key);
-            advice.extend(row.advice.as_ref().map(|advice| format!("{key}: {advice}")));
+            let name = match row.bucket.as_str() {
+                DEFAULT_BUCKET => key.clone(),
+                bucket => format!("{key} in bucket {bucket}"),
+            };
+            advice.extend(row.advice.as_ref().map(|advice| format!("{name}: {advice}")));
             let cells = [row.bucket.to_string(), key, state];
             table.row(cells.into_iter().chain(row.role.text()).collect());
         }
@@ -203,7 +205,8 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
         }
         if unnamed > 0 {
             output.remark(&format!(
-                "kv: {} below full redundancy cannot be listed. Check the disks of the nodes that kv status names",
+                "kv: {} below full redundancy cannot be listed, because a node cannot read its fragments. \
+                 A value that was replaced or deleted is counted until its next check. Otherwise check the disks of the nodes that kv status names",
                 units::plural(unnamed, "further large value")
             ));
         }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::KeyReport;
 use crate::inspect::why;
-use crate::terminal::encoding::key_text;
+use crate::terminal::encoding::with_key;
 
 pub(super) fn of(report: &KeyReport<'_>) -> Value {
     let nodes = |nodes: &[NodeId]| -> Vec<Value> {
@@ -24,8 +24,8 @@ pub(super) fn of(report: &KeyReport<'_>) -> Value {
     let current = report.explanation.siblings.0.iter().filter(|one| {
         report.history.is_none_or(|it| !it.is_deleted && it.newest == Some(one.version.dot.counter))
     });
-    json!({
-        "key": key_text(&report.key.key), "bucket": report.key.bucket.to_string(),
+    let document = json!({
+        "bucket": report.key.bucket.to_string(),
         "partition": report.done.partition.0,
         "owners": nodes(&report.done.owners), "fallbacks": nodes(&report.done.fallbacks),
         "verdict": verdict(report.explanation.verdict), "says": why::verdict(report),
@@ -36,7 +36,8 @@ pub(super) fn of(report: &KeyReport<'_>) -> Value {
         "sentences": why::findings(report),
         "testimonies": report.done.testimonies.iter().map(|one| replica(report, one)).collect::<Vec<_>>(),
         "silent": silent.collect::<Vec<_>>(),
-    })
+    });
+    with_key(&report.key.key, document)
 }
 
 fn named(report: &KeyReport<'_>, node: NodeId) -> Value {

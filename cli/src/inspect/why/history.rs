@@ -18,7 +18,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Replica reports omit some of many versions, and show a delete marker as an empty value. So the key is read if the owners agree.
+    /// Replica reports show a delete marker as an empty value, so the key is read if the owners agree.
     /// Otherwise that read could repair the difference that is being investigated.
     pub(super) async fn of(bucket: &Bucket, key: &Key, explanation: &Explanation) -> History {
         let reported = &explanation.siblings.0;

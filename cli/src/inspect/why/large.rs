@@ -7,11 +7,10 @@ use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::RepairedValue;
 use serde_json::{Value, json};
 
-use crate::keys::get::merge;
 use crate::keys::lost::{KeyValues, Role};
 use crate::keys::transfer::has_large;
 use crate::terminal::args::KeyArguments;
-use crate::terminal::encoding::key_arguments;
+use crate::terminal::encoding::{key_arguments, merge};
 
 /// The result of checking the fragments of a key's siblings and versions.
 pub(super) enum LargeValues {

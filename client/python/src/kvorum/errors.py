@@ -537,10 +537,10 @@ class Replaced(RequestError):
 
 @dataclass(eq=False)
 class OldNode(RequestError):
-    """A member runs a release that does not support the request. Nothing was applied. Upgrade that node."""
+    """A member runs a release that does not support the request, or has never run. Nothing was applied. Upgrade or start it."""
 
     code = 30
-    _text = "the node {node} runs a release that does not support this request"
+    _text = "the node {node} runs a release that does not support this request, or has never been started"
     node: str
 
 
