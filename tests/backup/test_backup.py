@@ -119,7 +119,7 @@ def test_a_lost_value_keeps_its_previous_state(cluster):
         file.write_bytes(bytes(file.stat().st_size))
     assert site.doc("backup", "create", "repo", "--full", exits=7)["left_out"] == 1
     site.kv("backup", "prune", "repo", "--keep-full", 1)
-    site.kv("restore", "repo", "--existing", "replace")
+    site.kv("restore", "repo", "--existing", "replace", exits=7)
     assert site.kv("get", "film") == film
 
 
@@ -137,7 +137,7 @@ def test_a_lost_version_keeps_no_other_out(cluster):
         assert said.count("left out") == 1
         assert f"revision {revision} of plan of bucket docs" in said
     for backup in 3, 4:
-        site.kv("restore", "repo", "--backup", backup, "-b", "docs", "--into", f"copy{backup}")
+        site.kv("restore", "repo", "--backup", backup, "-b", "docs", "--into", f"copy{backup}", exits=7)
         assert site.history("plan", f"copy{backup}") == [saved, b"current"]
     site.kv("versions", "delete", "plan", "-b", "docs", "--revision", revision)
     site.kv("backup", "create", "repo")
@@ -149,13 +149,13 @@ def test_damage_is_named_before_anything_is_restored(cluster):
         site.kv("put", name, stdin=dice.randbytes(2 * MIB))
         site.kv("backup", "create", "repo", "-b", "default")
     files = {file: file.read_bytes() for file in sorted(site.dir.glob("repo/**/*")) if file.is_file()}
+    files = {file: content for file, content in files.items() if file.parent.name != "completed"}
     assert len(files) == 10
     for file, intact in files.items():
         flipped, name = bytearray(intact), str(file.relative_to(site.dir / "repo"))
         flipped[dice.randrange(len(intact))] ^= dice.randrange(1, 256)
         swapped = dice.choice([it for it in files.values() if it != intact])
-        # Without the newest manifest, that backup was never completed.
-        for content in [flipped, intact[:-1], swapped] + [None] * (name != "manifests/2"):
+        for content in flipped, intact[:-1], swapped, None:
             file.write_bytes(content) if content else file.unlink()
             assert name in site.run(KV, "restore", "repo", "--into", "copy", exits=7).stderr.decode()
             assert 2 in site.doc("backup", "verify", "repo", exits=7)["damaged"]
@@ -234,5 +234,51 @@ def test_values_expire_on_their_way_to_the_node(cluster, command, existing):
     target.impair_only_node(clock_s=3_600)
 
     target.kv(command, source.dir / command, "--existing", existing)
-    is_replaced = (command, existing) == ("restore", "replace")
-    assert target.values() == {"twins": ["b"]} | ({} if is_replaced else {"single": ["old"]})
+    assert target.values() == {"twins": ["b"], "single": ["old"]}
+
+
+def test_a_prune_keeps_the_last_copy_of_a_lost_value(cluster):
+    site = cluster(1)
+    site.kv("put", "film", "note")
+    film, _, lose = site.put_losable("film", "--sibling")
+    site.kv("backup", "create", "repo")
+    lose()
+    site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
+    site.kv("restore", "repo", "--backup", 1, "--existing", "replace")
+    assert site.doc("backup", "create", "repo", "--full", "--no-reuse")["bytes"] > len(film)
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [3]
+
+
+def test_names_and_settings_that_would_misplace_a_backup_are_refused(cluster):
+    site = cluster(1)
+    before = set(site.dir.iterdir())
+    for name in "sftp:me@nas:/backups", "~/backups", "s3:/acme":
+        site.kv("backup", "create", name, exits=2)
+    keys = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
+    for wrong in {"AWS_ENDPOINT_URL": "127.0.0.1:9"}, {"AWS_ACCESS_KEY_ID": "id\r"}, {"AWS_SECRET_ACCESS_KEY": ""}:
+        site.kv("backup", "create", "s3://acme/kv", exits=2, **keys | wrong)
+    assert set(site.dir.iterdir()) == before
+
+    (site.dir / "disk/lost+found").mkdir(parents=True)
+    (site.dir / "disk").chmod(0o755)
+    site.kv("put", "secret", "x")
+    site.kv("backup", "create", "disk")
+    assert not [file for file in site.dir.glob("disk/**/*") if file.is_file() and file.stat().st_mode & 0o077]
+
+
+def test_the_steps_after_the_loss_of_a_cluster(cluster):
+    old, new = cluster(1), cluster(1)
+    repo = old.dir / "repo"
+    old.load("default", range(10))
+    old.kv("backup", "create", repo)
+    expected = old.export()
+    old.kv("delete", "--prefix", "", "--yes")
+    assert b"lacks 10 of the 10 keys" in old.run(KV, "backup", "create", repo, exits=5).stderr
+
+    new.kv("backup", "verify", repo, "--backup", "latest")
+    new.kv("restore", repo, "--backup", "1999-12-31", exits=1)
+    new.kv("restore", repo, "--backup", time.strftime("%Y-%m-%d", time.gmtime()))
+    assert new.export() == expected
+    new.kv("backup", "create", repo, "--full", "--no-reuse")
+    assert new.doc("backup", "create", repo)["backup"] == 3
