@@ -11,6 +11,7 @@ pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod line;
 pub(crate) mod mirror;
+mod planted;
 mod scan;
 pub(crate) mod write;
 

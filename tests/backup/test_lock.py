@@ -106,7 +106,9 @@ def test_a_stopped_job_keeps_its_lock(site):
 
 @pytest.mark.parametrize("end", ["lease", "caller", "group", "guard"])
 def test_no_process_of_the_command_outlives_the_lock(site, end):
-    script = f"echo $PPID >>{end}; (setsid sleep 900 & echo $! >>{end}); timeout 900 sh -c 'echo $$ >>{end}; exec sleep 900'"
+    script = (
+        f"echo $PPID >>{end}; (setsid sleep 900 & echo $! >>{end}); timeout 900 sh -c 'echo $$ >>{end}; exec sleep 900'"
+    )
     holder = start(site, KV, "lock", end, "--ttl", "8s", "--", "sh", "-c", script, process_group=0)
     guard, *processes = lines(site, end, 3)
     match end:
@@ -129,7 +131,9 @@ def test_the_children_of_a_script_may_clean_up_and_a_daemon_stays(site):
     holder.terminate()
     assert (holder.wait(), lines(site, "cleanup", 1)) == (128 + signal.SIGTERM, ["ready", "saved"])
 
-    script = "setsid sh -c 'echo $$ >daemon; exec sleep 900' & until [ -s daemon ]; do :; done; sleep 900 & echo $! >job"
+    script = (
+        "setsid sh -c 'echo $$ >daemon; exec sleep 900' & until [ -s daemon ]; do :; done; sleep 900 & echo $! >job"
+    )
     assert start(site, KV, "lock", "daemon", "--", "sh", "-c", script).wait() == 0
     assert state(lines(site, "job", 1)[0]) == "Z"
     assert state(daemon := int(lines(site, "daemon", 1)[0])) != "Z"

@@ -8,6 +8,7 @@ use kvorum_s3::{STATE_BUCKET, configuration_key};
 
 use crate::connect::explain;
 use crate::copy::export;
+use crate::copy::planted::Planted;
 use crate::keys::transfer::failed;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -105,7 +106,8 @@ pub(super) async fn copy_s3_configuration(
     (target, to): (&Client, &Bucket),
 ) -> Outcome<()> {
     let Some(wanted) = s3_configuration(source, from).await? else { return Ok(()) };
-    if s3_configuration(target, to).await?.unwrap_or_default() == wanted {
+    let is_ignored = wanted.is_empty() && Planted::AbsenceNotMirrored.is_armed();
+    if is_ignored || s3_configuration(target, to).await?.unwrap_or_default() == wanted {
         return Ok(());
     }
     set_s3_configuration(target, to, wanted).await

@@ -21,6 +21,7 @@ mod limits;
 mod memory;
 mod metrics;
 mod object;
+mod planted;
 mod server;
 mod sweep;
 mod tls;

@@ -13,6 +13,7 @@ use s3s::{S3Error, S3Result, s3_error};
 
 use self::schema::{Content, Count, Element};
 use crate::limits;
+use crate::planted::Planted;
 
 const INSTANCE_NAMESPACE: &str = "http://www.w3.org/2001/XMLSchema-instance";
 
@@ -179,6 +180,9 @@ fn read_value(text: &str, content: Content) -> Result<Cow<'_, str>, String> {
     match content {
         Content::Text => Ok(text.into()),
         Content::Word => Ok(word.into()),
+        Content::Number { .. } if Planted::NumberCutShort.is_armed() => {
+            Ok(word.chars().take_while(char::is_ascii_digit).collect())
+        }
         Content::Number { most } => match word.parse::<i64>() {
             // A later check refuses a negative number of days with S3's error.
             Ok(number) if (-most..=most).contains(&number) => Ok(number.to_string().into()),

@@ -43,7 +43,9 @@ def test_a_lifecycle_rule_is_stored_as_it_is_written_or_refused(site, s3, bucket
 
 def test_a_new_bucket_gets_the_tags_in_its_request(site, s3):
     tags = "<Tags><Tag><Key>team</Key><Value>a&amp;b</Value></Tag></Tags>"
-    assert raw(site, s3, "PUT", "/tagged", f"<CreateBucketConfiguration>{tags}</CreateBucketConfiguration>").status == 200
+    assert (
+        raw(site, s3, "PUT", "/tagged", f"<CreateBucketConfiguration>{tags}</CreateBucketConfiguration>").status == 200
+    )
     assert s3.get_bucket_tagging(Bucket="tagged")["TagSet"] == [{"Key": "team", "Value": "a&b"}]
 
 

@@ -24,6 +24,7 @@ use crate::copy::backup::location::Location;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Source, Stored};
 use crate::copy::disks::{self, Disks, Loss};
+use crate::copy::planted::Planted;
 use crate::copy::scan::{Batch, KeyRange, lower, retry};
 use crate::copy::{GUARDED_DELETES, buckets, export, members};
 use crate::keys::transfer::{InFlight, KeyProgress, deadline};
@@ -368,7 +369,7 @@ impl Backup {
         let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
         let (before, number) = (previous.counts.keys, previous.number);
         let missing = before.saturating_sub(self.surviving_keys);
-        if missing == 0 {
+        if missing == 0 || Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
         let copies = previous
@@ -520,7 +521,9 @@ impl Backup {
         unread: Vec<(String, Failure)>,
     ) -> Outcome<(u128, KeyVersions)> {
         for (name, failure) in unread {
-            if draft.saved.left_out.len() >= LEFT_OUT_KEYS {
+            if draft.saved.left_out.len() >= LEFT_OUT_KEYS
+                || Planted::LostValueEndsBackup.is_armed()
+            {
                 return Err(failure);
             }
             self.output.warn(&format!("left out {name}. {failure}"));

@@ -13,6 +13,7 @@ use crate::copy::backup::chain::Chain;
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::check;
 use crate::copy::backup::repository::{Repository, backup_of};
+use crate::copy::planted::Planted;
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;
@@ -125,7 +126,7 @@ async fn oldest_with_last_copy(
             }
         }
     }
-    Ok(oldest)
+    Ok(oldest.filter(|_| !Planted::LastCopyPruned.is_armed()))
 }
 
 /// What a backup has for these keys, which are in order.

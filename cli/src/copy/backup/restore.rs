@@ -19,6 +19,7 @@ use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
 use crate::copy::buckets;
+use crate::copy::planted::Planted;
 use crate::copy::scan::{Batch, KeyRange, lower};
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
 use crate::copy::write::value::LargeValues;
@@ -272,6 +273,7 @@ impl Restore<'_> {
             .clone()
             .filter(|_| takes_settings && bucket.name == saved.bucket.name);
         match wanted {
+            Some(wanted) if wanted.is_empty() && Planted::AbsenceNotRestored.is_armed() => {}
             Some(wanted) if wanted != found => {
                 buckets::set_s3_configuration(&self.client, bucket, wanted).await?;
                 if !found.is_empty() {

@@ -20,6 +20,7 @@ use crate::copy::mirror::losses::{LossGuard, looks_forgotten};
 use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
 use crate::copy::mirror::status::{Lost, Status};
+use crate::copy::planted::Planted;
 use crate::copy::scan::{BATCH_KEYS, KeyRange, RETRY_PAUSE};
 use crate::copy::write::target::{Copier, Wanted, Written};
 use crate::copy::write::value::LargeValues;
@@ -195,6 +196,9 @@ impl BucketMirror {
 
     /// Copies the keys again whose large values the target has lost. Their digests do not show that.
     pub(super) async fn replace_lost_copies(self: Arc<Self>, since: Instant) {
+        if Planted::LostCopyNotReplaced.is_armed() {
+            return;
+        }
         let lost = self.nodes.lost_in_target(&self.source.bucket, since).await;
         self.status.note_unchecked(lost.as_ref().err().cloned());
         for keys in lost.unwrap_or_default().chunks(BATCH_KEYS) {
@@ -298,7 +302,7 @@ impl BucketMirror {
             Loss::Unknown => Err(Failure::unavailable(
                 "cannot tell deleted keys from lost ones while a node of the source does not answer",
             )),
-            loss => Ok(loss == Loss::Possible),
+            loss => Ok(loss == Loss::Possible && !Planted::DiskLossMirrored.is_armed()),
         }
     }
 

@@ -10,6 +10,7 @@
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, SIBLING_BYTES, SIBLINGS};
 use kvorum_protocol::{ErrorClass, MergeRule};
 
+use crate::copy::planted::Planted;
 use crate::copy::write::compare::{Comparison, Difference, Expiry, has_seen, joined};
 use crate::copy::write::value::Value;
 use crate::copy::write::{Done, Existing, Found, KeyWrite, Put};
@@ -44,6 +45,9 @@ impl KeyWrite<'_> {
                 _ if has_no_room => return Ok(Done::Kept),
                 _ if attempt == ATTEMPTS => {}
                 _ if wanted.is_empty() && spared.is_empty() => self.delete(&found).await?,
+                _ if Planted::DeletesFirst.is_armed() && attempt == 0 => {
+                    self.delete(&found).await?
+                }
                 Some(value) if !self.restore(&found, value, attempt > 0).await? => {
                     return Ok(Done::Expired);
                 }

@@ -10,6 +10,7 @@ use s3s::{HttpRequest, S3Result, TrailingHeaders};
 use super::{Tracked, check_document_length, header, screen};
 use crate::checksum::Verifier;
 use crate::error::body_error;
+use crate::planted::Planted;
 use crate::xml::schema::{self, Element};
 use crate::{Gateway, limits, object, xml};
 
@@ -33,6 +34,8 @@ pub(super) async fn request(
     tracked.lock().request_headers = request.headers().clone();
     if tracked.lock().length != Some(0)
         && let Some(root) = document_of(gateway, request)?
+        && !(Planted::LifecycleNotRewritten.is_armed() && root.name == schema::LIFECYCLE.name)
+        && !(Planted::DeleteNotRewritten.is_armed() && root.name == schema::DELETE.name)
     {
         Box::pin(rewrite_document(gateway, request, root, tracked)).await?;
     }
@@ -44,7 +47,9 @@ pub(super) async fn request(
     if header(headers, "range").is_none_or(|it| Range::parse(it).is_err()) {
         headers.remove(RANGE);
     }
-    if let Some(source) = headers.get_mut("x-amz-copy-source") {
+    if let Some(source) = headers.get_mut("x-amz-copy-source")
+        && !Planted::PlusKept.is_armed()
+    {
         *source = copy_source(source);
     }
     Ok(())

@@ -4,7 +4,7 @@ use Content::{Boolean, Date, Elements, HttpDate, Size, Text, Word};
 use Count::{Any, One, OneOrMore, Optional};
 
 pub(crate) struct Element {
-    pub(super) name: &'static str,
+    pub(crate) name: &'static str,
     pub(super) content: Content,
 }
 

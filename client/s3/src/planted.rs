@@ -1,0 +1,31 @@
+//! Planted bugs of the gateway, which `tests/backup/randomised` must find.
+//!
+//! With the `planted` feature, the environment variable `KVORUM_PLANTED` arms one by its name. Without it, the compiler removes their code.
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Planted {
+    /// Bug 375: `s3s` parses lifecycle rules as they were sent.
+    LifecycleNotRewritten,
+    /// Bug 376: `s3s` parses the keys of `DeleteObjects` as they were sent.
+    DeleteNotRewritten,
+    /// Bug 377: a number ends at its first character that is no digit.
+    NumberCutShort,
+    /// Bug 378: a plus in a copy's source stays a plus.
+    PlusKept,
+}
+
+impl Planted {
+    fn name(self) -> &'static str {
+        match self {
+            Planted::LifecycleNotRewritten => "375-lifecycle-not-rewritten",
+            Planted::DeleteNotRewritten => "376-delete-not-rewritten",
+            Planted::NumberCutShort => "377-number-cut-short",
+            Planted::PlusKept => "378-plus-kept",
+        }
+    }
+
+    pub(crate) fn is_armed(self) -> bool {
+        cfg!(feature = "planted")
+            && std::env::var("KVORUM_PLANTED").is_ok_and(|it| it == self.name())
+    }
+}
