@@ -270,10 +270,10 @@ def test_names_and_settings_that_would_misplace_a_backup_are_refused(cluster):
 def test_the_steps_after_the_loss_of_a_cluster(cluster):
     old, new = cluster(1), cluster(1)
     repo = old.dir / "repo"
-    old.load("default", range(10))
+    old.load("default", range(10, 20))
     old.kv("backup", "create", repo)
     expected = old.export()
-    old.kv("delete", "--prefix", "", "--yes")
+    old.kv("delete", "--prefix", "1", "--yes")
     assert b"lacks 10 of the 10 keys" in old.run(KV, "backup", "create", repo, exits=5).stderr
 
     new.kv("backup", "verify", repo, "--backup", "latest")

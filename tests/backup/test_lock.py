@@ -136,5 +136,20 @@ def test_the_children_of_a_script_may_clean_up_and_a_daemon_stays(site):
     )
     assert start(site, KV, "lock", "daemon", "--", "sh", "-c", script).wait() == 0
     assert state(lines(site, "job", 1)[0]) == "Z"
-    assert state(daemon := int(lines(site, "daemon", 1)[0])) != "Z"
+    daemon = int(lines(site, "daemon", 1)[0])
+    assert state(daemon) != "Z"
     os.kill(daemon, signal.SIGKILL)
+
+
+def test_a_signal_to_the_group_is_not_repeated_by_a_late_caller(site):
+    words = KV, "lock", "late", "--", sys.executable, "-c", LOGGER, "late"
+    holder = start(site, *words, stdin=subprocess.PIPE, process_group=0)
+    lines(site, "late", 1)
+    holder.send_signal(signal.SIGSTOP)
+    os.killpg(holder.pid, signal.SIGINT)
+    lines(site, "late", 2)
+    for number in signal.SIGHUP, signal.SIGUSR2, signal.SIGCONT:
+        holder.send_signal(number)
+    assert sorted(lines(site, "late", 4)) == ["SIGHUP", "SIGINT", "SIGUSR2", "ready"]
+    holder.stdin.close()
+    assert holder.wait() == 0

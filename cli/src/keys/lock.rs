@@ -35,9 +35,9 @@ Examples:
   kv lock report --no-wait -- ./report.sh      exit 4 if the lock is held
   kv get report --bucket locks                 shows the holder
 
-The command finds a fencing token in KV_LOCK_TOKEN: a number that is higher for each new holder. It can use the terminal, gets
-the signals that kv gets, and its exit code is passed on. If the lease cannot be renewed, all its processes get SIGTERM and then
-SIGKILL before the lease ends, and the exit code is 9.
+The command finds a fencing token in KV_LOCK_TOKEN: a number that is higher for each new holder. It can use the terminal.
+Signals are passed on to it, and its exit code is passed back. If the lease cannot be renewed, all its processes get SIGTERM and
+then SIGKILL before the lease ends, and the exit code is 9.
 ";
 
 /// Arguments of `kv lock`.

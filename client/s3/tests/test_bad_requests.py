@@ -176,7 +176,7 @@ def test_slow_readers_hold_bounded_memory_and_slow_forms_block_no_download(site,
 
 def test_an_unusable_certificate_or_key_is_refused_with_its_cause(site):
     site.tls()
-    site.run("openssl", *"pkcs8 -topk8 -in s3.key -passout pass:secret -out locked.key".split())
+    site.run("openssl", "pkcs8", "-topk8", "-in", "s3.key", "-passout", "pass:secret", "-out", "locked.key")
     for curve in "P-256", "P-521":
         site.run("openssl", "genpkey", "-algorithm", "ec", "-pkeyopt", f"ec_paramgen_curve:{curve}", "-out", curve)
     for key, cause in {"locked.key": b"encrypted", "P-521": b"P-384", "P-256": b"first", "/dev/zero": b"1 MiB"}.items():

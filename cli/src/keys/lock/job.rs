@@ -36,7 +36,7 @@ pub(super) struct Job {
     /// The command's exit code, or 128 plus its signal as a shell has it.
     code: Option<i32>,
     probe: Option<Child>,
-    /// The signal that the probe has died of.
+    /// The signal that a probe has died of, until the caller has passed it on.
     group_signal: Option<i32>,
     /// The last signal that has asked the command to end.
     stopped_by: Option<Signal>,
@@ -139,7 +139,8 @@ impl Job {
         sleep(GROUP_SIGNAL_DELAY).await;
         self.relay.forget(signal);
         self.end_probe();
-        let has_reached_group = self.group_signal.take() == Some(signal.as_raw());
+        // The caller may pass on two signals in another order than they were sent, so the probe's other one is remembered.
+        let has_reached_group = self.group_signal.take_if(|it| *it == signal.as_raw()).is_some();
         self.probe = start_probe(self.group).ok();
         let is_stopping = STOPPING.contains(&signal);
         let mut targets = match is_stopping {
@@ -160,7 +161,7 @@ impl Job {
             if child == self.command && self.code.is_none() {
                 self.code = status.exit_status().or(status.terminating_signal().map(|it| 128 + it));
             } else if self.probe.take_if(|it| Pid::from_child(it) == child).is_some() {
-                self.group_signal = status.terminating_signal();
+                self.group_signal = status.terminating_signal().or(self.group_signal);
             }
         }
     }
@@ -170,7 +171,8 @@ impl Job {
         if let Some(mut probe) = self.probe.take() {
             // It ends when its input does, unless Ctrl-Z has stopped it.
             processes::signal(&[Pid::from_child(&probe)], Signal::CONT);
-            self.group_signal = probe.wait().ok().and_then(|status| status.signal());
+            let signal = probe.wait().ok().and_then(|status| status.signal());
+            self.group_signal = signal.or(self.group_signal);
         }
     }
 }
