@@ -188,7 +188,8 @@ fn has_word(line: &str, word: &str) -> bool {
 }
 
 fn empty_names(source: &Source) -> Vec<String> {
-    let code = format!("{}{}", source.production, source.tests);
+    // The library chooses this name in `hyper::body::Body`.
+    let code = format!("{}{}", source.production, source.tests).replace("type Data = Bytes;", "");
     let words: Vec<&str> =
         code.split(|letter: char| !letter.is_alphanumeric() && letter != '_').collect();
     let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
