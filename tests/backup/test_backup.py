@@ -282,3 +282,41 @@ def test_the_steps_after_the_loss_of_a_cluster(cluster):
     assert new.export() == expected
     new.kv("backup", "create", repo, "--full", "--no-reuse")
     assert new.doc("backup", "create", repo)["backup"] == 3
+
+
+def test_a_lock_does_not_hide_an_emptied_cluster_and_expiry_does_not_look_like_one(cluster):
+    site = cluster(1)
+    for number in range(12):
+        site.kv("put", f"session/{number}", "x", "--ttl", "3s")
+    site.kv("backup", "create", "repo")
+    until(lambda: not site.values())
+    site.load("default", range(100, 130))
+    site.kv("put", "lock", "one", "--ttl", "1h")
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "--prefix", "1", "--yes")
+    site.kv("put", "lock", "two", "--ttl", "1h")
+    site.kv("backup", "create", "repo", exits=5)
+
+
+def test_a_restore_that_keeps_brings_values_back_every_time_and_deletes_none(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    for command in "put twins old", "put gone old -b docs", "put back old -b docs", "delete back -b docs":
+        site.kv(*command.split())
+    site.kv("backup", "create", "repo")
+    marker = site.doc("versions", "ls", "back", "-b", "docs")["keys"][0]["versions"][0]["revision"]
+    site.kv("versions", "delete", "back", "-b", "docs", "--revision", marker)
+    for _ in range(2):
+        site.kv("put", "twins", "new", "--resolve")
+        site.kv("delete", "gone", "-b", "docs")
+        site.kv("restore", "repo", "--existing", "beside")
+        assert site.values() == {"twins": ["new", "old"], "gone": ["old"], "back": ["old"]}
+
+
+def test_a_cut_pipe_removes_no_sibling(cluster):
+    site = cluster(1)
+    for value in "a", "b":
+        site.kv("put", "twins", value, "--sibling")
+    cut = b"".join(site.kv("export").splitlines(keepends=True)[:2])
+    assert site.run(KV, "import", "--existing", "replace", stdin=cut, exits=None).returncode != 0
+    assert site.values() == {"twins": ["a", "b"]}

@@ -153,3 +153,22 @@ def test_a_signal_to_the_group_is_not_repeated_by_a_late_caller(site):
     assert sorted(lines(site, "late", 4)) == ["SIGHUP", "SIGINT", "SIGUSR2", "ready"]
     holder.stdin.close()
     assert holder.wait() == 0
+
+
+# Its first thread ends, so the process looks like a zombie.
+HEADLESS = """
+import ctypes, os, threading, time
+threading.Thread(target=time.sleep, args=[900]).start()
+print(os.getpid(), file=open("headless", "w"), flush=True)
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+def test_a_process_whose_first_thread_has_ended_is_stopped(site):
+    script = '"$0" -c "$1" & wait'
+    holder = start(site, KV, "lock", "headless", "--ttl", "4s", "--", "sh", "-c", script, sys.executable, HEADLESS)
+    job = int(lines(site, "headless", 1)[0])
+    until(lambda: state(job) == "Z")
+    site.kv("delete", "headless", "-b", "locks")
+    assert holder.wait() == 9
+    until(lambda: len(list(Path(f"/proc/{job}/task").glob("*"))) <= 1)

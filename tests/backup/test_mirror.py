@@ -194,3 +194,22 @@ def test_the_copy_of_a_lost_sibling_stays(cluster):
     source.kv("put", "film", "newest", "--sibling")
     assert "of film of bucket default" in source.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
     assert target.doc("export", "again")["values"] == 4
+
+
+def test_a_guard_holds_on_the_second_run_and_for_another_bucket_of_the_same_name(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "shop")
+    source.load("shop", range(100, 120))
+    source.kv("mirror", *to, "--once")
+    source.kv("delete", "--prefix", "1", "--yes", "-b", "shop")
+    source.load("shop", range(200, 220))
+    for _ in range(2):
+        source.kv("mirror", *to, "--once", exits=5)
+    assert source.doc("mirror", *to, "--once", "--overwrite")["deleted"] == 20
+
+    target.kv("bucket", "delete", "shop", "--force")
+    target.kv("bucket", "create", "shop")
+    target.kv("put", "theirs", "x", "-b", "shop")
+    source.kv("mirror", *to, "--once", exits=5)
+    assert target.values("-b", "shop") == {"theirs": ["x"]}

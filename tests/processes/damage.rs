@@ -237,7 +237,7 @@ fn a_repair_rewrites_a_cached_record_and_a_corrupt_one_degrades_the_status() {
     assert_ne!(site.kv(&["get", "neglected"]).code, Some(0));
     assert!(site.kv(&["status"]).expect(10).text().contains("1 corrupt or unreadable record"));
     let listed = site.kv(&["repair", "ls", "--json"]).expect(14).json();
-    let keys = json!([{ "bucket": "default", "key": "neglected", "nodes": ["n1"] }]);
+    let keys = json!([{ "bucket": "default", "key": "neglected", "key_base64": "bmVnbGVjdGVk", "nodes": ["n1"] }]);
     assert_eq!(listed["corrupt_records"]["keys"], keys);
     let repair = site.kv(&["repair", "node", "n1"]).expect(14).stderr;
     assert!(repair.contains("could not be repaired: kv repair key neglected"), "{repair}");

@@ -412,7 +412,7 @@ fn a_healthy_status_means_that_a_node_has_its_fragments_back_and_a_lost_value_is
     until("the loss is counted", || (count() == Some(1)).then_some(()));
     dev.kv(&["status"]).expect(10);
     let listed = dev.kv(&["repair", "ls", "--json"]).expect(7).json();
-    let lost = serde_json::json!([{ "bucket": "default", "key": "lost", "state": "lost" }]);
+    let lost = serde_json::json!([{ "bucket": "default", "key": "lost", "key_base64": "bG9zdA==", "state": "lost" }]);
     assert_eq!(listed["values"], lost);
 }
 
@@ -453,7 +453,7 @@ fn a_fragment_with_read_errors_is_reported_and_is_reconstructed_once_its_file_is
     fs::remove_file(&file).and_then(|()| symlink(&file, &file)).expect("replaced");
     let repaired = dev.kv(&["repair", "key", "film", "--json", "--timeout", "60s"]).json();
     assert_eq!(repaired["large"][0]["silent"], serde_json::json!([node]));
-    let at_risk = serde_json::json!([{ "bucket": "default", "key": "film", "state": "at_risk" }]);
+    let at_risk = serde_json::json!([{ "bucket": "default", "key": "film", "key_base64": "ZmlsbQ==", "state": "at_risk" }]);
     until("the value is listed", || {
         (dev.kv(&["repair", "ls", "--json"]).json()["values"] == at_risk).then_some(())
     });

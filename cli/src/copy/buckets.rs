@@ -106,8 +106,9 @@ pub(super) async fn copy_s3_configuration(
     (target, to): (&Client, &Bucket),
 ) -> Outcome<()> {
     let Some(wanted) = s3_configuration(source, from).await? else { return Ok(()) };
+    let Some(found) = s3_configuration(target, to).await? else { return Ok(()) };
     let is_ignored = wanted.is_empty() && Planted::AbsenceNotMirrored.is_armed();
-    if is_ignored || s3_configuration(target, to).await?.unwrap_or_default() == wanted {
+    if is_ignored || found == wanted {
         return Ok(());
     }
     set_s3_configuration(target, to, wanted).await

@@ -192,6 +192,7 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
             settings: settings.clone(),
             existing: options.existing,
             compares_times: false,
+            adds_again: false,
             bucket_ttl: keys.source.is_table(),
             deadline: deadline(&options.connection),
         };

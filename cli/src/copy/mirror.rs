@@ -276,7 +276,7 @@ impl Mirror<'_> {
                     buckets::create(&self.target, source).await?
                 }
             };
-            self.state.save_generation(pinned)?;
+            self.state.save_generations(pinned, &pinned_name(&target))?;
             buckets::update(&self.target, &mut target, &source.settings).await?;
             buckets::copy_s3_configuration((&self.source, source), (&self.target, &target)).await?;
             self.start_bucket(source, pinned, target)?;
@@ -299,14 +299,14 @@ impl Mirror<'_> {
     }
 
     async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<Found> {
-        if self.state.is_replaced(pinned)? {
-            return self.check_outdated(&wanted.name).await;
-        }
-        let Some(found) = buckets::find(&self.target, wanted).await? else {
-            return Ok(Found::Nothing);
+        let is_replaced = self.state.is_replaced(pinned)?;
+        let found = match is_replaced {
+            true => buckets::show(&self.target, &wanted.name).await?,
+            false => buckets::find(&self.target, wanted).await?,
         };
+        let Some(found) = found else { return Ok(Found::Nothing) };
         if !self.options.overwrite
-            && !self.state.knows(&wanted.name)
+            && !self.state.is_copy(&pinned_name(&found))?
             && !Mirror::range(&self.target, &wanted.name).is_empty().await?
         {
             let what = format!(
@@ -316,14 +316,12 @@ impl Mirror<'_> {
             );
             return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
         }
-        Ok(Found::Copy(found))
+        if is_replaced { self.check_outdated(found).await } else { Ok(Found::Copy(found)) }
     }
 
     /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.
-    async fn check_outdated(&self, name: &BucketName) -> Outcome<Found> {
-        let Some(outdated) = buckets::show(&self.target, name).await? else {
-            return Ok(Found::Nothing);
-        };
+    async fn check_outdated(&self, outdated: Bucket) -> Outcome<Found> {
+        let name = &outdated.name;
         if self.options.overwrite {
             return Ok(Found::Outdated(outdated));
         }

@@ -6,8 +6,6 @@
 pub(super) enum Planted {
     /// Bug 379: a key is deleted before its new value is written.
     DeletesFirst,
-    /// Bug 380: the target's copy of a value that the source has lost counts as another value.
-    CopyOfLostValueRemoved,
     /// Bug 381: the mirror copies the loss of the source's disks as deletes.
     DiskLossMirrored,
     /// Bug 382: the mirror does not ask the target for its lost values.
@@ -28,7 +26,6 @@ impl Planted {
     fn name(self) -> &'static str {
         match self {
             Planted::DeletesFirst => "379-deletes-first",
-            Planted::CopyOfLostValueRemoved => "380-copy-of-lost-value-removed",
             Planted::DiskLossMirrored => "381-disk-loss-mirrored",
             Planted::LostCopyNotReplaced => "382-lost-copy-not-replaced",
             Planted::LastCopyPruned => "383-last-copy-pruned",

@@ -63,6 +63,8 @@ pub(crate) struct WritePolicy {
     pub(super) bucket_ttl: bool,
     /// Whether `replace` also restores the time of a plain value that is otherwise equal.
     pub(super) compares_times: bool,
+    /// Whether a value is added again after another write has replaced it. A repeated import does not do that.
+    pub(super) adds_again: bool,
     pub(super) deadline: Duration,
 }
 

@@ -84,7 +84,7 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     };
     let name = key_text(&lease.key);
     output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
-    let ran = supervise(&mut lease, &options.command, caller).await;
+    let ran = supervise(&mut lease, &options.command, caller, output).await;
     let released = lease.release().await;
     let code = ran?;
     match released {
@@ -182,12 +182,31 @@ fn not_taken(lease: &Lease, client: &Client, error: &OperationError) -> Failure 
 }
 
 /// Runs the command while the lease lasts, and returns its exit code.
-async fn supervise(lease: &mut Lease, command: &[OsString], caller: Pid) -> Outcome<i32> {
+async fn supervise(
+    lease: &mut Lease,
+    command: &[OsString],
+    caller: Pid,
+    output: Output,
+) -> Outcome<i32> {
+    if !lease.has_time_left() {
+        return Err(lost(lease, "this process was held up, so the command was not started"));
+    }
     let mut job = Job::start(command, lease.revision)?;
+    let ended = async {
+        let (code, survivors) = job.run().await;
+        if !survivors.is_empty() {
+            let ids = ids_text(&survivors);
+            output.warn(&format!(
+                "the lock stays held until these processes end, which cannot be stopped: {ids}"
+            ));
+            job.await_end().await;
+        }
+        code
+    };
     let reason = tokio::select! {
         biased;
         reason = lease.keep() => reason,
-        code = job.run() => return Ok(code),
+        code = ended => return Ok(code),
         () = end_of(caller) => {
             job.stop(Duration::ZERO).await;
             return Ok(ExitCode::Unknown as i32);
@@ -197,9 +216,13 @@ async fn supervise(lease: &mut Lease, command: &[OsString], caller: Pid) -> Outc
     if survivors.is_empty() {
         return Err(lost(lease, &format!("{reason}; the command was stopped")));
     }
-    let ids = Vec::from_iter(survivors.iter().map(|it| it.as_raw_pid().to_string())).join(", ");
+    let ids = ids_text(&survivors);
     Err(lost(lease, &format!("{reason}; the command could NOT be stopped"))
         .advise(format!("These processes still run, perhaps as another user: {ids}. Stop them.")))
+}
+
+fn ids_text(processes: &[Pid]) -> String {
+    Vec::from_iter(processes.iter().map(|it| it.as_raw_pid().to_string())).join(", ")
 }
 
 fn lost(lease: &Lease, reason: &str) -> Failure {

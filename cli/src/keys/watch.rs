@@ -59,6 +59,9 @@ pub(crate) struct WatchArguments {
 /// The shortest interval for saving the state, and for checking that the cluster answers.
 const SAVE_EVERY: Duration = Duration::from_secs(1);
 
+/// How long the watch may take to stop after a signal.
+const STOP_PATIENCE: Duration = Duration::from_secs(5);
+
 /// The state file. The prefix and the keys are base64.
 #[derive(Serialize, Deserialize)]
 struct Saved {
@@ -104,13 +107,18 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     save(&watch)?;
     let (mut signals, mut due) = (Signals::watch()?, Instant::now() + SAVE_EVERY);
     let (mut is_saved, mut failing_since) = (true, None::<Instant>);
+    let mut is_interrupted = false;
+    tokio::spawn(exit_if_blocked(Signals::watch()?));
     let ended = loop {
         let next = async {
             if options.once { watch.catch_up().await } else { watch.next().await.map(Some) }
         };
         tokio::select! {
             biased;
-            () = signals.first() => break Ok(()),
+            () = signals.first() => {
+                is_interrupted = true;
+                break Ok(());
+            }
             () = sleep_until(due) => {}
             event = next => {
                 let Ok(Some(event)) = event else { break event.map(drop) };
@@ -143,7 +151,18 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         };
     };
     save(&watch)?;
-    ended.map(|()| ExitCode::Success).map_err(failed)
+    ended.map_err(failed)?;
+    if options.once && is_interrupted {
+        return Err(Failure::new(ExitCode::Unknown, "interrupted before the watch had caught up"));
+    }
+    Ok(ExitCode::Success)
+}
+
+/// A print into a full pipe keeps the watch from noticing a signal. The saved state is then older, which only repeats events.
+async fn exit_if_blocked(mut signals: Signals) {
+    signals.first().await;
+    sleep_until(Instant::now() + STOP_PATIENCE).await;
+    std::process::exit(ExitCode::Unknown as i32);
 }
 
 impl WatchArguments {

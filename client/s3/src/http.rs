@@ -94,9 +94,13 @@ pub(crate) struct Hooks(pub(crate) Arc<Gateway>);
 impl Gateway {
     /// The bucket that a host name addresses. Any other host name means a path-style request.
     fn bucket_in<'a>(&self, host: &'a str) -> Option<&'a str> {
-        let name = host.split(':').next()?;
-        let rests =
-            self.options.domains.iter().filter_map(|domain| name.strip_suffix(domain.as_str()));
+        let name = host.split(':').next()?.trim_end_matches('.');
+        let before = |domain: &String| {
+            let domain = domain.trim_end_matches('.');
+            let (rest, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
+            end.eq_ignore_ascii_case(domain).then_some(rest)
+        };
+        let rests = self.options.domains.iter().filter_map(before);
         rests
             .filter(|it| it.is_empty() || it.ends_with('.'))
             .min_by_key(|it| it.len())?
@@ -298,8 +302,10 @@ impl Router {
             request.extensions_mut().insert(tracked.clone());
             return form::correct(pass(&self.forms, request).await?, tracked);
         }
-        let mut request = match signature::check(&self.signatures, request, bucket, tracked).await?
-        {
+        let host = header(request.headers(), "host").unwrap_or_default();
+        let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
+        let checked = signature::check(&self.signatures, request, bucket_in_path, tracked).await?;
+        let mut request = match checked {
             signature::Checked::Valid(request) => request,
             signature::Checked::Refused(response) => return Ok(response),
         };

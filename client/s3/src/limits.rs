@@ -29,6 +29,9 @@ pub(crate) const TRANSFER_BYTES: usize = 4 << 20;
 /// The elements and texts of an XML body: enough for 10,000 parts with all checksums, each on its own line.
 pub(crate) const XML_NODES: u32 = 250_000;
 
+/// The distinct namespace prefixes of an XML body. SDKs use one or two.
+pub(crate) const XML_NAMESPACES: usize = 8;
+
 /// How long a copy runs before the gateway answers 200 and sends blanks, as S3 does, and the interval of the blanks.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 

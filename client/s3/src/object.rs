@@ -214,7 +214,13 @@ pub(crate) fn described(headers: &HeaderMap, metadata: Option<Metadata>) -> S3Re
             tags.push((format!(":{name}"), value));
         }
     }
-    tags.extend(metadata.into_iter().flatten());
+    for (name, decoded) in metadata.into_iter().flatten() {
+        // The RFC 2047 decoder of `s3s` drops the plain words between encoded ones, so such a value is stored as it was sent.
+        let sent = text(&format!("x-amz-meta-{name}"))?;
+        let is_encoded = |word: &str| word.starts_with("=?") && word.ends_with("?=");
+        let is_mixed = sent.contains("=?") && !sent.split_ascii_whitespace().all(is_encoded);
+        tags.push((name, if is_mixed { sent } else { decoded }));
+    }
     Ok(About::described(Some(text("content-type")?).filter(|it| !it.is_empty()), tags))
 }
 

@@ -6,10 +6,12 @@
 pub(crate) mod schema;
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use roxmltree::{Document, Node, ParsingOptions};
 use s3s::dto::{Timestamp, TimestampFormat};
 use s3s::{S3Error, S3Result, s3_error};
+use time::{OffsetDateTime, UtcOffset};
 
 use self::schema::{Content, Count, Element};
 use crate::limits;
@@ -28,7 +30,9 @@ pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
     if text.split('<').any(|it| it.matches(['"', '\'']).count() > limits::KEY_BYTES) {
         return Err(malformed("an element has too many quotes"));
     }
-    let (text, controls) = hide_controls(text);
+    check_namespaces(text)?;
+    let text = resolve_control_references(text);
+    let (text, controls) = hide_controls(&text);
     let options = ParsingOptions { nodes_limit: limits::XML_NODES, ..ParsingOptions::default() };
     let document = Document::parse_with_options(&text, options).map_err(malformed)?;
     let name = document.root_element().tag_name().name();
@@ -59,6 +63,46 @@ fn check_encoding(text: &str) -> S3Result<()> {
         }
         _ => Ok(()),
     }
+}
+
+/// The parser copies all inherited namespaces for each element that declares one.
+fn check_namespaces(text: &str) -> S3Result<()> {
+    let mut prefixes = BTreeSet::new();
+    for (prefix, value) in text.split("xmlns:").skip(1).filter_map(|rest| rest.split_once('=')) {
+        if value.trim_ascii_start().starts_with(['"', '\'']) {
+            prefixes.insert(prefix.trim_ascii_end());
+        }
+        if prefixes.len() > limits::XML_NAMESPACES {
+            return Err(malformed("it declares too many namespaces"));
+        }
+    }
+    Ok(())
+}
+
+/// Listings write a key's control characters as references, which the parser refuses. In CDATA the same text would be no reference.
+fn resolve_control_references(text: &str) -> Cow<'_, str> {
+    if !text.contains("&#") || text.contains("<![CDATA[") {
+        return text.into();
+    }
+    let control = |digits: &str| {
+        let number = match digits.strip_prefix('x') {
+            Some(hex) => u8::from_str_radix(hex, 16),
+            None => digits.parse(),
+        };
+        number.ok().map(char::from).filter(|it| is_control(*it) && !digits.contains('+'))
+    };
+    let mut pieces = text.split("&#");
+    let mut resolved = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match piece.split_once(';').and_then(|(digits, rest)| Some((control(digits)?, rest))) {
+            Some((character, rest)) => {
+                resolved.push(character);
+                resolved.push_str(rest);
+            }
+            None => resolved.extend(["&#", piece]),
+        }
+    }
+    resolved.into()
 }
 
 fn is_control(character: char) -> bool {
@@ -196,12 +240,23 @@ fn read_value(text: &str, content: Content) -> Result<Cow<'_, str>, String> {
             lower if lower == "true" || lower == "false" => Ok(lower.into()),
             _ => Err("true or false".into()),
         },
-        Content::Date if is_time(TimestampFormat::DateTime) => Ok(word.into()),
-        Content::Date => Err("a time like 2030-01-31T00:00:00Z".into()),
+        Content::Date => match in_utc(word) {
+            Some(time) => Ok(time.into()),
+            None => Err("a time like 2030-01-31T00:00:00Z".into()),
+        },
         Content::HttpDate if is_time(TimestampFormat::HttpDate) => Ok(word.into()),
         Content::HttpDate => Err("a time like Thu, 31 Jan 2030 00:00:00 GMT".into()),
         Content::Elements(_) => unreachable!("such an element has no value"),
     }
+}
+
+/// `s3s` reads a time's offset, but writes the local time with a `Z`.
+fn in_utc(text: &str) -> Option<String> {
+    let time = OffsetDateTime::from(Timestamp::parse(TimestampFormat::DateTime, text).ok()?);
+    let mut written = Vec::new();
+    let utc = Timestamp::from(time.checked_to_offset(UtcOffset::UTC)?);
+    utc.format(TimestampFormat::DateTime, &mut written).ok()?;
+    String::from_utf8(written).ok()
 }
 
 fn excerpt(text: &str) -> String {

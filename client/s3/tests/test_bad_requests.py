@@ -181,3 +181,20 @@ def test_an_unusable_certificate_or_key_is_refused_with_its_cause(site):
         site.run("openssl", "genpkey", "-algorithm", "ec", "-pkeyopt", f"ec_paramgen_curve:{curve}", "-out", curve)
     for key, cause in {"locked.key": b"encrypted", "P-521": b"P-384", "P-256": b"first", "/dev/zero": b"1 MiB"}.items():
         assert cause in site.run(KV, "s3", "--tls-cert", "s3.pem", "--tls-key", key, exits=2).stderr
+
+
+def test_a_form_checks_each_content_type_and_is_never_read_as_chunks(s3, bucket):
+    form = s3.generate_presigned_post(bucket, "image", Conditions=[["starts-with", "$Content-Type", "image/"]])
+    for media, expected in ("image/png,text/html", "AccessDenied"), ("image/png", 204):
+        body, kind = encode_multipart_formdata(form["fields"] | {"Content-Type": media, "file": ("a", b"hello")})
+        assert end(begin(form["url"], {"content-type": kind}, len(body), "POST"), body) == expected
+    body, headers = b"5\r\nhello\r\n0\r\n\r\n", {"content-type": kind, "x-amz-content-sha256": UNSIGNED_CHUNKS}
+    assert end(begin(form["url"], headers, len(body), "POST"), body) == "MalformedPOSTRequest"
+
+
+def test_a_v2_url_cannot_hide_its_version(site, s3, at):
+    s3.put_object(**at, Body=b"x")
+    v2 = client(s3.meta.endpoint_url, site.key, signature_version="s3")
+    url = v2.generate_presigned_url("get_object", at | {"VersionId": "null", "ResponseContentType": "a"})
+    hidden = url.replace("versionId=null&", "").replace("type=a", "type=a%26versionId%3Dnull")
+    assert [end(begin(it, {}, 0, "GET")) for it in (url, hidden)] == [200, "InvalidArgument"]

@@ -124,3 +124,42 @@ def test_a_version_is_noncurrent_from_when_an_import_replaces_it(site, s3, bucke
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
     until(lambda: keys(s3, bucket) == ["key"])
     assert len(s3.list_object_versions(Bucket=bucket, Prefix="key")["Versions"]) == 2
+
+
+def test_a_header_that_cannot_be_followed_changes_nothing(site, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="key", Body=b"whole")
+    copy = {"x-amz-copy-source": f"{bucket}/key", "x-amz-metadata-directive": "REPLACE"}
+    for method, body, headers in [
+        ("PUT", "le", {"content-range": "bytes 3-4/5"}),
+        ("PUT", "new", {"if-none-match": '"*"'}),
+        ("PUT", "new", {"x-amz-if-match-size": "5"}),
+        ("PUT", "1\r\na\r\n0\r\n\r\n", {"content-encoding": "aws-chunked", "x-amz-decoded-content-length": "1"}),
+        ("PUT", "", copy | {"x-amz-copy-source-range": "bytes=0-1"}),
+        ("DELETE", "", {"x-amz-if-match-size": ""}),
+    ]:
+        assert raw(site, s3, method, f"/{bucket}/key", body, headers).status >= 400, headers
+    assert s3.get_object(Bucket=bucket, Key="key")["Body"].read() == b"whole"
+
+
+def test_other_spellings_of_keys_dates_and_metadata_keep_their_meaning(site, s3, bucket):
+    mixed = "=?UTF-8?Q?a?= and =?UTF-8?Q?b?="
+    s3.put_object(Bucket=bucket, Key="a\x01", Metadata={"names": mixed})
+    assert " and " in s3.head_object(Bucket=bucket, Key="a\x01")["Metadata"]["names"]
+    delete = "<Delete {}><Object><Key>a&#x1;</Key></Object></Delete>"
+    namespaces = " ".join(f'xmlns:n{number}="x"' for number in range(9))
+    assert raw(site, s3, "POST", f"/{bucket}?delete", delete.format(namespaces)).status == 400
+    assert raw(site, s3, "POST", f"/{bucket}?delete", delete.format("")).status == 200
+    assert keys(s3, bucket) == []
+
+    rule = "<Status>Enabled</Status><Filter/><Expiration><Date>2039-12-31T16:00:00-08:00</Date></Expiration>"
+    raw(
+        site, s3, "PUT", f"/{bucket}?lifecycle", f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
+    )
+    assert "2040-01-01T00:00:00" in raw(site, s3, "GET", f"/{bucket}?lifecycle").text
+
+
+def test_a_host_name_is_read_in_any_case(site, s3, bucket):
+    virtual = client(site.gateway("--domain", "s3.test")["endpoint"], site.key)
+    for number, host in enumerate([f"{bucket}.S3.test", f"{bucket}.s3.test."]):
+        assert raw(site, virtual, "PUT", f"/logs/{number}", "x", {"Host": host}).status == 200
+    assert keys(s3, bucket) == ["logs/0", "logs/1"]

@@ -122,7 +122,7 @@ class Repository:
     def looks_lost(self, backup, replaced_disks):
         """Whether this backup must be refused, because the cluster seems to have lost its data."""
         before, now = self.backups[-1].keys(), backup.keys()
-        is_emptied = not now and len(before) >= 10
+        is_emptied = not before & now and len(before) >= max(10, 10 * len(now))
         return is_emptied or (replaced_disks >= 2 and len(before - now) * 2 > len(before))
 
     def must_stay(self, keep_full):

@@ -59,7 +59,8 @@ fn a_lost_older_version_is_found_named_and_removed_as_advised() {
 
     let lost = |key: &str, revision: &str| {
         let revision: u64 = revision.parse().expect("a revision");
-        json!({ "bucket": "locks", "key": key, "state": "lost", "revision": revision, "current": false })
+        let key_base64 = if key == "clip" { "Y2xpcA==" } else { "ZmlsbQ==" };
+        json!({ "bucket": "locks", "key": key, "key_base64": key_base64, "state": "lost", "revision": revision, "current": false })
     };
     let both = json!([lost("clip", &clip), lost("film", &film)]);
     let repaired = site.kv(&["repair", "node", "n1", "--json"]).expect(7).json();

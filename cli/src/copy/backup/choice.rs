@@ -31,8 +31,11 @@ impl FromStr for Choice {
             return Ok(Choice::Number(number));
         }
         let (text, ends) = (text.replacen(' ', "T", 1), ["", "Z", ":59Z", "T23:59:59Z"]);
+        // The parser takes any character after the day for a `T`, even the sign of an offset.
+        let is_separated = text.as_bytes().get(10).is_none_or(|it| it.eq_ignore_ascii_case(&b'T'));
         let time = ends
             .iter()
+            .filter(|_| is_separated)
             .find_map(|end| OffsetDateTime::parse(&format!("{text}{end}"), &Rfc3339).ok());
         let seconds = time.and_then(|it| u64::try_from(it.unix_timestamp()).ok());
         let wrong = "write a backup's number, latest, or a time in UTC like 2030-01-31 or '2030-01-31 14:00'";
@@ -80,7 +83,9 @@ mod tests {
         ] {
             assert_eq!(text.parse(), Ok(expected));
         }
-        for text in ["", "-1", "yesterday", "2030-02-30", "31.01.2030", "2030-01-31 14"] {
+        for text in
+            ["", "-1", "yesterday", "2030-02-30", "31.01.2030", "2030-01-31 14", "2030-01-31+02:00"]
+        {
             assert!(text.parse::<Choice>().is_err(), "{text}");
         }
     }

@@ -26,6 +26,7 @@ use crate::copy::backup::source::{Read, Source, Stored};
 use crate::copy::disks::{self, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{Batch, KeyRange, lower, retry};
+use crate::copy::write::target::drop_expired;
 use crate::copy::{GUARDED_DELETES, buckets, export, members};
 use crate::keys::transfer::{InFlight, KeyProgress, deadline};
 use crate::terminal::args::ConnectionArguments;
@@ -292,7 +293,7 @@ struct Backup {
     folder: String,
     files: u64,
     counts: Counts,
-    /// The keys that the previous backup has too.
+    /// The keys that the previous backup has too, without those that were written again with a time to live, such as locks.
     surviving_keys: u64,
     /// The exit code for the keys that were left out.
     worst: Option<ExitCode>,
@@ -367,9 +368,16 @@ impl Backup {
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
     async fn check_missing_keys(&self, client: &Client, options: &CreateArguments) -> Outcome<()> {
         let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
-        let (before, number) = (previous.counts.keys, previous.number);
+        let (mut before, number) = (previous.counts.keys, previous.number);
+        if before <= self.surviving_keys || Planted::EmptiedClusterBackedUp.is_armed() {
+            return Ok(());
+        }
+        // This reads the whole previous backup, so it is done only where it can decide.
+        if self.surviving_keys * 2 < before {
+            before = self.count_unexpired(previous, client.time_ms()).await?;
+        }
         let missing = before.saturating_sub(self.surviving_keys);
-        if missing == 0 || Planted::EmptiedClusterBackedUp.is_armed() {
+        if missing == 0 {
             return Ok(());
         }
         let copies = previous
@@ -379,7 +387,10 @@ impl Backup {
             .min();
         let disks = Disks::of(&disks::statuses(client, options.connection.timeout).await);
         let may_be_lost = disks.loss_since(&previous.disks, copies.unwrap_or(1)) == Loss::Possible;
-        let is_emptied = self.counts.keys == 0 && before >= GUARDED_DELETES as u64;
+        // A queue replaces all its keys too, but has about as many new ones.
+        let is_emptied = self.surviving_keys == 0
+            && before >= GUARDED_DELETES as u64
+            && self.counts.keys * 10 <= before;
         let mut what = format!(
             "the cluster lacks {} of the {} in backup {number}",
             units::count(missing),
@@ -399,6 +410,20 @@ impl Backup {
             self.output.warn(&format!("{what}. If they were not deleted, run kv restore --backup {number} --existing keep."));
         }
         Ok(())
+    }
+
+    /// The keys of the previous backup that have not ended by their time to live.
+    async fn count_unexpired(&self, previous: &Manifest, now_ms: u64) -> Outcome<u64> {
+        let mut count = 0;
+        for saved in &previous.buckets {
+            let mut cursor = self.chain.cursor(&saved.bucket.name, &Bytes::new());
+            while let Some(key) = cursor.peek().await? {
+                let (_, mut entry) = cursor.take_entry(key).await?;
+                drop_expired(&mut entry.versions, now_ms);
+                count += u64::from(!entry.versions.is_empty());
+            }
+        }
+        Ok(count)
     }
 
     /// Frees the space of a failed run, which may have filled the disk. The parts of large values stay for the next run.
@@ -489,7 +514,9 @@ impl Backup {
                 }
             };
             self.counts.keys += u64::from(digest != ABSENT);
-            self.surviving_keys += u64::from(digest != ABSENT && before != ABSENT);
+            let lasts = entry.versions.iter().any(|it| it.value.expires_at_ms.is_none());
+            let survives = digest != ABSENT && before != ABSENT && (lasts || digest == before);
+            self.surviving_keys += u64::from(survives);
             self.progress.advance();
             let saved = if self.is_full { ABSENT } else { before };
             if digest == saved {

@@ -50,7 +50,13 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     {
         // Nothing is removed unless the backups that stay have all their files.
         let chain = Chain::read(repository, last).await?;
-        needed.extend(repository.unless_pruned(last, chain.check_files(&files).await).await?);
+        let checked = repository.unless_pruned(last, chain.check_files(&files).await).await;
+        needed.extend(checked.map_err(|failure| match chains {
+            0 => failure,
+            _ => failure.advise_only(format!(
+                "Nothing was removed. --keep-full {chains} keeps only the newer, complete backups."
+            )),
+        })?);
         kept.splice(..0, pruned.drain(pruned.len().saturating_sub(chain.manifests.len())..));
         chains += 1;
     }

@@ -17,12 +17,14 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use kvorum_protocol::ContentHash;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
 use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
 
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -32,6 +34,12 @@ const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
 
 /// No file is larger when it is decompressed.
 const FILE_BYTES: usize = 1 << 30;
+
+/// How long [`Repository::request`] starts further attempts.
+const REPEATS_FOR: Duration = Duration::from_secs(15);
+
+/// How long the first conditional put may fail. Some stores refuse it with a status that the library repeats for minutes.
+const PROBE_PATIENCE: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
 pub(super) struct Repository {
@@ -83,6 +91,33 @@ impl Repository {
         }
     }
 
+    /// Repeats a request to an S3 store after the quick failures that the library does not repeat, such as a reset connection.
+    async fn request<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        send: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let (began, mut pause) = (Instant::now(), Duration::from_millis(250));
+        loop {
+            match send().await {
+                Err(error @ Error::Generic { .. })
+                    if self.directory.is_none()
+                        && began.elapsed() < REPEATS_FOR
+                        && self.failure("", "", &error).code() == ExitCode::Unavailable =>
+                {
+                    sleep(pause).await;
+                    pause *= 2;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn put(&self, file: &str, bytes: Bytes, mode: PutMode) -> Result<(), Error> {
+        let path = file.into();
+        let send = || self.store.put_opts(&path, bytes.clone().into(), mode.clone().into());
+        self.request(send).await.map(drop)
+    }
+
     /// Fails unless the store answers a listing, or reports a failure of its own.
     pub(super) async fn check_answers(&self) -> Outcome<()> {
         match self.store.list(Some(&"pruned".into())).next().await {
@@ -99,25 +134,32 @@ impl Repository {
             return Ok(());
         }
         let file = "completed/0";
-        match self.store.put_opts(&file.into(), Bytes::new().into(), PutMode::Create.into()).await {
-            Ok(_) | Err(Error::AlreadyExists { .. }) => Ok(()),
-            Err(error) => Err(self
-                .failure("write", file, &error)
-                .advise("The store must allow puts, also with If-None-Match.")),
-        }
+        let failure =
+            match timeout(PROBE_PATIENCE, self.put(file, Bytes::new(), PutMode::Create)).await {
+                Ok(Ok(()) | Err(Error::AlreadyExists { .. })) => return Ok(()),
+                Ok(Err(error)) => self.failure("write", file, &error),
+                Err(_) => Failure::unavailable(format!(
+                    "cannot write {}/{file}: the store keeps failing",
+                    self.name
+                )),
+            };
+        Err(failure.advise("The store must allow puts, also with If-None-Match."))
     }
 
     /// Stores a file unless it exists.
     pub(super) async fn create(&self, file: &str, content: Bytes) -> Outcome<()> {
         let Some(directory) = &self.directory else {
-            let put = self
-                .store
-                .put_opts(&file.into(), pack(&content).into(), PutMode::Create.into())
-                .await;
-            return match put {
-                // A retried request finds the file that its first attempt has written.
-                Err(_) if self.read(file).await == Ok(content) => Ok(()),
-                put => put.map(drop).map_err(|error| self.failure("write", file, &error)),
+            let put = self.put(file, pack(&content).into(), PutMode::Create).await;
+            // A retried request finds the file that its first attempt has written. And a proxy's login page can pass for a success.
+            return match (put, self.read(file).await) {
+                (_, Ok(stored)) if stored == content => Ok(()),
+                (Err(error), _) => Err(self.failure("write", file, &error)),
+                (Ok(()), Err(failure)) if failure.code() != ExitCode::Damaged => Err(failure),
+                (Ok(()), _) => Err(Failure::unavailable(format!(
+                    "cannot write {}/{file}: the store has accepted it, but returns something else",
+                    self.name
+                ))
+                .advise("Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login.")),
             };
         };
         let created = create_file(&directory.join(file), &pack(&content));
@@ -131,13 +173,14 @@ impl Repository {
         let packed =
             spawn_blocking(move || pack(&content)).await.expect("compressing does not panic");
         let bytes = packed.len() as u64;
-        let put = self.store.put(&file.into(), packed.into()).await;
-        put.map(|_| bytes).map_err(|error| self.failure("write", file, &error))
+        let put = self.put(file, packed.into(), PutMode::Overwrite).await;
+        put.map(|()| bytes).map_err(|error| self.failure("write", file, &error))
     }
 
     /// The content of a file whose checksum is right.
     pub(super) async fn read(&self, file: &str) -> Outcome<Bytes> {
-        let packed = match async { self.store.get(&file.into()).await?.bytes().await }.await {
+        let get = || async { self.store.get(&file.into()).await?.bytes().await };
+        let packed = match self.request(get).await {
             Err(Error::NotFound { .. }) => return Err(self.damaged(file, "is missing")),
             read => read.map_err(|error| self.failure("read", file, &error))?,
         };
@@ -148,9 +191,37 @@ impl Repository {
 
     /// The files below a folder, with their sizes.
     pub(super) async fn list(&self, folder: &str) -> Outcome<BTreeMap<String, u64>> {
-        let files =
-            self.store.list(Some(&folder.into())).map_ok(|it| (it.location.to_string(), it.size));
-        files.try_collect().await.map_err(|error| self.failure("list", folder, &error))
+        let list = || {
+            let files = self.store.list(Some(&folder.into()));
+            files.map_ok(|it| (it.location.to_string(), it.size)).try_collect()
+        };
+        self.request(list).await.map_err(|error| self.failure("list", folder, &error))
+    }
+
+    /// The highest number that names a file in this folder, or 0.
+    async fn highest(&self, folder: &str) -> Outcome<u64> {
+        let names: Vec<String> = match &self.directory {
+            // The library fails a whole listing at one name with a control character, as some file managers leave them.
+            Some(directory) => match fs::read_dir(directory.join(folder))
+                .and_then(Iterator::collect::<io::Result<Vec<_>>>)
+            {
+                Ok(entries) => {
+                    entries.iter().map(|it| it.file_name().display().to_string()).collect()
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                Err(error) => {
+                    return Err(Failure::unavailable(format!(
+                        "cannot list {}/{folder}: {error}",
+                        self.name
+                    )));
+                }
+            },
+            None => {
+                let files = self.list(folder).await?;
+                files.keys().filter_map(|it| Some(it.split_once('/')?.1.to_owned())).collect()
+            }
+        };
+        Ok(names.iter().filter_map(|it| it.parse::<u32>().ok()).max().map_or(0, u64::from))
     }
 
     /// The files below all numbered folders. Other folders, such as `lost+found`, may be unreadable.
@@ -169,8 +240,7 @@ impl Repository {
             }
             None => {
                 let top = self
-                    .store
-                    .list_with_delimiter(None)
+                    .request(|| self.store.list_with_delimiter(None))
                     .await
                     .map_err(|error| self.failure("list", "", &error))?;
                 let paths = top
@@ -189,16 +259,16 @@ impl Repository {
 
     /// The numbers of the backups that are not pruned, including those whose manifests are missing.
     pub(super) async fn numbers(&self) -> Outcome<Vec<u64>> {
-        let numbers = |files: BTreeMap<String, u64>| -> BTreeSet<u64> {
-            files
-                .keys()
-                .filter_map(|it| it.split_once('/')?.1.parse::<u32>().ok().map(u64::from))
-                .collect()
-        };
-        let pruned = numbers(self.list("pruned").await?).last().copied().unwrap_or(0);
-        let mut known = numbers(self.list("completed").await?);
-        known.append(&mut numbers(self.list("manifests").await?));
-        let newest = known.last().copied().unwrap_or(0);
+        let pruned = self.highest("pruned").await?;
+        let mut newest = self.highest("completed").await?.max(self.highest("manifests").await?);
+        // The library takes the first page of a listing in the old form for the whole.
+        while self.directory.is_none() && newest > 0 {
+            match self.read(&format!("manifests/{}", newest + 1)).await {
+                Ok(_) => newest += 1,
+                Err(failure) if failure.code() == ExitCode::Damaged => break,
+                Err(failure) => return Err(failure),
+            }
+        }
         // A prune always keeps a backup.
         Ok((pruned + 1..=newest.max(pruned + u64::from(pruned > 0))).collect())
     }
@@ -240,8 +310,8 @@ impl Repository {
     /// Records that the manifest of this backup has been written.
     pub(super) async fn mark_completed(&self, number: u64) -> Outcome<()> {
         let file = format!("completed/{number}");
-        let put = self.store.put(&file.as_str().into(), Bytes::new().into()).await;
-        put.map(drop).map_err(|error| self.failure("write", &file, &error))
+        let put = self.put(&file, Bytes::new(), PutMode::Overwrite).await;
+        put.map_err(|error| self.failure("write", &file, &error))
     }
 
     /// Marks all backups up to this one as removed, in one step. If the disk has no room for that, it first removes some `unneeded` files.
@@ -252,8 +322,7 @@ impl Repository {
     ) -> Outcome<()> {
         let (file, mut unneeded) = (format!("pruned/{number}"), unneeded.into_iter());
         loop {
-            let Err(error) = self.store.put(&file.as_str().into(), Bytes::new().into()).await
-            else {
+            let Err(error) = self.put(&file, Bytes::new(), PutMode::Overwrite).await else {
                 return Ok(());
             };
             match unneeded.next().filter(|_| is_full(&error)) {
@@ -264,7 +333,8 @@ impl Repository {
     }
 
     pub(super) async fn remove(&self, file: &str) -> Outcome<()> {
-        match self.store.delete(&file.into()).await {
+        let path = file.into();
+        match self.request(|| self.store.delete(&path)).await {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failure("remove", file, &error)),
         }

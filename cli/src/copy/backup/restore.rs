@@ -266,7 +266,15 @@ impl Restore<'_> {
         bucket: &Bucket,
         takes_settings: bool,
     ) -> Outcome<()> {
-        let found = buckets::s3_configuration(&self.client, bucket).await?.unwrap_or_default();
+        let Some(found) = buckets::s3_configuration(&self.client, bucket).await? else {
+            if saved.s3_configuration.as_ref().is_some_and(|it| !it.is_empty()) {
+                self.output.warn(&format!(
+                    "bucket {} does not get its S3 configuration, because the access token does not cover s3_state.",
+                    bucket.name
+                ));
+            }
+            return Ok(());
+        };
         // A copy under another name must not become public, or expire its objects.
         let wanted = saved
             .s3_configuration

@@ -8,12 +8,16 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, ClientConfigKey, Error, RetryConfig};
+use tokio::time::timeout;
 
 use crate::copy::backup::repository::{Repository, root_cause};
 use crate::terminal::failure::{Failure, Outcome};
 
 /// The default time for one request: enough for a part of 64 MiB at 1 Mbit/s.
 const TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long the store may take for its first answer.
+const FIRST_ANSWER: Duration = Duration::from_secs(30);
 
 /// A failed request is repeated for about six minutes, which outlasts a restart of the store. One that stalls is tried three times.
 const RETRIES: RetryConfig = RetryConfig {
@@ -69,6 +73,10 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
         .with_bucket_name(bucket)
         .with_allow_http(true)
         .with_disable_bulk_delete(true);
+    if ENDPOINTS.iter().any(|it| variable(it).is_some()) {
+        // Of two variables for this setting, the library would take the later one in the environment.
+        builder = builder.with_endpoint(&endpoint);
+    }
     if variable("AWS_TIMEOUT").is_none() {
         builder = builder.with_config(
             AmazonS3ConfigKey::Client(ClientConfigKey::Timeout),
@@ -89,7 +97,11 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     let unusable =
         |error: Error| Failure::usage(format!("cannot open {name}: {}", root_cause(&error)));
     // A mistyped endpoint fails within seconds. A store that answers with an error of its own is waited for.
-    build(builder.clone()).map_err(unusable)?.check_answers().await?;
+    let quick = build(builder.clone()).map_err(unusable)?;
+    let answered = timeout(FIRST_ANSWER, quick.check_answers()).await;
+    answered.map_err(|_| {
+        Failure::unavailable(format!("cannot open {name}: {endpoint} does not answer"))
+    })??;
     build(builder.with_retry(RETRIES)).map_err(unusable)
 }
 

@@ -118,6 +118,12 @@ impl Keys {
         self.source.is_table() || (entry.held.plain && keeps_one())
     }
 
+    fn replaces_siblings(&self, wanted: &Wanted) -> bool {
+        self.existing == Existing::Replace
+            && !self.source.is_table()
+            && self.source.rule(&wanted.bucket).is_none_or(|rule| rule == MergeRule::Siblings)
+    }
+
     /// Starts a key's group of entries. A repeated key is an error, unless its values can be added to the earlier ones.
     fn begin(&mut self, entry: Entry) -> Result<Wanted, Wrong> {
         let is_compared = match self.existing {
@@ -170,6 +176,12 @@ impl Iterator for Keys {
             let entry = match self.next.take().or_else(|| self.source.next()) {
                 Some(Ok(Item::Holds(entry))) => entry,
                 Some(Ok(Item::Piece(_))) if self.skips => continue,
+                // Further siblings may have been cut off, and a replacement would remove those from the cluster.
+                Some(Err(wrong))
+                    if wanted.as_ref().is_some_and(|it| self.replaces_siblings(it)) =>
+                {
+                    return Some(Err(wrong));
+                }
                 other if wanted.is_some() => {
                     self.next = other;
                     return wanted.map(Item::Holds).map(Ok);

@@ -20,6 +20,7 @@ use crate::copy::scan::{BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
 use crate::keys::transfer::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{read_state, write_state};
 use crate::terminal::output::units;
 
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
@@ -41,12 +42,17 @@ impl BucketMirror {
         self.status.forget_losses(bucket);
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
-        let extra = self.compare().await.map_err(unwritable)?;
+        let mut extra = self.compare().await.map_err(unwritable)?;
+        // A refused scan has copied the source's new keys. They must not make the same deletes look like a minority.
+        let refusal = self.pairs.with_extension("refused");
+        let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
+        extra.of = extra.of.min(earlier.unwrap_or(usize::MAX)).max(extra.keys);
         if !self.overwrite
             && extra.keys * 2 > extra.of
             && (extra.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
             && self.count_deletes(&extra).await.map_err(unwritable)? * 2 > extra.of
         {
+            write_state(&refusal, extra.of.to_string().as_bytes())?;
             let (keys, of) =
                 (units::count(extra.keys as u64), units::plural(extra.of as u64, "key"));
             return Err(Failure::new(ExitCode::Refused, format!("the source lacks {keys} of the {of} in the target's bucket {}, so the mirror stopped instead of deleting them", self.source.bucket.plain()))
@@ -62,6 +68,9 @@ impl BucketMirror {
                 .await;
         }
         while deletes.next().await.is_some() {}
+        if earlier.is_some() {
+            fs::remove_file(&refusal).map_err(unwritable)?;
+        }
         match self.overwrite {
             true => self.guard.accept(&disks)?,
             false => self.guard.end_scan(

@@ -2,7 +2,8 @@
 //!
 //! `members.json` identifies source and target by their nodes. `BUCKET.pairs` lists keys in order, each with a digest of the source and one
 //! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
-//! source's bucket that the target's is a copy of. `BUCKET.disks` has the ids of the source's disks.
+//! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks.
+//! `BUCKET.refused` has the number of the target's keys when a scan last refused to delete most of them.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -52,7 +53,10 @@ impl State {
             for entry in fs::read_dir(directory).map_err(unusable)?.flatten() {
                 let file = entry.path();
                 let extension = file.extension().unwrap_or_default();
-                if ["pairs", "generation", "disks"].iter().any(|it| extension == *it) {
+                if ["pairs", "generation", "target", "disks", "refused"]
+                    .iter()
+                    .any(|it| extension == *it)
+                {
                     fs::remove_file(&file).map_err(unusable)?;
                 }
             }
@@ -84,9 +88,17 @@ impl State {
         Ok(saved.is_some_and(|saved| saved != generation_text(bucket)))
     }
 
-    /// Records the generation of a pinned name as the one that the target copies.
-    pub(super) fn save_generation(&self, bucket: &BucketName) -> Outcome<()> {
-        write_if_changed(&self.generation_path(bucket), &generation_text(bucket))
+    /// Whether this bucket of the target is the one that was mirrored to, and no later one of its name. The name is a pinned one.
+    pub(super) fn is_copy(&self, target: &BucketName) -> Outcome<bool> {
+        let saved = read_state(&self.generation_path(target).with_extension("target"))?;
+        Ok(self.knows(&target.plain()) && saved.is_none_or(|it| it == generation_text(target)))
+    }
+
+    /// Records the generations of two pinned names as those of a bucket and its copy.
+    pub(super) fn save_generations(&self, source: &BucketName, target: &BucketName) -> Outcome<()> {
+        let path = self.generation_path(source);
+        write_if_changed(&path.with_extension("target"), &generation_text(target))?;
+        write_if_changed(&path, &generation_text(source))
     }
 
     /// The file of a bucket's pairs. It is created before the first write to the target.

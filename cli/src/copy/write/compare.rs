@@ -4,7 +4,6 @@ use bytes::Bytes;
 use kvorum_protocol::MergeRule;
 use kvorum_protocol::mergeable::{Stamped, State};
 
-use crate::copy::planted::Planted;
 use crate::copy::write::value::Value;
 use crate::terminal::failure::Outcome;
 
@@ -63,7 +62,6 @@ impl Comparison {
         }
         let has_same_bytes = match wanted.fingerprint().await? {
             Some(fingerprint) => found.fingerprint().await? == Some(fingerprint),
-            None if Planted::CopyOfLostValueRemoved.is_armed() => false,
             // The source has lost the bytes, so their size and write time must identify the copy.
             None => {
                 wanted.about.written_ms.is_some()

@@ -33,13 +33,29 @@ impl KeyWrite<'_> {
                 self.target.found(self.key, &self.target.range.read_one(self.key).await?.versions);
             let plan = self.plan(intact, &found, lost.iter().any(|it| it.is_null)).await?;
             let changes_existing = !plan.retags.is_empty() || !plan.removals.is_empty();
-            if changes_existing && self.policy().existing != Existing::Replace && !wanted.is_empty()
-            {
-                return Ok(Done::Kept);
+            if self.policy().existing != Existing::Replace && !wanted.is_empty() {
+                let has_value = found.first().is_some_and(|it| !it.is_marker);
+                let deletes = has_value && plan.appends.last().is_some_and(|it| it.is_marker);
+                if changes_existing && !has_value && !wanted[0].is_marker {
+                    return self.undelete(&wanted[0]).await;
+                }
+                if changes_existing || deletes {
+                    return Ok(Done::Kept);
+                }
             }
             if self.apply(plan).await? {
                 return Ok(self.done());
             }
+        }
+    }
+
+    /// Gives a deleted key its value back, as a new version that replaces no other.
+    async fn undelete(&mut self, current: &Value) -> Outcome<Done> {
+        match self.put(current, None, |put| put.version(false, false)).await? {
+            Put::Stored(_) | Put::Lost => Ok(self.done()),
+            Put::Expired => Ok(Done::Expired),
+            Put::Overtaken => Ok(Done::Kept),
+            Put::NoRoom(failure) => Err(failure),
         }
     }
 

@@ -93,7 +93,8 @@ impl KeyWrite<'_> {
         // A context replaces all siblings, so use it to overwrite lost large values only if no readable value exists.
         let context: Option<Context> = found.context.clone().filter(|_| lost == found.values.len());
         // A lost value may come from an earlier import. Use new operation ids, or the nodes would ignore the write as a retry.
-        let salt = found.context.as_deref().filter(|_| lost > 0).unwrap_or(salt);
+        let is_new_write = lost > 0 || self.policy().adds_again;
+        let salt = found.context.as_deref().filter(|_| is_new_write).unwrap_or(salt);
         let (mut done, mut expired) = (Done::Unchanged, 0);
         for value in missing {
             let operation =

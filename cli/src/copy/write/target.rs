@@ -85,6 +85,7 @@ impl Copier {
             existing,
             bucket_ttl: false,
             compares_times: true,
+            adds_again: true,
             deadline,
         };
         Copier {

@@ -22,6 +22,7 @@ pub(super) const GUARD_NAME: &std::ffi::CStr = c"lock-guard";
 const INTERRUPTED: i32 = 128 + Signal::INT.as_raw();
 
 pub(super) async fn run() -> Outcome<ExitCode> {
+    processes::check_visible()?;
     let (mut relay, mut is_interrupted) = (Relay::watch()?, false);
     // A shell that has replaced itself with `kv` may have had children, which are not the command's.
     let unrelated = BTreeSet::from_iter(
@@ -45,7 +46,7 @@ pub(super) async fn run() -> Outcome<ExitCode> {
             (Some(INTERRUPTED), _) if is_interrupted => die_of(Signal::INT.as_raw()),
             (Some(code), _) => std::process::exit(code),
             (_, Some(signal)) => {
-                processes::kill_all(|| processes::descendants(&unrelated)).await;
+                processes::kill_all(&unrelated, |_| true).await;
                 die_of(signal)
             }
             // A stopped guard would neither renew the lease nor stop the command.

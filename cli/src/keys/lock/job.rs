@@ -62,8 +62,9 @@ impl Job {
         Ok(Job { relay, group, command, code: None, probe, group_signal: None, stopped_by: None })
     }
 
-    /// Passes signals on until the command and its background processes have ended. Returns the command's exit code.
-    pub(super) async fn run(&mut self) -> i32 {
+    /// Passes signals on until the command and its background processes have ended. Returns the command's exit code, and the processes
+    /// that cannot be killed.
+    pub(super) async fn run(&mut self) -> (i32, Vec<Pid>) {
         let code = loop {
             match self.code {
                 Some(code) => break code,
@@ -77,8 +78,7 @@ impl Job {
         self.end_probe();
         let group_signal = self.group_signal.and_then(Signal::from_named_raw);
         if group_signal == Some(Signal::KILL) {
-            self.stop(Duration::ZERO).await;
-            return code;
+            return (code, self.stop(Duration::ZERO).await);
         }
         self.stopped_by = self.stopped_by.or(group_signal.filter(|it| STOPPING.contains(it)));
         if group_signal.is_none() {
@@ -92,8 +92,7 @@ impl Job {
         }
         terminate(&self.attached());
         let _ = timeout(GRACE, self.await_end()).await;
-        processes::kill_all(|| self.attached()).await;
-        code
+        (code, processes::kill_all(&self.probe_id(), |it| self.is_attached(it)).await)
     }
 
     /// Ends all processes, even daemons, within `grace`. Returns those that cannot be killed.
@@ -108,23 +107,28 @@ impl Job {
             };
             let _ = timeout(grace, ended).await;
         }
-        processes::kill_all(|| self.all()).await
+        processes::kill_all(&BTreeSet::new(), |_| true).await
+    }
+
+    fn probe_id(&self) -> BTreeSet<i32> {
+        self.probe.iter().map(|it| Pid::from_child(it).as_raw_pid()).collect()
     }
 
     fn all(&self) -> Vec<Pid> {
-        let probe = self.probe.iter().map(|it| it.id() as i32);
-        processes::descendants(&BTreeSet::from_iter(probe))
+        processes::descendants(&self.probe_id())
     }
 
-    /// The processes that have not made themselves daemons by starting a session.
+    /// Whether a process has not made itself a daemon by starting a session.
+    fn is_attached(&self, process: Pid) -> bool {
+        [getsid(None).ok(), Some(self.command)].contains(&getsid(Some(process)).ok())
+    }
+
     fn attached(&self) -> Vec<Pid> {
-        let sessions = [getsid(None).ok(), Some(self.command)];
-        let mut all = self.all();
-        all.retain(|it| sessions.contains(&getsid(Some(*it)).ok()));
-        all
+        self.all().into_iter().filter(|it| self.is_attached(*it)).collect()
     }
 
-    async fn await_end(&mut self) {
+    /// Passes signals on until only daemons are left.
+    pub(super) async fn await_end(&mut self) {
         while !self.attached().is_empty() {
             if let Ok(signal) = timeout(POLL, self.relay.next()).await {
                 self.handle(signal).await;

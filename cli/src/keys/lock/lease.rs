@@ -55,6 +55,11 @@ impl Lease {
         left.min(self.ttl.mul_f64(KILL_AT - TERMINATE_AT))
     }
 
+    /// Whether a command may be started.
+    pub(super) fn has_time_left(&self) -> bool {
+        since_boot() < self.at(TERMINATE_AT)
+    }
+
     fn at(&self, share: f64) -> Duration {
         self.sent + self.ttl.mul_f64(share)
     }
@@ -80,7 +85,7 @@ impl Lease {
                 return Ok(holder);
             }
             match self.write(revision).await {
-                Ok(()) if since_boot() < self.at(TERMINATE_AT) => return Ok(None),
+                Ok(()) if self.has_time_left() => return Ok(None),
                 Err(error) if error.failed_at_revision().is_none() => return Err(error),
                 _ => {}
             }

@@ -6,13 +6,17 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use tokio::time::{Instant, sleep};
 
+use crate::terminal::failure::{Failure, Outcome};
+
 /// How long killed processes may take to end. One that waits for a disk or a network file system can take longer.
 const KILL_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A process that has not ended.
+#[derive(Clone, Copy, PartialEq)]
 struct Process {
     id: Pid,
     parent: i32,
+    /// It is a zombie, which its parent has not collected yet.
+    has_ended: bool,
 }
 
 /// Makes the orphans among this process's descendants its children, so that they can still be found. Only Linux can do that.
@@ -21,20 +25,45 @@ pub(super) fn adopt_orphans() {
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-/// Parents come before their children. The descendants of the processes in `except` are left out too.
-pub(super) fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
-    let mut children: BTreeMap<i32, Vec<Pid>> = BTreeMap::new();
-    for Process { id, parent } in all() {
-        if !except.contains(&id.as_raw_pid()) {
-            children.entry(parent).or_default().push(id);
-        }
+/// Fails if this process could not find or signal its descendants, as after `unshare --pid`.
+pub(super) fn check_visible() -> Outcome<()> {
+    if !cfg!(target_os = "linux") {
+        return Ok(());
     }
-    let (mut found, mut next) = (vec![getpid()], 0);
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    if stat.split(' ').next() != Some(&getpid().as_raw_pid().to_string()) {
+        return Err(Failure::usage(
+            "cannot follow the command's processes, because /proc does not show this PID namespace",
+        )
+        .advise("Mount its own /proc, for example with unshare --mount-proc."));
+    }
+    // The state and the parent precede the process group and the session.
+    let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
+    if fields.skip(2).take(2).any(|id| id == "0") {
+        return Err(Failure::usage("cannot signal the command, because this process group or session began outside the PID namespace")
+            .advise("Run setsid --wait kv lock instead."));
+    }
+    Ok(())
+}
+
+/// Those that have not ended. The descendants of the processes in `except` are left out too.
+pub(super) fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
+    tree(except).into_iter().filter(|it| !it.has_ended).map(|it| it.id).collect()
+}
+
+/// Parents come before their children.
+fn tree(except: &BTreeSet<i32>) -> Vec<Process> {
+    let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
+    for process in all().into_iter().filter(|it| !except.contains(&it.id.as_raw_pid())) {
+        children.entry(process.parent).or_default().push(process);
+    }
+    let mut found = children.remove(&getpid().as_raw_pid()).unwrap_or_default();
+    let mut next = 0;
     while let Some(parent) = found.get(next) {
-        found.extend(children.remove(&parent.as_raw_pid()).unwrap_or_default());
+        found.extend(children.remove(&parent.id.as_raw_pid()).unwrap_or_default());
         next += 1;
     }
-    found.split_off(1)
+    found
 }
 
 /// A process may have ended meanwhile, or belong to another user.
@@ -44,24 +73,39 @@ pub(super) fn signal(processes: &[Pid], signal: Signal) {
     }
 }
 
-/// Kills what `find` returns until nothing is left, because a process may fork meanwhile. Returns those that survive.
-pub(super) async fn kill_all(find: impl Fn() -> Vec<Pid>) -> Vec<Pid> {
+/// Kills the chosen descendants until none is left. Returns those that survive.
+///
+/// A scan misses the child of a process that forks and ends meanwhile. That process then shows as a new zombie, because no orphan is
+/// collected during this call. So all have ended only once two scans are equal.
+pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Vec<Pid> {
     let end = Instant::now() + KILL_PATIENCE;
+    let mut previous = None;
     loop {
-        let left = find();
-        if left.is_empty() || Instant::now() >= end {
-            return left;
+        let mut found = tree(except);
+        found.retain(|it| is_chosen(it.id));
+        let running: Vec<Pid> = found.iter().filter(|it| !it.has_ended).map(|it| it.id).collect();
+        signal(&running, Signal::KILL);
+        if running.is_empty() && previous.as_ref() == Some(&found) {
+            return running;
         }
-        signal(&left, Signal::KILL);
-        sleep(Duration::from_millis(5)).await;
+        if !running.is_empty() {
+            if Instant::now() >= end {
+                return running;
+            }
+            sleep(Duration::from_millis(1)).await;
+        }
+        previous = Some(found);
     }
 }
 
-/// Parses `STATE PARENT`. A zombie has ended.
+/// Parses `STATE PARENT`, and the further fields of Linux. A process whose first thread has ended looks like a zombie, but has other threads.
 fn parse(id: &str, rest: &str) -> Option<Process> {
     let mut fields = rest.split_ascii_whitespace();
-    fields.next().filter(|state| !state.starts_with(['Z', 'X']))?;
-    Some(Process { id: Pid::from_raw(id.parse().ok()?)?, parent: fields.next()?.parse().ok()? })
+    let is_zombie = fields.next()?.starts_with(['Z', 'X']);
+    let parent = fields.next()?.parse().ok()?;
+    let threads: u32 = fields.nth(15).and_then(|it| it.parse().ok()).unwrap_or(1);
+    let id = Pid::from_raw(id.parse().ok()?)?;
+    Some(Process { id, parent, has_ended: is_zombie && threads <= 1 })
 }
 
 #[cfg(target_os = "linux")]

@@ -2,9 +2,11 @@
 
 use std::future::poll_fn;
 use std::task::Poll;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
+use tokio::time::timeout;
 
 use crate::terminal::failure::Outcome;
 use crate::terminal::signals::{is_hang_up_ignored, watch};
@@ -14,6 +16,8 @@ pub(super) const STOPPING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT
 
 /// The signals whose meaning a program chooses. Only the command itself gets them.
 const OTHERS: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::ALARM];
+
+const CHILD_POLL: Duration = Duration::from_secs(1);
 
 pub(super) struct Relay(Vec<(Signal, unix::Signal)>);
 
@@ -28,14 +32,15 @@ impl Relay {
             .map(Relay)
     }
 
+    /// Also returns `SIGCHLD` now and then, because the parent may have blocked it.
     pub(super) async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
+        let arrival = poll_fn(|context| {
             let arrived = self.0.iter_mut().find_map(|(signal, stream)| {
                 stream.poll_recv(context).is_ready().then_some(*signal)
             });
             arrived.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
+        });
+        timeout(CHILD_POLL, arrival).await.unwrap_or(Signal::CHILD)
     }
 
     /// Drops a repetition of this signal that has arrived meanwhile.

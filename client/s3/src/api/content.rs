@@ -54,6 +54,14 @@ impl Content {
             NotImplemented,
             "An aws-chunked body needs a V4 signature in the Authorization header."
         );
+        let has_framing =
+            call.header("content-encoding").is_some_and(|it| it.contains("aws-chunked"))
+                && decoded.is_some_and(|it| it.parse().ok() != announced);
+        require!(
+            is_chunked || !has_framing,
+            InvalidRequest,
+            "An aws-chunked body needs an x-amz-content-sha256 that begins with STREAMING-."
+        );
         require!(
             announced.is_some() || call.header("transfer-encoding").is_some(),
             MissingContentLength,

@@ -125,6 +125,11 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
         InvalidRequest,
         "A rule needs an action."
     );
+    require!(
+        noncurrent.is_none_or(|it| it.noncurrent_days.is_some()),
+        InvalidArgument,
+        "NoncurrentVersionExpiration needs NoncurrentDays, also beside NewerNoncurrentVersions."
+    );
     let numbers = [
         expiration.days,
         noncurrent.map(|it| it.noncurrent_days.unwrap_or(0)),

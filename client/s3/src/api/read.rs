@@ -290,9 +290,13 @@ pub(super) async fn get_object(
     call: Call,
     input: dto::GetObjectInput,
 ) -> S3Result<dto::GetObjectOutput> {
-    // Otherwise a link could have a browser run any public object as a page.
-    let overrides =
-        input.response_content_type.is_some() || input.response_content_disposition.is_some();
+    // Otherwise a link could have a browser run any public object as a page, or a cache keep it.
+    let overrides = input.response_content_type.is_some()
+        || input.response_content_disposition.is_some()
+        || input.response_content_encoding.is_some()
+        || input.response_content_language.is_some()
+        || input.response_cache_control.is_some()
+        || input.response_expires.is_some();
     require!(
         !overrides || call.token.is_some(),
         InvalidRequest,

@@ -27,6 +27,8 @@ impl Condition {
     pub(super) fn of(call: &Call) -> S3Result<Condition> {
         let parse = |name| {
             call.header(name)
+                // No ETag is a star, so one in quotes means any.
+                .map(|it| if it == "\"*\"" { "*" } else { it })
                 .map(str::parse)
                 .transpose()
                 .map_err(|_| s3_error!(InvalidArgument, "{name} must be an ETag or *."))

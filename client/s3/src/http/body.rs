@@ -13,7 +13,7 @@ use s3s::{Body, HttpRequest, S3Result, s3_error};
 use tokio::time::{Instant, timeout};
 
 use super::chunks::Chunks;
-use super::{Tracked, header};
+use super::{Tracked, form, header};
 use crate::error::require;
 use crate::memory::too_busy;
 use crate::{Gateway, limits};
@@ -35,7 +35,8 @@ pub(super) fn guard(gateway: &Arc<Gateway>, request: &mut HttpRequest, tracked: 
         return;
     }
     let streaming = header(request.headers(), "x-amz-content-sha256")
-        .and_then(|it| it.strip_prefix("STREAMING-"));
+        .and_then(|it| it.strip_prefix("STREAMING-"))
+        .filter(|_| !form::is_form(request));
     let guard = Guard {
         gateway: Arc::clone(gateway),
         tracked: tracked.clone(),

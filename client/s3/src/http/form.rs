@@ -87,6 +87,11 @@ async fn read(
     let (mut body, mut reserved) = (BytesMut::with_capacity(length), 0);
     while let Some(bytes) = request.body_mut().next().await {
         let bytes = bytes.map_err(|_| s3_error!(IncompleteBody))?;
+        require!(
+            body.len() + bytes.len() <= length,
+            IncompleteBody,
+            "The form is longer than announced."
+        );
         while reserved < body.len() + bytes.len() {
             let remaining = needed - reserved;
             let (more, count) = gateway
@@ -163,6 +168,19 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
         PostPolicyCondition::ContentLengthRange { .. } => false,
     });
     require!(names_bucket, AccessDenied, "The policy has no condition on the bucket.");
+    // A browser uses the last type of a list, and `s3s` checks only the first.
+    let types = header(fields, "content-type").unwrap_or_default().split(',');
+    for condition in &policy.conditions {
+        if let PostPolicyCondition::StartsWith { field, prefix } = condition
+            && field.eq_ignore_ascii_case("content-type")
+        {
+            require!(
+                types.clone().all(|it| it.trim_start().starts_with(prefix.as_str())),
+                AccessDenied,
+                "The policy allows only content types that begin with {prefix}."
+            );
+        }
+    }
     Ok(())
 }
 

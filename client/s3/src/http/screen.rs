@@ -38,6 +38,18 @@ const NUMBERS: [&str; 4] = [
     "x-amz-decoded-content-length",
 ];
 
+/// The parameters of a presigned URL that stand for no header.
+const SIGNATURE_PARAMETERS: [&str; 8] = [
+    "X-Amz-Algorithm",
+    "X-Amz-Content-Sha256",
+    "X-Amz-Credential",
+    "X-Amz-Date",
+    "X-Amz-Expires",
+    "X-Amz-Security-Token",
+    "X-Amz-Signature",
+    "X-Amz-SignedHeaders",
+];
+
 pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
 /// A V2 signature in `s3s` omits a repeated parameter, although it still selects the call.
@@ -117,6 +129,19 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
     if is_presigned { add_query_headers(&query, headers) } else { Ok(()) }
 }
 
+/// V2 signs the decoded parameters joined by `&`. So a parameter could be hidden in the value of another, and the signature would still match.
+pub(super) fn check_v2_query(query: &Query<'_>) -> S3Result<()> {
+    for (name, value) in query.iter().filter(|(name, _)| name.starts_with("response-")) {
+        let hidden = ["&response-", "&tagging", "&uploadId", "&versionId"];
+        require!(
+            !hidden.iter().any(|it| value.contains(it)),
+            InvalidArgument,
+            "{name} contains another parameter. Use a V4 signature."
+        );
+    }
+    Ok(())
+}
+
 fn is_significant(name: &str) -> bool {
     name.starts_with("x-amz-")
         || name.starts_with("if-")
@@ -156,11 +181,15 @@ fn check_date(date: Option<&str>) -> S3Result<()> {
 
 /// Some SDKs move a presigned request's headers into its query.
 fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()> {
-    for (name, value) in query.iter().filter(|(name, _)| name.starts_with("x-amz-")) {
+    let has_algorithm =
+        query.keys().any(|it| it.eq_ignore_ascii_case("x-amz-sdk-checksum-algorithm"));
+    for (name, value) in query {
+        let is_header = name.to_ascii_lowercase().starts_with("x-amz-");
+        if !is_header || SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
+            continue;
+        }
         // An SDK that chooses the algorithm itself signs the checksum of an empty body, before the real body is known.
-        if name == "x-amz-checksum-crc32"
-            && value == "AAAAAA=="
-            && query.contains_key("x-amz-sdk-checksum-algorithm")
+        if name.eq_ignore_ascii_case("x-amz-checksum-crc32") && value == "AAAAAA==" && has_algorithm
         {
             continue;
         }
@@ -196,13 +225,8 @@ pub(super) fn check_call(
             );
         }
     }
-    for (name, value) in
-        headers.iter().filter(|(name, _)| !method.is_safe() && name.as_str().starts_with("if-"))
-    {
-        let is_known = (is_write || call == "CompleteMultipartUpload")
-            && matches!(name.as_str(), "if-match" | "if-none-match");
-        require!(is_known, NotImplemented, "The header {name} is not implemented for {call}.");
-        require!(!value.is_empty(), InvalidArgument, "The header {name} is empty.");
+    if !method.is_safe() {
+        check_conditions_and_ranges(call, is_write, headers)?;
     }
     for name in NUMBERS {
         let is_number = |it: &str| it.bytes().all(|it| it.is_ascii_digit());
@@ -218,6 +242,24 @@ pub(super) fn check_call(
         "The header x-amz-tagging is not percent-encoded UTF-8."
     );
     check_features(headers)
+}
+
+/// A call that ignored one of these would write or delete more than was asked for.
+fn check_conditions_and_ranges(call: &str, is_write: bool, headers: &HeaderMap) -> S3Result<()> {
+    for (name, value) in headers {
+        let is_known = match name.as_str() {
+            "if-match" | "if-none-match" => is_write || call == "CompleteMultipartUpload",
+            "x-amz-if-match-size" | "x-amz-if-match-last-modified-time" => call == "DeleteObject",
+            "x-amz-copy-source-if-match" => matches!(call, "CopyObject" | "UploadPartCopy"),
+            "x-amz-copy-source-range" => call == "UploadPartCopy",
+            "content-range" => false,
+            other if other.starts_with("if-") => false,
+            _ => continue,
+        };
+        require!(is_known, NotImplemented, "The header {name} is not implemented for {call}.");
+        require!(!value.is_empty(), InvalidArgument, "The header {name} is empty.");
+    }
+    Ok(())
 }
 
 /// Checks headers, or the fields of a form.

@@ -44,7 +44,7 @@ pub(super) enum Checked {
 pub(super) async fn check(
     service: &service::S3Service,
     mut request: HttpRequest,
-    bucket: &str,
+    bucket_in_path: Option<&str>,
     tracked: &Tracked,
 ) -> S3Result<Checked> {
     let uri = request.uri().clone();
@@ -55,9 +55,12 @@ pub(super) async fn check(
     }
     let is_v2 =
         query.contains_key("Signature") || authorization.is_some_and(|it| it.starts_with("AWS "));
+    if is_v2 {
+        screen::check_v2_query(&query)?;
+    }
     // A V2 signature does not cover the body, which is kept for a second attempt.
     let kept_body = is_v2.then(|| std::mem::take(request.body_mut()));
-    let again = if is_v2 { with_slash(&request, bucket) } else { None };
+    let again = bucket_in_path.filter(|_| is_v2).and_then(|bucket| with_slash(&request, bucket));
     let mut checked = attempt(service, request).await?;
     if let (Err(_), Some(again)) = (&checked, again) {
         checked = attempt(service, again).await?;
