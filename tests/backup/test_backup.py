@@ -162,6 +162,8 @@ def test_damage_is_named_before_anything_is_restored(cluster):
         file.write_bytes(intact)
     site.kv("bucket", "show", "copy", exits=1)
 
+    next(site.dir.glob("repo/1/parts/*/*")).write_bytes(b"")
+    site.kv("backup", "create", "repo", "-b", "default", "--full", exits=7)
     shutil.rmtree(site.dir / "repo/1/parts")
     site.kv("backup", "create", "repo", "-b", "default", "--full", exits=7)
     site.kv("backup", "create", "repo", "-b", "default", "--full", "--no-reuse")

@@ -9,15 +9,19 @@ from world import ANCHOR, equal_soon
 
 
 def back_up(world):
-    is_full = world.dice.random() < 0.5
-    reuses = not is_full or world.dice.random() < 0.6
-    if any(it.is_lost for *_, it in versions_of(world.buckets)):
+    has_lost_value = any(it.is_lost for *_, it in versions_of(world.buckets))
+    is_full = world.dice.random() < (0.7 if has_lost_value else 0.5)
+    reuses = not is_full or world.dice.random() < (0.3 if has_lost_value else 0.6)
+    if has_lost_value:
         # Only all nodes together can tell that a value is lost.
         world.source.settle()
     if world.dice.random() < 0.2:
         kill_backup(world, is_full, reuses)
     if not try_backup(world, is_full, reuses):
         assert try_backup(world, is_full=True, reuses=False)
+    # The service in the manual does this after every backup.
+    if world.dice.random() < 0.4:
+        prune(world)
 
 
 def backup_command(is_full, reuses):

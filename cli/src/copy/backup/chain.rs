@@ -247,10 +247,15 @@ impl Chain {
                     .map(|it| it.name.clone()),
             );
         }
-        match files.iter().find(|it| !present.contains_key(*it)) {
-            Some(file) => Err(self.repository.damaged(file, "is missing")),
-            None => Ok(files),
+        for file in &files {
+            match present.get(file) {
+                None => return Err(self.repository.damaged(file, "is missing")),
+                // An interrupted copy of the repository leaves such files.
+                Some(0) => return Err(self.repository.damaged(file, "is empty")),
+                Some(_) => {}
+            }
         }
+        Ok(files)
     }
 
     pub(super) fn cursor(&self, bucket: &BucketName, prefix: &Bytes) -> Cursor {
