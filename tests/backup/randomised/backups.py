@@ -1,5 +1,6 @@
 """Steps that back up, prune and restore."""
 
+import json
 import time
 
 import writes
@@ -50,7 +51,9 @@ def try_backup(world, is_full, reuses):
     if backup.number > 1 and reuses and world.repository.looks_lost(backup, len(world.replaced_disks)):
         world.source.kv(*backup_command(is_full, reuses), exits=5)
         return False
-    done = world.source.doc(*backup_command(is_full, reuses), exits=7 if backup.left_out else 0)
+    printed = world.source.kv(*backup_command(is_full, reuses), "--json", exits=7 if backup.left_out else 0)
+    assert printed, "no backup was made"
+    done = json.loads(printed)
     assert (done["backup"], done["keys"]) == (backup.number, len(backup.keys()))
     add_backup(world, backup)
     return True
