@@ -31,7 +31,12 @@ def site():
 
 
 def start(site, *words, **options):
-    return subprocess.Popen(list(map(str, words)), cwd=site.dir, env=site.environment, **options)
+    # The background jobs of a script ignore SIGINT, and their children inherit that unless there is a handler.
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        return subprocess.Popen(list(map(str, words)), cwd=site.dir, env=site.environment, **options)
+    finally:
+        signal.signal(signal.SIGINT, previous)
 
 
 def lines(site, name, count):

@@ -180,6 +180,10 @@ impl CatalogRun<'_> {
         Property::P19.check(self.requests.is_empty(), || "a request does not end".to_owned())?;
         let Some(newest) = self.catalogs.values().next_back().cloned() else {
             if self.plan.upgraded {
+                // The node that first had a bucket may be gone. Gossip passes entries on from any node.
+                for node in &nodes {
+                    self.spread_from(*node);
+                }
                 self.finish_upgrade(nodes[0]);
             } else if nodes.len() == 1 {
                 // A sole member starts its catalog only when it needs one.
@@ -198,7 +202,10 @@ impl CatalogRun<'_> {
             Property::P19
                 .check(self.is_whole(*node), || format!("node {node} does not recover"))?;
             if !self.serves(*node) {
-                self.tick_startup(*node);
+                // In production every node sends its digest periodically, and only a peer's digest shows its layout.
+                for any in &nodes {
+                    self.tick_startup(*any);
+                }
             }
             Property::P19.check(self.serves(*node), || format!("node {node} does not serve"))?;
             let Node { metadata, stalled_until_ns, .. } = &self.nodes[usize::from(*node)];

@@ -95,6 +95,13 @@ impl BulkProcess {
         self.machine.status().is_safe() && !self.is_stale
     }
 
+    /// A fragment that was being written has been sealed, or linked from another upload. An earlier request for a check now covers it.
+    fn note_held(&mut self, name: FragmentName) {
+        if self.unsealed.remove(&name) == Some(true) {
+            self.unvisited.insert(name.upload.0);
+        }
+    }
+
     fn note_readability(&mut self, job: &FragmentJob, done: &FragmentDone) {
         match (job, done) {
             (FragmentJob::Scrub { name }, FragmentDone::Failed(FragmentError::Disk(_))) => {
@@ -585,9 +592,10 @@ impl World {
         bulk.note_readability(&what, &done);
         if let FragmentDone::Sealed(sealed) = &done {
             bulk.partitions.insert(sealed.head.name().part, sealed.head.partition);
-            if bulk.unsealed.remove(&sealed.head.name()) == Some(true) {
-                bulk.unvisited.insert(sealed.head.name().upload.0);
-            }
+            bulk.note_held(sealed.head.name());
+        }
+        if let FragmentDone::Shared(names) = &done {
+            names.iter().for_each(|name| bulk.note_held(*name));
         }
         let is_given_up =
             matches!(&done, FragmentDone::Sealed(it) if bulk.removes(&it.head.name()));

@@ -127,12 +127,15 @@ impl HandoverPass {
     }
 }
 
-/// Whether the active layout has this node as a fallback of the key, and a lost node among the `targets` as an owner. The remaining owners
-/// are then fewer than N, so a quorum hint may still be one of its write's W copies.
+/// Whether a layout that takes writes has this node as a fallback of the key, and a lost node among the `targets` as an owner. The remaining
+/// owners are then fewer than N, so a quorum hint may still be one of its write's W copies. A joining node is a fallback only in the target.
 fn stands_in_for_lost_owner(turn: &Turn<'_>, key: &RecordKey, targets: &[NodeId]) -> bool {
-    let Some(list) = turn.view.layout().preference(key.class, key.partition) else { return false };
-    let is_lost_owner = |node: &NodeId| turn.view.epoch.gone.contains(node) && list.is_owner(*node);
-    list.fallbacks().any(|node| node == turn.me) && targets.iter().any(is_lost_owner)
+    let epoch = &turn.view.epoch;
+    let layouts = std::iter::once(turn.view.layout()).chain(epoch.target());
+    layouts.filter_map(|layout| layout.preference(key.class, key.partition)).any(|list| {
+        let is_lost_owner = |node: &NodeId| epoch.gone.contains(node) && list.is_owner(*node);
+        list.fallbacks().any(|node| node == turn.me) && targets.iter().any(is_lost_owner)
+    })
 }
 
 impl Writes<Epochs> for HandoverPass {}
