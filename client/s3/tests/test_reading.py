@@ -160,6 +160,7 @@ def test_other_spellings_of_keys_dates_and_metadata_keep_their_meaning(site, s3,
 
 def test_a_host_name_is_read_in_any_case(site, s3, bucket):
     virtual = client(site.gateway("--domain", "s3.test")["endpoint"], site.key)
-    for number, host in enumerate([f"{bucket}.S3.test", f"{bucket}.s3.test."]):
-        assert raw(site, virtual, "PUT", f"/days/{number}", "x", {"Host": host}).status == 200
-    assert keys(s3, bucket) == ["days/0", "days/1"]
+    hosts = {"days/0": f"{bucket}.S3.test", "days/1": f"{bucket}.s3.test."}
+    for key, host in hosts.items():
+        assert raw(site, virtual, "PUT", f"/{key}", "x", {"Host": host}).status == 200
+    assert keys(s3, bucket) == list(hosts)
