@@ -41,12 +41,6 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
         AccessDenied,
         "Public ACLs are off. The operator can allow them with --public-acls."
     );
-    // Otherwise everyone who may upload could read what everyone else uploads that way.
-    require!(
-        public == Rights::NONE || call.token.is_some(),
-        AccessDenied,
-        "Only a signed request can set a public ACL."
-    );
     Ok(public)
 }
 
