@@ -144,8 +144,8 @@ fn is_valid(token: &ListedToken, gateway: &Gateway) -> bool {
 impl S3Auth for Hooks {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         let token = self.0.catalog.find(|known| known.tokens.get(access_key).cloned()).await?;
-        match token.as_ref().filter(|it| is_valid(it, &self.0)).and_then(|it| it.scope.s3.as_ref())
-        {
+        let valid = token.filter(|token| is_valid(token, &self.0));
+        match valid.as_ref().and_then(|token| token.scope.s3.as_ref()) {
             Some(S3Role::Key { secret: Some(secret) }) => Ok(secret.reveal().into()),
             _ => {
                 Err(s3_error!(InvalidAccessKeyId, "The access key is unknown, expired or revoked."))

@@ -1,6 +1,6 @@
 //! Reads a request's XML strictly, and writes it again in the one form that `s3s` reads correctly.
 //!
-//! The parser of `s3s` drops CDATA, stray text and unknown elements, and reads `1,095` as 1. Each of these turns a document into another
+//! The parser of `s3s` drops CDATA, misplaced text and unknown elements, and reads `1,095` as 1. Each of these turns a document into another
 //! valid one, which may delete more than its author meant. So every element must be known in its [`schema`], and all of its text is used.
 
 pub(crate) mod schema;

@@ -64,17 +64,25 @@ impl Nodes {
     async fn list_lost(&self) -> Outcome<LostKeys> {
         let mut lost = BTreeSet::new();
         for (node, status) in statuses(&self.target, PATIENCE).await {
-            let mut has_more = status.and_then(|it| it.large).is_some_and(|it| it.lost.known > 0);
+            let Some(large) = status.and_then(|status| status.large) else { continue };
+            if large.lost.known == 0 {
+                continue;
+            }
             let mut after = None;
-            while has_more {
+            loop {
                 let page = self.target.at_risk_of(node, after).await;
                 let page = page.map_err(|error| {
                     failed("list the target's lost values", &error, &self.target)
                 })?;
-                lost.extend(
-                    page.values.into_iter().filter(|it| it.is_lost).map(|it| (it.bucket, it.key)),
-                );
-                (has_more, after) = (page.next.is_some(), page.next);
+                for value in page.values {
+                    if value.is_lost {
+                        lost.insert((value.bucket, value.key));
+                    }
+                }
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
             }
         }
         Ok(lost)

@@ -96,14 +96,14 @@ impl Comparison {
         let is_described = match self.metadata {
             Metadata::Equal => ours == theirs,
             Metadata::EqualIfGiven => ours.is_none() || ours == theirs,
-            Metadata::ContentType => {
-                let [ours, theirs] =
-                    [ours, theirs].map(|it| it.as_ref().and_then(|it| it.content_type.as_ref()));
-                ours == theirs
-            }
+            Metadata::ContentType => content_type(wanted) == content_type(found),
         };
         is_on_time && has_role && lasts && is_described
     }
+}
+
+fn content_type(value: &Value) -> Option<&str> {
+    value.about.description.as_ref()?.content_type.as_deref()
 }
 
 /// A table's value has no timestamp, although a `lossy-lww` bucket stores one.

@@ -48,7 +48,12 @@ pub(super) fn check_visible() -> Outcome<()> {
 
 /// Those that have not ended. The descendants of the processes in `except` are left out too.
 pub(super) fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
-    tree(except).into_iter().filter(|it| !it.has_ended).map(|it| it.id).collect()
+    running_ids(&tree(except))
+}
+
+fn running_ids(processes: &[Process]) -> Vec<Pid> {
+    let running = processes.iter().filter(|process| !process.has_ended);
+    running.map(|process| process.id).collect()
 }
 
 /// Parents come before their children.
@@ -83,7 +88,7 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
     loop {
         let mut found = tree(except);
         found.retain(|it| is_chosen(it.id));
-        let running: Vec<Pid> = found.iter().filter(|it| !it.has_ended).map(|it| it.id).collect();
+        let running = running_ids(&found);
         signal(&running, Signal::KILL);
         if running.is_empty() && previous.as_ref() == Some(&found) {
             return running;
