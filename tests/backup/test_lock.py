@@ -177,3 +177,14 @@ def test_a_process_whose_first_thread_has_ended_is_stopped(site):
     site.kv("delete", "headless", "-b", "locks")
     assert holder.wait() == 9
     until(lambda: len(list(Path(f"/proc/{job}/task").glob("*"))) <= 1)
+
+
+def test_a_lock_works_in_a_process_group_from_outside_the_pid_namespace(site):
+    """The group and the session have the id 0 there. So do those of some virtual machines' first process."""
+    unshare = "unshare", "--user", "--map-root-user", "--pid", "--fork"
+    if subprocess.run([*unshare, "--mount-proc", "true"], check=False).returncode != 0:
+        pytest.skip("this user may not create a PID namespace")
+    script = """ "$0" lock outside -- sh -c 'sleep 900 & echo $! >outside; exit 42'
+        test $? = 42 && ! kill -0 $(cat outside) """
+    assert start(site, *unshare, "--mount-proc", "sh", "-c", script, KV).wait() == 0
+    assert start(site, *unshare, KV, "lock", "outside", "--", "true").wait() == 2

@@ -3,6 +3,9 @@
 //! The command is in the caller's process group, so it can use the terminal, and gets the signals that are sent to that group. Passing such
 //! a signal on would deliver it twice, which many programs take as an order to exit without cleaning up. An idle *probe* process in the
 //! group tells the two cases apart: it dies of a signal that was sent to the whole group.
+//!
+//! A group whose id is 0 can be inherited, but not joined. The guard then starts the command before it leaves that group, and cannot
+//! replace its first probe.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -11,11 +14,11 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, getsid, setpgid, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
 use tokio::time::{sleep, timeout};
 
 use super::caller::CALLER_VARIABLE;
-use super::processes;
+use super::processes::{self, Membership, membership};
 use super::relay::{Relay, STOPPING};
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -30,8 +33,8 @@ const POLL: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
     relay: Relay,
-    /// The caller's process group.
-    group: Pid,
+    /// The caller's process group and session.
+    caller: Membership,
     command: Pid,
     /// The command's exit code, or 128 plus its signal as a shell has it.
     code: Option<i32>,
@@ -45,21 +48,23 @@ pub(super) struct Job {
 impl Job {
     /// Leaves the caller's process group, and starts the program `words[0]` in it, with the fencing token in its environment.
     pub(super) fn start(words: &[OsString], token: u64) -> Outcome<Job> {
-        let (relay, group) = (Relay::watch()?, getpgrp());
+        let relay = Relay::watch()?;
+        let caller = membership(getpid())
+            .ok_or_else(|| Failure::unavailable("cannot find the process group of kv"))?;
         processes::adopt_orphans();
-        let probe = start_probe(group).ok();
+        let probe = probe_command().spawn().ok();
         let mut command = Command::new(&words[0]);
         command
             .args(&words[1..])
             .env("KV_LOCK_TOKEN", token.to_string())
             .env_remove(CALLER_VARIABLE);
-        die_with_parent(command.process_group(group.as_raw_pid()));
-        let started = setpgid(None, None).map_err(io::Error::from).and_then(|()| command.spawn());
-        let command = Pid::from_child(&started.map_err(|error| {
-            rejoin(group);
-            Failure::file("run", words[0].as_ref(), &error)
-        })?);
-        Ok(Job { relay, group, command, code: None, probe, group_signal: None, stopped_by: None })
+        die_with_parent(&mut command);
+        let command =
+            Pid::from_child(&spawn_and_leave(&mut command, caller.group).map_err(|error| {
+                rejoin(caller.group);
+                Failure::file("run", words[0].as_ref(), &error)
+            })?);
+        Ok(Job { relay, caller, command, code: None, probe, group_signal: None, stopped_by: None })
     }
 
     /// Passes signals on until the command and its background processes have ended. Returns the command's exit code, and the processes
@@ -82,7 +87,7 @@ impl Job {
         }
         self.stopped_by = self.stopped_by.or(group_signal.filter(|it| STOPPING.contains(it)));
         if group_signal.is_none() {
-            self.probe = start_probe(self.group).ok();
+            self.probe = start_probe(self.caller.group);
         }
         match self.stopped_by {
             // Its sender decides when the time for cleaning up is over.
@@ -120,7 +125,8 @@ impl Job {
 
     /// Whether a process has not made itself a daemon by starting a session.
     fn is_attached(&self, process: Pid) -> bool {
-        [getsid(None).ok(), Some(self.command)].contains(&getsid(Some(process)).ok())
+        let sessions = [self.caller.session, self.command.as_raw_pid()];
+        membership(process).is_some_and(|it| sessions.contains(&it.session))
     }
 
     fn attached(&self) -> Vec<Pid> {
@@ -145,13 +151,15 @@ impl Job {
         self.end_probe();
         // The caller may pass on two signals in another order than they were sent, so the probe's other one is remembered.
         let has_reached_group = self.group_signal.take_if(|it| *it == signal.as_raw()).is_some();
-        self.probe = start_probe(self.group).ok();
+        self.probe = start_probe(self.caller.group);
         let is_stopping = STOPPING.contains(&signal);
         let mut targets = match is_stopping {
             true => self.attached(),
             false => Vec::from_iter(self.code.is_none().then_some(self.command)),
         };
-        targets.retain(|it| !has_reached_group || getpgid(Some(*it)) != Ok(self.group));
+        if has_reached_group {
+            targets.retain(|it| membership(*it).is_some_and(|it| it.group != self.caller.group));
+        }
         processes::signal(&targets, signal);
         if is_stopping {
             self.stopped_by = Some(signal);
@@ -184,13 +192,27 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         self.end_probe();
-        rejoin(self.group);
+        rejoin(self.caller.group);
     }
 }
 
+/// Starts the command in this process's group, and leaves that group. It leaves first if it can, so that Ctrl-Z never stops both.
+fn spawn_and_leave(command: &mut Command, group: i32) -> io::Result<Child> {
+    if group == 0 {
+        let child = command.spawn()?;
+        // Only the leader of a session is refused, and the guard is none.
+        let _ = setpgid(None, None);
+        return Ok(child);
+    }
+    setpgid(None, None)?;
+    command.process_group(group).spawn()
+}
+
 /// Only the foreground group may be allowed to write to the terminal.
-fn rejoin(group: Pid) {
-    let _ = setpgid(None, Some(group));
+fn rejoin(group: i32) {
+    if let Some(group) = Pid::from_raw(group) {
+        let _ = setpgid(None, Some(group));
+    }
 }
 
 /// Asks processes to end, including those that are stopped.
@@ -199,16 +221,20 @@ fn terminate(targets: &[Pid]) {
     processes::signal(targets, Signal::CONT);
 }
 
-fn start_probe(group: Pid) -> io::Result<Child> {
+/// Starts a probe in a group that this process has left.
+fn start_probe(group: i32) -> Option<Child> {
+    if group == 0 {
+        return None;
+    }
+    probe_command().process_group(group).spawn().ok()
+}
+
+fn probe_command() -> Command {
     let mut probe = Command::new("/bin/sh");
     // `bash` would ignore SIGQUIT, and that signal must not leave a core file.
     probe.args(["-c", "ulimit -c 0; PATH=/usr/bin:/bin:$PATH; exec cat"]);
+    probe.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     probe
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .process_group(group.as_raw_pid())
-        .spawn()
 }
 
 /// Has the kernel kill the command if the caller and the guard are both killed.

@@ -37,13 +37,30 @@ pub(super) fn check_visible() -> Outcome<()> {
         )
         .advise("Mount its own /proc, for example with unshare --mount-proc."));
     }
-    // The state and the parent precede the process group and the session.
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
-    if fields.skip(2).take(2).any(|id| id == "0") {
-        return Err(Failure::usage("cannot signal the command, because this process group or session began outside the PID namespace")
-            .advise("Run setsid --wait kv lock instead."));
-    }
     Ok(())
+}
+
+/// The ids of a process's group and session. An id is 0 if it has no name here: it is from outside the PID namespace, or from the kernel.
+#[derive(Clone, Copy)]
+pub(super) struct Membership {
+    pub(super) group: i32,
+    pub(super) session: i32,
+}
+
+/// `None` if the process has ended. The wrappers of `getpgid` and `getsid` cannot return 0.
+#[cfg(target_os = "linux")]
+pub(super) fn membership(process: Pid) -> Option<Membership> {
+    let status = status_fields(&process.as_raw_pid().to_string())?;
+    // The state and the parent come first.
+    let mut ids = status.split_ascii_whitespace().skip(2);
+    Some(Membership { group: ids.next()?.parse().ok()?, session: ids.next()?.parse().ok()? })
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn membership(process: Pid) -> Option<Membership> {
+    let group = rustix::process::getpgid(Some(process)).ok()?.as_raw_pid();
+    let session = rustix::process::getsid(Some(process)).ok()?.as_raw_pid();
+    Some(Membership { group, session })
 }
 
 /// Those that have not ended. The descendants of the processes in `except` are left out too.
@@ -113,17 +130,21 @@ fn parse(id: &str, rest: &str) -> Option<Process> {
     Some(Process { id, parent, has_ended: is_zombie && threads <= 1 })
 }
 
+/// The fields of a process's `stat` file that follow its name. The name may contain anything, so it ends at the last parenthesis.
+#[cfg(target_os = "linux")]
+fn status_fields(id: &str) -> Option<String> {
+    let stat = std::fs::read(std::path::Path::new("/proc").join(id).join("stat")).ok()?;
+    Some(String::from_utf8_lossy(&stat).rsplit_once(')')?.1.to_owned())
+}
+
 #[cfg(target_os = "linux")]
 fn all() -> Vec<Process> {
     let read = |entry: std::fs::DirEntry| {
-        let id = entry
-            .file_name()
-            .into_string()
-            .ok()
-            .filter(|it| it.starts_with(|it: char| it.is_ascii_digit()))?;
-        let stat = std::fs::read(entry.path().join("stat")).ok()?;
-        // The name before the last parenthesis may contain anything.
-        parse(&id, String::from_utf8_lossy(&stat).rsplit_once(')')?.1)
+        let id = entry.file_name().into_string().ok()?;
+        if !id.starts_with(|first: char| first.is_ascii_digit()) {
+            return None;
+        }
+        parse(&id, &status_fields(&id)?)
     };
     std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
 }
