@@ -231,6 +231,13 @@ impl Epochs {
         self.has_had_catalog && self.kept.catalog.is_none() && view.gossiped == Gossiped::No
     }
 
+    /// Records that a read barrier has passed, so that the catalog is at least as new as one that this node has lost.
+    pub(crate) fn confirm_catalog(&mut self) {
+        if self.kept.is_catalog_unconfirmed {
+            self.change().is_catalog_unconfirmed = false;
+        }
+    }
+
     /// A read barrier waits for the outcome of the accepted proposal, so this node completes it soon if its proposer does not.
     pub(crate) fn hurry(&mut self, now: Now) {
         if self.kept.vote.accepted.is_some() {

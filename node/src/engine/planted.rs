@@ -451,6 +451,8 @@ planted_bugs! {
     EqualEditIsOwn = "373-equal-edit-is-own",
     /// Bug 374: an exchange counts as complete although repairs have failed.
     FailedRepairsCount = "374-failed-repairs-count",
+    /// Bug 388: a node that has lost its epoch file accepts the tokens of whichever catalog a peer supplies.
+    OlderCatalogTrusted = "388-older-catalog-trusted",
 }
 
 impl Planted {

@@ -52,17 +52,17 @@ impl Found {
         given: Option<Arc<Catalog>>,
         planted: Option<Planted>,
     ) -> Kept {
-        let catalog = match self {
+        let (catalog, is_catalog_unconfirmed) = match self {
             Found::Nothing => return Kept { catalog: given, ..Kept::new(ids.in_use, epoch) },
             Found::Kept { store, kept } if store == ids.in_use => return *kept,
             Found::Kept { kept, .. } if Planted::LostLogKeepsId.is_armed(planted) => return *kept,
-            Found::Kept { kept, .. } => kept.catalog,
+            Found::Kept { kept, .. } => (kept.catalog, kept.is_catalog_unconfirmed),
             Found::Lost if Planted::LostVotesKeepId.is_armed(planted) => {
                 return Kept::new(ids.in_use, epoch);
             }
-            Found::Lost => given,
+            Found::Lost => (given, !Planted::OlderCatalogTrusted.is_armed(planted)),
         };
         // A restored store may have voted before, so its own id is not safe either.
-        Kept { lacks: true, catalog, ..Kept::new(ids.unused, epoch) }
+        Kept { lacks: true, catalog, is_catalog_unconfirmed, ..Kept::new(ids.unused, epoch) }
     }
 }

@@ -30,6 +30,8 @@ wire_struct! {
         pub catalog: Option<Arc<Catalog>> = None,
         /// Removed buckets of which the node may still have records.
         pub dropping: Vec<(BucketName, ClassId)> = Vec::new(),
+        /// The node has lost an epoch file, and no read barrier has passed since. Its catalog may be older than the lost one.
+        pub is_catalog_unconfirmed: bool = false,
     }
 }
 
@@ -117,6 +119,7 @@ impl Kept {
             floor: Floor::default(),
             catalog: None,
             dropping: Vec::new(),
+            is_catalog_unconfirmed: false,
         }
     }
 

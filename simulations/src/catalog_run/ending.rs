@@ -208,6 +208,9 @@ impl CatalogRun<'_> {
                 }
             }
             Property::P19.check(self.serves(*node), || format!("node {node} does not serve"))?;
+            let is_confirmed =
+                self.node(*node).kept.as_ref().is_some_and(|it| !it.is_catalog_unconfirmed);
+            Property::P19.check(is_confirmed, || format!("node {node} refuses all tokens"))?;
             let Node { metadata, stalled_until_ns, .. } = &self.nodes[usize::from(*node)];
             let is_busy = !metadata.revocations.is_empty() || self.now_ns() < *stalled_until_ns;
             if is_busy {

@@ -93,12 +93,16 @@ impl CatalogRun<'_> {
     /// Shows a node every token whose revocation it has received. It must refuse them all.
     fn check_revocations(&mut self, number: u16) {
         let Some(view) = self.view_of(number) else { return };
-        let (tokens, now_ms) = (AccessTokens(view.tokens.clone()), self.now_at(number).wall_ms);
+        let (tokens, now) = (AccessTokens(view.tokens.clone()), self.now_at(number));
+        let node = &self.nodes[usize::from(number)];
+        let engine = &node.process.as_ref().expect("it has a view").engine;
+        // The same two checks as for a client's request.
         let is_admitted = |id: &u64| {
             let token = ShownToken::from(&access_token(TokenId(*id)));
-            tokens.admit(Shown::Nothing, &token, now_ms).is_ok()
+            tokens.admit(Shown::Nothing, &token, now.wall_ms).is_ok()
+                && engine.check_token_is_current(now, TokenId(*id)).is_ok()
         };
-        let revoked = &self.node(number).metadata.revoked;
+        let revoked = &node.metadata.revoked;
         let admitted = revoked.iter().copied().filter(is_admitted).collect();
         let checked = p33_catalog::check_revoked(revoked, &admitted);
         self.report(checked, Some(number));

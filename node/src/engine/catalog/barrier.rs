@@ -18,6 +18,7 @@ use crate::engine::Engine;
 use crate::engine::catalog::CatalogWork;
 use crate::engine::catalog::stall::stalled;
 use crate::engine::catalog::start::gossiped_digest;
+use crate::engine::epochs::Epochs;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes};
 use crate::engine::planted::Planted;
 use crate::limits;
@@ -102,6 +103,7 @@ impl Barrier {
             || self.is_quorum(turn, |node| self.has_caught_up(turn, node));
         let is_new = turn.view.is_new_and_alone() && !turn.epochs.has_lost_catalog(turn.view);
         if is_current && turn.view.catalog.is_some() || is_new {
+            turn.epochs.write(self).confirm_catalog();
             return self.end(turn, Response::Done(Nothing {}));
         }
         if turn.epochs.is_stalled(turn.now) && turn.epochs.is_ahead_of(turn.view) {
@@ -145,6 +147,8 @@ impl Barrier {
 }
 
 impl Writes<CatalogWork> for Barrier {}
+
+impl Writes<Epochs> for Barrier {}
 
 impl Machine for Barrier {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {

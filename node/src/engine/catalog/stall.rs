@@ -28,12 +28,16 @@ impl Engine {
         self.epochs.is_stalled(now) && self.epochs.is_ahead_of(&self.view)
     }
 
-    /// Checks that a token's revocation is not among the edits that this node cannot adopt. Gossip no longer spreads such a revocation.
+    /// Checks that a token's revocation is not among the edits that this node cannot adopt, or may have lost with its epoch file. Gossip
+    /// no longer spreads such a revocation.
     ///
     /// # Errors
-    /// [`RequestError::Unavailable`] if it is.
+    /// [`RequestError::Unavailable`] if it may be.
     pub fn check_token_is_current(&self, now: Now, id: TokenId) -> Result<(), RequestError> {
         let Some(learned) = &self.epochs.kept().catalog else { return Ok(()) };
+        if self.epochs.kept().is_catalog_unconfirmed {
+            return Err(unavailable(self.me, OwnerCause::CatalogLost));
+        }
         if self.is_stalled_behind(now)
             && learned.tokens.get(&id) != self.view.tokens.entries.get(&id)
         {

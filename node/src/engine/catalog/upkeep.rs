@@ -3,6 +3,8 @@
 //! The change coordinator does it. Two nodes that both take themselves for that only slow each other down. Every node checks periodically
 //! while there is such work, so that it can take over. Otherwise no timer runs.
 //!
+//! A node that has lost its epoch file also runs read barriers, until one has confirmed the catalog that it got from a peer.
+//!
 //! A stalled change coordinator is up, but never sees that a bucket is closed. So the next voters take over a deletion too, each much later.
 
 use std::collections::BTreeMap;
@@ -28,6 +30,8 @@ pub(super) struct Upkeep {
     /// The last machine that starts the catalog or retires tokens, and the last that finishes a deletion. They may have ended.
     editing: Option<Token>,
     deleting: Option<Token>,
+    /// The same for the read barrier that confirms the catalog.
+    confirming: Option<Token>,
     /// For each revision that keeps a bucket closed, the first check that saw it, in monotonic nanoseconds.
     closed: BTreeMap<u64, u64>,
 }
@@ -56,7 +60,8 @@ impl Engine {
         }
         let is_coordinator = self.change_coordinator() == Some(self.me);
         let has_edit = self.start_due_edit(now, is_coordinator);
-        if self.finish_deletion(now) || has_edit {
+        let is_unconfirmed = self.confirm_catalog(now);
+        if self.finish_deletion(now) || has_edit || is_unconfirmed {
             let pause_ms = self.options.shrink.interval_ms(limits::CATALOG_UPKEEP_MS);
             self.catalog.upkeep.next_ns.get_or_insert(now.after_ms(pause_ms));
         }
@@ -80,6 +85,18 @@ impl Engine {
         };
         if is_coordinator && !self.catalog.upkeep.editing.is_some_and(|it| self.machines.has(it)) {
             self.catalog.upkeep.editing = Some(self.start(now, machine, None, Kind::Background));
+        }
+        true
+    }
+
+    /// Starts a read barrier if the catalog needs one. Returns whether it does.
+    fn confirm_catalog(&mut self, now: Now) -> bool {
+        if !self.epochs.kept().is_catalog_unconfirmed || self.view.catalog.is_none() {
+            return false;
+        }
+        if !self.catalog.upkeep.confirming.is_some_and(|it| self.machines.has(it)) {
+            let machine = Box::new(Unattended::Barrier);
+            self.catalog.upkeep.confirming = Some(self.start(now, machine, None, Kind::Background));
         }
         true
     }
@@ -120,6 +137,7 @@ impl Engine {
 enum Unattended {
     Edit(Intent, u64),
     Deletion(Deletion),
+    Barrier,
 }
 
 impl Machine for Unattended {
@@ -128,6 +146,10 @@ impl Machine for Unattended {
             Unattended::Edit(intent, deadline_ns) => editor::edit(turn, intent, deadline_ns),
             Unattended::Deletion(deletion) => {
                 turn.start(0, Kind::Background, Box::new(deletion));
+                Progress::Waiting
+            }
+            Unattended::Barrier => {
+                turn.await_barrier();
                 Progress::Waiting
             }
         }
