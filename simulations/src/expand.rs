@@ -102,6 +102,7 @@ pub fn expand(seed: u64) -> Plan {
     events.sort_by_key(|event| event.at_us);
     let mut plan = Plan {
         versioning: false,
+        old_versions: false,
         format: PLAN_FORMAT,
         seed,
         planted: None,

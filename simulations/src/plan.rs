@@ -48,6 +48,9 @@ pub struct Plan {
     /// Whether that bucket, if its rule is `consensus`, has versioning enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub versioning: bool,
+    /// With versioning: whether some puts add their version beneath the newest one, as the copy of a history does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub old_versions: bool,
     /// The size of the cluster.
     pub topology: Topology,
     /// The number of spares: the last nodes, which start outside the layout. They serve clients, but store nothing until they join.

@@ -62,11 +62,13 @@ pub enum Planted {
     FingerprintOfIndex,
     /// Bug 326: a delete by a coordinator that takes versioning for off leaves no marker above the key's versions.
     StaleDeleteUnmarked,
+    /// Bug 389: a version that should go beneath the newest one becomes current.
+    OldVersionCurrent,
 }
 
 impl Planted {
     /// All of them.
-    pub const ALL: [Planted; 29] = [
+    pub const ALL: [Planted; 30] = [
         Planted::ActorReused,
         Planted::ActorFromClock,
         Planted::MarkFromMerge,
@@ -96,6 +98,7 @@ impl Planted {
         Planted::StreamsSuperseded,
         Planted::FingerprintOfIndex,
         Planted::StaleDeleteUnmarked,
+        Planted::OldVersionCurrent,
     ];
 
     /// The name by which it is armed, which begins with its number in the list of known bugs.
@@ -130,6 +133,7 @@ impl Planted {
             Planted::StreamsSuperseded => "212-streams-superseded",
             Planted::FingerprintOfIndex => "213-fingerprint-of-index",
             Planted::StaleDeleteUnmarked => "326-stale-delete-unmarked",
+            Planted::OldVersionCurrent => "389-old-version-current",
         }
     }
 

@@ -4,9 +4,10 @@ import contextlib
 import json
 import os
 import signal
+import subprocess
 
 import botocore
-from harness import KV, client, code, metrics, until
+from harness import KV, MIB, client, code, metrics, until
 from support import Writers, change, contents, fill
 
 
@@ -164,7 +165,7 @@ def test_a_lost_version_keeps_no_other_out_and_its_copy_stays(cluster):
     source.kv("put", "plan", "current", "-b", "docs")
     lose_copied()
     lose()
-    # The target gets its oldest version back only if the newer ones are written again.
+    # The target gets its oldest version back only if the lost one is written again, from its copy.
     oldest = target.doc("versions", "ls", "plan", "-b", "docs")["keys"][0]["versions"][-1]["revision"]
     target.kv("versions", "delete", "plan", "-b", "docs", "--revision", oldest)
     for written in 1, 0:
@@ -177,6 +178,34 @@ def test_a_lost_version_keeps_no_other_out_and_its_copy_stays(cluster):
     until(lambda: metrics(mirror["admin"])["kvorum_mirror_incomplete_keys"] == 1)
     source.kv("versions", "delete", "plan", "-b", "docs", "--revision", revision)
     assert stop(mirror) == 0
+
+
+def test_no_old_version_is_ever_current_in_the_target(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    source.kv("mirror", *to, "--once")
+    original, copy = source.connect().bucket("docs"), target.connect().bucket("docs")
+    old, film = [b"old %d" % n for n in range(40)], os.urandom(2 * MIB)
+    for value in old:
+        original.put("deleted", value)
+        original.put("film", value)
+    original.delete("deleted")
+    source.kv("put", "film", "-b", "docs", stdin=film)
+
+    def mirror():
+        process = subprocess.Popen([KV, "mirror", *to, "--once"], cwd=source.dir, env=source.environment)
+        while process.poll() is None:
+            assert not copy.get("deleted").values
+            assert copy.get("film").value in (None, film)
+        assert process.returncode == 0
+        assert target.history("film", "docs") == [*old, film]
+
+    mirror()
+    for key in target.doc("versions", "ls", "-b", "docs")["keys"]:
+        assert len(key["versions"]) == len(old) + 1
+        target.kv("versions", "delete", key["key"], "-b", "docs", "--revision", key["versions"][-1]["revision"])
+    mirror()
 
 
 def test_the_copy_of_a_lost_sibling_stays(cluster):

@@ -139,10 +139,11 @@ impl Sweep<'_> {
                 let rule = rule.noncurrent_version_expiration.as_ref();
                 let rule =
                     rule.filter(|it| age > it.newer_noncurrent_versions.unwrap_or(0) as usize)?;
-                // The write time of an imported or restored successor is that of its original.
+                // The write time of an imported or restored successor is that of its original. A copy may also add a version beneath
+                // a successor that has long been here.
                 let successor = &versions[age - 1];
-                let replaced_ms =
-                    successor.value.about.written_ms.map(|it| it.max(successor.added_ms));
+                let added_ms = successor.added_ms.max(versions[age].added_ms);
+                let replaced_ms = successor.value.about.written_ms.map(|it| it.max(added_ms));
                 due_ms(replaced_ms, rule.noncurrent_days, self.day_ms)
             }
         }

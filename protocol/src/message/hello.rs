@@ -56,9 +56,11 @@ impl Features {
     pub const WATCH: Features = Features(256);
     /// The node can keep buckets and tokens in the catalog. The client knows which lists need a majority, and that tokens are forgotten.
     pub const CATALOG: Features = Features(2048);
+    /// The node can add a version beneath the newest one.
+    pub const OLD_VERSIONS: Features = Features(4096);
 
     /// All features known to this release.
-    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048);
+    pub const KNOWN: Features = Features(1 | 2 | 4 | 8 | 16 | 32 | 64 | 128 | 256 | 2048 | 4096);
 
     /// Whether this set includes all features of `other`.
     pub fn contains(self, other: Features) -> bool {

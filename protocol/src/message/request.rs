@@ -568,6 +568,12 @@ impl Request {
             | Request::GetState(_)
             | Request::BatchGetState(_)
             | Request::RecentKeys(_) => return Features::WATCH,
+            Request::Put(Put { replaces: Replaces::OldVersion { .. }, .. })
+            | Request::FinishUpload(FinishUpload {
+                replaces: Replaces::OldVersion { .. }, ..
+            }) => {
+                return Features::OLD_VERSIONS;
+            }
             Request::BeginUpload(_) | Request::Uploads(_) => return Features::LARGE_VALUES,
             Request::LocalList { .. }
             | Request::Change(ChangeAsk { step: ChangeStep::StartCatalog, .. }) => {

@@ -28,6 +28,8 @@ pub struct ConditionalWrite {
     pub change: Change,
     /// The revision that the key must have; 0 if it must have no value.
     pub condition: Option<u64>,
+    /// The revision that the newest version must have, if the write adds its version beneath that one.
+    pub beneath: Option<u64>,
     /// The client's operation id.
     pub operation: OperationId,
     /// The value's metadata.
@@ -161,7 +163,11 @@ impl VersionSet {
         let decision = refusal.unwrap_or(Decision::Applied(agreement.count));
         agreement.remember(operation, decision);
         if let Decision::Applied(revision) = decision {
+            let beneath = write.beneath;
             self.apply(write, revision);
+            if let Some(newest) = beneath {
+                self.make_newest(newest);
+            }
         }
         decision
     }
@@ -180,6 +186,12 @@ impl VersionSet {
             _ if write.condition.is_some_and(|expected| expected != revision) => {
                 Some(Decision::ConditionFailed(revision))
             }
+            _ if write
+                .beneath
+                .is_some_and(|newest| !self.can_stay_newest(newest, write.versioning)) =>
+            {
+                Some(Decision::ConditionFailed(revision))
+            }
             Change::Edit(revision, edit) => self.edited(*revision, edit).err(),
             Change::Delete if revision == 0 && !self.marks_deletes(write.versioning) => {
                 Some(Decision::NothingToDelete)
@@ -187,7 +199,7 @@ impl VersionSet {
             Change::Begin { .. } if self.uploads().count() >= limits::CONSENSUS_UPLOADS => {
                 Some(Decision::TooManyUploads)
             }
-            change => self.lacks_room(change, write.versioning),
+            _ => self.lacks_room(write),
         }
     }
 

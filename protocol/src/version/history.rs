@@ -4,12 +4,15 @@
 //! a marker. A write made while versioning is off or suspended is the key's *null version*, and replaces the previous null version. All
 //! other versions stay until a client removes them or they expire.
 //!
+//! A copy of a history adds its older versions *beneath* the newest one, so that readers never take them for current. Revisions still order
+//! the versions, so the same write gives the newest version a higher revision.
+//!
 //! Each of these is one write to one record, so a crash leaves nothing to repair. In return, every write carries all versions.
 
 use bytes::Bytes;
 
 use super::clock::Dot;
-use super::conditional::Decision;
+use super::conditional::{ConditionalWrite, Decision};
 use super::mint::Change;
 use super::set::{Version, VersionSet};
 use crate::about::{About, Tag};
@@ -78,9 +81,29 @@ crate::wire_enum! {
 impl VersionSet {
     /// The version that a get returns.
     pub fn current(&self) -> Option<&(Dot, Version)> {
-        self.written()
-            .max_by_key(|(dot, _)| dot.counter)
-            .filter(|(dot, _)| !self.entry(*dot).is_marker)
+        self.newest().filter(|(dot, _)| !self.entry(*dot).is_marker)
+    }
+
+    /// The version or delete marker with the highest revision.
+    fn newest(&self) -> Option<&(Dot, Version)> {
+        self.written().max_by_key(|(dot, _)| dot.counter)
+    }
+
+    /// Whether the newest version has this revision, and a write would not replace it.
+    pub(super) fn can_stay_newest(&self, revision: u64, versioning: Versioning) -> bool {
+        self.newest()
+            .is_some_and(|it| it.0.counter == revision && !self.is_overwritten(it, versioning))
+    }
+
+    /// Gives a version the next revision. It keeps its actor, by which its fragments are found.
+    pub(super) fn make_newest(&mut self, revision: u64) {
+        let found = self.written().find(|(dot, _)| dot.counter == revision);
+        let (dot, version) = found.cloned().expect("the write has not replaced it");
+        let agreement = self.agreement.get_or_insert_default();
+        agreement.count += 1;
+        let moved = Dot::new(dot.actor, agreement.count);
+        self.note(HistoryEntry { revision: moved.counter, ..self.entry(dot) });
+        self.replace(|_, it| it.0 == dot, Some((moved, version)));
     }
 
     /// All versions and delete markers, the newest first.
@@ -119,20 +142,24 @@ impl VersionSet {
     }
 
     /// Refuses a write for which the record has no room. A value can always be deleted.
-    pub(super) fn lacks_room(&self, change: &Change, versioning: Versioning) -> Option<Decision> {
-        let new_bytes = match change {
+    ///
+    /// A history that fits if it is written from the oldest version on also fits if the newest comes first.
+    pub(super) fn lacks_room(&self, write: &ConditionalWrite) -> Option<Decision> {
+        let new_bytes = match &write.change {
             Change::Value { bytes, .. } => bytes.len(),
             Change::Finish(_) => 0,
-            Change::Delete if self.current().is_none() => 0,
+            Change::Delete if self.current().is_none() || write.beneath.is_some() => 0,
             _ => return None,
         };
-        let kept =
-            || self.written().filter(|it| !self.is_overwritten(it, versioning)).map(|it| &it.1);
-        let bytes: usize = kept().map(|it| it.record_bytes() + it.about.bytes()).sum();
-        if kept().count() >= limits::VERSIONS || bytes >= limits::SIBLING_BYTES {
+        let kept = || self.written().filter(|it| !self.is_overwritten(it, write.versioning));
+        let older = || kept().filter(|(dot, _)| Some(dot.counter) != write.beneath);
+        let bytes: usize = older().map(|(_, it)| it.record_bytes() + it.about.bytes()).sum();
+        let is_beneath_value = write.beneath.is_some() && self.current().is_some();
+        let count = older().count() + usize::from(is_beneath_value);
+        if count >= limits::VERSIONS || bytes >= limits::SIBLING_BYTES {
             return Some(Decision::TooManyVersions);
         }
-        let inline_bytes = new_bytes + kept().map(|it| it.value.len()).sum::<usize>();
+        let inline_bytes = new_bytes + kept().map(|(_, it)| it.value.len()).sum::<usize>();
         (inline_bytes > limits::INLINE_VALUE_BYTES && new_bytes > limits::ALWAYS_INLINE_BYTES)
             .then_some(Decision::NeedsUpload)
     }

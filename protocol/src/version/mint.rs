@@ -87,9 +87,20 @@ pub enum Replaces<C = Clock> {
         /// It is a delete marker. Only for a put, whose value is then ignored.
         is_marker: bool,
     },
+    /// Like [`Replaces::Version`], but the version goes beneath the newest one, so it is never current. The newest version gets the
+    /// revision after that of the new one.
+    OldVersion {
+        /// It becomes the null version, and replaces the previous one. The write fails if that is the newest.
+        is_null: bool,
+        /// It is a delete marker.
+        is_marker: bool,
+        /// The revision of the newest version or delete marker. The write fails if that is another one.
+        beneath: u64,
+    },
 }
 
-/// As [`wire_enum!`](crate::wire_enum) would write it: `[1]`, `[2]`, `[3, context]`, `[4, revision]` or `[5, is_null, is_marker]`.
+/// As [`wire_enum!`](crate::wire_enum) would write it: `[1]`, `[2]`, `[3, context]`, `[4, revision]`, `[5, is_null, is_marker]` or
+/// `[6, is_null, is_marker, beneath]`.
 impl<C: Wire> Wire for Replaces<C> {
     fn write(&self, writer: &mut Writer<'_>) {
         let (tag, context) = match self {
@@ -106,6 +117,13 @@ impl<C: Wire> Wire for Replaces<C> {
                 writer.uint(5);
                 is_null.write(writer);
                 return is_marker.write(writer);
+            }
+            Replaces::OldVersion { is_null, is_marker, beneath } => {
+                writer.array(4);
+                writer.uint(6);
+                is_null.write(writer);
+                is_marker.write(writer);
+                return beneath.write(writer);
             }
         };
         writer.array(1 + u32::from(context.is_some()));
@@ -125,6 +143,11 @@ impl<C: Wire> Wire for Replaces<C> {
             5 => Replaces::Version {
                 is_null: reader.field(&mut fields)?,
                 is_marker: reader.field(&mut fields)?,
+            },
+            6 => Replaces::OldVersion {
+                is_null: reader.field(&mut fields)?,
+                is_marker: reader.field(&mut fields)?,
+                beneath: reader.field(&mut fields)?,
             },
             tag => return Err(DecodeError::UnknownTag(tag)),
         };
@@ -294,9 +317,10 @@ impl VersionSet {
         let covered = match replaces {
             Replaces::Context { context: clock } => clock,
             Replaces::Latest => self.visible_clock(),
-            Replaces::Nothing | Replaces::Revision { .. } | Replaces::Version { .. } => {
-                Clock::EMPTY
-            }
+            Replaces::Nothing
+            | Replaces::Revision { .. }
+            | Replaces::Version { .. }
+            | Replaces::OldVersion { .. } => Clock::EMPTY,
         };
         let (mut replaced, versions) = split(&self.versions, &covered);
         // A context covers an open upload only if it was aborted elsewhere, so do not report it as replaced.

@@ -51,6 +51,57 @@ fn random_puts_deletes_and_removals_give_the_history_of_the_model() {
     }
 }
 
+fn insert(set: &mut VersionSet, versioning: Versioning, change: Change, beneath: u64) -> Decision {
+    let write = write(set.rank().1 + 1, change, None);
+    decide(set, ConditionalWrite { versioning, beneath: Some(beneath), ..write })
+}
+
+#[test]
+fn an_old_version_goes_beneath_the_newest_which_keeps_its_value_and_role() {
+    let entry = |revision, is_null, is_marker| HistoryEntry { revision, is_null, is_marker };
+    let mut set = leading(Floor::default());
+    assert_eq!(
+        insert(&mut set, Versioning::Enabled, value("old"), 0),
+        Decision::ConditionFailed(0)
+    );
+    apply(&mut set, Versioning::Suspended, value("newest"));
+    let (dot, newest) = set.current().cloned().unwrap();
+    assert_eq!(insert(&mut set, Versioning::Enabled, value("old"), 1), Applied(2));
+    assert_eq!(insert(&mut set, Versioning::Enabled, Change::Delete, 3), Applied(4));
+    for (versioning, beneath) in [(Versioning::Enabled, 2), (Versioning::Suspended, 5)] {
+        assert_eq!(
+            insert(&mut set, versioning, value("no"), beneath),
+            Decision::ConditionFailed(5)
+        );
+    }
+    set = decode(encode(&set)).unwrap();
+    assert_eq!(
+        entries(&set),
+        [entry(2, false, false), entry(4, false, true), entry(5, true, false)]
+    );
+    assert_eq!(set.current().map(|it| (it.0.actor, &it.1)), Some((dot.actor, &newest)));
+
+    assert_eq!(apply(&mut set, Versioning::Enabled, Change::Delete), Applied(6));
+    assert_eq!(insert(&mut set, Versioning::Suspended, value("null"), 6), Applied(7));
+    assert_eq!(entries(&set)[2..], [entry(7, true, false), entry(8, false, true)]);
+    assert_eq!(set.revision(), 0);
+}
+
+#[test]
+fn as_many_versions_fit_beneath_the_newest_as_before_it() {
+    for (newest, most) in [(value("v"), VERSIONS), (Change::Delete, VERSIONS + 1)] {
+        let mut set = leading(Floor::default());
+        apply(&mut set, Versioning::Enabled, newest);
+        let mut beneath = 1;
+        while let Applied(revision) = insert(&mut set, Versioning::Enabled, Change::Delete, beneath)
+        {
+            beneath = revision + 1;
+            assert!(entries(&set).len() <= most);
+        }
+        assert_eq!(entries(&set).len(), most);
+    }
+}
+
 #[test]
 fn neither_an_expiry_nor_a_coordinator_with_old_settings_uncovers_an_older_version() {
     let mut set = leading(Floor::default());

@@ -30,6 +30,13 @@ impl Versions {
         Some(*revision)
     }
 
+    /// Records that a put beneath this version may give it another revision. Returns false if it was chosen before.
+    pub fn begin_move(&mut self, revision: u64) -> bool {
+        let Some(known @ Known::Added(_)) = self.0.get_mut(&revision) else { return false };
+        *known = Known::BeingRemoved;
+        true
+    }
+
     /// Records an acknowledged removal.
     pub fn remove(&mut self, revision: u64, now: i64) {
         self.0.insert(revision, Known::Removed(now));

@@ -36,6 +36,7 @@ pub(super) fn convert(plan: &mut Plan) {
         plan.heal_at_us = plan.events.last().map_or(0, |event| event.at_us) + 200_000;
     }
     plan.versioning = plan.seed >= FIRST_VERSIONED_SEED && plan.seed % 8 == 7;
+    plan.old_versions = plan.versioning && plan.seed % 32 == 7;
     vary_operations(&mut own, plan);
     for switch in [
         Switch::Suspect,

@@ -62,6 +62,7 @@ impl Plan {
     ) -> Self {
         Self {
             versioning: false,
+            old_versions: false,
             format: PLAN_FORMAT,
             seed,
             planted: None,

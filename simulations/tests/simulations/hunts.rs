@@ -213,15 +213,17 @@ const SEEDS: &[(&str, u64)] = &[
     ("372-ready-after-lost-records", 939),
     ("373-equal-edit-is-own", 97),
     ("374-failed-repairs-count", 373),
+    ("389-old-version-current", 1),
 ];
 
-/// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a precisely
-/// timed wipe, and is scripted in `changes.rs`.
+/// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154, 171 and 388. Bug 112 needs a single-member cluster and a
+/// precisely timed wipe, and is scripted in `changes.rs`.
 const BY_HAND: &[&str] = &[
     "91-old-row-drops",
     "112-refill-own-row",
     "154-asks-keeper-alone",
     "171-handoff-joins-copies",
+    "388-older-catalog-trusted",
 ];
 
 /// The maximum number of events in a plan that counts as readable.
@@ -296,7 +298,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 228, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 230, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

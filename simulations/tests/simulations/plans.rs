@@ -10,6 +10,7 @@ use kvorum_simulations::run::{RunOptions, RunReport, Source, run};
 pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
     Plan {
         versioning: false,
+        old_versions: false,
         format: PLAN_FORMAT,
         seed: 7,
         planted: None,

@@ -88,6 +88,10 @@ impl Shard {
         #[cfg(feature = "planted")]
         let write = match self.options.planted {
             Some(crate::Planted::StaleDeleteUnmarked) => write.map(|write| unmarked(set, write)),
+            Some(crate::Planted::OldVersionCurrent) => write.map(|mut write| {
+                write.condition = write.beneath.take().or(write.condition);
+                write
+            }),
             _ => write,
         };
         write.map(|write| set.decide(write, floor, latest_ms))

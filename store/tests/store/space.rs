@@ -45,6 +45,7 @@ fn remove_version(store: &mut Store, name: &str) -> Token {
     let write = Some(ConditionalWrite {
         change: Change::Edit(1, VersionEdit::Remove.into()),
         condition: None,
+        beneath: None,
         operation: OperationId(1),
         about: Default::default(),
         versioning: Versioning::Enabled,

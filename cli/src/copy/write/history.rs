@@ -1,8 +1,15 @@
 //! Makes the versions of a key in a bucket with versioning equal to those of the source.
 //!
-//! A version can only be added as the newest. So the oldest wanted versions stay as far as the target has them in order, and the rest is
-//! appended. Only then are the other versions removed. If the target lacks an old version, readers briefly see it as the current one.
+//! The oldest wanted versions stay as far as the target has them in order. Of the others, the newest is added first, and the rest go
+//! beneath it. Only then are the other versions removed. So readers of the target see either its earlier current value or the wanted one,
+//! even if the copy is interrupted.
+//!
+//! A cluster of an earlier release can add a version only as the newest. It gets the oldest first, and each is current for a moment.
 
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use kvorum_client::{OperationError, PutError};
 use kvorum_protocol::{RequestError, VersionEdit};
 
 use crate::copy::write::compare::{Comparison, Metadata};
@@ -11,11 +18,30 @@ use crate::copy::write::{Done, Existing, KeyWrite, Put};
 use crate::terminal::failure::Outcome;
 
 /// The steps that make a history equal. Each list has the oldest version first.
+#[derive(Default)]
 struct Plan<'v> {
     /// Versions of the target, each with the wanted one whose tags it gets.
     retags: Vec<(&'v Value, &'v Value)>,
+    /// Each of these is added as the newest version.
     appends: Vec<&'v Value>,
+    /// These then go beneath the newest version.
+    insertions: Vec<&'v Value>,
+    /// The target's newest version, if it stays above the insertions.
+    kept_newest: Option<&'v Value>,
     removals: Vec<&'v Value>,
+}
+
+impl<'v> Plan<'v> {
+    /// Keeps a version of the target for a wanted one.
+    fn keep(&mut self, there: &'v Value, wanted: &'v Value) {
+        if wanted.about.tags() != there.about.tags() {
+            self.retags.push((there, wanted));
+        }
+    }
+}
+
+fn revision_of(found: &Value) -> u64 {
+    found.dot.expect("it was read from the target").counter
 }
 
 impl KeyWrite<'_> {
@@ -31,8 +57,12 @@ impl KeyWrite<'_> {
             }
             let found =
                 self.target.found(self.key, &self.target.range.read_one(self.key).await?.versions);
-            let plan = self.plan(intact, &found, lost.iter().any(|it| it.is_null)).await?;
-            let changes_existing = !plan.retags.is_empty() || !plan.removals.is_empty();
+            let mut plan = self.plan(intact, &found, lost.iter().any(|it| it.is_null)).await?;
+            self.put_newest_first(&mut plan, found.first()).await?;
+            // An insertion changes the newest version's revision. Applications may know the original's, unlike that of a copy.
+            let moves_original = plan.kept_newest.is_some_and(|it| it.dot == wanted[0].dot);
+            let changes_existing =
+                moves_original || !plan.retags.is_empty() || !plan.removals.is_empty();
             if self.policy().existing != Existing::Replace && !wanted.is_empty() {
                 let has_value = found.first().is_some_and(|it| !it.is_marker);
                 let deletes = has_value && plan.appends.last().is_some_and(|it| it.is_marker);
@@ -71,7 +101,7 @@ impl KeyWrite<'_> {
         found: &'v [Value],
         is_null_lost: bool,
     ) -> Outcome<Plan<'v>> {
-        let (mut retags, mut removals) = (Vec::new(), Vec::new());
+        let mut plan = Plan::default();
         for there in found.iter().rev() {
             let is_next = match wanted.last() {
                 Some(oldest) => {
@@ -80,14 +110,54 @@ impl KeyWrite<'_> {
                 None => false,
             };
             if let Some(oldest) = wanted.pop_if(|_| is_next) {
-                retags
-                    .extend((oldest.about.tags() != there.about.tags()).then_some((there, oldest)));
+                plan.keep(there, oldest);
             } else if !(is_null_lost && there.is_null || self.is_spared(there, &wanted).await?) {
-                removals.push(there);
+                plan.removals.push(there);
             }
         }
         wanted.reverse();
-        Ok(Plan { retags, appends: wanted, removals })
+        Ok(Plan { appends: wanted, ..plan })
+    }
+
+    /// Turns all appends but the last into insertions. The last is not needed if the target's newest version is equal to it.
+    async fn put_newest_first<'v>(
+        &self,
+        plan: &mut Plan<'v>,
+        found_newest: Option<&'v Value>,
+    ) -> Outcome<()> {
+        if plan.appends.len() < 2 || !self.can_insert().await? {
+            return Ok(());
+        }
+        plan.insertions = std::mem::take(&mut plan.appends);
+        let newest = plan.insertions.pop().expect("there are two");
+        if let Some(there) = found_newest
+            && plan.removals.last().is_some_and(|it| it.dot == there.dot)
+            && self.comparison().holds(newest, there).await.map_err(|it| self.unread(it))?
+        {
+            plan.kept_newest = plan.removals.pop();
+            plan.keep(there, newest);
+        } else {
+            plan.appends.push(newest);
+        }
+        Ok(())
+    }
+
+    /// Whether all nodes of the target can add a version beneath the newest. No version has the revision 0, so asking changes nothing.
+    async fn can_insert(&self) -> Outcome<bool> {
+        if self.target.can_insert.load(Ordering::Relaxed) {
+            return Ok(true);
+        }
+        let put =
+            self.bucket.put_from(self.key.to_bytes(), Bytes::new()).old_version(false, true, 0);
+        match put.deadline(self.policy().deadline).send().await {
+            Err(PutError::Operation(error)) if error.failed_at_revision().is_some() => {
+                self.target.can_insert.store(true, Ordering::Relaxed);
+                Ok(true)
+            }
+            Err(PutError::Operation(error)) if is_old_node(&error) => Ok(false),
+            Err(PutError::Operation(error)) => Err(self.failed(&error)),
+            Ok(_) | Err(_) => unreachable!("the condition fails, and bytes in memory can be read"),
+        }
     }
 
     /// Whether a version stays although the source lacks it.
@@ -104,7 +174,8 @@ impl KeyWrite<'_> {
     }
 
     /// Returns false if it has stopped at a lost version.
-    async fn apply(&mut self, Plan { retags, appends, mut removals }: Plan<'_>) -> Outcome<bool> {
+    async fn apply(&mut self, plan: Plan<'_>) -> Outcome<bool> {
+        let Plan { retags, appends, insertions, kept_newest, mut removals } = plan;
         for (there, wanted) in retags {
             self.edit(
                 there,
@@ -112,11 +183,21 @@ impl KeyWrite<'_> {
             )
             .await?;
         }
+        let mut newest = kept_newest.map(revision_of);
         for version in appends {
-            let index =
-                self.comparison().find(version, &removals).await.map_err(|it| self.unread(it))?;
-            if !self.append(version, index.map(|index| removals[index]), &mut removals).await? {
-                return Ok(false);
+            match self.add(version, None, &mut removals).await? {
+                Put::Stored(dot) => newest = Some(dot.counter),
+                Put::Lost => return Ok(false),
+                _ => {}
+            }
+        }
+        for version in insertions {
+            // The newest version has just expired. The next attempt finds a delete marker in its place.
+            let Some(beneath) = newest else { return Err(self.contended()) };
+            match self.add(version, Some(beneath), &mut removals).await? {
+                Put::Stored(dot) => newest = Some(dot.counter + 1),
+                Put::Lost => return Ok(false),
+                _ => {}
             }
         }
         // The newest goes last, so that no older value becomes current meanwhile.
@@ -126,22 +207,28 @@ impl KeyWrite<'_> {
         Ok(true)
     }
 
-    /// Adds a version as the newest. Only if the key is full does one of the `removals` come first. Returns false if the version is lost.
-    async fn append(
+    /// Adds a version as the newest, or beneath the newest one. Only if the key is full does one of the `removals` come first. The version is
+    /// then stored, expired or lost.
+    async fn add(
         &mut self,
         version: &Value,
-        copy: Option<&Value>,
+        beneath: Option<u64>,
         removals: &mut Vec<&Value>,
-    ) -> Outcome<bool> {
+    ) -> Outcome<Put> {
+        let index =
+            self.comparison().find(version, removals).await.map_err(|it| self.unread(it))?;
+        let copy = index.map(|index| removals[index]);
         loop {
             let put = self.put(version, copy, |put| {
-                let put = put.version(version.is_null, version.is_marker);
+                let put = match beneath {
+                    Some(newest) => put.old_version(version.is_null, version.is_marker, newest),
+                    None => put.version(version.is_null, version.is_marker),
+                };
                 // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
                 if version.expires_at_ms.is_some() { put.retry() } else { put }
             });
             let failure = match put.await? {
-                Put::Stored(_) | Put::Expired => return Ok(true),
-                Put::Lost => return Ok(false),
+                put @ (Put::Stored(_) | Put::Expired | Put::Lost) => return Ok(put),
                 Put::Overtaken => return Err(self.contended()),
                 Put::NoRoom(failure) => failure,
             };
@@ -159,7 +246,7 @@ impl KeyWrite<'_> {
     }
 
     async fn edit(&mut self, version: &Value, edit: VersionEdit) -> Outcome<()> {
-        let revision = version.dot.expect("it was read from the target").counter;
+        let revision = revision_of(version);
         match self.bucket.edit_version(self.key.to_bytes(), revision, edit, None).await {
             Ok(_) => self.has_written = true,
             // A new null version has already replaced the old one.
@@ -168,4 +255,8 @@ impl KeyWrite<'_> {
         }
         Ok(())
     }
+}
+
+fn is_old_node(error: &OperationError) -> bool {
+    matches!(error.refusal(), Some(RequestError::OldNode { .. }))
 }

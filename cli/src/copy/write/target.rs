@@ -3,6 +3,7 @@
 //! Keys with one small, plain value are put in batches. All others are written one by one.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -32,6 +33,8 @@ pub(crate) struct Target {
     pub(super) policy: WritePolicy,
     /// The read quorum that overlaps every acknowledged write.
     pub(super) read_quorum: u8,
+    /// The cluster is known to be able to add a version beneath the newest one.
+    pub(super) can_insert: AtomicBool,
     large_values: Arc<LargeValues>,
 }
 
@@ -39,7 +42,7 @@ impl Target {
     pub(crate) fn new(range: KeyRange, policy: WritePolicy) -> Target {
         let read_quorum = read_quorum(&range.client, &policy.settings);
         let large_values = LargeValues::of_cluster(range.client.clone(), range.bucket.clone());
-        Target { range, policy, read_quorum, large_values }
+        Target { range, policy, read_quorum, can_insert: AtomicBool::new(false), large_values }
     }
 
     /// The versions that a read has found in this bucket.
@@ -205,11 +208,14 @@ impl Copier {
             key_text(&entry.key),
             self.target.range.bucket.plain()
         );
-        let (mut write, values) =
-            (KeyWrite::new(&self.target, &entry.key, doing, *doubts), self.values(entry));
+        let mut write = KeyWrite::new(&self.target, &entry.key, doing, *doubts);
         let mut done = match self.copies_history(entry) {
-            true => write.write_history(&values).await?,
-            false => write.write_values(&values).await?,
+            true => {
+                let mut entry = entry.clone();
+                drop_expired(&mut entry.versions, self.target.range.client.time_ms());
+                write.write_history(&self.values(&entry)).await?
+            }
+            false => write.write_values(&self.values(entry)).await?,
         };
         // The target's older values must not outlive those that replaced them.
         if done == Done::Expired && self.target.policy.existing == Existing::Replace {

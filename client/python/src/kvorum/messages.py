@@ -132,8 +132,18 @@ class AsVersion:
     is_marker: bool
 
 
+@dataclass(frozen=True)
+class AsOldVersion:
+    """The same, but beneath the newest version, which must have the revision ``beneath``."""
+
+    is_null: bool
+    is_marker: bool
+    beneath: int
+
+
 Replaces = Annotated[
-    Latest | Nothing | Read | Revision | AsVersion, Choice({1: Latest, 2: Nothing, 3: Read, 4: Revision, 5: AsVersion})
+    Latest | Nothing | Read | Revision | AsVersion | AsOldVersion,
+    Choice({1: Latest, 2: Nothing, 3: Read, 4: Revision, 5: AsVersion, 6: AsOldVersion}),
 ]
 
 

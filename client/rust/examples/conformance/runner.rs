@@ -161,7 +161,9 @@ impl Runner {
             Replaces::Nothing => put.sibling(),
             Replaces::Context { context } => put.context(context),
             Replaces::Revision { revision } => put.if_revision(revision),
-            Replaces::Version { .. } => unreachable!("no case copies a version"),
+            Replaces::Version { .. } | Replaces::OldVersion { .. } => {
+                unreachable!("no case copies a version")
+            }
         };
         put = put.about(About::described(step.content_type.clone(), step.tags.clone()));
         put = step.ttl_ms.into_iter().fold(put, |put, ms| put.ttl(Duration::from_millis(ms)));
@@ -188,7 +190,9 @@ impl Runner {
         delete = match self.replaces(&step.write) {
             Replaces::Context { context } => delete.context(context),
             Replaces::Revision { revision } => delete.if_revision(revision),
-            Replaces::Version { .. } => unreachable!("no case copies a version"),
+            Replaces::Version { .. } | Replaces::OldVersion { .. } => {
+                unreachable!("no case copies a version")
+            }
             Replaces::Latest | Replaces::Nothing => delete,
         };
         delete = step.w.into_iter().fold(delete, |delete, w| delete.w(w));

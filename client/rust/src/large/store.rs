@@ -128,6 +128,12 @@ impl PutFromRequest {
         PutFromRequest { replaces: Replaces::Version { is_null, is_marker }, ..self }
     }
 
+    /// The same, but beneath the newest version, which must have the revision `beneath`. That version stays the newest, and gets the
+    /// revision after that of the new one.
+    pub fn old_version(self, is_null: bool, is_marker: bool, beneath: u64) -> PutFromRequest {
+        PutFromRequest { replaces: Replaces::OldVersion { is_null, is_marker, beneath }, ..self }
+    }
+
     fn new(put: PutRequest, source: Source) -> PutFromRequest {
         let PutRequest { bucket, key, replaces, expires_at_ms, ttl_ms, about, settings, .. } = put;
         let (resumes, watcher): (_, Watcher) = (false, Box::new(|_| {}));

@@ -70,15 +70,20 @@ impl Consensus {
     ) -> Consensus {
         let Write { place, replaces, change, operation, about, retry, .. } = write;
         let (change, versioning) = match replaces {
-            Replaces::Version { is_null, is_marker } => (
+            Replaces::Version { is_null, is_marker }
+            | Replaces::OldVersion { is_null, is_marker, .. } => (
                 if is_marker { Change::Delete } else { change },
                 if is_null { Versioning::Suspended } else { Versioning::Enabled },
             ),
             _ => (change, versioning),
         };
+        let beneath = match replaces {
+            Replaces::OldVersion { beneath, .. } => Some(beneath),
+            _ => None,
+        };
         let condition = match replaces {
             _ if matches!(change, Change::Begin { .. } | Change::Abort { .. }) => None,
-            Replaces::Latest | Replaces::Version { .. } => None,
+            Replaces::Latest | Replaces::Version { .. } | Replaces::OldVersion { .. } => None,
             Replaces::Nothing => Some(0),
             Replaces::Revision { revision } => Some(revision),
             Replaces::Context { context } => Some(context.iter().map(|it| it.1).max().unwrap_or(0)),
@@ -92,6 +97,7 @@ impl Consensus {
         machine.paxos.write = Some(ConditionalWrite {
             change,
             condition,
+            beneath,
             operation,
             about,
             versioning,

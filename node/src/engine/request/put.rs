@@ -687,9 +687,10 @@ impl Put {
         if let Some(MintedDot { dot, replaced, .. }) = minted {
             let mode = match &self.write.replaces {
                 Replaces::Latest => WriteMode::Latest,
-                Replaces::Nothing | Replaces::Revision { .. } | Replaces::Version { .. } => {
-                    WriteMode::Beside
-                }
+                Replaces::Nothing
+                | Replaces::Revision { .. }
+                | Replaces::Version { .. }
+                | Replaces::OldVersion { .. } => WriteMode::Beside,
                 Replaces::Context { .. } => WriteMode::Context,
             };
             let minted = Happened::Minted {
@@ -728,9 +729,10 @@ impl Put {
         let replaced = match &self.write.replaces {
             Replaces::Latest => set.clock(),
             Replaces::Context { context: clock } => clock,
-            Replaces::Nothing | Replaces::Revision { .. } | Replaces::Version { .. } => {
-                &Clock::EMPTY
-            }
+            Replaces::Nothing
+            | Replaces::Revision { .. }
+            | Replaces::Version { .. }
+            | Replaces::OldVersion { .. } => &Clock::EMPTY,
         };
         session.forget(|dot| replaced.covers(dot));
     }
@@ -993,7 +995,10 @@ fn exact_context(
         Replaces::Latest if is_large && set.values().count() > 1 => return None,
         Replaces::Latest => return Some(set.visible_clock()),
         Replaces::Context { context: clock } => clock,
-        Replaces::Nothing | Replaces::Revision { .. } | Replaces::Version { .. } => &Clock::EMPTY,
+        Replaces::Nothing
+        | Replaces::Revision { .. }
+        | Replaces::Version { .. }
+        | Replaces::OldVersion { .. } => &Clock::EMPTY,
     };
     let skips_gap = Planted::ContextSkipsGap.is_armed(planted) && seen.get(dot.actor) == 0;
     if seen.get(dot.actor) + 1 != dot.counter && !is_large && !skips_gap {

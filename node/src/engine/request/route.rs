@@ -423,7 +423,12 @@ impl RequestContext<'_> {
             return Err(invalid(ArgumentKind::StrictWriteQuorum));
         }
         check_consensus(settings.rule, replaces, options).map_err(invalid)?;
-        if let Replaces::Version { is_marker, .. } = replaces {
+        if let Replaces::OldVersion { .. } = replaces {
+            self.view.knows(Features::OLD_VERSIONS)?;
+        }
+        if let Replaces::Version { is_marker, .. } | Replaces::OldVersion { is_marker, .. } =
+            replaces
+        {
             self.view.knows(Features::WATCH)?;
             if settings.versioning() == Versioning::Off
                 || *is_marker && !matches!(change, Change::Value { .. })
@@ -474,6 +479,9 @@ impl RequestContext<'_> {
             Replaces::Latest => Replaces::Latest,
             Replaces::Nothing => Replaces::Nothing,
             &Replaces::Version { is_null, is_marker } => Replaces::Version { is_null, is_marker },
+            &Replaces::OldVersion { is_null, is_marker, beneath } => {
+                Replaces::OldVersion { is_null, is_marker, beneath }
+            }
             Replaces::Revision { revision } => Replaces::Revision { revision: *revision },
             Replaces::Context { context } => {
                 Replaces::Context { context: self.view.context_keys.open(key, context)? }

@@ -31,6 +31,7 @@ pub(crate) fn write(number: u64, change: Change, condition: Option<u64>) -> Cond
     ConditionalWrite {
         change,
         condition,
+        beneath: None,
         operation,
         about,
         versioning: Default::default(),

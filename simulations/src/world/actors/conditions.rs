@@ -50,6 +50,18 @@ pub(crate) struct Registers {
     versions: BTreeMap<u16, Versions>,
     /// The deletes that remove a version instead, each with its revision.
     removals: BTreeMap<WriteId, u64>,
+    /// For each key, the acknowledged write with the highest revision.
+    newest_writes: BTreeMap<u16, (u64, WriteId)>,
+    /// The puts that add their version beneath the newest one.
+    insertions: BTreeMap<WriteId, Insertion>,
+}
+
+/// A put beneath the value of an acknowledged put. To readers, it is a conditional put of that same value.
+#[derive(Clone, Copy, Debug)]
+struct Insertion {
+    /// The earlier put, and its revision.
+    newest: WriteId,
+    beneath: u64,
 }
 
 impl Registers {
@@ -62,6 +74,50 @@ impl Registers {
     pub(crate) fn revision_of(&self, write: WriteId) -> Option<u64> {
         let Answer::Applied(revision) = self.answers.get(&write)? else { return None };
         Some(*revision)
+    }
+
+    /// Whether a put adds its version beneath the newest one.
+    pub(crate) fn is_insertion(&self, write: WriteId) -> bool {
+        self.insertions.contains_key(&write)
+    }
+
+    /// Makes a put an insertion, if the key's newest known version is the value of a plain put. Returns that value's revision.
+    fn begin_insertion(&mut self, id: WriteId, key: u16) -> Option<u64> {
+        let (beneath, newest) = *self.newest_writes.get(&key)?;
+        let write = self.writes[&newest];
+        let is_plain_put = !write.deletes && !write.expires && !self.is_insertion(newest);
+        if !is_plain_put || !self.versions.entry(key).or_default().begin_move(beneath) {
+            return None;
+        }
+        self.insertions.insert(id, Insertion { newest, beneath });
+        Some(beneath)
+    }
+
+    /// Records the versions of an acknowledged write, after which the key's newest version has this revision.
+    fn note_applied(&mut self, id: WriteId, key: u16, revision: u64, now: i64) {
+        let newest = self.newest_writes.entry(key).or_default();
+        *newest = (revision, id).max(*newest);
+        let versions = self.versions.entry(key).or_default();
+        if !self.writes[&id].expires {
+            versions.add(revision, now);
+        }
+        if let Some(insertion) = self.insertions.get(&id) {
+            versions.add(revision - 1, now);
+            versions.remove(insertion.beneath, now);
+        }
+    }
+
+    /// What an answer says about the key's current value. An insertion moves that value to the revision after its own.
+    fn of_current_value(&self, id: WriteId, answer: Answer) -> Answer {
+        match answer {
+            Answer::Applied(revision) if self.is_insertion(id) => Answer::Applied(revision + 1),
+            Answer::Read(revision, write) => {
+                let mut insertions = self.insertions.iter();
+                let mover = insertions.find(|(_, it)| it.newest == write && it.beneath < revision);
+                Answer::Read(revision, mover.map_or(write, |(id, _)| *id))
+            }
+            answer => answer,
+        }
     }
 }
 
@@ -133,6 +189,19 @@ impl World {
                 self.registers.removals.insert(id, revision);
                 continue;
             }
+            if self.plan.old_versions
+                && matches!(
+                    operation.kind,
+                    OperationKind::Put { .. } | OperationKind::Upload { .. }
+                )
+                && !expires
+                && id.is_multiple_of(2)
+                && let Some(beneath) = self.registers.begin_insertion(id, *key)
+            {
+                let write = Write { condition: Some(beneath), ..Write::default() };
+                self.registers.writes.insert(id, write);
+                continue;
+            }
             let told = self.registers.told.entry(*key).or_insert_with(|| vec![0]);
             let condition = match replaces {
                 ContextChoice::Nothing => Some(0).filter(|_| !deletes),
@@ -168,8 +237,13 @@ impl World {
             (options.operation, options.r, options.w) = (options.operation.at(time_us), None, None);
         }
         let condition = self.registers.writes.get(&operation.id).and_then(|write| write.condition);
-        let replaces =
-            condition.map_or(Replaces::Latest, |revision| Replaces::Revision { revision });
+        let replaces = match condition {
+            Some(beneath) if self.registers.is_insertion(operation.id) => {
+                Replaces::OldVersion { is_null: false, is_marker: false, beneath }
+            }
+            Some(revision) => Replaces::Revision { revision },
+            None => Replaces::Latest,
+        };
         match &mut request {
             Request::Put(put) if operation.is_large() => {
                 let (bucket, key, mut options) =
@@ -256,9 +330,9 @@ impl World {
             answers(response).into_iter().zip(operation.keys()).zip(operation.id..)
         {
             let now = self.schedule.now_ns() as i64;
-            let versions = self.registers.versions.entry(*key).or_default();
             match result {
                 Ok(_) if self.registers.removals.contains_key(&id) => {
+                    let versions = self.registers.versions.entry(*key).or_default();
                     versions.remove(self.registers.removals[&id], now)
                 }
                 Err(error) if is_uncertain || !error.of_attempt().is_not_applied() => {
@@ -266,10 +340,9 @@ impl World {
                 }
                 Err(_) => self.end_row(id, Outcome::Failed),
                 Ok(answer) => {
-                    if let Answer::Applied(revision) = answer
-                        && !self.registers.writes[&id].expires
-                    {
-                        versions.add(revision, now);
+                    let answer = self.registers.of_current_value(id, answer);
+                    if let Answer::Applied(revision) = answer {
+                        self.registers.note_applied(id, *key, revision, now);
                     }
                     if let Answer::Applied(it) | Answer::Saw(it) | Answer::Read(it, _) = answer {
                         self.registers.told.entry(*key).or_default().push(it);

@@ -269,7 +269,8 @@ impl World {
             let remembers = |state: &State| state.operations.contains(&id);
             match answer {
                 Ok(Answer::Applied(revision)) => {
-                    let fits = |count, it: &State| count == revision || remembers(it);
+                    let last_count = revision + u64::from(self.registers.is_insertion(id));
+                    let fits = |count, it: &State| count == last_count || remembers(it);
                     // The state itself need not name the write: one with a full list forgets an old operation at once.
                     let ranks = self.acceptors.applications.get(&(id, revision));
                     let ranks = ranks.cloned().unwrap_or_default();
