@@ -188,16 +188,16 @@ def test_no_old_version_is_ever_current_in_the_target(cluster):
     original, copy = source.connect().bucket("docs"), target.connect().bucket("docs")
     old, film = [b"old %d" % n for n in range(40)], os.urandom(2 * MIB)
     for value in old:
-        original.put("deleted", value)
-        original.put("film", value)
-    original.delete("deleted")
+        original.put(b"deleted", value)
+        original.put(b"film", value)
+    original.delete(b"deleted")
     source.kv("put", "film", "-b", "docs", stdin=film)
 
     def mirror():
         process = subprocess.Popen([KV, "mirror", *to, "--once"], cwd=source.dir, env=source.environment)
         while process.poll() is None:
-            assert not copy.get("deleted").values
-            assert copy.get("film").value in (None, film)
+            assert not copy.get(b"deleted").values
+            assert all(it.large for it in copy.get(b"film", any_size=True).versions)
         assert process.returncode == 0
         assert target.history("film", "docs") == [*old, film]
 

@@ -1,0 +1,98 @@
+"""Backups to S3 stores that fail or misbehave."""
+
+import http.server
+import threading
+import urllib.parse
+
+import pytest
+from harness import KV
+from support import Cluster
+
+
+class Store(http.server.BaseHTTPRequestHandler):
+    """Keeps files in memory. The server's ``fault`` may answer a request instead, with a status and a body."""
+
+    def do_PUT(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        answer = self.server.fault(self.command, self.path)
+        if not answer:
+            self.server.files[self.path] = body
+        self.answer(*answer or (200, b""))
+
+    def do_GET(self):
+        url = urllib.parse.urlparse(self.path)
+        if url.query:
+            self.answer(200, self.listing(urllib.parse.parse_qs(url.query).get("prefix", [""])[0]))
+        elif answer := self.server.fault(self.command, self.path):
+            self.answer(*answer)
+        elif self.path in self.server.files:
+            self.answer(200, self.server.files[self.path])
+        else:
+            self.answer(404, b"")
+
+    def listing(self, prefix):
+        files = {path.removeprefix("/backups/"): body for path, body in self.server.files.items()}
+        entry = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+        entries = [entry.format(key, len(body)) for key, body in sorted(files.items()) if key.startswith(prefix)]
+        return f"<ListBucketResult>{''.join(entries)}</ListBucketResult>".encode()
+
+    def answer(self, status, body):
+        self.send_response(status)
+        self.send_header("ETag", '"1"')
+        self.send_header("Last-Modified", self.date_time_string())
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture(scope="module")
+def site():
+    with Cluster() as site:
+        site.cluster(1).kv("put", "greeting", "hello")
+        yield site
+
+
+@pytest.fixture
+def store(site):
+    """A store with plain HTTP, on a machine without root certificates."""
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Store) as server:
+        server.files = {}
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        (site.dir / "no-certificates").mkdir(exist_ok=True)
+        site.environment |= {
+            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}",
+            "AWS_ACCESS_KEY_ID": "test",
+            "AWS_SECRET_ACCESS_KEY": "test",
+            "SSL_CERT_DIR": str(site.dir / "no-certificates"),
+            "SSL_CERT_FILE": "/dev/null",
+        }
+        yield server
+        server.shutdown()
+
+
+def test_a_backup_repeats_the_requests_that_the_store_fails(site, store):
+    failed = set()
+
+    def fail_once(method, path):
+        is_first = (method, path) not in failed
+        failed.add((method, path))
+        return (503, b"") if is_first else None
+
+    store.fault = fail_once
+    site.kv("backup", "create", "s3://backups/kv")
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param(lambda method, _: (200, b"") if method == "PUT" else None, id="keeps nothing"),
+        pytest.param(lambda *_: (200, b"<html>Please log in</html>"), id="login page"),
+    ],
+)
+def test_a_backup_fails_if_the_store_does_not_return_its_manifest(site, store, fault):
+    store.fault = fault
+    assert b"returns something else" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
