@@ -188,3 +188,17 @@ def test_a_lock_works_in_a_process_group_from_outside_the_pid_namespace(site):
         test $? = 42 && ! kill -0 $(cat outside) """
     assert start(site, *unshare, "--mount-proc", "sh", "-c", script, KV).wait() == 0
     assert start(site, *unshare, KV, "lock", "outside", "--", "true").wait() == 2
+
+
+def test_sigterm_reaches_a_step_in_a_session_of_its_own(site):
+    """``su`` starts its job like this."""
+    script = "setsid --wait sh -c 'echo $$ >session; exec sleep 900'; echo ended"
+    holder = start(site, KV, "lock", "session", "--", "sh", "-c", script)
+    [step] = lines(site, "session", 1)
+    holder.terminate()
+    assert (holder.wait(), state(step)) == (128 + signal.SIGTERM, "Z")
+
+
+def test_an_ignored_signal_stays_ignored(site):
+    script = """ trap '' TERM; "$0" lock ignored -- sh -c 'kill $$; exit 42' """
+    assert start(site, "sh", "-c", script, KV).wait() == 42

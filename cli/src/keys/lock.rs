@@ -193,12 +193,18 @@ async fn supervise(
     }
     let mut job = Job::start(command, lease.revision)?;
     let ended = async {
-        let (code, survivors) = job.run().await;
+        let (code, survivors) = tokio::select! {
+            biased;
+            result = job.run() => result,
+            () = end_of(caller) => (ExitCode::Unknown as i32, job.stop(Duration::ZERO).await),
+        };
         if !survivors.is_empty() {
             let ids = ids_text(&survivors);
-            output.warn(&format!(
+            let warning = format!(
                 "the lock stays held until these processes end, which cannot be stopped: {ids}"
-            ));
+            );
+            // Standard error may be a full pipe, which must not hold up the renewals.
+            std::thread::spawn(move || output.warn(&warning));
             job.await_end().await;
         }
         code
@@ -207,10 +213,6 @@ async fn supervise(
         biased;
         reason = lease.keep() => reason,
         code = ended => return Ok(code),
-        () = end_of(caller) => {
-            job.stop(Duration::ZERO).await;
-            return Ok(ExitCode::Unknown as i32);
-        }
     };
     let survivors = job.stop(lease.grace()).await;
     if survivors.is_empty() {

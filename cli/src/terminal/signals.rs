@@ -26,7 +26,7 @@ impl Signals {
             interrupt: watch(SignalKind::interrupt())?,
             terminate: watch(SignalKind::terminate())?,
             quit: watch(SignalKind::quit())?,
-            hang_up: match is_hang_up_ignored() {
+            hang_up: match is_ignored(SignalKind::hangup()) {
                 true => None,
                 false => Some(watch(SignalKind::hangup())?),
             },
@@ -55,13 +55,13 @@ pub(crate) fn watch(kind: SignalKind) -> Outcome<Signal> {
     signal(kind).map_err(|error| Failure::unavailable(format!("cannot watch signals: {error}")))
 }
 
-/// Whether the process runs under `nohup`.
-pub(crate) fn is_hang_up_ignored() -> bool {
-    is_ignored(&fs::read_to_string("/proc/self/status").unwrap_or_default(), SignalKind::hangup())
+/// Whether the process has inherited that a signal is ignored, as SIGHUP is under `nohup`.
+pub(crate) fn is_ignored(kind: SignalKind) -> bool {
+    is_ignored_in(&fs::read_to_string("/proc/self/status").unwrap_or_default(), kind)
 }
 
 /// Whether `/proc/PID/status` says that the process ignores a signal. False if the status is empty.
-fn is_ignored(status: &str, kind: SignalKind) -> bool {
+fn is_ignored_in(status: &str, kind: SignalKind) -> bool {
     let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let ignored = line.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
     ignored >> (kind.as_raw_value() - 1) & 1 == 1
@@ -71,13 +71,13 @@ fn is_ignored(status: &str, kind: SignalKind) -> bool {
 mod tests {
     use tokio::signal::unix::SignalKind;
 
-    use super::is_ignored;
+    use super::is_ignored_in;
 
     #[test]
     fn a_signal_ignored_by_nohup_is_detected() {
         let status = |mask: &str| format!("Name:\tkv\nSigBlk:\tffffffff\nSigIgn:\t{mask}\n");
-        let ignored = |mask| is_ignored(&status(mask), SignalKind::hangup());
+        let ignored = |mask| is_ignored_in(&status(mask), SignalKind::hangup());
         assert!(ignored("0000000000001001"), "SIGHUP and SIGPIPE");
-        assert!(!ignored("0000000000001000") && !is_ignored("", SignalKind::hangup()));
+        assert!(!ignored("0000000000001000") && !is_ignored_in("", SignalKind::hangup()));
     }
 }

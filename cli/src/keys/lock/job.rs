@@ -15,6 +15,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::caller::CALLER_VARIABLE;
@@ -41,7 +42,7 @@ pub(super) struct Job {
     probe: Option<Child>,
     /// The signal that a probe has died of, until the caller has passed it on.
     group_signal: Option<i32>,
-    /// The last signal that has asked the command to end.
+    /// `SIGTERM`, or else the last signal that has asked the command to end.
     stopped_by: Option<Signal>,
 }
 
@@ -80,14 +81,14 @@ impl Job {
             }
         };
         // A signal to the group may have ended the command before the caller has passed it on.
-        self.end_probe();
+        self.end_probe().await;
         let group_signal = self.group_signal.and_then(Signal::from_named_raw);
         if group_signal == Some(Signal::KILL) {
             return (code, self.stop(Duration::ZERO).await);
         }
         self.stopped_by = self.stopped_by.or(group_signal.filter(|it| STOPPING.contains(it)));
         if group_signal.is_none() {
-            self.probe = start_probe(self.caller.group);
+            self.probe = start_probe(self.caller.group).await;
         }
         match self.stopped_by {
             // Its sender decides when the time for cleaning up is over.
@@ -102,7 +103,8 @@ impl Job {
 
     /// Ends all processes, even daemons, within `grace`. Returns those that cannot be killed.
     pub(super) async fn stop(&mut self, grace: Duration) -> Vec<Pid> {
-        self.end_probe();
+        self.stopped_by = Some(Signal::TERM);
+        self.kill_probe();
         if !grace.is_zero() {
             terminate(&self.all());
             let ended = async {
@@ -123,10 +125,15 @@ impl Job {
         processes::descendants(&self.probe_id())
     }
 
-    /// Whether a process has not made itself a daemon by starting a session.
+    /// Whether the job is being ended from outside. A session of its own then spares no process, because `su` gives its job one too.
+    fn is_aborted(&self) -> bool {
+        self.stopped_by.is_some_and(|it| it == Signal::TERM || self.code == Some(128 + it.as_raw()))
+    }
+
+    /// Whether a process must end with the job. One that has made itself a daemon by starting a session need not.
     fn is_attached(&self, process: Pid) -> bool {
         let sessions = [self.caller.session, self.command.as_raw_pid()];
-        membership(process).is_some_and(|it| sessions.contains(&it.session))
+        self.is_aborted() || membership(process).is_none_or(|it| sessions.contains(&it.session))
     }
 
     fn attached(&self) -> Vec<Pid> {
@@ -148,11 +155,14 @@ impl Job {
         }
         sleep(GROUP_SIGNAL_DELAY).await;
         self.relay.forget(signal);
-        self.end_probe();
+        self.end_probe().await;
         // The caller may pass on two signals in another order than they were sent, so the probe's other one is remembered.
         let has_reached_group = self.group_signal.take_if(|it| *it == signal.as_raw()).is_some();
-        self.probe = start_probe(self.caller.group);
+        self.probe = start_probe(self.caller.group).await;
         let is_stopping = STOPPING.contains(&signal);
+        if is_stopping && self.stopped_by != Some(Signal::TERM) {
+            self.stopped_by = Some(signal);
+        }
         let mut targets = match is_stopping {
             true => self.attached(),
             false => Vec::from_iter(self.code.is_none().then_some(self.command)),
@@ -162,7 +172,6 @@ impl Job {
         }
         processes::signal(&targets, signal);
         if is_stopping {
-            self.stopped_by = Some(signal);
             processes::signal(&targets, Signal::CONT);
         }
     }
@@ -179,19 +188,27 @@ impl Job {
     }
 
     /// Ends the probe, and notes the signal that it had received before.
-    fn end_probe(&mut self) {
+    ///
+    /// Ctrl-Z may stop the probe at any time. Waiting for it would then hold up the renewals, so another thread does that.
+    async fn end_probe(&mut self) {
+        let Some(mut probe) = self.probe.take() else { return };
+        // It ends when its input does, unless Ctrl-Z has stopped it.
+        processes::signal(&[Pid::from_child(&probe)], Signal::CONT);
+        if let Ok(Ok(status)) = spawn_blocking(move || probe.wait()).await {
+            self.group_signal = status.signal().or(self.group_signal);
+        }
+    }
+
+    fn kill_probe(&mut self) {
         if let Some(mut probe) = self.probe.take() {
-            // It ends when its input does, unless Ctrl-Z has stopped it.
-            processes::signal(&[Pid::from_child(&probe)], Signal::CONT);
-            let signal = probe.wait().ok().and_then(|status| status.signal());
-            self.group_signal = signal.or(self.group_signal);
+            let _ = probe.kill().and_then(|()| probe.wait());
         }
     }
 }
 
 impl Drop for Job {
     fn drop(&mut self) {
-        self.end_probe();
+        self.kill_probe();
         rejoin(self.caller.group);
     }
 }
@@ -221,12 +238,12 @@ fn terminate(targets: &[Pid]) {
     processes::signal(targets, Signal::CONT);
 }
 
-/// Starts a probe in a group that this process has left.
-fn start_probe(group: i32) -> Option<Child> {
+/// Starts a probe in a group that this process has left. Ctrl-Z can hold that up too.
+async fn start_probe(group: i32) -> Option<Child> {
     if group == 0 {
         return None;
     }
-    probe_command().process_group(group).spawn().ok()
+    spawn_blocking(move || probe_command().process_group(group).spawn()).await.ok()?.ok()
 }
 
 fn probe_command() -> Command {

@@ -79,13 +79,35 @@ fn tree(except: &BTreeSet<i32>) -> Vec<Process> {
     for process in all().into_iter().filter(|it| !except.contains(&it.id.as_raw_pid())) {
         children.entry(process.parent).or_default().push(process);
     }
-    let mut found = children.remove(&getpid().as_raw_pid()).unwrap_or_default();
+    let mut children_of = |parent: Pid| {
+        let mut found = children.remove(&parent.as_raw_pid()).unwrap_or_default();
+        for id in listed_children(parent) {
+            let is_new = !except.contains(&id.as_raw_pid()) && found.iter().all(|it| it.id != id);
+            if is_new {
+                found.push(Process { id, parent: parent.as_raw_pid(), has_ended: false });
+            }
+        }
+        found
+    };
+    let mut found = children_of(getpid());
     let mut next = 0;
     while let Some(parent) = found.get(next) {
-        found.extend(children.remove(&parent.id.as_raw_pid()).unwrap_or_default());
+        found.extend(children_of(parent.id));
         next += 1;
     }
     found
+}
+
+/// The children that Linux lists for a process. With the mount option `hidepid`, a scan of `/proc` misses those with further privileges.
+fn listed_children(parent: Pid) -> Vec<Pid> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", parent.as_raw_pid()));
+    let mut children = Vec::new();
+    for thread in threads.into_iter().flatten().flatten() {
+        let ids = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        children
+            .extend(ids.split_ascii_whitespace().filter_map(|id| Pid::from_raw(id.parse().ok()?)));
+    }
+    children
 }
 
 /// A process may have ended meanwhile, or belong to another user.

@@ -9,7 +9,7 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
 use crate::terminal::failure::Outcome;
-use crate::terminal::signals::{is_hang_up_ignored, watch};
+use crate::terminal::signals::{is_ignored, watch};
 
 /// The signals that ask a job to end. All of the command's processes get them, as from a terminal.
 pub(super) const STOPPING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
@@ -22,14 +22,16 @@ const CHILD_POLL: Duration = Duration::from_secs(1);
 pub(super) struct Relay(Vec<(Signal, unix::Signal)>);
 
 impl Relay {
-    /// Catches these signals, and `SIGCHLD`. Under `nohup`, `SIGHUP` stays ignored, also for the command.
+    /// Catches these signals, and `SIGCHLD`. One that is ignored, as `SIGHUP` under `nohup`, stays ignored, also for the command.
     pub(super) fn watch() -> Outcome<Relay> {
-        let all = STOPPING.into_iter().chain(OTHERS).chain([Signal::CHILD]);
-        let caught = all.filter(|it| *it != Signal::HUP || !is_hang_up_ignored());
-        caught
-            .map(|it| Ok((it, watch(SignalKind::from_raw(it.as_raw()))?)))
-            .collect::<Outcome<_>>()
-            .map(Relay)
+        let mut streams = Vec::new();
+        for signal in STOPPING.into_iter().chain(OTHERS).chain([Signal::CHILD]) {
+            let kind = SignalKind::from_raw(signal.as_raw());
+            if signal == Signal::CHILD || !is_ignored(kind) {
+                streams.push((signal, watch(kind)?));
+            }
+        }
+        Ok(Relay(streams))
     }
 
     /// Also returns `SIGCHLD` now and then, because the parent may have blocked it.
