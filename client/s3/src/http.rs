@@ -56,6 +56,8 @@ pub(crate) struct Progress {
     headers: HeaderMap,
     /// The headers of an object that `s3s` cannot send. A cache must not see them on an error.
     pub(crate) object_headers: HeaderMap,
+    /// For each entry of a listing of versions, in order: whether it is a delete marker.
+    pub(crate) listed_markers: Vec<bool>,
     /// The header whose condition has failed.
     pub(crate) failed_condition: Option<&'static str>,
     /// Set once a copy has passed its checks: how long after its start it may be answered with blanks.

@@ -12,6 +12,7 @@ mod access;
 mod api;
 mod catalog;
 mod checksum;
+mod encoded_words;
 mod error;
 #[cfg(test)]
 #[path = "../../../tests/fuzz/mod.rs"]

@@ -15,14 +15,14 @@ use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use kvorum_protocol::message::{GetValue, KeyVersion};
 use kvorum_protocol::{About, Dot, Key, Tag};
-use s3s::dto::{ETag, ETagCondition, Metadata, Owner, Timestamp, TimestampFormat};
+use s3s::dto::{ETag, ETagCondition, Owner, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 use time::OffsetDateTime;
 use time::format_description::well_known::{Rfc2822, Rfc3339};
 
 use crate::checksum::Checksum;
 use crate::error::require;
-use crate::limits;
+use crate::{encoded_words, limits};
 
 pub(crate) const ETAG: &str = ":etag";
 pub(crate) const CHECKSUM: &str = ":checksum";
@@ -34,6 +34,9 @@ pub(crate) const ACL: &str = kvorum_protocol::ACL_TAG;
 /// The headers that are stored as tags, each after a colon.
 pub(crate) const CONTENT_HEADERS: [&str; 5] =
     ["cache-control", "content-disposition", "content-encoding", "content-language", "expires"];
+
+/// The beginning of the headers with user metadata.
+pub(crate) const METADATA: &str = "x-amz-meta-";
 
 /// The one account that owns all buckets and objects.
 pub(crate) const OWNER: &str = "kvorum";
@@ -198,7 +201,7 @@ fn stored_encoding(header: &str) -> String {
 }
 
 /// The content headers of a request or form, and its user metadata. The headers are stored as text, whatever their syntax.
-pub(crate) fn described(headers: &HeaderMap, metadata: Option<Metadata>) -> S3Result<About> {
+pub(crate) fn described(headers: &HeaderMap) -> S3Result<About> {
     let text = |name: &str| {
         let values = headers.get_all(name).iter().map(|it| str::from_utf8(it.as_bytes()));
         let values = values.collect::<Result<Vec<_>, _>>();
@@ -214,12 +217,12 @@ pub(crate) fn described(headers: &HeaderMap, metadata: Option<Metadata>) -> S3Re
             tags.push((format!(":{name}"), value));
         }
     }
-    for (name, decoded) in metadata.into_iter().flatten() {
-        // The RFC 2047 decoder of `s3s` drops the plain words between encoded ones, so such a value is stored as it was sent.
-        let sent = text(&format!("x-amz-meta-{name}"))?;
-        let is_encoded = |word: &str| word.starts_with("=?") && word.ends_with("?=");
-        let is_mixed = sent.contains("=?") && !sent.split_ascii_whitespace().all(is_encoded);
-        tags.push((name, if is_mixed { sent } else { decoded }));
+    for header in headers.keys() {
+        let Some(name) = header.as_str().strip_prefix(METADATA).filter(|it| !it.is_empty()) else {
+            continue;
+        };
+        let sent = text(header.as_str())?;
+        tags.push((name.to_owned(), encoded_words::decode(&sent).unwrap_or(sent)));
     }
     Ok(About::described(Some(text("content-type")?).filter(|it| !it.is_empty()), tags))
 }

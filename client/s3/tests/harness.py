@@ -58,10 +58,10 @@ def client(endpoint, key, verify=None, **config):
     )
 
 
-def raw(site, s3, method, path, body="", headers=None):
+def raw(site, s3, method, path, body="", headers=None, region="us-east-1"):
     """Signs a request, and sends it to the gateway of ``s3`` as it is written. Headers are UTF-8 in both directions."""
     request = AWSRequest(method, s3.meta.endpoint_url + path, headers or {}, body.encode())
-    S3SigV4Auth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", "us-east-1").add_auth(request)
+    S3SigV4Auth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", region).add_auth(request)
     with contextlib.closing(http.client.HTTPConnection(urlsplit(s3.meta.endpoint_url).netloc)) as connection:
         connection.request(method, path, body.encode(), {name: it.encode() for name, it in request.headers.items()})
         response = connection.getresponse()
@@ -117,7 +117,7 @@ class Site(contextlib.ExitStack):
         self.nodes[name] = self.start("dev", "--dir", "cluster", "--only", name)["nodes"][0]
 
     def impair_only_node(self, sync_ms=0, clock_s=0):
-        """Restarts the node of a cluster of one, with slow syncs or with its wall clock ahead."""
+        """Restarts the node of a cluster of one, with slow syncs or with its wall clock ahead. Returns its process."""
         self.ready["process"].terminate()
         self.ready["process"].wait()
         words = [KV, "node", "start", self.dir / "cluster/n1", "--until-stdin-closes", "--plaintext-loopback"]
@@ -125,6 +125,7 @@ class Site(contextlib.ExitStack):
         faults = {"sync_us": sync_ms * 1_000, "is_full": False, "clock_ms": clock_s * 1_000}
         print(json.dumps(faults), file=node.stdin, flush=True)
         until(lambda: self.run(KV, "ls", exits=None).returncode == 0)
+        return node
 
     def run(self, *words, exits=0, stdin=b"", **variables):
         done = subprocess.run(

@@ -1,5 +1,6 @@
 """The gateway understands a request completely or refuses it, and answers as Amazon does."""
 
+import http.client
 import re
 import urllib.request
 
@@ -111,6 +112,21 @@ def test_a_long_copy_is_answered_before_it_ends():
         assert copied["CopyObjectResult"]["ETag"] == s3.head_object(Bucket="files", Key="large")["ETag"]
 
 
+def test_a_long_copy_that_fails_has_no_complete_answer():
+    with Site() as site:
+        s3 = client(site.cluster(1).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="files")
+        s3.put_object(Bucket="files", Key="large", Body=bytes(2 * MIB))
+        node = site.impair_only_node(sync_ms=2_000)
+        copy = {"Bucket": "files", "Key": "copy", "CopySource": "files/large"}
+        url = s3.generate_presigned_url("copy_object", copy)
+        request = urllib.request.Request(url, method="PUT", headers={"x-amz-copy-source": "files/large"})
+        with urllib.request.urlopen(request) as answer:
+            node.kill()
+            with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+                answer.read()
+
+
 def test_a_version_is_noncurrent_from_when_an_import_replaces_it(site, s3, bucket, at):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     s3.put_object(**at, Body=b"precious")
@@ -164,3 +180,44 @@ def test_a_host_name_is_read_in_any_case(site, s3, bucket):
     for key, host in hosts.items():
         assert raw(site, virtual, "PUT", f"/{key}", "x", {"Host": host}).status == 200
     assert keys(s3, bucket) == list(hosts)
+
+
+def test_a_call_that_has_lost_a_parameter_does_not_become_another(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"kept")
+    for method, query, headers in [
+        ("DELETE", "?x-id=AbortMultipartUpload", {}),
+        ("PUT", "?x-id=CopyObject", {}),
+        ("PUT", f"?x-amz-copy-source={bucket}%2Fother", {}),
+        ("PUT", "", {"x-amz-metadata-directive": "REPLACE"}),
+    ]:
+        assert raw(site, s3, method, f"/{bucket}/key{query}", "", headers).status == 400
+    assert s3.get_object(**at)["Body"].read() == b"kept"
+    rules = {"Rules": [{"Status": "Enabled", "Expiration": {"Days": 1}}]}
+    assert code(s3.put_bucket_lifecycle_configuration, Bucket=bucket, LifecycleConfiguration=rules) == "MalformedXML"
+
+
+def test_versions_and_markers_are_listed_in_one_order_and_once(site, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a")
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    s3.put_object(Bucket=bucket, Key="b")
+    for key in "ab":
+        s3.delete_object(Bucket=bucket, Key=key)
+    listing = raw(site, s3, "GET", f"/{bucket}?versions").text
+    assert re.findall("<(DeleteMarker|Version)>", listing) == ["DeleteMarker", "Version"] * 2
+
+    first = s3.list_object_versions(Bucket=bucket, MaxKeys=2)
+    s3.delete_object(Bucket=bucket, Key="a", VersionId="null")
+    for marker in first["NextVersionIdMarker"], "null":
+        rest = s3.list_object_versions(Bucket=bucket, KeyMarker="a", VersionIdMarker=marker)
+        assert [it["Key"] for it in rest["DeleteMarkers"] + rest["Versions"]] == ["b", "b"]
+
+
+def test_metadata_that_only_looks_encoded_is_kept_as_it_is(s3, at):
+    metadata = {"short": "=?=", "subject": "=?ISO-8859-1?Q?Gr=FC=DFe?="}
+    s3.put_object(**at, Metadata=metadata | {"plain": "=?UTF-8?Q?a_b?="})
+    assert s3.head_object(**at)["Metadata"] == metadata | {"plain": "a b"}
+
+
+def test_a_signature_for_the_region_of_s3cmd_is_told_the_right_one(site, s3):
+    answer = raw(site, s3, "GET", "/", region="US")
+    assert "<Code>AuthorizationHeaderMalformed</Code><Region>us-east-1</Region>" in answer.text

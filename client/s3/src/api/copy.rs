@@ -85,7 +85,7 @@ fn replaces(call: &Call, directive: &str) -> S3Result<bool> {
 
 pub(super) async fn copy_object(
     call: Call,
-    mut input: dto::CopyObjectInput,
+    input: dto::CopyObjectInput,
 ) -> S3Result<dto::CopyObjectOutput> {
     let (target, source) =
         (Target::of(&call, &input.bucket, &input.key).await?, address(&input.copy_source)?);
@@ -93,7 +93,7 @@ pub(super) async fn copy_object(
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let (original, content) = open(&call, source, None, algorithm).await?;
     let about = if replaces(&call, "x-amz-metadata-directive")? {
-        object::described(&call.headers, input.metadata.take())?
+        object::described(&call.headers)?
     } else {
         let changes = source != (&input.bucket, &input.key, None)
             || algorithm.is_some()

@@ -80,6 +80,19 @@ pub(super) async fn expiration(
     ))
 }
 
+/// A forgotten filter must not expire the whole bucket.
+fn check_has_filter(rule: &LifecycleRule) -> S3Result<()> {
+    let expires_current =
+        rule.expiration.as_ref().is_some_and(|it| it.days.is_some() || it.date.is_some());
+    let removes_objects = expires_current || rule.noncurrent_version_expiration.is_some();
+    require!(
+        !removes_objects || rule.filter.is_some() || rule.prefix.is_some(),
+        MalformedXML,
+        "A rule that expires objects needs a Filter or a Prefix. An empty Filter selects all objects."
+    );
+    Ok(())
+}
+
 fn check(rule: &LifecycleRule) -> S3Result<()> {
     let count = |given: &[bool]| given.iter().filter(|it| **it).count();
     require!(
@@ -130,6 +143,7 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
         InvalidArgument,
         "NoncurrentVersionExpiration needs NoncurrentDays, also beside NewerNoncurrentVersions."
     );
+    check_has_filter(rule)?;
     let numbers = [
         expiration.days,
         noncurrent.map(|it| it.noncurrent_days.unwrap_or(0)),

@@ -189,6 +189,14 @@ impl Query {
         })))
     }
 
+    /// Where the next page begins. Unlike `null`, a revision still has a place in the history once the client has removed its version.
+    fn marker_after(&self, version: &KeyVersion) -> String {
+        match self.bucket.is_consensus() {
+            true => object::dot_id(version.value.dot),
+            false => object::version_id(version),
+        }
+    }
+
     /// The versions of `key` that are older than the one with this id, which may have been removed.
     async fn older_versions(&self, key: &str, id: &str) -> S3Result<Vec<Entry>> {
         require!(!key.is_empty(), InvalidArgument, "A version-id marker needs a key marker.");
@@ -208,10 +216,9 @@ impl Query {
             .answer
             .versions;
         let revision = revision.or(versions.iter().find(|it| it.is_null).map(KeyVersion::revision));
-        let older = versions
-            .into_iter()
-            .zip(0..)
-            .filter(|(it, _)| it.revision() < revision.unwrap_or(u64::MAX));
+        // The place of a removed null version is unknown. Repeating the newest versions could make a script remove them as old ones.
+        let Some(revision) = revision else { return Ok(Vec::new()) };
+        let older = versions.into_iter().zip(0..).filter(|(it, _)| it.revision() < revision);
         Ok(older.map(|(it, age)| (key.to_owned(), Some((it, age == 0)))).collect())
     }
 }
@@ -286,6 +293,7 @@ pub(super) async fn list_object_versions(
     for (name, (version, is_latest)) in
         page.iter().filter_map(|(name, it)| Some((name, it.as_ref()?)))
     {
+        call.tracked.lock().listed_markers.push(version.is_marker);
         let (key, is_latest, owner) = (Some(query.encode(name)), Some(*is_latest), object::owner());
         let (last_modified, version_id) =
             (Some(object::modified(&version.value)), Some(object::version_id(version)));
@@ -320,7 +328,7 @@ pub(super) async fn list_object_versions(
         max_keys: Some(query.most as i32),
         name: Some(input.bucket),
         next_key_marker: last.map(|it| query.encode(&it.0)),
-        next_version_id_marker: last.and_then(|it| Some(object::version_id(&it.1.as_ref()?.0))),
+        next_version_id_marker: last.and_then(|it| Some(query.marker_after(&it.1.as_ref()?.0))),
         prefix: Some(query.encode(&query.prefix)),
         version_id_marker: Some(id),
         versions: Some(versions),

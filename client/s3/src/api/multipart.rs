@@ -255,12 +255,12 @@ fn checksum_type(
 
 pub(super) async fn create_multipart_upload(
     call: Call,
-    mut input: dto::CreateMultipartUploadInput,
+    input: dto::CreateMultipartUploadInput,
 ) -> S3Result<dto::CreateMultipartUploadOutput> {
     let Target { bucket, key, .. } = Target::of(&call, &input.bucket, &input.key).await?;
     let about = complete_metadata(
         &call,
-        &object::described(&call.headers, input.metadata.take())?,
+        &object::described(&call.headers)?,
         &tagging::in_header(input.tagging.as_deref()),
     )?;
     let algorithm =

@@ -258,8 +258,7 @@ pub(super) async fn put_object(
         progress.url = progress.url.as_ref().map(|bucket| object::url(bucket, &input.key));
     }
     let target = Target::of(&call, &input.bucket, &input.key).await?;
-    let about =
-        complete_metadata(&call, &object::described(&call.headers, input.metadata)?, &tags)?;
+    let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
     let content = Content::of_body(&call, input.body, input.content_length, None)?;
     let stored = target.store(&call, content, about).await?;
     // `s3s` leaves it out of its answer to a form.

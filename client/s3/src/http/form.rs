@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
-use hyper::{HeaderMap, Method};
+use hyper::{HeaderMap, Method, Uri};
 use memchr::memmem::find;
 use s3s::dto::StreamingBlob;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
@@ -44,7 +44,7 @@ pub(super) async fn normalise(
     let body = read(gateway, request, length, tracked).await?;
     let boundary =
         header(request.headers(), "content-type").and_then(|it| parameter(it, "boundary"));
-    let parsed = boundary.and_then(|boundary| parse(&body, boundary));
+    let parsed = boundary.and_then(|boundary| parse(&body, &boundary));
     let (fields, file) = parsed.ok_or_else(|| {
         s3_error!(
             MalformedPOSTRequest,
@@ -53,6 +53,7 @@ pub(super) async fn normalise(
     })?;
     screen::check_features(&fields)?;
     check_policy(&fields)?;
+    check_redirect(&fields)?;
 
     let boundary = format!("{:032x}", rand::random::<u128>());
     let start = format!("--{boundary}\r\nContent-Disposition: form-data; name=");
@@ -142,13 +143,46 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
 }
 
 /// The value of `; name=value` or `; name="value"` in a header.
-fn parameter<'a>(header: &'a str, name: &str) -> Option<&'a str> {
+fn parameter(header: &str, name: &str) -> Option<String> {
     let mut rests = header.match_indices(';').map(|(at, _)| header[at + 1..].trim_start());
     let value = rests.find_map(|rest| rest.strip_prefix(name)?.strip_prefix('='))?;
     match value.strip_prefix('"') {
-        Some(quoted) => quoted.split('"').next(),
-        None => value.split(';').next(),
+        Some(quoted) => Some(unquoted(quoted)),
+        None => value.split(';').next().map(str::to_owned),
     }
+}
+
+/// The text up to the closing quote. Go and curl write a quote as `\"`, but browsers do not escape a backslash, which may come last.
+fn unquoted(mut rest: &str) -> String {
+    let mut text = String::new();
+    while let Some((before, after)) = rest.split_once('"') {
+        let ends_parameter =
+            after.trim_start().is_empty() || after.starts_with(';') && !after.contains('"');
+        match before.strip_suffix('\\') {
+            Some(before) if !ends_parameter => text.extend([before, "\""]),
+            _ => return text + before,
+        }
+        rest = after;
+    }
+    text + rest
+}
+
+/// `s3s` would refuse the URL only after the object has been stored.
+fn check_redirect(fields: &HeaderMap) -> S3Result<()> {
+    let is_absolute = |url: &str| {
+        url.split_once("://").is_some_and(|(scheme, rest)| {
+            let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
+            format!("{scheme}://{host}").parse::<Uri>().is_ok_and(|it| it.host().is_some())
+        })
+    };
+    for name in ["success_action_redirect", "redirect"] {
+        require!(
+            header(fields, name).is_none_or(is_absolute),
+            InvalidArgument,
+            "The field {name} must be an absolute URL."
+        );
+    }
+    Ok(())
 }
 
 /// A policy without a condition on the bucket would be valid for every bucket of its signer.
@@ -219,11 +253,20 @@ pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result
 
 #[cfg(test)]
 mod tests {
-    use super::parse;
+    use super::{parameter, parse};
     use crate::fuzz::Target;
 
     const FORM: &str = "--b\r\nContent-Disposition: form-data; name=\"Key\"\r\n\r\na/${filename}\r\n\
         --b\r\nContent-Disposition: form-data; name=file; filename=\"C:\\x;y.txt\"\r\n\r\nhello\r\n--b--\r\n";
+
+    #[test]
+    fn a_quote_in_a_file_name_may_be_escaped() {
+        let name =
+            |quoted: &str| parameter(&format!("form-data; filename={quoted}"), "filename").unwrap();
+        assert_eq!(name(r#""a \"b\"""#), r#"a "b""#);
+        assert_eq!(name(r#""5\"; disk.txt""#), r#"5"; disk.txt"#);
+        assert_eq!(name(r#""folder\""#), r"folder\");
+    }
 
     #[test]
     fn fuzz_forms() {

@@ -1,6 +1,6 @@
 //! Completes the responses of `s3s`, and keeps the connection of a long copy alive.
 
-use std::convert::Infallible;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -36,7 +36,10 @@ pub(super) fn complete(
             None if arrival.method.is_safe() => response = of_error(too_busy()),
             None => {}
         }
-        code = correct_xml(&mut response, progress, &arrival.id);
+        if let Some(xml) = interleaved(&response, &progress.listed_markers) {
+            *response.body_mut() = xml.into();
+        }
+        code = correct_xml(&mut response, progress, &arrival.id, &gateway.options.region);
         if let Some(bytes) = response.body().bytes().filter(|it| it.len() > limits::UNCOUNTED_BYTES)
         {
             *response.body_mut() = attach(std::mem::take(&mut progress.reserved), bytes).into();
@@ -55,8 +58,37 @@ pub(super) fn complete(
     (response, code)
 }
 
+/// A listing of versions in its true order. `s3s` writes all delete markers first, but clients group the adjacent entries of a key.
+fn interleaved(response: &HttpResponse, listed_markers: &[bool]) -> Option<String> {
+    if !listed_markers.contains(&true) {
+        return None;
+    }
+    let bytes = response.body().bytes()?;
+    let (head, markers, rest) = split_at_elements(str::from_utf8(&bytes).ok()?, "DeleteMarker")?;
+    let (middle, versions, tail) = split_at_elements(rest, "Version")?;
+    let mut markers = markers.split_inclusive("</DeleteMarker>");
+    let mut versions = versions.split_inclusive("</Version>");
+    let mut xml = format!("{head}{middle}");
+    for is_marker in listed_markers {
+        xml += if *is_marker { markers.next()? } else { versions.next()? };
+    }
+    Some(xml + tail)
+}
+
+/// What precedes a run of elements with this name, the run, and what follows it.
+fn split_at_elements<'a>(xml: &'a str, name: &str) -> Option<(&'a str, &'a str, &'a str)> {
+    let end_tag = format!("</{name}>");
+    let (start, end) = (xml.find(&format!("<{name}>"))?, xml.rfind(&end_tag)? + end_tag.len());
+    Some((&xml[..start], &xml[start..end], &xml[end..]))
+}
+
 /// Escapes the control characters in an XML body, and adds S3's further elements to an error. Returns the error's code.
-fn correct_xml(response: &mut HttpResponse, progress: &Progress, id: &str) -> Option<String> {
+fn correct_xml(
+    response: &mut HttpResponse,
+    progress: &Progress,
+    id: &str,
+    region: &str,
+) -> Option<String> {
     if response.status() == StatusCode::NOT_MODIFIED {
         *response.body_mut() = Body::empty();
         response.headers_mut().remove(CONTENT_TYPE);
@@ -78,6 +110,13 @@ fn correct_xml(response: &mut HttpResponse, progress: &Progress, id: &str) -> Op
             ..' ' => xml += &format!("&#x{:x};", u32::from(character)),
             _ => xml.push(character),
         }
+    }
+    if is_error
+        && element(&xml, "Message").is_some_and(|it| it.starts_with("invalid credential region"))
+    {
+        // s3cmd signs for the region `US` until it gets this answer.
+        let code = format!("<Code>AuthorizationHeaderMalformed</Code><Region>{region}</Region>");
+        xml = xml.replace("<Code>InvalidRequest</Code>", &code);
     }
     let code = element(&xml, "Code").filter(|_| is_error).map(str::to_owned);
     if let Some(code) = &code {
@@ -119,7 +158,9 @@ pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 
 type Work = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 
-/// Answers 200 now, and sends blanks until the result or the error of `work` can follow. SDKs expect that of a copy.
+/// Answers 200 now, and sends blanks until the result of `work` can follow. SDKs expect that of a copy.
+///
+/// An error breaks the connection off. Some clients would take an error document for success, and a move would then delete its source.
 pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
     let mut ticks = interval(limits::KEEP_ALIVE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -142,12 +183,12 @@ struct Blanks {
 
 impl hyper::body::Body for Blanks {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = io::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let frame = |bytes| Some(Ok(Frame::data(bytes)));
         // Nothing may precede the declaration.
         if !std::mem::replace(&mut self.has_begun, true) {
@@ -156,6 +197,9 @@ impl hyper::body::Body for Blanks {
         let Some(work) = &mut self.work else { return Poll::Ready(None) };
         if let Poll::Ready(response) = work.as_mut().poll(context) {
             self.work = None;
+            if !response.status().is_success() {
+                return Poll::Ready(Some(Err(io::Error::other("the copy has failed"))));
+            }
             let document = response.body().bytes().unwrap_or_default();
             let rest = document.strip_prefix(DECLARATION.as_bytes()).unwrap_or(&document);
             return Poll::Ready(frame(document.slice_ref(rest)));

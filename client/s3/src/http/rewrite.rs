@@ -43,6 +43,10 @@ pub(super) async fn request(
     for name in CONDITIONS.into_iter().chain(object::CONTENT_HEADERS).chain(["content-type"]) {
         headers.remove(name);
     }
+    let metadata = headers.keys().filter(|name| name.as_str().starts_with(object::METADATA));
+    for name in Vec::from_iter(metadata.cloned()) {
+        headers.remove(name);
+    }
     // RFC 9110 allows ignoring a range, and S3 ignores those that it does not support.
     if header(headers, "range").is_none_or(|it| Range::parse(it).is_err()) {
         headers.remove(RANGE);

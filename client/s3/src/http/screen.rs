@@ -74,7 +74,8 @@ fn is_encoded_text(text: &str) -> bool {
 /// Whether a query parameter leaves the call as it is: it belongs to a signature, or to the client.
 pub(super) fn is_neutral(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    matches!(&*name, "awsaccesskeyid" | "signature" | "expires" | "content-type" | "content-md5")
+    matches!(&*name, "awsaccesskeyid" | "signature" | "content-type" | "content-md5")
+        || object::CONTENT_HEADERS.contains(&&*name)
         || name.starts_with("x-")
 }
 
@@ -93,6 +94,15 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
             "The header {name} is repeated or not UTF-8."
         );
     }
+    // `hyper` would leave any other coding in the body.
+    require!(
+        headers
+            .get_all("transfer-encoding")
+            .iter()
+            .all(|it| it.as_bytes().eq_ignore_ascii_case(b"chunked")),
+        NotImplemented,
+        "The only Transfer-Encoding is chunked."
+    );
     match header(headers, "authorization") {
         Some(_) if is_presigned => {
             return Err(s3_error!(InvalidArgument, "Sign either the headers or the query."));
@@ -216,7 +226,9 @@ pub(super) fn check_call(
     let is_write = matches!(call, "PutObject" | "CopyObject" | "DeleteObject");
     // `s3s` takes an unknown subresource for the object or bucket itself, which these calls would overwrite or delete.
     if is_write || matches!(call, "CreateBucket" | "DeleteBucket") {
-        for name in query(uri)?.keys() {
+        let query = query(uri)?;
+        check_is_meant(call, &query, headers)?;
+        for name in query.keys() {
             let is_version = call == "DeleteObject" && name == "versionId";
             require!(
                 is_neutral(name) || is_version,
@@ -242,6 +254,29 @@ pub(super) fn check_call(
         "The header x-amz-tagging is not percent-encoded UTF-8."
     );
     check_features(headers)
+}
+
+/// Refuses another call that has lost a parameter. Without its source a copy is an empty put, and without its id an abort is a delete.
+fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Result<()> {
+    // Amazon's SDKs name the call that they mean.
+    if let Some(meant) = query.get("x-id") {
+        require!(
+            meant == call,
+            InvalidRequest,
+            "This {meant} request lacks a parameter, or has an empty key."
+        );
+    }
+    if matches!(call, "PutObject" | "CreateBucket") {
+        let is_empty = header(headers, "content-length").is_none_or(|it| it == "0")
+            && !headers.contains_key("transfer-encoding");
+        let mut names = headers.keys().map(HeaderName::as_str).chain(query.keys().map(|it| &**it));
+        let is_copy = names.any(|name| {
+            let name = name.to_ascii_lowercase();
+            name.starts_with("x-amz-copy-source") || is_empty && name.ends_with("-directive")
+        });
+        require!(!is_copy, InvalidRequest, "A copy needs a key, and the header x-amz-copy-source.");
+    }
+    Ok(())
 }
 
 /// A call that ignored one of these would write or delete more than was asked for.
