@@ -252,6 +252,7 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         }
         let done = client.revoke_token(token.id, units::now_ms()).await;
         let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
+        spread_revocation(client, token).await;
         revoked.extend(done.answer.tokens);
     }
     if let Some(error) = unconfirmed.as_ref().filter(|_| revoked.is_empty()) {
@@ -276,6 +277,16 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
     Err(Failure::new(ExitCode::Unknown, message).advise(
         "Repeat the command when a majority is reachable. kv status shows which nodes are down.",
     ))
+}
+
+/// Tells every member that this machine reaches. The node that has acknowledged the revocation may be cut off from the others.
+async fn spread_revocation(client: &Client, token: &ListedToken) {
+    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
+    let (topology, now_ms) = (client.topology(), units::now_ms());
+    let tell =
+        |node| tokio::time::timeout(PATIENCE, client.revoke_token_at(node, token.id, now_ms));
+    // Gossip reaches the others later.
+    futures_util::future::join_all(topology.nodes.iter().map(|node| tell(node.id))).await;
 }
 
 fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {

@@ -222,6 +222,20 @@ impl Client {
         self.ask_node(node, Request::AtRisk(list), only!(Response::AtRisk)).await
     }
 
+    /// Like [`Client::revoke_token`], but tells one node, which may be cut off from the others.
+    ///
+    /// # Errors
+    /// As for [`Client::hints_of`].
+    pub async fn revoke_token_at(
+        &self,
+        node: NodeId,
+        id: TokenId,
+        revoked_at_ms: u64,
+    ) -> Result<Tokens, OperationError> {
+        let request = Request::TokenRevoke(TokenRevoke { id, revoked_at_ms });
+        self.ask_node(node, request, only!(Response::Tokens)).await
+    }
+
     /// Generates a random access token. Register it with [`Client::create_token`].
     pub fn draw_token() -> AccessToken {
         AccessToken::new(TokenId(rand::random()), rand::random())
