@@ -142,8 +142,14 @@ pub fn expand(seed: u64) -> Plan {
     };
     set_one_clock_wrong(&mut plan);
     specialise(&mut plan);
+    with_background_work(plan)
+}
+
+/// Adds what does not depend on the plan's workload.
+fn with_background_work(mut plan: Plan) -> Plan {
+    let seed = plan.seed;
     let stream_after_records = Stream::new(seed, Purpose::Topology, 302).pick(&[0, 1]);
-    let mut plan = Plan { watcher: watcher(seed), stream_after_records, ..plan };
+    (plan.watcher, plan.stream_after_records) = (watcher(seed), stream_after_records);
     upkeep::add(&mut plan);
     Plan { catalog: catalog::plan(seed), ..plan }
 }
