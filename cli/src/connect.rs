@@ -11,6 +11,7 @@
 pub(crate) mod config_file;
 pub(crate) mod explain;
 mod members_file;
+pub(crate) mod reports;
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -201,6 +202,17 @@ impl Environment {
     }
 }
 
+/// Fails if the config file may exist, but cannot be read. A local `kv dev` must not take the place of its cluster.
+fn check_is_absent(path: &Path) -> Outcome<()> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied || path.is_symlink() => {
+            Err(Failure::file("read", path, &error)
+                .advise("Fix that, or name the cluster with --config or --endpoint."))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// The source of the endpoints.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -281,6 +293,9 @@ pub(crate) fn find(options: &ConnectionArguments, environment: &Environment) -> 
     } else if let Some(config) = config.as_ref().filter(|config| !config.endpoints.is_empty()) {
         (config.endpoints.clone(), Origin::ConfigFile(config.path.clone()))
     } else {
+        if let (None, Some(path)) = (&config, environment.default_config()) {
+            check_is_absent(&path)?;
+        }
         (dev_ports(), Origin::DevPorts)
     };
     let given = named;

@@ -4,6 +4,7 @@ import os
 import random
 import shutil
 import signal
+import subprocess
 import time
 
 import pytest
@@ -246,6 +247,10 @@ def test_a_prune_keeps_the_last_copy_of_a_lost_value(cluster):
     site.kv("backup", "create", "repo")
     lose()
     site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    manifest = site.dir / "repo/manifests/1"
+    manifest.rename(site.dir / "away")
+    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=7)
+    (site.dir / "away").rename(manifest)
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
     site.kv("restore", "repo", "--backup", 1, "--existing", "replace")
     assert site.doc("backup", "create", "repo", "--full", "--no-reuse")["bytes"] > len(film)
@@ -322,3 +327,58 @@ def test_a_cut_pipe_removes_no_sibling(cluster):
     cut = b"".join(site.kv("export").splitlines(keepends=True)[:2])
     assert site.run(KV, "import", "--existing", "replace", stdin=cut, exits=None).returncode != 0
     assert site.values() == {"twins": ["a", "b"]}
+
+
+def test_a_damaged_part_of_an_interrupted_run_is_stored_again(cluster):
+    site = cluster(1)
+    site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    for marker in "manifests/1", "completed/1":
+        (site.dir / "repo" / marker).unlink()
+    [part] = site.dir.glob("repo/1/parts/*/*")
+    part.write_bytes(b"")
+    site.kv("backup", "create", "repo")
+    site.kv("backup", "verify", "repo")
+
+    part.write_bytes(b"")
+    reader, writer = os.pipe()
+    os.close(reader)
+    for words, exits in (["backup", "verify", "repo", "--json"], 7), (["export"], 6):
+        assert subprocess.call([KV, *words], stdout=writer, cwd=site.dir, env=site.environment) == exits
+    os.close(writer)
+
+
+def test_a_restore_does_not_delete_its_own_repository(cluster):
+    site = cluster(1)
+    s3 = site.s3()
+    s3.create_bucket(Bucket="backups")
+    site.environment |= site.aws(s3)
+    assert b"of the same cluster" in site.run(KV, "backup", "create", "s3://backups/kv").stderr
+    words = "restore", "s3://backups/kv", "--existing", "replace", "--delete"
+    site.kv(*words, exits=5)
+    site.kv(*words, "--bucket", "default")
+    site.kv("backup", "verify", "s3://backups/kv")
+
+
+def test_a_restore_that_keeps_adds_newer_versions_and_leaves_the_revision_of_an_original(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    revisions = {
+        key: [int(site.kv("put", key, value, "-b", "docs")) for value in "123"] for key in ("behind", "trimmed")
+    }
+    site.kv("backup", "create", "repo")
+    for key, index in ("behind", 0), ("behind", 2), ("trimmed", 0), ("trimmed", 1):
+        site.kv("versions", "delete", key, "-b", "docs", "--revision", revisions[key][index])
+    site.kv("restore", "repo", "--existing", "keep")
+    assert site.history("behind", "docs") == [b"2", b"3"]
+    assert site.doc("get", "trimmed", "-b", "docs")["revision"] == revisions["trimmed"][2]
+
+
+def test_an_incremental_backup_notices_the_base_of_another_repository(cluster):
+    site = cluster(1)
+    for repository in "repo", "repo", "other":
+        site.kv("put", "key", repository)
+        site.kv("backup", "create", repository)
+    shutil.copytree(site.dir / "other", site.dir / "repo", dirs_exist_ok=True)
+    site.kv("backup", "verify", "repo", exits=7)
+    site.kv("restore", "repo", "--existing", "replace", exits=7)

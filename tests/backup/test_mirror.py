@@ -208,6 +208,19 @@ def test_no_old_version_is_ever_current_in_the_target(cluster):
     mirror()
 
 
+def test_the_loss_of_the_newest_version_does_not_roll_the_target_back(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    source.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    source.kv("put", "plan", "first", "-b", "docs")
+    second = int(source.kv("put", "plan", "second", "-b", "docs"))
+    source.kv("mirror", *to, "--once")
+    source.put_losable("plan", "-b", "docs")[2]()
+    source.kv("versions", "delete", "plan", "-b", "docs", "--revision", second)
+    source.kv("mirror", *to, "--once", exits=7)
+    assert target.history("plan", "docs") == [b"first", b"second"]
+
+
 def test_the_copy_of_a_lost_sibling_stays(cluster):
     source, target = cluster(1), cluster(1)
     to = target.as_target()

@@ -66,6 +66,7 @@ def store(site):
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{server.server_port}",
             "AWS_ACCESS_KEY_ID": "test",
             "AWS_SECRET_ACCESS_KEY": "test",
+            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST": "true",
             "SSL_CERT_DIR": str(site.dir / "no-certificates"),
             "SSL_CERT_FILE": "/dev/null",
         }
@@ -73,13 +74,14 @@ def store(site):
         server.shutdown()
 
 
-def test_a_backup_repeats_the_requests_that_the_store_fails(site, store):
+@pytest.mark.parametrize("answer", [(503, b""), (400, b"<Error><Code>RequestTimeout</Code></Error>")])
+def test_a_backup_repeats_the_requests_that_the_store_fails(site, store, answer):
     failed = set()
 
     def fail_once(method, path):
         is_first = (method, path) not in failed
         failed.add((method, path))
-        return (503, b"") if is_first else None
+        return answer if is_first else None
 
     store.fault = fail_once
     site.kv("backup", "create", "s3://backups/kv")
@@ -90,9 +92,10 @@ def test_a_backup_repeats_the_requests_that_the_store_fails(site, store):
     "fault",
     [
         pytest.param(lambda method, _: (200, b"") if method == "PUT" else None, id="keeps nothing"),
+        pytest.param(lambda method, path: (200, b"") if method == "PUT" and "/data-" in path else None, id="drops one"),
         pytest.param(lambda *_: (200, b"<html>Please log in</html>"), id="login page"),
     ],
 )
-def test_a_backup_fails_if_the_store_does_not_return_its_manifest(site, store, fault):
+def test_a_backup_fails_if_the_store_does_not_return_its_files(site, store, fault):
     store.fault = fault
     assert b"returns something else" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr

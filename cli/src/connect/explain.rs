@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStringExt;
 use kvorum_client::large::explain_read;
 use kvorum_client::{Client, ErrorKind, OperationError, Topology};
 use kvorum_protocol::OperationId;
-use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerFailure, RequestError};
+use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerCause, OwnerFailure, RequestError};
 use kvorum_ring::NodeId;
 
 use crate::connect::together;
@@ -233,7 +233,7 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         RequestError::Uncovered { .. } => Some(
             "kv status shows which nodes are down, full or being rebuilt, or have corrupt records.",
         ),
-        RequestError::Unavailable { .. } => Some("kv status shows which nodes are up."),
+        RequestError::Unavailable { causes, .. } => Some(unavailable_advice(causes)),
         RequestError::Unauthenticated { .. } => Some(CREDENTIALS_ADVICE),
         RequestError::Forbidden { .. } => Some(
             "An operator can list each token's rights and key prefixes with kv auth ls. Other rights need a new token.",
@@ -253,6 +253,13 @@ fn advice(error: &OperationError) -> Option<&'static str> {
         ),
         _ => None,
     }
+}
+
+fn unavailable_advice(causes: &[OwnerFailure]) -> &'static str {
+    if causes.iter().any(|it| it.cause == OwnerCause::CatalogLost) {
+        return "Such a node needs a majority of the members to check tokens and find buckets. kv status shows which nodes are up.";
+    }
+    "kv status shows which nodes are up."
 }
 
 /// The command line of this process with the operation's id, quoted for a shell.

@@ -4,31 +4,16 @@
 //! gone. Each node reports a random id of its disk.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvorum_client::Client;
 use kvorum_protocol::BucketSettings;
 use kvorum_protocol::message::StatusDone;
 use kvorum_ring::NodeId;
-use tokio::time::timeout;
 
 use crate::keys::transfer::read_quorum;
 
 /// The id of each node's disk, by the node's id.
 pub(super) type DiskIds = BTreeMap<String, u64>;
-
-/// Each member's status, if it has answered in time.
-pub(super) async fn statuses(
-    client: &Client,
-    patience: Duration,
-) -> Vec<(NodeId, Option<StatusDone>)> {
-    let topology = client.topology();
-    let ask = async |node| {
-        (node, timeout(patience, client.status_of(node)).await.ok().and_then(Result::ok))
-    };
-    join_all(topology.nodes.iter().map(|node| ask(node.id))).await
-}
 
 /// The members' disks at one time.
 #[derive(Clone, Debug, Default)]

@@ -71,6 +71,14 @@ impl ExportArguments {
 const LINES_WAITING: usize = 64;
 
 pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
+    match export(options, output).await {
+        // The reader knows that it has stopped, so there is no message. But the export is incomplete.
+        Err(failure) if failure.is_closed_pipe() => Ok(ExitCode::Unknown),
+        result => result,
+    }
+}
+
+async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> {
     let (found, client) = find_and_connect(&options.connection, output, |config| {
         config.deadline(deadline(&options.connection))
     })
@@ -122,7 +130,7 @@ pub(crate) async fn run(options: &ExportArguments, output: Output) -> Outcome<Ex
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if let Some(path) = file.filter(|_| output.is_json()) {
         let counts = json!({ "file": path.to_string_lossy(), "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
-        output.json(&counts)?;
+        output.report(&counts)?;
     }
     if left_out.is_empty() {
         return Ok(ExitCode::Success);

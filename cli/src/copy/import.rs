@@ -434,7 +434,7 @@ impl Tally {
             let Some(wrong) = wrong else {
                 progress.end(&done);
                 if output.is_json() {
-                    output.json(&counts)?;
+                    output.report(&counts)?;
                 }
                 return Ok(ExitCode::Success);
             };

@@ -112,7 +112,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
     let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
     match output.is_json() {
         true if options.once => {}
-        true => output.json(&json!({ "source": from, "target": to, "admin": admin }))?,
+        true => output.report(&json!({ "source": from, "target": to, "admin": admin }))?,
         false => output.remark(&format!(
             "Mirroring cluster {from} to cluster {to} of {}.",
             options.to.display()
@@ -145,7 +145,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
     }
     step.end(&status.summary());
     if output.is_json() {
-        output.json(&status.counts())?;
+        output.report(&status.counts())?;
     }
     status.check_complete()?;
     Ok(ExitCode::Success)
@@ -331,7 +331,7 @@ impl Mirror<'_> {
             let what = format!(
                 "the source's bucket {name} was deleted and created again, and the target still has keys of the old one, so the mirror stopped instead of deleting them"
             );
-            return Err(Failure::new(ExitCode::Refused, what).advise("If the source has lost data, the target still has it. If the deletion is intended, run the mirror with --once --overwrite."));
+            return Err(Failure::new(ExitCode::Refused, what).advise(format!("If the source has lost data, the target still has it. If the deletion is intended, run the mirror with --once --overwrite --bucket {name}.")));
         }
         Ok(Found::Outdated(outdated))
     }

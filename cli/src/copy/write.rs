@@ -34,7 +34,7 @@ use crate::terminal::failure::{Failure, Outcome};
 pub(crate) enum Existing {
     /// Keep both: as siblings, or merged by the bucket's rule; in a consensus bucket, the same as keep
     Beside,
-    /// Leave the key as it is; CRDTs and lossy-lww values of an export are still merged
+    /// Leave the key as it is; CRDTs and lossy-lww values are still merged, and a restore still adds newer versions
     Keep,
     /// Replace the key's values with those in the file
     Replace,

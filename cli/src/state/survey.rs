@@ -15,7 +15,8 @@ use kvorum_ring::{NodeId, Zone};
 use kvorum_store::FragmentOptions;
 use tokio::time::{sleep, timeout};
 
-use crate::connect::{explain, together};
+use crate::connect::explain;
+use crate::connect::reports::statuses_of;
 use crate::state::metrics::{Metrics, Moment};
 use crate::state::refusal::Refusal;
 use crate::terminal::failure::Outcome;
@@ -112,12 +113,9 @@ impl Survey {
     pub(crate) async fn ask(client: &Client) -> Outcome<Survey> {
         let cluster = members(client).await?;
         let present = cluster.members.iter().filter(|member| !is_gone(member));
-        let statuses = together(present.map(|member| {
-            let (client, node) = (client.clone(), member.id);
-            async move { timeout(TIMEOUT, client.status_of(node)).await.ok()?.ok() }
-        }));
+        let statuses = statuses_of(client, present.map(|member| member.id), TIMEOUT);
         let (statuses, moment) = tokio::join!(statuses, Moment::ask_present(client, None, TIMEOUT));
-        let statuses = statuses.iter().flatten();
+        let statuses = statuses.iter().filter_map(|(_, status)| status.as_ref());
         let loads = statuses.map(|it| (it.node.node, Load::of(it, moment.of(it.node.node))));
         Ok(Survey { loads: loads.collect(), buckets: client.topology().buckets.clone(), cluster })
     }

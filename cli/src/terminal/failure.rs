@@ -56,6 +56,11 @@ impl Failure {
         }
     }
 
+    /// Whether it is [`Failure::closed_pipe`].
+    pub(crate) fn is_closed_pipe(&self) -> bool {
+        self.quiet && self.code() == ExitCode::Success
+    }
+
     /// Adds a line of advice.
     #[must_use]
     pub(crate) fn advise(mut self, advice: impl Into<String>) -> Failure {

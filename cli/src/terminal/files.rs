@@ -191,9 +191,20 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
             return moved.map(|()| true);
         }
     }
-    let mut target = File::options().write(true).truncate(true).open(path)?;
+    let mut target = File::options().write(true).open(path)?;
+    // The old contents must stay if the new ones have no room. Not every file system can reserve it.
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{FallocateFlags, fallocate};
+        use rustix::io::Errno;
+        let reserved = fallocate(&target, FallocateFlags::KEEP_SIZE, 0, file.metadata()?.len());
+        if let Err(error @ (Errno::NOSPC | Errno::DQUOT)) = reserved {
+            return Err(error.into());
+        }
+    }
     file.rewind()?;
-    io::copy(&mut file, &mut target)?;
+    let bytes = io::copy(&mut file, &mut target)?;
+    target.set_len(bytes)?;
     target.sync_all().map(|()| false)
 }
 

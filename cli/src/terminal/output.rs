@@ -114,6 +114,14 @@ impl Output {
         self.line(&text)
     }
 
+    /// Prints a JSON document that accompanies a command's work or verdict. A closed pipe must not put exit code 0 in their place.
+    pub(crate) fn report(&self, document: &impl Serialize) -> Outcome<()> {
+        match self.json(document) {
+            Err(failure) if failure.is_closed_pipe() => Ok(()),
+            printed => printed,
+        }
+    }
+
     /// Prints a remark on standard error. Errors are ignored: standard error may be closed.
     pub(crate) fn remark(&self, text: &str) {
         let _ = writeln!(io::stderr().lock(), "{}", self.stderr_style.escape(text));

@@ -268,20 +268,19 @@ fn an_unknown_request_can_be_answered_by_its_id() {
 fn any_request() -> impl Strategy<Value = Request> {
     let bytes = prop::collection::vec(any::<u8>(), 0..300);
     let key = prop::collection::vec(any::<u8>(), 1..40);
-    let replaces =
-        prop_oneof![
-            prop::strategy::Just(Replaces::Latest),
-            prop::strategy::Just(Replaces::Nothing),
-            any::<u64>().prop_map(|revision| Replaces::Revision { revision }),
-            any::<(bool, bool)>()
-                .prop_map(|(is_null, is_marker)| Replaces::Version { is_null, is_marker }),
-            any::<(bool, bool, u64)>().prop_map(|(is_null, is_marker, beneath)| {
-                Replaces::OldVersion { is_null, is_marker, beneath }
-            }),
-            bytes.clone().prop_map(|bytes| Replaces::Context {
-                context: kvorum_protocol::Context::from_bytes(bytes)
-            }),
-        ];
+    let replaces = prop_oneof![
+        prop::strategy::Just(Replaces::Latest),
+        prop::strategy::Just(Replaces::Nothing),
+        any::<u64>().prop_map(|revision| Replaces::Revision { revision }),
+        any::<(bool, bool)>()
+            .prop_map(|(is_null, is_marker)| Replaces::Version { is_null, is_marker }),
+        any::<(bool, bool, u64)>().prop_map(|(is_null, is_marker, beneath)| {
+            Replaces::OldVersion { is_null, is_marker, beneath }
+        }),
+        bytes.clone().prop_map(|bytes| Replaces::Context {
+            context: kvorum_protocol::Context::from_bytes(bytes)
+        }),
+    ];
     let numbers =
         (any::<u128>(), any::<Option<u8>>(), any::<bool>(), any::<u32>(), any::<Option<u64>>());
     (key, bytes, replaces, numbers).prop_map(

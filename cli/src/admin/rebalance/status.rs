@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
 use super::commit::arrow;
+use crate::connect::reports::statuses_of;
 use crate::connect::{Environment, Origin, connect, find, together};
 use crate::inspect::tasks::label;
 use crate::state::health::Health;
@@ -71,11 +72,8 @@ async fn look(client: &Client) -> Outcome<Progress> {
 /// The status of each future owner that answers.
 async fn owners_statuses(client: &Client, progress: &Progress) -> Vec<NodeStatus> {
     let owners = progress.nodes.iter().filter(|node| node.member.up && node.partitions.after > 0);
-    let asking = owners.map(|node| {
-        let (client, node) = (client.clone(), node.member.id);
-        async move { Some(timeout(TIMEOUT, client.status_of(node)).await.ok()?.ok()?.node) }
-    });
-    together(asking).await.into_iter().flatten().collect()
+    let statuses = statuses_of(client, owners.map(|node| node.member.id), TIMEOUT).await;
+    statuses.into_iter().filter_map(|(_, status)| Some(status?.node)).collect()
 }
 
 /// The state of the rebalancing tasks on the nodes that still have data to move, or that take part in a layout change.

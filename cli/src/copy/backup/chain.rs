@@ -27,6 +27,9 @@ pub(super) struct Manifest {
     /// Missing in the backups of earlier releases.
     #[serde(default)]
     pub(super) disks: DiskIds,
+    /// For an incremental backup: when the previous one began. Earlier releases do not write it.
+    #[serde(default)]
+    pub(super) base_began_ms: Option<u64>,
     pub(super) began_ms: u64,
     pub(super) ended_ms: u64,
     pub(super) counts: Counts,
@@ -106,6 +109,15 @@ pub(super) fn hex(hash: ContentHash) -> String {
 }
 
 impl Manifest {
+    /// Checks that the previous backup is the one that this one was based on. Two repositories may have been copied into one.
+    pub(super) fn check_continues(&self, repository: &Repository, began_ms: u64) -> Outcome<()> {
+        if self.base_began_ms.is_none_or(|at_ms| at_ms == began_ms) {
+            return Ok(());
+        }
+        let fault = format!("is not the backup that backup {} continues", self.number);
+        Err(repository.damaged(&format!("manifests/{}", self.number - 1), &fault))
+    }
+
     pub(super) async fn read(repository: &Repository, number: u64) -> Outcome<Manifest> {
         let file = format!("manifests/{number}");
         let document: Value =
@@ -212,7 +224,11 @@ impl Chain {
     pub(super) async fn read(repository: &Repository, newest: u64) -> Outcome<Chain> {
         let mut manifests: Vec<Manifest> = Vec::new();
         while newest > 0 && !manifests.last().is_some_and(|it| it.is_full) {
-            manifests.push(Manifest::read(repository, newest - manifests.len() as u64).await?);
+            let base = Manifest::read(repository, newest - manifests.len() as u64).await?;
+            if let Some(later) = manifests.last() {
+                later.check_continues(repository, base.began_ms)?;
+            }
+            manifests.push(base);
         }
         Ok(Chain { repository: repository.clone(), manifests })
     }

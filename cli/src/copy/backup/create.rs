@@ -13,10 +13,11 @@ use clap::Args;
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
 use kvorum_protocol::message::{Bucket, KeyVersions, StatusDone};
-use kvorum_protocol::{BucketName, ContentHash, ErrorClass};
+use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
 use kvorum_ring::NodeId;
 
 use crate::connect::find_and_connect;
+use crate::connect::reports::statuses;
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
@@ -82,12 +83,13 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         prefix: options.prefix.clone().into_vec().into(),
     };
     let (number, chain) = previous(&repository, &scope, options.no_reuse).await?;
+    repository.check_owner(number - 1)?;
     let buckets = chosen_buckets(&client, options, number).await?;
     match chain.manifests.first() {
         Some(previous) => check_source(&client, &buckets, previous, output).await?,
         None => repository.check_can_commit().await?,
     }
-    let statuses = disks::statuses(&client, options.connection.timeout).await;
+    let statuses = statuses(&client, options.connection.timeout).await;
     warn_of_nodes(&client, &statuses, output);
     if options.buckets.is_empty() && found.token.is_some() && !output.is_json() {
         let names = Vec::from_iter(buckets.iter().map(|it| it.name.as_str()));
@@ -100,7 +102,8 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let mut backup = Backup::new(chain, number, options, output);
     let saving = async {
         let saved = backup.save_all(&client, buckets, (&scope.prefix, options)).await?;
-        backup.check_missing_keys(&client, options).await.map(|()| saved)
+        backup.check_missing_keys(&client, options).await?;
+        repository.check_written(number).await.map(|()| saved)
     };
     let saved = match unless_overtaken(&repository, number, saving.await).await {
         Ok(saved) => saved,
@@ -109,12 +112,13 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             return Err(failure);
         }
     };
-    let Backup { is_full, counts, progress, worst, .. } = backup;
+    let Backup { chain, is_full, counts, progress, worst, .. } = backup;
     let manifest = Manifest {
         format: FORMAT,
         number,
         is_full,
         scope,
+        base_began_ms: chain.manifests.first().filter(|_| !is_full).map(|it| it.began_ms),
         began_ms,
         ended_ms: client.time_ms(),
         members: members(&client),
@@ -123,6 +127,11 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         buckets: saved,
     };
     commit(&repository, &manifest, output).await?;
+    if let Some((bucket, _)) =
+        options.location.find_in(&client, &format!("manifests/{number}")).await
+    {
+        output.warn(&format!("the repository is in bucket {bucket} of the same cluster, and would be lost with it. Use another store."));
+    }
     report(&manifest, worst, progress, output)
 }
 
@@ -160,8 +169,14 @@ fn report(
         units::plural(counts.keys, "key"),
         units::bytes(counts.bytes)
     ));
+    if counts.keys == 0 && !manifest.scope.prefix.is_empty() {
+        output.warn(&format!(
+            "no key begins with {}, so the backup is empty.",
+            quoted(&manifest.scope.prefix)
+        ));
+    }
     if output.is_json() {
-        output.json(&manifest.document())?;
+        output.report(&manifest.document())?;
     }
     let count = units::plural(manifest.left_out() as u64, "key");
     worst.map_or(Ok(()), |code| {
@@ -385,7 +400,7 @@ impl Backup {
             .iter()
             .map(|it| disks::least_copies(client, &it.bucket.settings))
             .min();
-        let disks = Disks::of(&disks::statuses(client, options.connection.timeout).await);
+        let disks = Disks::of(&statuses(client, options.connection.timeout).await);
         let may_be_lost = disks.loss_since(&previous.disks, copies.unwrap_or(1)) == Loss::Possible;
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied = self.surviving_keys == 0
@@ -449,6 +464,14 @@ impl Backup {
             [(); 2].map(|()| self.chain.cursor(&bucket.name, &range.prefix));
         let s3_configuration =
             retry(range.patience, || buckets::s3_configuration(&range.client, &bucket)).await?;
+        let mut earlier = self.chain.manifests.iter().take(1).flat_map(|it| &it.buckets);
+        let had_one = earlier.any(|it| {
+            it.bucket.name == bucket.name
+                && it.s3_configuration.as_ref().is_some_and(|it| !it.is_empty())
+        });
+        if had_one && s3_configuration.is_none() {
+            self.output.warn(&format!("this backup lacks the S3 configuration of bucket {}, because the access token does not cover s3_state.", bucket.name));
+        }
         let saved = SavedBucket {
             bucket,
             s3_configuration,
@@ -529,6 +552,12 @@ impl Backup {
             for part in parts_of(&entry) {
                 draft.parts.insert(part.hash.0);
                 self.progress.carry(part.length as usize);
+            }
+            let settings = &mut draft.saved.bucket.settings;
+            let has_history = entry.versions.iter().any(|it| !it.is_null || it.is_marker);
+            if has_history && settings.versioning() == Versioning::Off {
+                // It was enabled after the backup began. A restore needs it for this key.
+                *settings = settings.clone().with_versioning(Versioning::Enabled);
             }
             entry.write(&mut Writer::new(&mut draft.data));
             (entry.key, digest).write(&mut Writer::new(&mut draft.keys));

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
+use kvorum_client::Client;
+use kvorum_protocol::BucketName;
 use object_store::local::LocalFileSystem;
 use rustix::fs::Mode;
 use rustix::process::umask;
@@ -26,6 +28,24 @@ impl Location {
         let text = self.repository.to_str()?;
         // A mistyped URL must not become a local directory.
         text.split_once("://").or(text.starts_with("s3:").then_some(("", "")))
+    }
+
+    /// The bucket and the key of one of the repository's files, if this cluster has them. It is then probably the repository's store.
+    pub(super) async fn find_in(
+        &self,
+        client: &Client,
+        file: &str,
+    ) -> Option<(BucketName, String)> {
+        let (_, rest) = self.url()?;
+        let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let key = match path.trim_matches('/') {
+            "" => file.to_owned(),
+            path => format!("{path}/{file}"),
+        };
+        let bucket: BucketName = bucket.parse().ok()?;
+        let found =
+            client.bucket_named(bucket.clone()).get(key.clone()).any_size().send().await.ok()?;
+        (!found.values.is_empty()).then_some((bucket, key))
     }
 
     /// Opens the repository for a new backup, and creates its directory if necessary.

@@ -53,7 +53,7 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
         documents.push(manifest.document());
     }
     match output.is_json() {
-        true => output.json(&json!({ "backups": documents }))?,
+        true => output.report(&json!({ "backups": documents }))?,
         false => output.table(&table)?,
     }
     result
@@ -70,7 +70,7 @@ pub(super) async fn verify(
     };
     let (document, verdict) = check(repository, only, output).await?;
     if output.is_json() {
-        output.json(&document)?;
+        output.report(&document)?;
     }
     verdict
 }
@@ -91,8 +91,13 @@ pub(super) async fn check(
             .map(|it| it.number)
             .collect();
     }
-    let mut check =
-        Check { repository, parts: BTreeMap::new(), faults: BTreeSet::new(), is_intact: false };
+    let mut check = Check {
+        repository,
+        parts: BTreeMap::new(),
+        faults: BTreeSet::new(),
+        is_intact: false,
+        previous_began_ms: None,
+    };
     let (mut intact, mut damaged) = (Vec::new(), Vec::new());
     for number in numbers {
         let faults = check.faults.clone();
@@ -138,6 +143,8 @@ struct Check<'a> {
     faults: BTreeSet<String>,
     /// Whether the current chain is intact so far.
     is_intact: bool,
+    /// When the last backup that could be read began.
+    previous_began_ms: Option<u64>,
 }
 
 impl Check<'_> {
@@ -147,6 +154,11 @@ impl Check<'_> {
             return Ok(());
         };
         self.is_intact |= manifest.is_full;
+        if let Some(began_ms) = self.previous_began_ms.replace(manifest.began_ms)
+            && self.is_intact
+        {
+            self.note(manifest.check_continues(repository, began_ms))?;
+        }
         let step = Step::begin(
             output,
             &format!("Backup {number}"),

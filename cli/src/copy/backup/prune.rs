@@ -42,6 +42,9 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     let repository = &options.location.open().await?;
     let mut pruned = repository.existing().await?;
     let newest = pruned[pruned.len() - 1];
+    if !dry_run {
+        repository.check_owner(newest)?;
+    }
     let last_copy = oldest_with_last_copy(repository, &pruned, output).await?;
     let (mut files, mut needed) = (repository.list_backups().await?, BTreeSet::new());
     let (mut kept, mut chains) = (Vec::new(), 0);
@@ -110,7 +113,14 @@ async fn oldest_with_last_copy(
                 Outcome::Ok((entries(&chain, name, &keys).await?, chain))
             };
             let (earlier, chain) = match read.await {
-                Err(failure) if failure.code() == ExitCode::Damaged => continue,
+                Err(failure) if failure.code() == ExitCode::Damaged => {
+                    let advice = format!(
+                        "Nothing was removed, because backup {number} may have the last copy of a value of bucket {name}."
+                    );
+                    return Err(failure.advise_only(advice).advise(
+                        "If it stays unreadable, replace or delete the values that kv repair ls names, and make a backup.",
+                    ));
+                }
                 read => read?,
             };
             let left_out = chain.manifests[0]

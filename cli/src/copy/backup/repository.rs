@@ -15,8 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -35,10 +36,17 @@ const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
 /// No file is larger when it is decompressed.
 const FILE_BYTES: usize = 1 << 30;
 
-/// How long [`Repository::request`] starts further attempts.
-const REPEATS_FOR: Duration = Duration::from_secs(15);
+/// How long a request to an S3 store is repeated after its first failure. This outlasts a restart of the store.
+const REPEATS_FOR: Duration = Duration::from_secs(360);
 
-/// How long the first conditional put may fail. Some stores refuse it with a status that the library repeats for minutes.
+/// A request that stalls until its timeout is tried this often.
+const LEAST_ATTEMPTS: u32 = 3;
+
+/// The pause between two attempts doubles within this range.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+
+/// How long the first conditional put may fail. Some stores refuse it with a status that would be repeated for minutes.
 const PROBE_PATIENCE: Duration = Duration::from_secs(45);
 
 #[derive(Clone)]
@@ -46,6 +54,8 @@ pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     pub(super) name: Arc<str>,
     directory: Option<PathBuf>,
+    /// The files that this process has written, with their sizes.
+    written: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
 impl Repository {
@@ -54,7 +64,7 @@ impl Repository {
         name: &str,
         directory: Option<PathBuf>,
     ) -> Repository {
-        Repository { store, name: name.into(), directory }
+        Repository { store, name: name.into(), directory, written: Arc::default() }
     }
 
     pub(super) fn damaged(&self, file: &str, fault: &str) -> Failure {
@@ -91,24 +101,24 @@ impl Repository {
         }
     }
 
-    /// Repeats a request to an S3 store after the quick failures that the library does not repeat, such as a reset connection.
+    /// Repeats a request to an S3 store while its failure may pass.
     async fn request<T, F: Future<Output = Result<T, Error>>>(
         &self,
         send: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let (began, mut pause) = (Instant::now(), Duration::from_millis(250));
+        let (mut failed_at, mut pause, mut attempts) = (None, FIRST_PAUSE, 0);
         loop {
-            match send().await {
-                Err(error @ Error::Generic { .. })
-                    if self.directory.is_none()
-                        && began.elapsed() < REPEATS_FOR
-                        && self.failure("", "", &error).code() == ExitCode::Unavailable =>
-                {
-                    sleep(pause).await;
-                    pause *= 2;
-                }
+            let error = match send().await {
+                Err(error) if self.directory.is_none() && may_pass(&error) => error,
                 result => return result,
+            };
+            attempts += 1;
+            let failing_for = failed_at.get_or_insert_with(Instant::now).elapsed();
+            if failing_for >= REPEATS_FOR && attempts >= LEAST_ATTEMPTS {
+                return Err(error);
             }
+            sleep(pause).await;
+            pause = LONGEST_PAUSE.min(pause * 2);
         }
     }
 
@@ -155,11 +165,7 @@ impl Repository {
                 (_, Ok(stored)) if stored == content => Ok(()),
                 (Err(error), _) => Err(self.failure("write", file, &error)),
                 (Ok(()), Err(failure)) if failure.code() != ExitCode::Damaged => Err(failure),
-                (Ok(()), _) => Err(Failure::unavailable(format!(
-                    "cannot write {}/{file}: the store has accepted it, but returns something else",
-                    self.name
-                ))
-                .advise("Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login.")),
+                (Ok(()), _) => Err(self.not_kept(file)),
             };
         };
         let created = create_file(&directory.join(file), &pack(&content));
@@ -174,7 +180,61 @@ impl Repository {
             spawn_blocking(move || pack(&content)).await.expect("compressing does not panic");
         let bytes = packed.len() as u64;
         let put = self.put(file, packed.into(), PutMode::Overwrite).await;
-        put.map(|()| bytes).map_err(|error| self.failure("write", file, &error))
+        put.map_err(|error| self.failure("write", file, &error))?;
+        self.written.lock().expect("it is not poisoned").insert(file.to_owned(), bytes);
+        Ok(bytes)
+    }
+
+    /// Checks that an S3 store has the files that this process has written to a backup. A proxy may have answered in its place.
+    pub(super) async fn check_written(&self, number: u64) -> Outcome<()> {
+        if self.directory.is_some() {
+            return Ok(());
+        }
+        let listed = self.list(&number.to_string()).await?;
+        let written = self.written.lock().expect("it is not poisoned").clone();
+        for (file, bytes) in written {
+            // A listing may be incomplete.
+            if listed.get(&file) == Some(&bytes) {
+                continue;
+            }
+            match self.read(&file).await {
+                Err(failure) if failure.code() == ExitCode::Damaged => {
+                    return Err(self.not_kept(&file));
+                }
+                read => read?,
+            };
+        }
+        Ok(())
+    }
+
+    fn not_kept(&self, file: &str) -> Failure {
+        Failure::unavailable(format!(
+            "cannot write {}/{file}: the store has accepted it, but returns something else",
+            self.name
+        ))
+        .advise("Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login.")
+    }
+
+    /// Refuses root in a directory that another user backs up to. That user could neither read nor remove root's files.
+    pub(super) fn check_owner(&self, newest: u64) -> Outcome<()> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let Ok(manifest) = fs::metadata(directory.join(format!("manifests/{newest}"))) else {
+            return Ok(());
+        };
+        // Some file systems give all files one owner, so only a new file shows whose they would be.
+        let Ok(new) = tempfile::tempfile_in(directory).and_then(|file| file.metadata()) else {
+            return Ok(());
+        };
+        let owner = manifest.uid();
+        if new.uid() != 0 || owner == 0 {
+            return Ok(());
+        }
+        let message = format!(
+            "the backups in {} belong to user {owner}, who could not use root's files",
+            self.name
+        );
+        Err(Failure::new(ExitCode::Refused, message)
+            .advise(format!("Run this command with sudo -u '#{owner}'.")))
     }
 
     /// The content of a file whose checksum is right.
@@ -261,8 +321,9 @@ impl Repository {
     pub(super) async fn numbers(&self) -> Outcome<Vec<u64>> {
         let pruned = self.highest("pruned").await?;
         let mut newest = self.highest("completed").await?.max(self.highest("manifests").await?);
-        // The library takes the first page of a listing in the old form for the whole.
-        while self.directory.is_none() && newest > 0 {
+        // The library takes the first page of a listing in the old form for the whole, and any other document for an empty listing.
+        newest = newest.max(pruned);
+        while self.directory.is_none() {
             match self.read(&format!("manifests/{}", newest + 1)).await {
                 Ok(_) => newest += 1,
                 Err(failure) if failure.code() == ExitCode::Damaged => break,
@@ -364,6 +425,21 @@ fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'stat
 
 pub(super) fn root_cause(error: &Error) -> String {
     causes(error).last().map(|it| it.to_string().replace('\n', " ")).unwrap_or_default()
+}
+
+/// Whether a request has failed in the network, or because the store is busy or down. The library has the status only in the error's text.
+fn may_pass(error: &Error) -> bool {
+    let text = error.to_string();
+    let status =
+        text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
+    match status {
+        None => matches!(error, Error::Generic { .. }),
+        Some(400) => text.contains("<Code>RequestTimeout</Code>"),
+        Some(409) => text.contains("<Code>ConditionalRequestConflict</Code>"),
+        // Not implemented.
+        Some(501) => false,
+        Some(status) => matches!(status, 408 | 429 | 500..),
+    }
 }
 
 fn is_full(error: &Error) -> bool {

@@ -100,6 +100,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     for saved in &chosen {
         found.push(restore.check_target(saved).await?);
     }
+    restore.check_spares_repository(&chosen, backup).await?;
     let total = repository.unless_pruned(backup, restore.check_files(&chosen).await).await?;
     if total == 0 && !options.prefix.is_empty() && !options.delete {
         return Err(Failure::new(
@@ -210,6 +211,28 @@ impl Restore<'_> {
                 .advise("--bucket NAME --into OTHER restores into a new bucket."));
         }
         Ok(Some(found))
+    }
+
+    /// Refuses to delete the repository's own files, if its store is a gateway of the target.
+    async fn check_spares_repository(&self, chosen: &[&SavedBucket], backup: u64) -> Outcome<()> {
+        if !self.options.delete {
+            return Ok(());
+        }
+        let manifest = format!("manifests/{backup}");
+        let Some((bucket, key)) = self.options.location.find_in(&self.client, &manifest).await
+        else {
+            return Ok(());
+        };
+        let folder = key.strip_suffix(&manifest).unwrap_or_default().as_bytes();
+        let overlaps = folder.starts_with(&self.prefix) || self.prefix.starts_with(folder);
+        if !overlaps || chosen.iter().all(|saved| self.wanted(saved).name != bucket) {
+            return Ok(());
+        }
+        let message = format!(
+            "--delete would remove the repository's own files from bucket {bucket}; nothing was written"
+        );
+        Err(Failure::new(ExitCode::Refused, message)
+            .advise("Name the other buckets with --bucket."))
     }
 
     /// Reads all files that the restore needs, and counts its keys.
@@ -470,13 +493,13 @@ impl Tally {
             String::from_iter(others)
         ));
         if output.is_json() {
-            output.json(self)?;
+            output.report(self)?;
         }
         if self.left_out == 0 {
             return Ok(ExitCode::Success);
         }
         let count = units::plural(self.left_out, "key");
         Err(Failure::new(ExitCode::Damaged, format!("The restore is complete except for {count} that the backup could not read in full."))
-            .advise("An older backup may have the missing values: restore it with --prefix KEY --existing beside."))
+            .advise("An older backup may have the missing values. To get at them, restore it with --bucket BUCKET --prefix KEY --into OTHER."))
     }
 }

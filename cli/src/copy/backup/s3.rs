@@ -7,7 +7,7 @@ use std::time::Duration;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientConfigKey, Error, RetryConfig};
+use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
 use crate::copy::backup::repository::{Repository, root_cause};
@@ -18,17 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long the store may take for its first answer.
 const FIRST_ANSWER: Duration = Duration::from_secs(30);
-
-/// A failed request is repeated for about six minutes, which outlasts a restart of the store. One that stalls is tried three times.
-const RETRIES: RetryConfig = RetryConfig {
-    backoff: BackoffConfig {
-        init_backoff: Duration::from_secs(1),
-        max_backoff: Duration::from_secs(10),
-        base: 3.0,
-    },
-    max_retries: 60,
-    retry_timeout: Duration::from_secs(2 * TIMEOUT.as_secs() + 60),
-};
 
 /// All variables of one of these sets must be there. The library would otherwise ask the cloud's metadata service, and hang elsewhere.
 const CREDENTIALS: [&[&str]; 5] = [
@@ -76,6 +65,10 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     if ENDPOINTS.iter().any(|it| variable(it).is_some()) {
         // Of two variables for this setting, the library would take the later one in the environment.
         builder = builder.with_endpoint(&endpoint);
+        // With AWS_VIRTUAL_HOSTED_STYLE_REQUEST, the library assumes that the endpoint names the bucket, and leaves it out of the path.
+        if !endpoint.contains(&format!("://{bucket}.")) {
+            builder = builder.with_virtual_hosted_style_request(false);
+        }
     }
     if variable("AWS_TIMEOUT").is_none() {
         builder = builder.with_config(
@@ -102,7 +95,9 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     answered.map_err(|_| {
         Failure::unavailable(format!("cannot open {name}: {endpoint} does not answer"))
     })??;
-    build(builder.with_retry(RETRIES)).map_err(unusable)
+    // The repository repeats requests itself. The library would send the same signature again, which stores refuse after 15 minutes.
+    let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
+    build(builder.with_retry(no_retries)).map_err(unusable)
 }
 
 fn check_credentials(name: &str) -> Outcome<()> {

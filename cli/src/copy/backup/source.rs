@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::TryStreamExt;
-use kvorum_protocol::Key;
 use kvorum_protocol::message::{GetValue, KeyState};
+use kvorum_protocol::{Key, Part};
 
 use crate::copy::backup::chain::{Chain, Parts, hex, is_part};
 use crate::copy::backup::repository::Repository;
@@ -33,6 +33,8 @@ pub(super) struct Source {
     repository: Repository,
     number: u64,
     parts: Mutex<KnownParts>,
+    /// The files of parts that an interrupted run has left. They may be damaged.
+    leftovers: BTreeMap<String, u64>,
 }
 
 pub(super) struct KnownParts {
@@ -50,18 +52,17 @@ impl Source {
         resumes: bool,
     ) -> Outcome<Source> {
         let (repository, bucket) = (chain.repository.clone(), range.bucket.plain().into_owned());
-        let mut stored_by = chain.parts(&bucket).await?.stored_by;
-        if resumes {
-            let files = repository.list(&Parts::folder(&bucket, number)).await?;
-            let hashes =
-                files.keys().filter_map(|it| u128::from_str_radix(it.rsplit_once('/')?.1, 16).ok());
-            stored_by.extend(hashes.map(|hash| (hash.to_be_bytes(), number)));
-        }
+        let stored_by = chain.parts(&bucket).await?.stored_by;
+        let leftovers = match resumes {
+            true => repository.list(&Parts::folder(&bucket, number)).await?,
+            false => BTreeMap::new(),
+        };
         Ok(Source {
             range,
             repository,
             number,
             parts: Mutex::new(KnownParts { stored_by, bytes: 0 }),
+            leftovers,
         })
     }
 
@@ -116,12 +117,32 @@ impl Source {
         ))
     }
 
+    async fn is_left_intact(&self, file: &str, part: &Part) -> Outcome<bool> {
+        if !self.leftovers.contains_key(file) {
+            return Ok(false);
+        }
+        match self.repository.read(file).await {
+            Ok(bytes) => Ok(is_part(&bytes, part)),
+            Err(failure) if failure.code() == ExitCode::Damaged => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
     async fn store_parts(&self, key: &Key, value: &GetValue) -> Outcome<()> {
         let (Some(manifest), mut end) = (&value.large, 0) else { return Ok(()) };
         for part in &manifest.parts {
             let range = end..end + u64::from(part.length);
             end = range.end;
             if self.parts().stored_by.contains_key(&part.hash.0) {
+                continue;
+            }
+            let file = format!(
+                "{}/{}",
+                Parts::folder(&self.range.bucket.plain(), self.number),
+                hex(part.hash)
+            );
+            if self.is_left_intact(&file, part).await? {
+                self.parts().stored_by.insert(part.hash.0, self.number);
                 continue;
             }
             let mut pieces =
@@ -136,11 +157,6 @@ impl Source {
                     "A part of its value has a wrong hash.",
                 ));
             }
-            let file = format!(
-                "{}/{}",
-                Parts::folder(&self.range.bucket.plain(), self.number),
-                hex(part.hash)
-            );
             let written = self.repository.write(&file, bytes.into()).await?;
             let mut parts = self.parts();
             if parts.stored_by.insert(part.hash.0, self.number).is_none() {

@@ -7,7 +7,8 @@ use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
 use tokio::sync::Mutex;
 
-use crate::copy::disks::{Disks, statuses};
+use crate::connect::reports::{statuses, values_at_risk};
+use crate::copy::disks::Disks;
 use crate::keys::transfer::failed;
 use crate::terminal::failure::Outcome;
 
@@ -68,20 +69,12 @@ impl Nodes {
             if large.lost.known == 0 {
                 continue;
             }
-            let mut after = None;
-            loop {
-                let page = self.target.at_risk_of(node, after).await;
-                let page = page.map_err(|error| {
-                    failed("list the target's lost values", &error, &self.target)
-                })?;
-                for value in page.values {
-                    if value.is_lost {
-                        lost.insert((value.bucket, value.key));
-                    }
-                }
-                after = page.next;
-                if after.is_none() {
-                    break;
+            let values = values_at_risk(&self.target, node).await;
+            let values = values
+                .map_err(|error| failed("list the target's lost values", &error, &self.target))?;
+            for value in values {
+                if value.is_lost {
+                    lost.insert((value.bucket, value.key));
                 }
             }
         }

@@ -56,7 +56,7 @@ impl BucketMirror {
             let (keys, of) =
                 (units::count(extra.keys as u64), units::plural(extra.of as u64, "key"));
             return Err(Failure::new(ExitCode::Refused, format!("the source lacks {keys} of the {of} in the target's bucket {}, so the mirror stopped instead of deleting them", self.source.bucket.plain()))
-                .advise("If the source has lost data, the target still has it. If the deletes are intended, run the mirror with --once --overwrite."));
+                .advise(format!("If the source has lost data, the target still has it. If the deletes are intended, run the mirror with --once --overwrite --bucket {}.", self.source.bucket.plain())));
         }
         let mut deletes = InFlight::new();
         for keys in extra.batches().map_err(unwritable)? {

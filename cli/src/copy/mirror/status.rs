@@ -214,7 +214,7 @@ impl Status {
         if !keys.is_empty() {
             failure = failure
                 .advise("Disks of the source were replaced, and the target keeps the keys that have vanished or gone back since.")
-                .advise("Export them from the target, and import them into the source. Or accept the loss with --once --overwrite.");
+                .advise("Export them from the target, and import them into the source. Or accept the loss with --once --overwrite --bucket BUCKET.");
         }
         values.append(&mut keys);
         Err(failure.detail("lost", values))

@@ -32,6 +32,19 @@ struct Plan<'v> {
 }
 
 impl<'v> Plan<'v> {
+    /// Whether it removes the target's newest version.
+    fn removes(&self, newest: &Value) -> bool {
+        self.removals.last().is_some_and(|it| it.dot == newest.dot)
+    }
+
+    /// Whether it does more than add versions. An insertion changes the newest version's revision, which applications may know if that
+    /// version is the original and no copy.
+    fn changes_existing(&self, wanted_newest: &Value) -> bool {
+        let moves_original = self.kept_newest.is_some_and(|it| it.dot == wanted_newest.dot);
+        let removes_intact = self.removals.iter().any(|it| !it.is_known_lost());
+        moves_original || removes_intact || !self.retags.is_empty()
+    }
+
     /// Keeps a version of the target for a wanted one.
     fn keep(&mut self, there: &'v Value, wanted: &'v Value) {
         if wanted.about.tags() != there.about.tags() {
@@ -57,26 +70,70 @@ impl KeyWrite<'_> {
             }
             let found =
                 self.target.found(self.key, &self.target.range.read_one(self.key).await?.versions);
-            let mut plan = self.plan(intact, &found, lost.iter().any(|it| it.is_null)).await?;
-            self.put_newest_first(&mut plan, found.first()).await?;
-            // An insertion changes the newest version's revision. Applications may know the original's, unlike that of a copy.
-            let moves_original = plan.kept_newest.is_some_and(|it| it.dot == wanted[0].dot);
-            let changes_existing =
-                moves_original || !plan.retags.is_empty() || !plan.removals.is_empty();
-            if self.policy().existing != Existing::Replace && !wanted.is_empty() {
-                let has_value = found.first().is_some_and(|it| !it.is_marker);
-                let deletes = has_value && plan.appends.last().is_some_and(|it| it.is_marker);
-                if changes_existing && !has_value && !wanted[0].is_marker {
-                    return self.undelete(&wanted[0]).await;
+            let mut plan =
+                self.plan(intact.clone(), &found, lost.iter().any(|it| it.is_null)).await?;
+            let is_newest_lost = wanted.first().as_ref().is_some_and(is_lost);
+            match (found.first(), intact.first()) {
+                (Some(there), Some(newest))
+                    if is_newest_lost
+                        && plan.removes(there)
+                        && there.about.written_ms > newest.about.written_ms =>
+                {
+                    self.keep_on_top(&mut plan).await?
                 }
-                if changes_existing || deletes {
+                (found_newest, _) => self.put_newest_first(&mut plan, found_newest).await?,
+            }
+            if self.policy().existing != Existing::Replace && !wanted.is_empty() {
+                let current = found.first().filter(|it| !it.is_marker);
+                if plan.changes_existing(&wanted[0]) {
+                    plan = match current {
+                        Some(current) => self.plan_newer(&intact, current).await?,
+                        None if wanted[0].is_marker => return Ok(Done::Kept),
+                        None => return self.undelete(&wanted[0]).await,
+                    };
+                    if plan.appends.is_empty() {
+                        return Ok(Done::Kept);
+                    }
+                }
+                if current.is_some() && plan.appends.last().is_some_and(|it| it.is_marker) {
                     return Ok(Done::Kept);
                 }
             }
-            if self.apply(plan).await? {
+            let applied = self.apply(plan).await;
+            // The cause of a failure may be a node that has gone back to an earlier release.
+            if applied.inspect_err(|_| self.target.can_insert.store(false, Ordering::Relaxed))? {
                 return Ok(self.done());
             }
         }
+    }
+
+    /// Only adds the versions that are newer than the target's current one. A null version is not added, because it would replace another.
+    async fn plan_newer<'v>(&self, wanted: &[&'v Value], current: &Value) -> Outcome<Plan<'v>> {
+        let mut newer = Vec::new();
+        for version in wanted {
+            if self.comparison().holds(version, current).await.map_err(|it| self.unread(it))? {
+                newer.reverse();
+                let mut plan = Plan { appends: newer, ..Plan::default() };
+                self.put_newest_first(&mut plan, None).await?;
+                return Ok(plan);
+            }
+            if version.is_null {
+                break;
+            }
+            newer.push(*version);
+        }
+        Ok(Plan::default())
+    }
+
+    /// Keeps the target's newest version, which the source has removed. Its successor is lost, and the intact versions are older.
+    async fn keep_on_top(&self, plan: &mut Plan<'_>) -> Outcome<()> {
+        let newest = plan.removals.pop().expect("the plan removes it");
+        let mut older = std::mem::take(&mut plan.appends);
+        older.retain(|it| !(it.is_null && newest.is_null));
+        if !older.is_empty() && self.can_insert().await? {
+            (plan.insertions, plan.kept_newest) = (older, Some(newest));
+        }
+        Ok(())
     }
 
     /// Gives a deleted key its value back, as a new version that replaces no other.
@@ -131,7 +188,7 @@ impl KeyWrite<'_> {
         plan.insertions = std::mem::take(&mut plan.appends);
         let newest = plan.insertions.pop().expect("there are two");
         if let Some(there) = found_newest
-            && plan.removals.last().is_some_and(|it| it.dot == there.dot)
+            && plan.removes(there)
             && self.comparison().holds(newest, there).await.map_err(|it| self.unread(it))?
         {
             plan.kept_newest = plan.removals.pop();

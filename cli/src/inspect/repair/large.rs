@@ -11,6 +11,7 @@ use kvorum_protocol::{Actor, BucketName, Key, RequestError, Versioning};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use crate::connect::reports::values_at_risk;
 use crate::connect::{connect, explain};
 use crate::inspect::repair::corrupt::CorruptRecords;
 use crate::keys::lost::{KeyValues, Role};
@@ -144,20 +145,14 @@ impl Report {
 
 /// Adds the values that one node lists.
 async fn list_of(client: &Client, node: &NodeHealth, damaged: &mut Damaged) -> Outcome<()> {
-    let mut after = None;
-    loop {
-        let page = client.at_risk_of(node.id, after).await.map_err(|error| {
-            let doing = format!("ask {} for its large values", node.name);
-            explain::operation(&doing, &error, &client.topology())
-        })?;
-        for ValueAtRisk { bucket, key, upload, is_lost } in page.values {
-            damaged.add(bucket, key, Some(upload), is_lost);
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
-        }
+    let values = values_at_risk(client, node.id).await.map_err(|error| {
+        let doing = format!("ask {} for its large values", node.name);
+        explain::operation(&doing, &error, &client.topology())
+    })?;
+    for ValueAtRisk { bucket, key, upload, is_lost } in values {
+        damaged.add(bucket, key, Some(upload), is_lost);
     }
+    Ok(())
 }
 
 /// The number of values that the status counts beyond those `listed`. A node cannot name a value whose fragment headers it cannot read.

@@ -5,9 +5,8 @@ use std::time::Duration;
 use kvorum_client::Client;
 use kvorum_protocol::message::{CatalogState, DiskRoom, StatusDone, TaskKind};
 use kvorum_ring::NodeId;
-use tokio::time::timeout;
 
-use crate::connect::together;
+use crate::connect::reports::statuses_of;
 use crate::inspect::tasks;
 use crate::state::health::Trouble;
 
@@ -29,16 +28,13 @@ pub(in crate::inspect) async fn ask(
     client: &Client,
     nodes: impl Iterator<Item = NodeId>,
 ) -> Vec<String> {
-    let asking = nodes.map(|node| {
-        let client = client.clone();
-        async move {
-            match timeout(TIMEOUT, client.status_of(node)).await {
-                Ok(Ok(status)) => sentences(&client.topology().name_of(node), &status),
-                _ => Vec::new(),
-            }
+    let mut obstacles = Vec::new();
+    for (node, status) in statuses_of(client, nodes, TIMEOUT).await {
+        if let Some(status) = status {
+            obstacles.extend(sentences(&client.topology().name_of(node), &status));
         }
-    });
-    together(asking).await.concat()
+    }
+    obstacles
 }
 
 fn sentences(name: &str, status: &StatusDone) -> Vec<String> {

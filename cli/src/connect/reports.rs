@@ -1,0 +1,47 @@
+//! Asks nodes for what only they know: their status, and the large values that they have found at risk.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use kvorum_client::{Client, OperationError};
+use kvorum_protocol::message::{StatusDone, ValueAtRisk};
+use kvorum_ring::NodeId;
+use tokio::time::timeout;
+
+/// Each node's status, if it has answered in time.
+pub(crate) async fn statuses_of(
+    client: &Client,
+    nodes: impl IntoIterator<Item = NodeId>,
+    patience: Duration,
+) -> Vec<(NodeId, Option<StatusDone>)> {
+    let ask = async |node| {
+        let answer = timeout(patience, client.status_of(node)).await;
+        (node, answer.ok().and_then(Result::ok))
+    };
+    join_all(nodes.into_iter().map(ask)).await
+}
+
+/// The same for all members.
+pub(crate) async fn statuses(
+    client: &Client,
+    patience: Duration,
+) -> Vec<(NodeId, Option<StatusDone>)> {
+    let members = Vec::from_iter(client.topology().nodes.iter().map(|node| node.id));
+    statuses_of(client, members, patience).await
+}
+
+/// All pages of the values that one node lists.
+pub(crate) async fn values_at_risk(
+    client: &Client,
+    node: NodeId,
+) -> Result<Vec<ValueAtRisk>, OperationError> {
+    let (mut values, mut after) = (Vec::new(), None);
+    loop {
+        let page = client.at_risk_of(node, after).await?;
+        values.extend(page.values);
+        after = page.next;
+        if after.is_none() {
+            return Ok(values);
+        }
+    }
+}
