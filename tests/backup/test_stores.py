@@ -31,7 +31,7 @@ class Store(http.server.BaseHTTPRequestHandler):
             self.answer(404, b"")
 
     def listing(self, prefix):
-        files = {path.removeprefix("/backups/"): body for path, body in self.server.files.items()}
+        files = {path.split("/", 2)[2]: body for path, body in self.server.files.items()}
         entry = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
         entries = [entry.format(key, len(body)) for key, body in sorted(files.items()) if key.startswith(prefix)]
         return f"<ListBucketResult>{''.join(entries)}</ListBucketResult>".encode()
