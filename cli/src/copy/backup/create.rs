@@ -27,7 +27,7 @@ use crate::copy::backup::source::{Read, Source, Stored};
 use crate::copy::disks::{self, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{Batch, KeyRange, lower, retry};
-use crate::copy::write::target::drop_expired;
+use crate::copy::write::target::{drop_expired, needs_versioning};
 use crate::copy::{GUARDED_DELETES, buckets, export, members};
 use crate::keys::transfer::{InFlight, KeyProgress, deadline};
 use crate::terminal::args::ConnectionArguments;
@@ -454,6 +454,15 @@ impl Backup {
         let _ = tokio::time::timeout(CLEAN_UP_PATIENCE, removal).await;
     }
 
+    /// Whether the previous backup has an S3 configuration for this bucket.
+    fn had_s3_configuration(&self, name: &BucketName) -> bool {
+        let Some(previous) = self.chain.manifests.first() else { return false };
+        let Some(saved) = previous.buckets.iter().find(|saved| saved.bucket.name == *name) else {
+            return false;
+        };
+        saved.s3_configuration.as_ref().is_some_and(|configuration| !configuration.is_empty())
+    }
+
     async fn save(
         &mut self,
         bucket: Bucket,
@@ -464,12 +473,7 @@ impl Backup {
             [(); 2].map(|()| self.chain.cursor(&bucket.name, &range.prefix));
         let s3_configuration =
             retry(range.patience, || buckets::s3_configuration(&range.client, &bucket)).await?;
-        let mut earlier = self.chain.manifests.iter().take(1).flat_map(|it| &it.buckets);
-        let had_one = earlier.any(|it| {
-            it.bucket.name == bucket.name
-                && it.s3_configuration.as_ref().is_some_and(|it| !it.is_empty())
-        });
-        if had_one && s3_configuration.is_none() {
+        if s3_configuration.is_none() && self.had_s3_configuration(&bucket.name) {
             self.output.warn(&format!("this backup lacks the S3 configuration of bucket {}, because the access token does not cover s3_state.", bucket.name));
         }
         let saved = SavedBucket {
@@ -554,8 +558,7 @@ impl Backup {
                 self.progress.carry(part.length as usize);
             }
             let settings = &mut draft.saved.bucket.settings;
-            let has_history = entry.versions.iter().any(|it| !it.is_null || it.is_marker);
-            if has_history && settings.versioning() == Versioning::Off {
+            if needs_versioning(&entry) && settings.versioning() == Versioning::Off {
                 // It was enabled after the backup began. A restore needs it for this key.
                 *settings = settings.clone().with_versioning(Versioning::Enabled);
             }

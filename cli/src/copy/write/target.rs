@@ -189,7 +189,7 @@ impl Copier {
 
     /// A mirror may read a key's first versions before it learns that the bucket has versioning.
     fn copies_history(&self, wanted: &KeyVersions) -> bool {
-        self.has_history || wanted.versions.iter().any(|it| !it.is_null || it.is_marker)
+        self.has_history || needs_versioning(wanted)
     }
 
     fn values(&self, wanted: &KeyVersions) -> Vec<Value> {
@@ -247,6 +247,11 @@ impl Copier {
         }
         Ok(true)
     }
+}
+
+/// Whether a key has a version or a delete marker that only a bucket with versioning can hold.
+pub(crate) fn needs_versioning(entry: &KeyVersions) -> bool {
+    entry.versions.iter().any(|version| !version.is_null || version.is_marker)
 }
 
 /// Drops what has expired. As in a cluster, an expired current version becomes a delete marker, so that no older value takes its place.

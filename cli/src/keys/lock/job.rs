@@ -136,6 +136,12 @@ impl Job {
         self.is_aborted() || membership(process).is_none_or(|it| sessions.contains(&it.session))
     }
 
+    /// Whether a process is known to be outside the caller's group, so that a signal to that group has missed it.
+    fn has_left_group(&self, process: Pid) -> bool {
+        let Some(Membership { group, .. }) = membership(process) else { return false };
+        group != self.caller.group
+    }
+
     fn attached(&self) -> Vec<Pid> {
         self.all().into_iter().filter(|it| self.is_attached(*it)).collect()
     }
@@ -168,7 +174,7 @@ impl Job {
             false => Vec::from_iter(self.code.is_none().then_some(self.command)),
         };
         if has_reached_group {
-            targets.retain(|it| membership(*it).is_some_and(|it| it.group != self.caller.group));
+            targets.retain(|process| self.has_left_group(*process));
         }
         processes::signal(&targets, signal);
         if is_stopping {
