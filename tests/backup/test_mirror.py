@@ -255,3 +255,34 @@ def test_a_guard_holds_on_the_second_run_and_for_another_bucket_of_the_same_name
     target.kv("put", "theirs", "x", "-b", "shop")
     source.kv("mirror", *to, "--once", exits=5)
     assert target.values("-b", "shop") == {"theirs": ["x"]}
+
+
+def test_a_mirror_that_is_stopped_while_it_creates_a_bucket_completes_the_copy(cluster):
+    source, target = cluster(1), cluster(1)
+    to = target.as_target()
+    target.impair_only_node(sync_ms=300)
+    mirror = source.start("mirror", *to)
+    names = [f"new-{number}" for number in range(4)]
+    for name in names:
+        source.kv("bucket", "create", name)
+    source.kv("put", "key", "value", "-b", names[-1])
+    target.eventually("bucket", "show", names[0])
+    assert stop(mirror) == 0
+    assert target.export() == source.export()
+
+
+def test_a_bucket_that_appears_in_the_target_meanwhile_is_no_conflict(cluster):
+    source, target = cluster(1), cluster(1)
+    source.kv("bucket", "create", "shop")
+    options = [target.as_target(name) for name in ("first", "second")]
+    target.impair_only_node(sync_ms=300)
+    mirrors = [source.spawn(KV, "mirror", *to, "--once") for to in options]
+    assert [mirror.wait() for mirror in mirrors] == [0, 0]
+
+
+def test_a_fail_back_names_the_buckets_that_only_the_target_has(cluster):
+    west, east = cluster(1), cluster(1)
+    east.kv("bucket", "create", "former-customer")
+    to = east.as_target()
+    assert b"former-customer" in west.run(KV, "mirror", *to, "--once", "--overwrite").stderr
+    assert b"former-customer" not in west.run(KV, "mirror", *to, "--once", "--overwrite", "-b", "default").stderr

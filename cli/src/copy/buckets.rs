@@ -10,6 +10,7 @@ use crate::connect::explain;
 use crate::copy::export;
 use crate::copy::planted::Planted;
 use crate::keys::transfer::failed;
+use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// Fetches the target's bucket of this name, if it has one.
@@ -146,7 +147,13 @@ pub(super) async fn set_s3_configuration(
         settings: BucketSettings { rule: MergeRule::Consensus, ..Default::default() },
     };
     if find(target, &state).await?.is_none() {
-        create(target, &state).await?;
+        match create(target, &state).await {
+            // A gateway has just created it.
+            Err(failure) if failure.code() == ExitCode::Conflict => {
+                find(target, &state).await?.ok_or(failure)?;
+            }
+            created => drop(created?),
+        }
     }
     let put = target
         .bucket_named(state.name)

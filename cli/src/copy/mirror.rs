@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use crate::connect::{Environment, connect_in, connect_with};
 use crate::copy::export;
-use crate::copy::scan::{KeyRange, retry};
+use crate::copy::scan::{KeyRange, retry_after};
 use crate::copy::{GUARDED_DELETES, buckets};
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
@@ -107,7 +107,8 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
         stop,
         tasks: Default::default(),
     };
-    retry(patience, || mirror.copy_buckets()).await?;
+    mirror.copy_buckets_within(patience).await?;
+    mirror.warn_of_extra_buckets(output).await;
     let mut signals = Signals::watch()?;
     let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
     match output.is_json() {
@@ -222,11 +223,35 @@ impl Mirror<'_> {
 
     /// Waits until the target has every change from before this time.
     async fn drain(&self, asked: Instant) -> Outcome<()> {
-        retry(Duration::MAX, || self.copy_buckets()).await?;
+        self.copy_buckets_within(Duration::MAX).await?;
         while self.status.behind(asked).is_some() {
             sleep(CHECK_EVERY).await;
         }
         Ok(())
+    }
+
+    /// Repeats [`Mirror::copy_buckets`] until it succeeds.
+    ///
+    /// A creation that has timed out, or that a signal has interrupted, may still be applied. It then conflicts with the next attempt, and
+    /// the one after that finds the bucket.
+    async fn copy_buckets_within(&self, patience: Duration) -> Outcome<()> {
+        let temporary = [ExitCode::Unavailable, ExitCode::Unknown, ExitCode::Conflict];
+        retry_after(&temporary, patience, || self.copy_buckets()).await
+    }
+
+    /// With `--overwrite`, the target is expected to become equal to the source. But a bucket that the source lacks is never deleted.
+    async fn warn_of_extra_buckets(&self, output: Output) {
+        if !self.options.overwrite || !self.options.buckets.is_empty() {
+            return;
+        }
+        let Ok(found) = buckets::remaining(&self.target, &[]).await else { return };
+        for Bucket { name, .. } in found {
+            if !self.tasks.borrow().contains_key(&name) {
+                output.warn(&format!(
+                    "the source has no bucket {name}, so the target's stays as it is. Delete it there, or a mirror in the other direction copies it back."
+                ));
+            }
+        }
     }
 
     async fn follow_buckets(&self) -> Failure {

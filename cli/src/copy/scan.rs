@@ -28,11 +28,20 @@ pub(crate) async fn retry<T, F: Future<Output = Outcome<T>>>(
     patience: Duration,
     work: impl Fn() -> F,
 ) -> Outcome<T> {
+    retry_after(&[ExitCode::Unavailable, ExitCode::Unknown], patience, work).await
+}
+
+/// Repeats idempotent work while it fails with one of these codes.
+pub(crate) async fn retry_after<T, F: Future<Output = Outcome<T>>>(
+    codes: &[ExitCode],
+    patience: Duration,
+    work: impl Fn() -> F,
+) -> Outcome<T> {
     let mut failed_at = None;
     loop {
         match work().await {
             Err(failure)
-                if matches!(failure.code(), ExitCode::Unavailable | ExitCode::Unknown)
+                if codes.contains(&failure.code())
                     && failed_at.get_or_insert_with(Instant::now).elapsed() < patience =>
             {
                 tokio::time::sleep(RETRY_PAUSE).await
