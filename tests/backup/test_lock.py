@@ -202,3 +202,53 @@ def test_sigterm_reaches_a_step_in_a_session_of_its_own(site):
 def test_an_ignored_signal_stays_ignored(site):
     script = """ trap '' TERM; "$0" lock ignored -- sh -c 'kill $$; exit 42' """
     assert start(site, "sh", "-c", script, KV).wait() == 42
+
+
+def test_a_script_that_keeps_starting_itself_ends_with_the_lock(site):
+    """Each of its processes ends sooner than a scan of the machine's many processes."""
+    worker = site.dir / "worker"
+    worker.write_text("#!/bin/sh\n./worker &\n")
+    worker.chmod(0o755)
+    idle = [subprocess.Popen(["sleep", "900"]) for _ in range(1000)]
+    try:
+        holder = start(site, KV, "lock", "chain", "--", "./worker", stderr=subprocess.PIPE)
+        # The workers inherit the pipe, so it ends only when they do.
+        assert holder.stderr.readline() == b""
+        assert holder.wait() == 0
+    finally:
+        worker.unlink()
+        for process in idle:
+            process.kill()
+            process.wait()
+
+
+def is_held(site, name):
+    return site.run(KV, "lock", name, "--no-wait", "--", "true", exits=None).returncode == 4
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can act as another user")
+@pytest.mark.parametrize("end", ["killed", "blocked"])
+def test_the_lock_stays_held_for_a_process_that_cannot_be_killed(site, end):
+    """Root without the right to kill stands in for a user whose command calls sudo."""
+
+    def revision():
+        return site.doc("get", end, "-b", "locks")["revision"]
+
+    job = f"setpriv --reuid 65534 sh -c 'echo $$; exec sleep 900' >{end} &"
+    # The second script fills the pipe to which kv then writes its warning.
+    last = "wait" if end == "killed" else f"until [ -s {end} ]; do :; done; timeout 1 cat /dev/zero >&2"
+    words = "setpriv", "--bounding-set", "-kill", KV, "lock", end, "--ttl", "8s", "--", "sh", "-c", f"{job} {last}"
+    holder = start(site, *words, stderr=subprocess.PIPE)
+    survivor = int(lines(site, end, 1)[0])
+    try:
+        if end == "killed":
+            holder.kill()
+        # These renewals outlast the attempts to end the process.
+        for _ in range(2 if end == "killed" else 8):
+            before = revision()
+            until(lambda before=before: revision() > before)
+        assert is_held(site, end)
+    finally:
+        os.kill(survivor, signal.SIGKILL)
+    holder.communicate()
+    until(lambda: not is_held(site, end))

@@ -11,6 +11,9 @@ use crate::terminal::failure::{Failure, Outcome};
 /// How long killed processes may take to end. One that waits for a disk or a network file system can take longer.
 const KILL_PATIENCE: Duration = Duration::from_secs(2);
 
+/// How many successors of a process are killed before the next scan.
+const QUICK_KILLS: usize = 100;
+
 #[derive(Clone, Copy, PartialEq)]
 struct Process {
     id: Pid,
@@ -129,6 +132,7 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
         found.retain(|it| is_chosen(it.id));
         let running = running_ids(&found);
         signal(&running, Signal::KILL);
+        kill_newest_child(|id| !except.contains(&id.as_raw_pid()) && is_chosen(id));
         if running.is_empty() && previous.as_ref() == Some(&found) {
             return running;
         }
@@ -139,6 +143,20 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
             sleep(Duration::from_millis(1)).await;
         }
         previous = Some(found);
+    }
+}
+
+/// A process that starts its successor and ends can be gone before a scan is over. That successor is then this process's newest child,
+/// which is found much sooner.
+fn kill_newest_child(is_chosen: impl Fn(Pid) -> bool) {
+    let mut killed = None;
+    for _ in 0..QUICK_KILLS {
+        let newest = listed_children(getpid()).into_iter().rfind(|id| is_chosen(*id));
+        if newest == killed {
+            return;
+        }
+        signal(newest.as_slice(), Signal::KILL);
+        killed = newest;
     }
 }
 
