@@ -69,3 +69,12 @@ def test_a_watch_ends_with_its_reader_and_refuses_an_endless_state(cluster):
     watch.stdout.close()
     assert watch.wait(60) == 0
     site.kv("watch", "--once", "--state", "/dev/zero", exits=2)
+
+
+def test_a_watch_that_cannot_print_all_changes_does_not_claim_to_have_caught_up(cluster):
+    site = cluster(1)
+    site.kv("put", "only", "x")
+    reader, writer = os.pipe()
+    os.close(reader)
+    assert site.spawn(KV, "watch", "--once", stdout=writer).wait() == 6
+    os.close(writer)

@@ -90,7 +90,11 @@ impl Origin {
 pub(crate) fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     runtime.worker_threads(1);
-    wait_on(runtime, follow(options, output))
+    match wait_on(runtime, follow(options, output)) {
+        // The reader knows that it has stopped, so there is no message. But the watch has not caught up.
+        Err(failure) if failure.is_closed_pipe() && options.once => Ok(ExitCode::Unknown),
+        result => result,
+    }
 }
 
 async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
@@ -129,6 +133,7 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
             }
         }
         if is_output_closed() {
+            is_interrupted = true;
             break Ok(());
         }
         let began = Instant::now();
