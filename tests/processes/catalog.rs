@@ -143,7 +143,9 @@ fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
     );
     let revoked = run(&site, "auth revoke leaked --json").expect(UNKNOWN).json();
     let id = revoked["tokens"][0]["id"].as_str().expect("an id");
-    run(&site, &format!("auth revoke {id}")).expect(0);
+    let warning = run(&site, &format!("auth revoke {id}")).expect(0).stderr;
+    let missed = warning.lines().find(|line| line.contains("did not confirm")).expect(&warning);
+    assert!(missed.contains("n2") && missed.contains("n3") && !missed.contains("n1"), "{missed}");
     run_with(&site, &leaked, "get greeting -r 1").expect(REFUSED);
     cannot_check(&site, &new);
     for words in [

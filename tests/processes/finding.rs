@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::kv;
 use crate::site::Site;
 
 #[test]
@@ -37,4 +38,17 @@ fn any_address_leads_to_the_cluster_and_its_members_are_remembered() {
     assert_eq!(site.patiently(&["get", "k"]).text(), "v");
     fs::remove_file(settings.join("app.toml.members")).expect("it was saved");
     site.kv(&["get", "k", "--config", &app]).expect(3);
+}
+
+#[test]
+fn a_default_config_that_cannot_be_read_is_not_skipped() {
+    let home = tempfile::tempdir().expect("a directory");
+    let settings = home.path().join("kvorum");
+    fs::create_dir(&settings).expect("created");
+    std::os::unix::fs::symlink("on-a-disk-that-is-not-mounted", settings.join("config.toml"))
+        .expect("linked");
+    let mut command = kv::command(home.path());
+    command.args(["get", "k"]).env("XDG_CONFIG_HOME", home.path());
+    let refused = kv::run(command, b"").expect(2);
+    assert!(refused.stderr.contains("config.toml"), "{}", refused.stderr);
 }

@@ -252,7 +252,7 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         }
         let done = client.revoke_token(token.id, units::now_ms()).await;
         let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
-        spread_revocation(client, token).await;
+        spread_revocation(client, token, output).await;
         revoked.extend(done.answer.tokens);
     }
     if let Some(error) = unconfirmed.as_ref().filter(|_| revoked.is_empty()) {
@@ -280,13 +280,26 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
 }
 
 /// Tells every member that this machine reaches. The node that has acknowledged the revocation may be cut off from the others.
-async fn spread_revocation(client: &Client, token: &ListedToken) {
+async fn spread_revocation(client: &Client, token: &ListedToken, output: Output) {
     const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
     let (topology, now_ms) = (client.topology(), units::now_ms());
     let tell =
         |node| tokio::time::timeout(PATIENCE, client.revoke_token_at(node, token.id, now_ms));
-    // Gossip reaches the others later.
-    futures_util::future::join_all(topology.nodes.iter().map(|node| tell(node.id))).await;
+    let answers =
+        futures_util::future::join_all(topology.nodes.iter().map(|node| tell(node.id))).await;
+    let mut missed = Vec::new();
+    for (node, answer) in topology.nodes.iter().zip(answers) {
+        if !matches!(answer, Ok(Ok(_))) {
+            missed.push(topology.name_of(node.id));
+        }
+    }
+    if !missed.is_empty() {
+        output.warn(&format!(
+            "{} did not confirm the revocation, and may accept token {} until gossip brings it.",
+            missed.join(", "),
+            token.id
+        ));
+    }
 }
 
 fn failed(client: &Client, doing: &str, error: &OperationError) -> Failure {
