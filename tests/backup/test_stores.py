@@ -1,7 +1,9 @@
 """Backups to S3 stores that fail or misbehave."""
 
 import http.server
+import os
 import threading
+import time
 import urllib.parse
 
 import pytest
@@ -32,6 +34,8 @@ class Store(http.server.BaseHTTPRequestHandler):
 
     def listing(self, prefix):
         files = {path.split("/", 2)[2]: body for path, body in self.server.files.items()}
+        if self.server.unlisted:
+            files = {key: body for key, body in files.items() if self.server.unlisted not in key}
         entry = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
         entries = [entry.format(key, len(body)) for key, body in sorted(files.items()) if key.startswith(prefix)]
         return f"<ListBucketResult>{''.join(entries)}</ListBucketResult>".encode()
@@ -59,7 +63,7 @@ def site():
 def store(site):
     """A store with plain HTTP, on a machine without root certificates."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Store) as server:
-        server.files = {}
+        server.files, server.unlisted = {}, None
         threading.Thread(target=server.serve_forever, daemon=True).start()
         (site.dir / "no-certificates").mkdir(exist_ok=True)
         site.environment |= {
@@ -86,6 +90,29 @@ def test_a_backup_repeats_the_requests_that_the_store_fails(site, store, answer)
     store.fault = fail_once
     site.kv("backup", "create", "s3://backups/kv")
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+
+
+def test_a_backup_outlives_an_outage_of_its_store(site, store):
+    """OUTAGE_SECONDS sets how long the store answers 503 from the first put on."""
+    seconds, first_put = float(os.environ.get("OUTAGE_SECONDS", "2")), []
+
+    def fail_for_a_while(method, _):
+        if method == "PUT" and not first_put:
+            first_put.append(time.monotonic())
+        is_down = first_put and time.monotonic() < first_put[0] + seconds
+        return (503, b"") if is_down else None
+
+    store.fault = fail_for_a_while
+    site.kv("backup", "create", "s3://backups/kv")
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+
+
+def test_a_file_that_a_listing_omits_is_not_called_missing(site, store):
+    store.fault = lambda *_: None
+    site.kv("backup", "create", "s3://backups/kv")
+    store.unlisted = "/data-"
+    site.kv("backup", "create", "s3://backups/kv")
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 2]
 
 
 @pytest.mark.parametrize(

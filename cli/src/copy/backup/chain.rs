@@ -245,7 +245,7 @@ impl Chain {
         Ok(parts)
     }
 
-    /// Returns the files that the chain needs besides its manifests, after checking that they are in this listing.
+    /// Returns the files that the chain needs besides its manifests, after checking that they exist. `present` is a listing.
     pub(super) async fn check_files(
         &self,
         present: &BTreeMap<String, u64>,
@@ -265,7 +265,8 @@ impl Chain {
         }
         for file in &files {
             match present.get(file) {
-                None => return Err(self.repository.damaged(file, "is missing")),
+                // A listing silently omits a file whose `stat` has failed, so only a read shows that it is missing.
+                None => drop(self.repository.read(file).await?),
                 // An interrupted copy of the repository leaves such files.
                 Some(0) => return Err(self.repository.damaged(file, "is empty")),
                 Some(_) => {}

@@ -37,7 +37,7 @@ impl Location {
         file: &str,
     ) -> Option<(BucketName, String)> {
         let (_, rest) = self.url()?;
-        let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let (bucket, path) = bucket_and_path(rest);
         let key = match path.trim_matches('/') {
             "" => file.to_owned(),
             path => format!("{path}/{file}"),
@@ -72,13 +72,18 @@ impl Location {
                 Ok(Repository::new(Arc::new(files.with_fsync(true)), &name, Some(path.clone())))
             }
             Some(("s3", rest)) if rest.starts_with(|it: char| it.is_ascii_alphanumeric()) => {
-                s3::open(&name, rest.split_once('/').unwrap_or((rest, ""))).await
+                s3::open(&name, bucket_and_path(rest)).await
             }
             Some(_) => {
                 Err(Failure::usage(format!("{name} is neither a directory nor s3://BUCKET/PATH")))
             }
         }
     }
+}
+
+/// Splits what follows `s3://`.
+fn bucket_and_path(rest: &str) -> (&str, &str) {
+    rest.split_once('/').unwrap_or((rest, ""))
 }
 
 /// Refuses a name that was meant for another machine, or for a shell to expand. Its backups would be on the machine that they protect.

@@ -74,14 +74,10 @@ impl Repository {
     }
 
     fn failure(&self, doing: &str, file: &str, error: &Error) -> Failure {
-        // The errors of listings have their status only in their text.
-        let text = error.to_string();
         let code = match error {
             Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => ExitCode::Refused,
-            _ if text.contains("403 Forbidden") || text.contains("401 Unauthorized") => {
-                ExitCode::Refused
-            }
-            _ if text.contains("NoSuchBucket") => ExitCode::Usage,
+            _ if matches!(status_of(error), Some(401 | 403)) => ExitCode::Refused,
+            _ if error.to_string().contains("NoSuchBucket") => ExitCode::Usage,
             _ => ExitCode::Unavailable,
         };
         let cause = root_cause(error);
@@ -131,7 +127,7 @@ impl Repository {
     /// Fails unless the store answers a listing, or reports a failure of its own.
     pub(super) async fn check_answers(&self) -> Outcome<()> {
         match self.store.list(Some(&"pruned".into())).next().await {
-            Some(Err(error)) if !error.to_string().contains("status code: 5") => {
+            Some(Err(error)) if !matches!(status_of(&error), Some(500..)) => {
                 Err(self.failure("list", "", &error))
             }
             _ => Ok(()),
@@ -427,12 +423,17 @@ pub(super) fn root_cause(error: &Error) -> String {
     causes(error).last().map(|it| it.to_string().replace('\n', " ")).unwrap_or_default()
 }
 
-/// Whether a request has failed in the network, or because the store is busy or down. The library has the status only in the error's text.
+/// The HTTP status of the store's answer. The library has it only in the error's text.
+fn status_of(error: &Error) -> Option<u16> {
+    let text = error.to_string();
+    let (_, rest) = text.split_once("status code: ")?;
+    rest.get(..3)?.parse().ok()
+}
+
+/// Whether a request has failed in the network, or because the store is busy or down.
 fn may_pass(error: &Error) -> bool {
     let text = error.to_string();
-    let status =
-        text.split_once("status code: ").and_then(|(_, rest)| rest.get(..3)?.parse::<u16>().ok());
-    match status {
+    match status_of(error) {
         None => matches!(error, Error::Generic { .. }),
         Some(400) => text.contains("<Code>RequestTimeout</Code>"),
         Some(409) => text.contains("<Code>ConditionalRequestConflict</Code>"),
