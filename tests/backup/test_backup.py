@@ -1,5 +1,7 @@
 """Backup and restore on real processes. KILLS sets how often each command is killed, and SEED when."""
 
+import contextlib
+import gzip
 import os
 import random
 import shutil
@@ -382,3 +384,81 @@ def test_an_incremental_backup_notices_the_base_of_another_repository(cluster):
     shutil.copytree(site.dir / "other", site.dir / "repo", dirs_exist_ok=True)
     site.kv("backup", "verify", "repo", exits=7)
     site.kv("restore", "repo", "--existing", "replace", exits=7)
+
+
+@contextlib.contextmanager
+def paused(process, condition):
+    """Stops a process as soon as the condition holds. It must not have ended by then."""
+    while not condition():
+        assert process.poll() is None
+    process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        process.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.parametrize("versioning", ["enabled", "suspended"])
+def test_a_restore_that_keeps_does_not_replace_a_write_during_its_upload(cluster, versioning):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", versioning)
+    site.kv("put", "report", "-b", "docs", stdin=os.urandom(8 * MIB))
+    site.kv("backup", "create", "repo")
+    docs = site.connect().bucket("docs")
+    docs.delete_version(b"report", docs.get(b"report", any_size=True).revision)
+
+    restore = site.spawn(KV, "restore", "repo", "--existing", "keep")
+    with paused(restore, lambda: list(docs.uploads()) or docs.get(b"report", any_size=True).versions):
+        docs.put(b"report", b"newer")
+    assert restore.wait() == 0
+    assert site.kv("get", "report", "-b", "docs")[:10] == b"newer"
+
+
+def test_a_backup_is_restorable_if_versioning_is_enabled_during_it(cluster):
+    source, target = cluster(1), cluster(1)
+    source.kv("put", "film", stdin=os.urandom(8 * MIB))
+    source.kv("bucket", "create", "docs", "--rule", "consensus")
+    source.kv("put", "report", "first", "-b", "docs")
+
+    backup = source.spawn(KV, "backup", "create", "repo")
+    with paused(backup, lambda: list(source.dir.glob("repo/1/parts/default/*"))):
+        source.kv("bucket", "set", "docs", "--versioning", "enabled")
+        source.kv("put", "report", "second", "-b", "docs")
+    assert backup.wait() == 0
+    target.kv("restore", source.dir / "repo")
+    assert target.kv("get", "report", "-b", "docs") in (b"first", b"second")
+
+
+def test_an_import_from_a_damaged_compressed_pipe_says_how_to_correct_its_keys(cluster):
+    site = cluster(1)
+    intact = gzip.compress(b"key,value\nbalance,1000\nother,1\n", compresslevel=0)
+    failed = site.run(KV, "import", stdin=intact.replace(b"1000", b"9000"), exits=6)
+    assert b"--existing replace" in failed.stderr
+    site.kv("import", "--existing", "replace", stdin=intact)
+    assert site.values() == {"balance": ["1000"], "other": ["1"]}
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can act as another user")
+def test_root_adds_nothing_to_the_backups_of_another_user(cluster):
+    site = cluster(1)
+    for _ in range(2):
+        site.kv("backup", "create", "repo", "--full")
+    site.run("chown", "-R", "65534", "repo")
+    before = set(site.dir.glob("repo/**/*"))
+    site.kv("backup", "create", "repo", exits=5)
+    site.kv("backup", "prune", "repo", "--keep-full", "1", exits=5)
+    assert set(site.dir.glob("repo/**/*")) == before
+
+
+def test_an_export_keeps_a_linked_file_if_the_disk_has_no_room_for_its_replacement(cluster):
+    site = cluster(1)
+    unshare = "unshare", "--user", "--map-root-user", "--mount"
+    (site.dir / "disk").mkdir()
+    if site.run(*unshare, "mount", "-t", "tmpfs", "tmpfs", "disk", exits=None).returncode != 0:
+        pytest.skip("this user may not mount a file system")
+    site.kv("put", "old", stdin=os.urandom(100_000))
+    site.kv("export", "before")
+    site.kv("put", "new", stdin=os.urandom(450_000))
+    script = """ mount -t tmpfs -o size=1m tmpfs disk && cp before disk/export && ln disk/export disk/yesterday &&
+        ! "$0" export disk/export && cmp before disk/export """
+    assert b"No space left" in site.run(*unshare, "sh", "-c", script, KV).stderr

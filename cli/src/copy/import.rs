@@ -121,6 +121,24 @@ impl ImportArguments {
         TableOptions { bucket, key, value, separator, blanks: self.blanks }
     }
 
+    fn target(&self, client: &Client, bucket: &Bucket, is_table: bool) -> Target {
+        let policy = WritePolicy {
+            settings: bucket.settings.clone(),
+            existing: self.existing,
+            compares_times: false,
+            adds_again: false,
+            bucket_ttl: is_table,
+            deadline: deadline(&self.connection),
+        };
+        let range = KeyRange {
+            client: client.clone(),
+            bucket: bucket.name.clone(),
+            prefix: Bytes::new(),
+            patience: Duration::ZERO,
+        };
+        Target::new(range, policy)
+    }
+
     /// Checks that the options fit the kind of file.
     ///
     /// # Errors
@@ -165,18 +183,20 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     };
     let open = |file: &File| {
         let text = file.try_clone().and_then(input::text).map_err(unread)?;
-        let source = Source::open(text, &options.table(), crdt::shown);
+        let source = Source::open(text.input, &options.table(), crdt::shown);
         let source = source.map_err(|wrong| Failure::usage(format!("{name}: {wrong}")))?;
         options.check(source.is_table())?;
-        Outcome::Ok(Keys::new(source, options.buckets.clone(), options.prefix(), options.existing))
+        let keys = Keys::new(source, options.buckets.clone(), options.prefix(), options.existing);
+        Outcome::Ok((keys, text.is_compressed))
     };
-    let (mut keys, mut checked) = (open(&file)?, None);
+    let (mut keys, is_compressed) = open(&file)?;
+    let mut checked = None;
     if let Some(begins) = begins {
         checked = Some(keys.check(&name)?);
         file.seek(SeekFrom::Start(begins)).map_err(unread)?;
-        keys = open(&file)?.checked();
+        keys = open(&file)?.0.checked();
     }
-    let mut tally = Tally::default();
+    let mut tally = Tally { is_unverified: is_compressed && checked.is_none(), ..Tally::default() };
     for warning in checked.iter().flat_map(|checked| &checked.warnings) {
         tally.warn(warning, output);
     }
@@ -187,22 +207,9 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
     {
         takes_large_values(&buckets[0], &name, line)?;
     }
-    let target = |Bucket { name, settings }: &Bucket| {
-        let policy = WritePolicy {
-            settings: settings.clone(),
-            existing: options.existing,
-            compares_times: false,
-            adds_again: false,
-            bucket_ttl: keys.source.is_table(),
-            deadline: deadline(&options.connection),
-        };
-        let range = KeyRange {
-            client: client.clone(),
-            bucket: name.clone(),
-            prefix: Bytes::new(),
-            patience: Duration::ZERO,
-        };
-        (name.clone(), Arc::new(Target::new(range, policy)))
+    let target = |bucket: &Bucket| {
+        let target = options.target(&client, bucket, keys.source.is_table());
+        (bucket.name.clone(), Arc::new(target))
     };
     let buckets = buckets.iter().map(target).collect();
     let progress = KeyProgress::begin(output, "Importing", checked.map(|checked| checked.keys));
@@ -396,6 +403,8 @@ struct Tally {
     expired: u64,
     failures: Vec<Failure>,
     warnings: Vec<String>,
+    /// The input is a compressed pipe, so keys are written before their checksum is verified.
+    is_unverified: bool,
 }
 
 impl Tally {
@@ -417,7 +426,7 @@ impl Tally {
         progress: KeyProgress,
         output: Output,
     ) -> Outcome<ExitCode> {
-        let Tally { written, unchanged, kept, expired, failures, warnings } = self;
+        let Tally { written, unchanged, kept, expired, failures, warnings, is_unverified } = self;
         let counts = json!({ "written": written, "unchanged": unchanged, "kept": kept, "expired": expired, "warnings": warnings });
         let mut words = vec![
             format!("{} written", units::plural(written, "key")),
@@ -439,11 +448,15 @@ impl Tally {
                 return Ok(ExitCode::Success);
             };
             let code = if written > 0 { ExitCode::Unknown } else { ExitCode::Usage };
+            let advice = match is_unverified && written > 0 {
+                true => {
+                    "If the compressed data is damaged, so may those keys be. Import an intact copy with --existing replace."
+                }
+                false => "Fix it and run this again: imported keys are kept.",
+            };
             return Err(Failure::new(code, format!("{name}: {wrong}"))
                 .detail("done", counts)
-                .advise(format!(
-                    "Before that line: {done}. Fix it and run this again: imported keys are kept."
-                )));
+                .advise(format!("Before that line: {done}. {advice}")));
         };
         let is_untouched =
             written == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);

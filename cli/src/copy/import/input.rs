@@ -15,11 +15,21 @@ const XZ_MEMORY_KIB: u32 = 256 * 1024;
 pub(crate) const BINARY: &str = "this is binary data or an archive, not text. Import reads an export or a CSV table, plain or compressed with gzip, zstd, xz or bzip2";
 
 /// The text of a file.
-///
+pub(crate) struct Text {
+    pub(crate) input: Input,
+    /// A decompressor yields its text before it has verified the checksum.
+    pub(crate) is_compressed: bool,
+}
+
 /// # Errors
 /// The file cannot be read, or is not text.
-pub(crate) fn text(file: impl Read + Send + 'static) -> io::Result<Input> {
-    let (start, mut input) = peek(decompressed(Box::new(BufReader::new(file)))?)?;
+pub(crate) fn text(file: impl Read + Send + 'static) -> io::Result<Text> {
+    let Text { input, is_compressed } = decompressed(Box::new(BufReader::new(file)))?;
+    Ok(Text { input: as_utf8(input)?, is_compressed })
+}
+
+fn as_utf8(input: Input) -> io::Result<Input> {
+    let (start, mut input) = peek(input)?;
     let mut skip = |bytes| input.read_exact(&mut [0; 3][..bytes]);
     let refused = match start[..] {
         [0xef, 0xbb, 0xbf, ..] => return skip(3).map(|()| input),
@@ -46,9 +56,9 @@ fn peek(mut input: Input) -> io::Result<(Vec<u8>, Input)> {
     Ok((start.clone(), Box::new(Cursor::new(start).chain(input))))
 }
 
-fn decompressed(input: Input) -> io::Result<Input> {
+fn decompressed(input: Input) -> io::Result<Text> {
     let (start, input) = peek(input)?;
-    Ok(match start[..] {
+    let input = match start[..] {
         [0x1f, 0x8b, ..] => decoded("gzip", flate2::bufread::MultiGzDecoder::new(input)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             decoded("zstd", zstd::Decoder::with_buffer(input)?)
@@ -59,8 +69,9 @@ fn decompressed(input: Input) -> io::Result<Input> {
         [b'B', b'Z', b'h', b'1'..=b'9', 0x31 | 0x17, 0x41 | 0x72] => {
             decoded("bzip2", bzip2::bufread::MultiBzDecoder::new(input))
         }
-        _ => input,
-    })
+        _ => return Ok(Text { input, is_compressed: false }),
+    };
+    Ok(Text { input, is_compressed: true })
 }
 
 fn decoded(format: &'static str, decoder: impl Read + Send + 'static) -> Input {
@@ -143,7 +154,8 @@ mod tests {
     ];
 
     fn read(bytes: &[u8]) -> Result<String, String> {
-        let text = text(Cursor::new(bytes.to_vec())).and_then(io::read_to_string);
+        let text =
+            text(Cursor::new(bytes.to_vec())).and_then(|text| io::read_to_string(text.input));
         text.map_err(|error| error.to_string())
     }
 

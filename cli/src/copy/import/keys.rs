@@ -256,7 +256,7 @@ mod tests {
 
     /// The number of keys, or the lines of the error message.
     fn check(text: String, existing: Existing) -> Result<u64, Vec<String>> {
-        let input = crate::copy::import::input::text(Cursor::new(text)).expect("text");
+        let input = crate::copy::import::input::text(Cursor::new(text)).expect("text").input;
         let source = Source::open(input, &options(), |_| serde_json::Map::new()).expect("opened");
         let checked = Keys::new(source, Vec::new(), "".into(), existing).check("f");
         checked

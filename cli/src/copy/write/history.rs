@@ -53,6 +53,15 @@ impl<'v> Plan<'v> {
     }
 }
 
+/// Where a version goes in the target's history.
+#[derive(Clone, Copy)]
+enum Place {
+    /// It becomes the newest. The revision is that of the current value, or 0 if there is none.
+    Above(u64),
+    /// Beneath the newest version, which has this revision.
+    Beneath(u64),
+}
+
 fn revision_of(found: &Value) -> u64 {
     found.dot.expect("it was read from the target").counter
 }
@@ -83,8 +92,8 @@ impl KeyWrite<'_> {
                 }
                 (found_newest, _) => self.put_newest_first(&mut plan, found_newest).await?,
             }
+            let current = found.first().filter(|it| !it.is_marker);
             if self.policy().existing != Existing::Replace && !wanted.is_empty() {
-                let current = found.first().filter(|it| !it.is_marker);
                 if plan.changes_existing(&wanted[0]) {
                     plan = match current {
                         Some(current) => self.plan_newer(&intact, current).await?,
@@ -99,7 +108,7 @@ impl KeyWrite<'_> {
                     return Ok(Done::Kept);
                 }
             }
-            let applied = self.apply(plan).await;
+            let applied = self.apply(plan, current.map_or(0, revision_of)).await;
             // The cause of a failure may be a node that has gone back to an earlier release.
             if applied.inspect_err(|_| self.target.can_insert.store(false, Ordering::Relaxed))? {
                 return Ok(self.done());
@@ -138,7 +147,12 @@ impl KeyWrite<'_> {
 
     /// Gives a deleted key its value back, as a new version that replaces no other.
     async fn undelete(&mut self, current: &Value) -> Outcome<Done> {
-        match self.put(current, None, |put| put.version(false, false)).await? {
+        let is_conditional = self.target.needs_condition(false, false);
+        let put = self.put(current, None, |put| match is_conditional {
+            true => put.if_absent(),
+            false => put.version(false, false),
+        });
+        match put.await? {
             Put::Stored(_) | Put::Lost => Ok(self.done()),
             Put::Expired => Ok(Done::Expired),
             Put::Overtaken => Ok(Done::Kept),
@@ -230,8 +244,8 @@ impl KeyWrite<'_> {
         Ok(true)
     }
 
-    /// Returns false if it has stopped at a lost version.
-    async fn apply(&mut self, plan: Plan<'_>) -> Outcome<bool> {
+    /// Returns false if it has stopped at a lost version. `current` is the revision of the target's current value, or 0.
+    async fn apply(&mut self, plan: Plan<'_>, mut current: u64) -> Outcome<bool> {
         let Plan { retags, appends, insertions, kept_newest, mut removals } = plan;
         for (there, wanted) in retags {
             self.edit(
@@ -242,8 +256,11 @@ impl KeyWrite<'_> {
         }
         let mut newest = kept_newest.map(revision_of);
         for version in appends {
-            match self.add(version, None, &mut removals).await? {
-                Put::Stored(dot) => newest = Some(dot.counter),
+            match self.add(version, Place::Above(current), &mut removals).await? {
+                Put::Stored(dot) => {
+                    newest = Some(dot.counter);
+                    current = if version.is_marker { 0 } else { dot.counter };
+                }
                 Put::Lost => return Ok(false),
                 _ => {}
             }
@@ -251,7 +268,7 @@ impl KeyWrite<'_> {
         for version in insertions {
             // The newest version has just expired. The next attempt finds a delete marker in its place.
             let Some(beneath) = newest else { return Err(self.contended()) };
-            match self.add(version, Some(beneath), &mut removals).await? {
+            match self.add(version, Place::Beneath(beneath), &mut removals).await? {
                 Put::Stored(dot) => newest = Some(dot.counter + 1),
                 Put::Lost => return Ok(false),
                 _ => {}
@@ -269,17 +286,20 @@ impl KeyWrite<'_> {
     async fn add(
         &mut self,
         version: &Value,
-        beneath: Option<u64>,
+        place: Place,
         removals: &mut Vec<&Value>,
     ) -> Outcome<Put> {
         let index =
             self.comparison().find(version, removals).await.map_err(|it| self.unread(it))?;
         let copy = index.map(|index| removals[index]);
+        let (is_null, is_marker) = (version.is_null, version.is_marker);
+        let is_conditional = self.target.needs_condition(is_null, is_marker);
         loop {
             let put = self.put(version, copy, |put| {
-                let put = match beneath {
-                    Some(newest) => put.old_version(version.is_null, version.is_marker, newest),
-                    None => put.version(version.is_null, version.is_marker),
+                let put = match place {
+                    Place::Beneath(newest) => put.old_version(is_null, is_marker, newest),
+                    Place::Above(current) if is_conditional => put.if_revision(current),
+                    Place::Above(_) => put.version(is_null, is_marker),
                 };
                 // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
                 if version.expires_at_ms.is_some() { put.retry() } else { put }

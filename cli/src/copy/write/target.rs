@@ -45,6 +45,15 @@ impl Target {
         Target { range, policy, read_quorum, can_insert: AtomicBool::new(false), large_values }
     }
 
+    /// Whether a version must be added by a conditional put, so that it does not replace another client's write.
+    ///
+    /// Only an ordinary put can have a condition. It makes the null version unless versioning is enabled. A version of the other kind needs
+    /// an unconditional put, which hides such a write but leaves it in the history.
+    pub(super) fn needs_condition(&self, is_null: bool, is_marker: bool) -> bool {
+        let puts_null = self.policy.settings.versioning() != Versioning::Enabled;
+        self.policy.existing != Existing::Replace && !is_marker && is_null == puts_null
+    }
+
     /// The versions that a read has found in this bucket.
     pub(super) fn found(&self, key: &Key, versions: &[KeyVersion]) -> Vec<Value> {
         let rule = self.policy.settings.rule;
@@ -134,7 +143,10 @@ impl Copier {
         };
         let replaces = match self.copies_history(wanted) {
             true if found.versions.is_empty() => {
-                Replaces::Version { is_null: *is_null, is_marker: false }
+                match self.target.needs_condition(*is_null, false) {
+                    true => Replaces::Revision { revision: 0 },
+                    false => Replaces::Version { is_null: *is_null, is_marker: false },
+                }
             }
             false
                 if found.versions.is_empty()
