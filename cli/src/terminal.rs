@@ -9,6 +9,8 @@ pub(crate) mod output;
 pub(crate) mod question;
 pub(crate) mod signals;
 
+use futures_util::future::LocalBoxFuture;
+
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -18,8 +20,16 @@ pub(crate) fn wait(verb: impl Future<Output = Outcome<ExitCode>>) -> Outcome<Exi
 }
 
 pub(crate) fn wait_on(
-    mut runtime: tokio::runtime::Builder,
+    runtime: tokio::runtime::Builder,
     verb: impl Future<Output = Outcome<ExitCode>>,
+) -> Outcome<ExitCode> {
+    wait_on_boxed(runtime, Box::pin(verb))
+}
+
+/// A generic function would compile the runtime's scheduler again for each command, and inline that command several times.
+fn wait_on_boxed(
+    mut runtime: tokio::runtime::Builder,
+    verb: LocalBoxFuture<'_, Outcome<ExitCode>>,
 ) -> Outcome<ExitCode> {
     let runtime = runtime.enable_all().build();
     let runtime = runtime.map_err(|error| {
