@@ -8,6 +8,9 @@ pub(crate) const CONNECTIONS: usize = 1_024;
 /// A connection's read buffer, which also bounds a request's headers. A smaller one costs more system calls in a large put.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
+/// The headers of a request. Each entry of an object's metadata takes one.
+pub(crate) const HEADERS: usize = 512;
+
 /// The memory that large bodies may reserve together.
 pub(crate) const MEMORY_BYTES: usize = 336 << 20;
 

@@ -172,10 +172,10 @@ impl Connection {
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(router.gateway.options.idle_timeout);
+        builder.max_buf_size(limits::BUFFER_BYTES).max_headers(limits::HEADERS);
         let mut io = TokioIo::new(io);
         {
-            let mut serving =
-                pin!(builder.max_buf_size(limits::BUFFER_BYTES).serve_connection(&mut io, service));
+            let mut serving = pin!(builder.serve_connection(&mut io, service));
             tokio::select! {
                 _ = &mut serving => {}
                 _ = self.stopped.changed() => {

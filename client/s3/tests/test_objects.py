@@ -248,3 +248,9 @@ def test_a_lost_part_is_named_and_can_be_uploaded_again():
         send(7)
         s3.complete_multipart_upload(**upload, MultipartUpload=parts)
         assert s3.get_object(Bucket="films", Key="film")["Body"].read() == bodies[3] + bodies[7]
+
+
+def test_a_put_takes_many_small_entries_of_metadata(site, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="key", Metadata={f"m{number}": "x" for number in range(200)})
+    # Python's HTTP client would refuse an answer with that many headers.
+    assert b"m199" in site.kv("export", "--bucket", bucket)
