@@ -23,7 +23,7 @@ use kvorum_client::large::PutFromRequest;
 use kvorum_client::merged::{ReadRequest, UpdateRequest};
 use kvorum_client::{
     Client, Config, ConnectError, Endpoint, Identity, OpenError, OperationError, PutError,
-    SessionToken, Topology, Transport,
+    SessionToken, Topology, TopologyError, Transport,
 };
 use kvorum_protocol::limits::SESSION_BYTES;
 use kvorum_protocol::message::{BatchGetDone, GetDone, MergedDone, PutDone, UpdateDone};
@@ -102,7 +102,13 @@ pub(crate) async fn connect_in(
                 causes.into_iter().map(|(endpoint, cause)| (endpoint, cause.to_string())).collect();
             return Err(found.blame(nobody_answers(&found, &causes)));
         }
-        Ok(Err(error)) => return Err(Failure::unavailable(error.to_string())),
+        Ok(Err(error)) => {
+            let failure = Failure::unavailable(error.to_string());
+            return Err(match found.token.is_some() && is_unavailable(&error) {
+                true => failure.advise("A node that may have forgotten a revocation accepts no token until it reaches a majority. Retry when more members are up."),
+                false => failure,
+            });
+        }
         Err(_) => {
             let late = |endpoint: &Endpoint| (endpoint.clone(), ConnectError::TimedOut.to_string());
             let causes: Vec<_> = found.endpoints.iter().map(late).collect();
@@ -389,6 +395,14 @@ fn unchecked_token(endpoint: &Endpoint, cause: &ConnectError) -> Failure {
     Failure::unavailable(format!("{endpoint} cannot check the access token: {cause}")).advise(
         "The token may be new or wrong. Retry when more members are up. kv status with an operator's certificate shows which are down.",
     )
+}
+
+/// Whether a node has accepted the connection, but needs other nodes to answer its first request.
+fn is_unavailable(error: &OpenError) -> bool {
+    let OpenError::Topology { error: TopologyError::Answered(refusal), .. } = error else {
+        return false;
+    };
+    matches!(refusal, RequestError::Unavailable { .. })
 }
 
 /// The failure when no node answered.

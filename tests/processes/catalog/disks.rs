@@ -142,6 +142,21 @@ fn nodes_that_have_all_lost_their_epoch_files_say_so_and_serve_after_the_documen
 }
 
 #[test]
+fn a_node_without_its_epoch_file_says_why_it_refuses_a_token() {
+    let mut site = Site::start(3);
+    let token = run(&site, "auth create app --bucket default:read").expect(0).text();
+    run(&site, &format!("auth ls --endpoint {}", site.endpoint("n3"))).expect(0);
+    ["n1", "n2"].into_iter().for_each(|name| site.stop(name));
+    fs::remove_file(site.directory("n1").join("epoch")).expect("removed");
+    site.start_node("n1");
+    let get = format!("get k -r 1 --endpoint {}", site.endpoint("n1"));
+    until("the node names the cause", || {
+        let told = super::run_with(&site, &token, &get).expect(UNAVAILABLE).stderr;
+        (told.contains("token") && told.contains("majority")).then_some(())
+    });
+}
+
+#[test]
 fn a_stale_node_and_a_new_disk_acknowledge_no_write_to_a_deleted_bucket() {
     let mut site = Site::make(3);
     copy(&site, "n2", "n2.new");
