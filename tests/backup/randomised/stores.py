@@ -61,6 +61,8 @@ class Store(Cluster):
 
     def read_configuration(self, name):
         s3, found = self.gateways[0].s3, {}
+        # After 15 seconds without its cluster, a gateway refuses requests until it has read the keys again.
+        until(lambda: code(s3.list_buckets) != "ServiceUnavailable")
         if not code(s3.get_bucket_tagging, Bucket=name):
             found["tag"] = s3.get_bucket_tagging(Bucket=name)["TagSet"][0]["Value"]
         if not code(s3.get_bucket_lifecycle_configuration, Bucket=name):
