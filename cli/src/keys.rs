@@ -5,6 +5,7 @@ pub(crate) mod crdt;
 pub(crate) mod delete;
 pub(crate) mod delete_prefix;
 pub(crate) mod get;
+pub(crate) mod in_flight;
 pub(crate) mod lock;
 pub(crate) mod lost;
 pub(crate) mod ls;

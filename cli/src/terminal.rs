@@ -6,6 +6,7 @@ pub(crate) mod exit_code;
 pub(crate) mod failure;
 pub(crate) mod files;
 pub(crate) mod output;
+pub(crate) mod progress;
 pub(crate) mod question;
 pub(crate) mod signals;
 

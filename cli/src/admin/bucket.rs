@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 
 use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
-use crate::keys::transfer::KeyProgress;
 use crate::state::quorums::UnmetQuorum;
 use crate::state::survey::members_if_available;
 use crate::terminal::args::{self, ConnectionArguments};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
+use crate::terminal::progress::KeyProgress;
 use crate::terminal::question;
 
 /// The subcommands of `kv bucket`.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::admin::create::{AUTHORITY_DIRECTORY, CLIENT_DIRECTORY, Creation, create};
 use crate::admin::machine;
 use crate::admin::rebalance::ChangeVerb;
-use crate::connect::Environment;
+use crate::connect::find::Environment;
 use crate::terminal::encoding::quoted;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};

@@ -12,7 +12,7 @@ use kvorum_protocol::OperationId;
 use kvorum_protocol::message::{ArgumentKind, ErrorClass, OwnerCause, OwnerFailure, RequestError};
 use kvorum_ring::NodeId;
 
-use crate::connect::together;
+use crate::connect::request::together;
 use crate::state::health;
 use crate::terminal::encoding::quoted;
 use crate::terminal::exit_code::ExitCode;

@@ -25,7 +25,8 @@ use crate::connect::{explain, find_and_connect};
 use crate::copy::line::{self, Held};
 use crate::copy::write::fingerprint::Fingerprint;
 use crate::copy::write::pieces;
-use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, read_quorum};
+use crate::keys::in_flight::InFlight;
+use crate::keys::transfer::{Pages, deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::key_text;
@@ -33,6 +34,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{Target, inherit, is_forbidden, replace};
 use crate::terminal::output::{Output, units};
+use crate::terminal::progress::KeyProgress;
 
 pub(crate) const EXPORT_EXAMPLES: &str = "\
 Examples:

@@ -44,12 +44,14 @@ use crate::copy::write::target::Target;
 use crate::copy::write::value::Value;
 use crate::copy::write::{Done, Doubts, Existing, KeyWrite, WritePolicy};
 use crate::keys::crdt;
-use crate::keys::transfer::{InFlight, KeyProgress, deadline, failed};
+use crate::keys::in_flight::InFlight;
+use crate::keys::transfer::{deadline, failed};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::progress::KeyProgress;
 
 pub(crate) const IMPORT_EXAMPLES: &str = "\
 Examples:

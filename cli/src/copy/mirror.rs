@@ -22,7 +22,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::connect::{Environment, connect_in, connect_with};
+use crate::connect::find::Environment;
+use crate::connect::{connect_in, connect_with};
 use crate::copy::export;
 use crate::copy::scan::{KeyRange, retry_after};
 use crate::copy::{GUARDED_DELETES, buckets};

@@ -10,7 +10,7 @@ use kvorum_protocol::{BucketName, Key};
 use tokio::task::JoinSet;
 
 use crate::connect::explain;
-use crate::keys::transfer::BYTES_IN_FLIGHT;
+use crate::keys::in_flight::BYTES_IN_FLIGHT;
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::Outcome;

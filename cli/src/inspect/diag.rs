@@ -9,7 +9,8 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::admin::rebalance;
-use crate::connect::{Environment, connect, find};
+use crate::connect::connect;
+use crate::connect::find::{Environment, find};
 use crate::inspect::status;
 use crate::state::health::Health;
 use crate::terminal::args::ConnectionArguments;

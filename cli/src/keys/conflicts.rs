@@ -15,7 +15,9 @@ use kvorum_protocol::message::{GetDone, GetValue, ListItem, WriteMode};
 use kvorum_protocol::{About, BucketName, Context, MergeRule};
 use serde_json::{Value, json};
 
-use crate::connect::{Access, SessionFile, Write, check_rule, connect, explain};
+use crate::connect::request::{Access, Write, check_rule};
+use crate::connect::session_file::SessionFile;
+use crate::connect::{connect, explain};
 use crate::keys::ls::item_json;
 use crate::keys::put::Source;
 use crate::keys::{get, put};

@@ -14,7 +14,9 @@ use kvorum_protocol::message::{MergedDone, UpdateDone};
 use kvorum_protocol::{Key, MergeRule};
 use serde_json::{Map, Value, json};
 
-use crate::connect::{Access, Read, SessionFile, Write, check_rule, connect, explain};
+use crate::connect::request::{Access, Read, Write, check_rule};
+use crate::connect::session_file::SessionFile;
+use crate::connect::{connect, explain};
 use crate::keys::get;
 use crate::terminal::args::{KeyArguments, ReadArguments, WriteArguments};
 use crate::terminal::encoding::{base64, bytes_text, key_json, key_text, merge};

@@ -10,7 +10,9 @@ use kvorum_client::bucket::DeleteRequest;
 use kvorum_protocol::{BucketName, Context, Key, OperationId};
 use kvorum_ring::KeyHash;
 
-use crate::connect::{SessionFile, Write, check_consensus, connect, explain};
+use crate::connect::request::{Write, check_consensus};
+use crate::connect::session_file::SessionFile;
+use crate::connect::{connect, explain};
 use crate::keys::get::{each_key, failed};
 use crate::keys::put;
 use crate::terminal::args::{KeysArguments, ReplacesArguments, WriteArguments};

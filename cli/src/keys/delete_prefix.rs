@@ -5,13 +5,17 @@ use kvorum_protocol::message::ArgumentKind;
 use kvorum_protocol::{Key, RequestError};
 use serde_json::json;
 
-use crate::connect::{SessionFile, Write as _, connect};
+use crate::connect::connect;
+use crate::connect::request::Write as _;
+use crate::connect::session_file::SessionFile;
 use crate::keys::delete::PrefixArguments;
-use crate::keys::transfer::{InFlight, KeyProgress, Pages, deadline, failed};
+use crate::keys::in_flight::InFlight;
+use crate::keys::transfer::{Pages, deadline, failed};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::progress::KeyProgress;
 use crate::terminal::question;
 
 /// The command stops after this many failures.

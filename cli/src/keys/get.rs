@@ -14,17 +14,19 @@ use kvorum_protocol::{BucketName, Key};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use crate::connect::{Access, Read, Request, SessionFile, check_rule, connect_with, explain};
+use crate::connect::request::{Access, Read, Request, check_rule};
+use crate::connect::session_file::SessionFile;
+use crate::connect::{connect_with, explain};
 use crate::keys::lost::KeyValues;
 use crate::keys::partial::Partial;
 use crate::keys::stat::about_json;
-use crate::keys::transfer::ByteProgress;
 use crate::terminal::args::{KeysArguments, ReadArguments, RouteArguments};
 use crate::terminal::encoding::{base64, key_arguments, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_standard;
 use crate::terminal::output::{Align, Output, Style, Table, units};
+use crate::terminal::progress::ByteProgress;
 
 pub(crate) const GET_EXAMPLES: &str = "\
 Examples:

@@ -21,7 +21,8 @@ use tokio::time::{Instant, sleep};
 
 use self::job::Job;
 use self::lease::{Lease, POLL};
-use crate::connect::{check_consensus, connect, explain};
+use crate::connect::request::check_consensus;
+use crate::connect::{connect, explain};
 use crate::terminal::args::{self, ConnectionArguments, duration, duration_in};
 use crate::terminal::encoding::{bytes_text, key_text};
 use crate::terminal::exit_code::ExitCode;

@@ -13,8 +13,9 @@ use kvorum_protocol::{BucketName, Key};
 use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
+use crate::keys::in_flight::InFlight;
 use crate::keys::stat::MetadataTable;
-use crate::keys::transfer::{InFlight, deadline};
+use crate::keys::transfer::deadline;
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET, key};
 use crate::terminal::encoding::{base64, key_argument, key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;

@@ -16,16 +16,16 @@ use kvorum_protocol::message::{ArgumentKind, GetDone, PutDone, RequestError};
 use kvorum_protocol::{About, BucketName, Context, Key};
 use serde_json::{Value, json};
 
-use crate::connect::{
-    Access, SessionFile, Write, check_consensus, check_rule, connect_with, explain,
-};
-use crate::keys::transfer::ByteProgress;
+use crate::connect::request::{Access, Write, check_consensus, check_rule};
+use crate::connect::session_file::SessionFile;
+use crate::connect::{connect_with, explain};
 use crate::terminal::args::{KeyArguments, ReplacesArguments, RouteArguments, WriteArguments, ttl};
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_standard;
 use crate::terminal::output::{Output, units};
+use crate::terminal::progress::ByteProgress;
 
 pub(crate) const PUT_EXAMPLES: &str = "\
 Examples:

@@ -5,7 +5,9 @@ use kvorum_protocol::message::{GetOutcome, GetValue, MergedDone};
 use kvorum_protocol::{About, Description, Key};
 use serde_json::{Map, Value, json};
 
-use crate::connect::{Read, SessionFile, connect, explain};
+use crate::connect::request::Read;
+use crate::connect::session_file::SessionFile;
+use crate::connect::{connect, explain};
 use crate::keys::crdt;
 use crate::keys::get::{failed, not_found, worse};
 use crate::terminal::args::{KeysArguments, ReadArguments};

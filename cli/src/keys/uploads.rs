@@ -12,7 +12,8 @@ use kvorum_protocol::message::{OpenUpload, UploadedParts};
 use kvorum_protocol::{Actor, BucketName};
 use serde_json::{Value, json};
 
-use crate::connect::{connect, explain, together};
+use crate::connect::request::together;
+use crate::connect::{connect, explain};
 use crate::terminal::args::{ConnectionArguments, DEFAULT_BUCKET, KeyArguments};
 use crate::terminal::encoding::{key_json, key_text, merge};
 use crate::terminal::exit_code::ExitCode;

@@ -13,7 +13,7 @@ use kvorum_node::config::LogConfig;
 use serde_json::json;
 
 use self::gateway::Gateway;
-use crate::connect::Environment;
+use crate::connect::find::Environment;
 use crate::lab::local::process::{Access, await_free, how_it_ended};
 use crate::lab::local::ready::wait_until_ready;
 use crate::lab::local::{DEFAULT_PORT_BASE, LocalCluster, Plan, Sizing, Stopped};

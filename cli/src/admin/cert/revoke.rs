@@ -25,7 +25,8 @@ use tokio::time::sleep;
 use super::{
     authority, first_certificate, first_client_config, identity, owner, predecessor, refused,
 };
-use crate::connect::{self, Environment, connect_with};
+use crate::connect::find::Environment;
+use crate::connect::{self, connect_with};
 use crate::state::health;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;

@@ -12,8 +12,10 @@ use tokio::time::{sleep, timeout};
 
 use super::POLL_INTERVAL;
 use super::commit::arrow;
+use crate::connect::connect;
+use crate::connect::find::{Environment, Origin, find};
 use crate::connect::reports::statuses_of;
-use crate::connect::{Environment, Origin, connect, find, together};
+use crate::connect::request::together;
 use crate::inspect::tasks::label;
 use crate::state::health::Health;
 use crate::state::machines;

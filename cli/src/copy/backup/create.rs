@@ -29,12 +29,14 @@ use crate::copy::planted::Planted;
 use crate::copy::scan::{Batch, KeyRange, lower, retry};
 use crate::copy::write::target::{drop_expired, needs_versioning};
 use crate::copy::{GUARDED_DELETES, buckets, export, members};
-use crate::keys::transfer::{InFlight, KeyProgress, deadline};
+use crate::keys::in_flight::InFlight;
+use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::progress::KeyProgress;
 
 /// A data file ends once it has this size, before compression.
 const CHUNK_BYTES: usize = 4 << 20;

@@ -24,12 +24,14 @@ use crate::copy::scan::{Batch, KeyRange, lower};
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
-use crate::keys::transfer::{InFlight, KeyProgress, deadline};
+use crate::keys::in_flight::InFlight;
+use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::progress::KeyProgress;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

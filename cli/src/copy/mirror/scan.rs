@@ -17,7 +17,7 @@ use crate::copy::GUARDED_DELETES;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
 use crate::copy::scan::{BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
-use crate::keys::transfer::InFlight;
+use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{read_state, write_state};

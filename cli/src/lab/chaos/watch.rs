@@ -15,7 +15,7 @@ use kvorum_simulations::scenario::{Look, Record, Work};
 use kvorum_simulations::violation::{Property, Violation};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::connect::together;
+use crate::connect::request::together;
 use crate::lab::chaos::state::{NodeState, RunState, key};
 use crate::state::metrics::{Metrics, Moment};
 use crate::terminal::failure::{Failure, Outcome};

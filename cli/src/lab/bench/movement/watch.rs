@@ -12,7 +12,7 @@ use kvorum_ring::NodeId;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::connect::together;
+use crate::connect::request::together;
 use crate::state::metrics::Moment;
 use crate::state::progress::Progress;
 use crate::terminal::failure::{Failure, Outcome};
