@@ -11,6 +11,7 @@ pub(crate) mod lost;
 pub(crate) mod ls;
 mod partial;
 pub(crate) mod put;
+pub(crate) mod read_ahead;
 pub(crate) mod stat;
 pub(crate) mod transfer;
 pub(crate) mod uploads;

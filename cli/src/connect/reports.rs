@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kvorum_client::pages::Pages;
 use kvorum_client::{Client, OperationError};
 use kvorum_protocol::message::{StatusDone, ValueAtRisk};
 use kvorum_ring::NodeId;
@@ -35,13 +36,9 @@ pub(crate) async fn values_at_risk(
     client: &Client,
     node: NodeId,
 ) -> Result<Vec<ValueAtRisk>, OperationError> {
-    let (mut values, mut after) = (Vec::new(), None);
-    loop {
-        let page = client.at_risk_of(node, after).await?;
+    let (mut pages, mut values) = (Pages::new(), Vec::new());
+    while let Some(page) = pages.next(|after| client.at_risk_of(node, after)).await? {
         values.extend(page.values);
-        after = page.next;
-        if after.is_none() {
-            return Ok(values);
-        }
     }
+    Ok(values)
 }

@@ -26,7 +26,8 @@ use crate::copy::line::{self, Held};
 use crate::copy::write::fingerprint::Fingerprint;
 use crate::copy::write::pieces;
 use crate::keys::in_flight::InFlight;
-use crate::keys::transfer::{Pages, deadline, read_quorum};
+use crate::keys::read_ahead::quorum_listing;
+use crate::keys::transfer::{deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::key_text;
@@ -188,11 +189,11 @@ async fn count(client: &Client, buckets: &[Bucket], options: &ExportArguments) -
     let mut keys = 0;
     for bucket in buckets {
         let bucket = client.bucket_named(bucket.name.clone());
-        let mut pages = Pages::new(&bucket, &options.prefix(), deadline(&options.connection));
+        let mut pages = quorum_listing(&bucket, &options.prefix(), deadline(&options.connection));
         while let Some(page) =
             pages.next().await.map_err(|error| unlisted(&bucket, &error, client))?
         {
-            keys += page.len() as u64;
+            keys += page.items.len() as u64;
         }
     }
     Ok(keys)
@@ -226,13 +227,13 @@ impl Export {
 
     async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
         let bucket = self.client.bucket_named(described.name.clone());
-        let mut pages = Pages::new(&bucket, prefix, self.deadline);
+        let mut pages = quorum_listing(&bucket, prefix, self.deadline);
         let mut reads: InFlight<Read> = InFlight::new();
         loop {
             let page = pages.next().await;
             let page = page.map_err(|error| unlisted(&bucket, &error, &self.client))?;
             let Some(page) = page else { break };
-            for item in page {
+            for item in page.items {
                 let read = self.read(described, item.key);
                 for read in reads.begin(item.value_bytes, read).await {
                     self.write_key(described, read).await?;

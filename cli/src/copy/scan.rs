@@ -7,13 +7,13 @@ use bytes::Bytes;
 use kvorum_client::{Client, OperationError};
 use kvorum_protocol::message::{DigestPage, KeyDigest, KeyState, KeyVersion};
 use kvorum_protocol::{BucketName, Key};
-use tokio::task::JoinSet;
 
 use crate::connect::explain;
 use crate::keys::in_flight::BYTES_IN_FLIGHT;
+use crate::keys::read_ahead::ReadAhead;
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
-use crate::terminal::failure::Outcome;
+use crate::terminal::failure::{Failure, Outcome};
 
 pub(crate) const BATCH_KEYS: usize = 256;
 
@@ -134,12 +134,9 @@ impl KeyRange {
     }
 
     pub(crate) fn scan(&self) -> Scan {
-        Scan {
-            range: self.clone(),
-            items: VecDeque::new(),
-            after: None,
-            next: JoinSet::from_iter([self.clone().page(None)]),
-        }
+        let range = self.clone();
+        let pages = ReadAhead::new(move |after| range.clone().page(after));
+        Scan { pages, items: VecDeque::new() }
     }
 
     async fn page(self, after: Option<Key>) -> Outcome<DigestPage> {
@@ -159,27 +156,17 @@ impl KeyRange {
 
 /// A quorum listing in key order, which fetches one page ahead.
 pub(crate) struct Scan {
-    range: KeyRange,
+    pages: ReadAhead<DigestPage, Failure>,
     items: VecDeque<KeyDigest>,
-    /// Where the page in `next` begins.
-    after: Option<Key>,
-    next: JoinSet<Outcome<DigestPage>>,
 }
 
 impl Scan {
     /// The next key. After an error, another call resumes the listing.
     pub(crate) async fn peek(&mut self) -> Outcome<Option<Key>> {
         while self.items.is_empty()
-            && let Some(page) = self.next.join_next().await
+            && let Some(page) = self.pages.next().await?
         {
-            let page = page.expect("a listing does not panic");
-            if let Ok(page) = &page {
-                self.after = page.next.clone();
-            }
-            if page.is_err() || self.after.is_some() {
-                self.next.spawn(self.range.clone().page(self.after.clone()));
-            }
-            self.items = page?.items.into();
+            self.items = page.items.into();
         }
         Ok(self.items.front().map(|it| it.key.clone()))
     }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use kvorum_client::Client;
 use kvorum_client::bucket::Reply;
+use kvorum_client::pages::Pages;
 use kvorum_protocol::explain::{Explanation, Sibling, explain};
 use kvorum_protocol::limits::LIST_PAGE_ITEMS;
 use kvorum_protocol::message::{GetDone, GetValue, ListItem, WriteMode};
@@ -190,25 +191,22 @@ async fn gather(
 ) -> Outcome<()> {
     let bucket = client.bucket_named(name.clone());
     let prefix: Bytes = options.prefix.clone().into_vec().into();
-    let mut after = None;
-    loop {
+    let failed =
+        |error| explain::read(&format!("list conflicts of {name}"), &error, &client.topology());
+    let mut pages = Pages::new();
+    while pages.has_more() {
         let left = (options.limit as usize).saturating_sub(found.keys.len());
         if left == 0 {
             found.more = true;
-            return Ok(());
+            break;
         }
         let limit = left.min(LIST_PAGE_ITEMS) as u32;
-        let page = bucket.conflicts(prefix.clone(), after, limit, options.partial).await;
-        let page = page.map_err(|error| {
-            explain::read(&format!("list conflicts of {name}"), &error, &client.topology())
-        })?;
+        let fetch = |after| bucket.conflicts(prefix.clone(), after, limit, options.partial);
+        let Some(page) = pages.next(fetch).await.map_err(failed)? else { break };
         found.uncovered = found.uncovered.max(page.uncovered.len());
         found.keys.extend(page.answer.items.into_iter().map(|item| (name.clone(), item)));
-        after = page.answer.next;
-        if after.is_none() {
-            return Ok(());
-        }
     }
+    Ok(())
 }
 
 fn print(found: &Found, output: Output) -> Outcome<()> {

@@ -10,7 +10,8 @@ use crate::connect::request::Write as _;
 use crate::connect::session_file::SessionFile;
 use crate::keys::delete::PrefixArguments;
 use crate::keys::in_flight::InFlight;
-use crate::keys::transfer::{Pages, deadline, failed};
+use crate::keys::read_ahead::quorum_listing;
+use crate::keys::transfer::{deadline, failed};
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -79,15 +80,13 @@ pub(crate) async fn run(options: &PrefixArguments, output: Output) -> Outcome<Ex
 
 async fn list(client: &Client, options: &PrefixArguments) -> Outcome<Vec<Key>> {
     let bucket = client.bucket_named(options.bucket.clone());
-    let mut pages = Pages::new(&bucket, &options.prefix, deadline(&options.write.connection));
+    let mut pages = quorum_listing(&bucket, &options.prefix, deadline(&options.write.connection));
     let mut keys = Vec::new();
-    loop {
-        match pages.next().await {
-            Ok(Some(page)) => keys.extend(page.into_iter().map(|item| item.key)),
-            Ok(None) => return Ok(keys),
-            Err(error) => return Err(failed("list the keys", &error, client)),
-        }
+    let unlisted = |error| failed("list the keys", &error, client);
+    while let Some(page) = pages.next().await.map_err(unlisted)? {
+        keys.extend(page.items.into_iter().map(|item| item.key));
     }
+    Ok(keys)
 }
 
 struct Deleted {

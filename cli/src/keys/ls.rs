@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 
 use bytes::Bytes;
 use clap::Args;
+use kvorum_client::pages::Pages;
 use kvorum_client::{Bucket, Client, OperationError};
 use kvorum_protocol::limits::{INLINE_VALUE_BYTES, LIST_PAGE_ITEMS};
 use kvorum_protocol::message::{GetOutcome, ListDone, ListItem};
@@ -172,7 +173,6 @@ fn in_order(page: &ListDone) -> BTreeMap<&Key, Option<&ListItem>> {
     keys.chain(page.prefixes.iter().map(|prefix| (prefix, None))).collect()
 }
 
-/// Lists page by page. A short or empty page does not mean that the listing is complete.
 async fn list(
     client: &Client,
     options: &ListArguments,
@@ -181,15 +181,13 @@ async fn list(
 ) -> Outcome<()> {
     let bucket = client.bucket_named(options.bucket.clone());
     let limit = options.limit as usize;
+    let mut pages = Pages::resume(listed.after.clone());
     while listed.keys < limit {
         let mut request = bucket
             .list(options.prefix())
             .delimiter(options.delimiter.clone().unwrap_or_default().into_vec())
             .limit((limit - listed.keys).min(LIST_PAGE_ITEMS) as u32)
             .deadline(options.connection.timeout);
-        if let Some(after) = &listed.after {
-            request = request.after(after.clone());
-        }
         if options.partial {
             request = request.partial();
         }
@@ -197,7 +195,8 @@ async fn list(
             request = request.quorum();
         }
         let failed = |error| explain::listing(&error, &client.topology());
-        let page = request.send().await.map_err(failed)?;
+        let fetch = |after| request.resume(after).send();
+        let Some(page) = pages.next(fetch).await.map_err(failed)? else { break };
         if options.long {
             let outcomes = stat(&bucket, &page.items, options).await.map_err(failed)?;
             listed.add_long(&page, outcomes, options.partial, output)?;
@@ -212,9 +211,6 @@ async fn list(
         listed.keys += page.items.len() + page.prefixes.len();
         listed.uncovered = listed.uncovered.max(page.uncovered.len());
         listed.after = page.answer.next;
-        if listed.after.is_none() {
-            break;
-        }
     }
     Ok(())
 }

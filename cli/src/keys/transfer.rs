@@ -1,13 +1,11 @@
-//! The deadlines, quorums and listings of commands that transfer many keys.
+//! The deadline and the read quorum of commands that transfer many keys.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use kvorum_client::{Bucket, Client, OperationError};
+use kvorum_client::{Client, OperationError};
+use kvorum_protocol::BucketSettings;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
-use kvorum_protocol::message::{KeyVersion, ListDone, ListItem};
-use kvorum_protocol::{BucketSettings, Key};
-use tokio::task::JoinHandle;
+use kvorum_protocol::message::KeyVersion;
 
 use crate::connect::explain;
 use crate::terminal::args::ConnectionArguments;
@@ -36,49 +34,4 @@ pub(crate) fn read_quorum(client: &Client, settings: &BucketSettings) -> u8 {
 /// Converts the error of a read or write into a failure. `doing` completes "cannot ..".
 pub(crate) fn failed(doing: &str, error: &OperationError, client: &Client) -> Failure {
     explain::operation(doing, error, &client.topology())
-}
-
-/// Pages of a quorum listing. A single replica may be behind and would silently omit keys.
-pub(crate) struct Pages {
-    bucket: Bucket,
-    prefix: Bytes,
-    deadline: Duration,
-    next: Option<JoinHandle<Result<ListDone, OperationError>>>,
-}
-
-impl Pages {
-    /// The keys that begin with `prefix`.
-    pub(crate) fn new(bucket: &Bucket, prefix: &Bytes, deadline: Duration) -> Pages {
-        let (bucket, prefix) = (bucket.clone(), prefix.clone());
-        let mut pages = Pages { bucket, prefix, deadline, next: None };
-        pages.ask(None);
-        pages
-    }
-
-    fn ask(&mut self, after: Option<Key>) {
-        let request = self.bucket.list(self.prefix.clone()).quorum().deadline(self.deadline);
-        let request = after.into_iter().fold(request, |request, after| request.after(after));
-        self.next = Some(tokio::spawn(async move { Ok(request.send().await?.answer) }));
-    }
-
-    /// The next page; `None` after the last one. A page may be empty.
-    ///
-    /// # Errors
-    /// The listing failed or would be incomplete.
-    pub(crate) async fn next(&mut self) -> Result<Option<Vec<ListItem>>, OperationError> {
-        let Some(asked) = self.next.take() else { return Ok(None) };
-        let page = asked.await.expect("a listing does not panic")?;
-        if let Some(after) = page.next {
-            self.ask(Some(after));
-        }
-        Ok(Some(page.items))
-    }
-}
-
-impl Drop for Pages {
-    fn drop(&mut self) {
-        if let Some(next) = &self.next {
-            next.abort();
-        }
-    }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use kvorum_client::pages::Pages;
 use kvorum_client::{Bucket, Client, OperationError};
 use kvorum_protocol::limits::LIST_PAGE_ITEMS;
 use kvorum_protocol::message::{OpenUpload, UploadedParts};
@@ -104,24 +105,23 @@ async fn list(options: &UploadsArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let bucket = client.bucket_named(options.bucket.clone());
     let prefix: Bytes = options.prefix.clone().into_vec().into();
-    let (mut found, mut after) = (Found::default(), None);
-    loop {
+    let (mut found, mut pages) = (Found::default(), Pages::new());
+    while pages.has_more() {
         let left = (options.limit as usize).saturating_sub(found.uploads.len());
         if left == 0 {
             found.more = true;
             break;
         }
         let limit = left.min(LIST_PAGE_ITEMS) as u32;
-        let page = bucket.uploads(prefix.clone(), after, limit, options.partial).await;
-        let page = page.map_err(|error| failed("list uploads", &error, &client))?.answer;
+        let fetch = |after| bucket.uploads(prefix.clone(), after, limit, options.partial);
+        let page = pages.next(fetch).await;
+        let Some(page) = page.map_err(|error| failed("list uploads", &error, &client))? else {
+            break;
+        };
         found.uncovered = found.uncovered.max(page.uncovered.len());
         for uploads in page.uploads.chunks(CONCURRENCY) {
             let parts = together(uploads.iter().cloned().map(|open| parts(bucket.clone(), open)));
             found.uploads.extend(parts.await);
-        }
-        after = page.next;
-        if after.is_none() {
-            break;
         }
     }
     print(options, &found, output)?;

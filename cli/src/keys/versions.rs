@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::Subcommand;
-use kvorum_client::bucket::ListRequest;
+use kvorum_client::pages::Pages;
 use kvorum_client::{Bucket, OperationError};
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use kvorum_protocol::{BucketName, VersionEdit};
@@ -105,10 +105,9 @@ async fn list(
     failed: impl Fn(OperationError) -> Failure,
     output: Output,
 ) -> Outcome<()> {
-    let (mut request, mut documents) = (Some(bucket.list(prefix)), Vec::new());
-    while let Some(asked) = request {
-        let page = asked.clone().send_versions(true).await.map_err(&failed)?.answer;
-        request = page.next.map(|next| ListRequest::after(asked, next));
+    let fetch = |after| bucket.list(prefix.clone()).resume(after).send_versions(true);
+    let (mut pages, mut documents) = (Pages::new(), Vec::new());
+    while let Some(page) = pages.next(fetch).await.map_err(&failed)? {
         if output.is_json() {
             documents.extend(page.items.iter().map(document));
         } else if !page.items.is_empty() {

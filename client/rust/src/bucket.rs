@@ -641,6 +641,12 @@ impl ListRequest {
         self
     }
 
+    /// Begins at the position that [`Pages`](crate::pages::Pages) gives: after a key, or with `None` at the first one.
+    pub fn resume(mut self, after: Option<Key>) -> ListRequest {
+        self.after = after;
+        self
+    }
+
     /// The maximum number of keys in the page, up to [`LIST_PAGE_ITEMS`](kvorum_protocol::limits::LIST_PAGE_ITEMS).
     pub fn limit(mut self, limit: u32) -> ListRequest {
         self.limit = limit;

@@ -15,11 +15,12 @@ use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, VersionEd
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::bucket::{Bucket, ListRequest};
+use crate::bucket::Bucket;
 use crate::call::{Call, Reply, only};
 use crate::client::Client;
 use crate::error::OperationError;
 use crate::limits;
+use crate::pages::Pages;
 
 /// Whether the buckets that a node has listed come from a catalog. All need a revision, because a node of an earlier release may list one
 /// that a client has copied from another cluster. An empty list proves nothing.
@@ -213,10 +214,10 @@ impl Bucket {
     /// # Errors
     /// [`OperationError`]. Some keys may be deleted; call it again for the rest.
     pub async fn clear(&self, mut progress: impl FnMut()) -> Result<(), OperationError> {
-        let (rule, mut after) = (self.client.settings_of(&self.name).await?.rule, None);
-        loop {
-            let list = after.into_iter().fold(self.list(Bytes::new()), ListRequest::after);
-            let page = list.send_versions(true).await?.answer;
+        let rule = self.client.settings_of(&self.name).await?.rule;
+        let fetch = |after| self.list(Bytes::new()).resume(after).send_versions(true);
+        let mut pages = Pages::new();
+        while let Some(page) = pages.next(fetch).await? {
             for items in page.items.chunks(limits::DELETES_AT_ONCE) {
                 let deletes = items.iter().map(|item| self.clone().clear_key(rule, item.clone()));
                 for result in JoinSet::from_iter(deletes).join_all().await {
@@ -224,11 +225,8 @@ impl Bucket {
                     progress();
                 }
             }
-            after = page.next;
-            if after.is_none() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     async fn clear_key(self, rule: MergeRule, item: KeyVersions) -> Result<(), OperationError> {

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::bucket::{ListRequest, Reply, Settings, context};
+use crate::bucket::{Reply, Settings, context};
 use crate::call::only;
 use crate::{Bucket, ErrorKind, OperationError, limits};
 
@@ -26,13 +26,13 @@ impl Bucket {
     /// A full page of the keys that begin with `prefix`, with their digests.
     ///
     /// # Errors
-    /// As for [`ListRequest::send`].
+    /// As for [`ListRequest::send`](crate::bucket::ListRequest::send).
     pub async fn digests(
         &self,
         prefix: Bytes,
         after: Option<Key>,
     ) -> Result<DigestPage, OperationError> {
-        let list = after.into_iter().fold(self.list(prefix), ListRequest::after);
+        let list = self.list(prefix).resume(after);
         Ok(list.limit(DIGEST_PAGE_ITEMS as u32).send_digests().await?.answer)
     }
 

@@ -26,8 +26,8 @@
 //!
 //! Values over 1 MiB can be streamed in both directions: see [`large`].
 //!
-//! Code map: the public API is in [`bucket`], [`consensus`], [`versions`], [`large`], [`merged`] (CRDTs), [`session`] and [`admin`].
-//! `call` handles retries and hedging, `client` routes by the topology, `nodes` is the connection pool,
+//! Code map: the public API is in [`bucket`], [`consensus`], [`versions`], [`large`], [`merged`] (CRDTs), [`pages`], [`session`] and
+//! [`admin`]. `call` handles retries and hedging, `client` routes by the topology, `nodes` is the connection pool,
 //! `connection` pipelines requests, and `transport` opens streams.
 #![allow(clippy::disallowed_methods)] // A client has deadlines and starts tasks. The simulator does not use it.
 
@@ -51,6 +51,7 @@ pub mod large;
 pub mod limits;
 pub mod merged;
 mod nodes;
+pub mod pages;
 mod retiming;
 pub mod session;
 mod transport;

@@ -6,6 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use kvorum_client::Bucket;
 use kvorum_client::bucket::ListRequest;
+use kvorum_client::pages::Pages;
 use kvorum_protocol::Key;
 use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use s3s::dto::{self, CommonPrefix, EncodingType};
@@ -23,7 +24,7 @@ pub(crate) struct Scan {
     history: bool,
     limit: usize,
     ready: VecDeque<KeyVersions>,
-    has_more: bool,
+    pages: Pages,
 }
 
 impl Scan {
@@ -34,17 +35,16 @@ impl Scan {
             history,
             limit: limits::PAGE,
             ready: VecDeque::new(),
-            has_more: true,
+            pages: Pages::new(),
         }
     }
 
     /// Begins after `marker`, and expects that `most` keys are wanted.
     pub(super) fn after(mut self, marker: &str, most: usize) -> S3Result<Scan> {
         if !marker.is_empty() {
-            self.request = self.request.after(
-                Key::new(marker.to_owned())
-                    .map_err(|_| s3_error!(InvalidArgument, "The marker is too long."))?,
-            );
+            let key = Key::new(marker.to_owned())
+                .map_err(|_| s3_error!(InvalidArgument, "The marker is too long."))?;
+            self.pages = Pages::resume(Some(key));
         }
         Ok(Scan { limit: (most + 1).min(limits::PAGE), ..self })
     }
@@ -66,22 +66,18 @@ impl Scan {
 
     /// Fetches pages until a key is ready, or the listing has ended.
     async fn fetch(&mut self) -> S3Result<()> {
-        while self.ready.is_empty() && self.has_more {
-            let page = self
-                .request
-                .clone()
-                .limit(self.limit as u32)
-                .send_versions(self.history)
-                .await
-                .map_err(translate)?
-                .answer;
-            self.ready.extend(page.items.into_iter().chain(
-                page.prefixes.into_iter().map(|key| KeyVersions { key, versions: Vec::new() }),
-            ));
+        while self.ready.is_empty() {
+            let request = self.request.clone().limit(self.limit as u32);
+            let fetch = |after| request.resume(after).send_versions(self.history);
+            let Some(reply) = self.pages.next(fetch).await.map_err(translate)? else { break };
+            let page = reply.answer;
+            self.ready.extend(page.items);
+            for key in page.prefixes {
+                self.ready.push_back(KeyVersions { key, versions: Vec::new() });
+            }
             self.ready.make_contiguous().sort_by(|left, right| left.key.cmp(&right.key));
             // Nodes of older releases count tombstones, which larger pages skip faster.
-            (self.has_more, self.limit) = (page.next.is_some(), (8 * self.limit).min(limits::PAGE));
-            self.request = page.next.into_iter().fold(self.request.clone(), ListRequest::after);
+            self.limit = (8 * self.limit).min(limits::PAGE);
         }
         Ok(())
     }
@@ -151,7 +147,7 @@ impl Query {
         while self.most > 0 && page.len() <= self.most {
             if page.len() == limits::PAGE && scan.ready.is_empty() {
                 // Making sure would take another native page. At worst, the client's next page is empty.
-                return Ok(scan.has_more);
+                return Ok(scan.pages.has_more());
             }
             let Some(KeyVersions { key, mut versions }) = scan.next().await? else { break };
             let Some(name) = object::name(&key) else { continue };
