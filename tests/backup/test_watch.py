@@ -78,3 +78,15 @@ def test_a_watch_that_cannot_print_all_changes_does_not_claim_to_have_caught_up(
     os.close(reader)
     assert site.spawn(KV, "watch", "--once", stdout=writer).wait() == 6
     os.close(writer)
+
+
+def test_a_key_that_a_killed_watch_has_printed_is_reported_as_deleted(cluster):
+    site = cluster(1)
+    site.kv("put", "brief", "x")
+    watch = ["watch", "--state", "state"]
+    # It is killed at its first event, before its next save.
+    site.start(*watch)["process"].kill()
+    site.kv("delete", "brief")
+    assert events(site.kv(*watch, "--once", "--json")) == [("brief", [])]
+    assert site.kv(*watch, "--once") == b""
+    assert [file.name for file in site.dir.glob("*state*")] == ["state"]

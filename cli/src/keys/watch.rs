@@ -27,6 +27,10 @@ use crate::terminal::output::Output;
 use crate::terminal::signals::Signals;
 use crate::terminal::wait_on;
 
+mod journal;
+
+use journal::Journal;
+
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kv watch cart/                              the keys that begin with cart/, then each change
@@ -61,6 +65,9 @@ const SAVE_EVERY: Duration = Duration::from_secs(1);
 
 /// How long the watch may take to stop after a signal.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
+
+/// The digest of a key that was printed, but not saved. It differs from that of a deleted key, and from those of values.
+const UNSAVED_DIGEST: u128 = 1;
 
 /// The state file. The prefix and the keys are base64.
 #[derive(Serialize, Deserialize)]
@@ -98,17 +105,18 @@ pub(crate) fn run(options: &WatchArguments, output: Output) -> Outcome<ExitCode>
 }
 
 async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
-    let (state, origin) = options.load()?;
+    let (mut state, origin) = options.load()?;
+    let mut journal = options.open_journal(&mut state)?;
     let client = connect(&options.connection, output).await?;
     options.check_origin(origin, &client.topology())?;
-    let save = |watch: &Watch| options.save(watch, &client.topology());
+    let save = |watch: &Watch, journal: &mut _| options.save(watch, &client.topology(), journal);
     let failed = |error| {
         explain::read(&format!("watch bucket {}", options.bucket), &error, &client.topology())
     };
     let mut watch = client
         .bucket_named(options.bucket.clone())
         .resume_watch(options.prefix.as_bytes().to_vec(), state);
-    save(&watch)?;
+    save(&watch, &mut journal)?;
     let (mut signals, mut due) = (Signals::watch()?, Instant::now() + SAVE_EVERY);
     let (mut is_saved, mut failing_since) = (true, None::<Instant>);
     let mut is_interrupted = false;
@@ -126,6 +134,9 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
             () = sleep_until(due) => {}
             event = next => {
                 let Ok(Some(event)) = event else { break event.map(drop) };
+                if let Some(journal) = &mut journal {
+                    journal.add(&event.key)?;
+                }
                 // If this fails, the state includes an event that was not printed, and must not be saved.
                 print(&event, client.topology().is_consensus(&options.bucket), output)?;
                 is_saved = false;
@@ -138,7 +149,7 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
         }
         let began = Instant::now();
         if !std::mem::replace(&mut is_saved, true) {
-            save(&watch)?;
+            save(&watch, &mut journal)?;
         }
         // Saving many keys takes at most a tenth of the time.
         due = began + SAVE_EVERY.max(began.elapsed() * 10);
@@ -155,7 +166,7 @@ async fn follow(options: &WatchArguments, output: Output) -> Outcome<ExitCode> {
             (error, since) => error.and(since),
         };
     };
-    save(&watch)?;
+    save(&watch, &mut journal)?;
     ended.map_err(failed)?;
     if options.once && is_interrupted {
         return Err(Failure::new(ExitCode::Unknown, "interrupted before the watch had caught up"));
@@ -198,6 +209,19 @@ impl WatchArguments {
         saved.and_then(decoded).ok_or_else(|| not_a_state(path))
     }
 
+    /// Adds the keys to `state` that a killed run has printed since its last save.
+    fn open_journal(&self, state: &mut BTreeMap<Key, u128>) -> Outcome<Option<Journal>> {
+        let Some(path) = &self.state else { return Ok(None) };
+        let Some(journal) = Journal::of(path)? else { return Ok(None) };
+        // Removing the state file starts a new watch.
+        if path.exists() {
+            for key in journal.read()? {
+                state.entry(key).or_insert(UNSAVED_DIGEST);
+            }
+        }
+        Ok(Some(journal))
+    }
+
     /// Refuses the state of another cluster. Its keys would be reported as deleted.
     fn check_origin(&self, saved: Option<Origin>, topology: &Topology) -> Outcome<()> {
         let (Some(saved), Some(path), false) = (saved, &self.state, self.other_cluster) else {
@@ -216,7 +240,12 @@ impl WatchArguments {
             .advise("After a failover, or if all nodes were replaced, add --other-cluster once."))
     }
 
-    fn save(&self, watch: &Watch, topology: &Topology) -> Outcome<()> {
+    fn save(
+        &self,
+        watch: &Watch,
+        topology: &Topology,
+        journal: &mut Option<Journal>,
+    ) -> Outcome<()> {
         let Some(path) = &self.state else { return Ok(()) };
         let digests =
             watch.state().iter().map(|(key, digest)| (base64(key.as_bytes()), *digest)).collect();
@@ -226,7 +255,8 @@ impl WatchArguments {
             digests,
             origin: Some(Origin::of(topology)),
         };
-        write_state(path, &serde_json::to_vec(&saved).expect("its keys are text"))
+        write_state(path, &serde_json::to_vec(&saved).expect("its keys are text"))?;
+        journal.as_mut().map_or(Ok(()), Journal::clear)
     }
 }
 

@@ -1,0 +1,67 @@
+//! The keys that a watch has printed since it last saved its state.
+//!
+//! The state is saved after its events. If the watch is killed in between, the state lacks a key that the reader has seen. Without this
+//! journal, the next run would not report that key's deletion. It is not synced, because a sync for each key would be slow.
+
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+
+use kvorum_protocol::Key;
+
+use crate::terminal::encoding::{base64, from_base64};
+use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{Target, beside, open_state};
+
+/// A file beside the state, with one key in base64 on each line. It exists only while it has keys.
+pub(super) struct Journal {
+    path: PathBuf,
+    file: Option<File>,
+}
+
+impl Journal {
+    /// `None` if the state is no regular file, such as `/dev/null`.
+    pub(super) fn of(state: &Path) -> Outcome<Option<Journal>> {
+        match Target::of(state).map_err(|error| Failure::file("write", state, &error))? {
+            Target::File(state) => {
+                Ok(Some(Journal { path: beside(&state, "printed"), file: None }))
+            }
+            Target::Stream(_) => Ok(None),
+        }
+    }
+
+    /// The keys that an earlier run has left.
+    pub(super) fn read(&self) -> Outcome<Vec<Key>> {
+        let Some(file) = open_state(&self.path)? else { return Ok(Vec::new()) };
+        let mut keys = Vec::new();
+        for line in BufReader::new(file).split(b'\n') {
+            let line = line.map_err(|error| Failure::file("read", &self.path, &error))?;
+            // The key of a torn line was never printed.
+            let Some(bytes) = from_base64(&line) else { continue };
+            keys.extend(Key::new(bytes).ok());
+        }
+        Ok(keys)
+    }
+
+    /// Records a key before it is printed.
+    pub(super) fn add(&mut self, key: &Key) -> Outcome<()> {
+        let unwritable = |error| Failure::file("write", &self.path, &error);
+        let file = match &mut self.file {
+            Some(file) => file,
+            None => self.file.insert(File::create(&self.path).map_err(unwritable)?),
+        };
+        let line = base64(key.as_bytes()) + "\n";
+        file.write_all(line.as_bytes()).map_err(unwritable)
+    }
+
+    /// Forgets the keys, once the saved state has them.
+    pub(super) fn clear(&mut self) -> Outcome<()> {
+        self.file = None;
+        match fs::remove_file(&self.path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(Failure::file("remove", &self.path, &error))
+            }
+            _ => Ok(()),
+        }
+    }
+}
