@@ -20,7 +20,7 @@ def equal_soon(read, expected, what):
     end = time.monotonic() + CONVERGES_S
     while (found := read()) != expected and time.monotonic() < end:
         time.sleep(0.1)
-    assert found == expected, what
+    assert found == expected, f"{what}: {found} instead of {expected}"
 
 
 class World:
