@@ -117,8 +117,11 @@ def test_kills_lose_no_object_and_leak_no_space():
             )
         finally:
             load.stop.set()
-        assert site.fragments() > 0
-        for key, possible in [item for worker in workers for item in worker.result().items()]:
+        written = [item for worker in workers for item in worker.result().items()]
+        # The load may have left no large object, and then the wait for zero fragments would prove nothing.
+        until(lambda: code(load.any().put_object, Bucket="load", Key="large", Body=content(1)) is None)
+        until(lambda: site.fragments() > 0)
+        for key, possible in [*written, ("large", {1})]:
             at = {"Bucket": "load", "Key": key}
             assert load.read(at) in possible, f"{key} has lost a write"
             until(lambda at=at: code(load.any().delete_object, **at) is None)
