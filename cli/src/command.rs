@@ -51,7 +51,7 @@ fn explain(answer: &clap::Error) -> ExitCode {
         std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
     let advice = help::advice(&words).filter(|_| answer.kind() == ErrorKind::InvalidSubcommand);
     if words.iter().any(|word| word == "--json") {
-        let failure = advice.into_iter().fold(Failure::usage(said.trim_end()), Failure::advise);
+        let failure = Failure::usage(said.trim_end()).advise_all(advice);
         output(Format::Json).failure(&failure);
     } else if let Some(advice) = advice {
         let first = said.lines().next().unwrap_or_default().trim_start_matches("error: ");

@@ -5,7 +5,7 @@
 //! - [`context`]: identifies the versions that a write replaces. [`session`]: read-your-writes and monotonic reads.
 //! - [`key`]: buckets, keys and stored records. [`large`]: erasure coding. [`about`]: value metadata.
 //! - [`message`]: requests and responses. [`codec`]: their encoding. [`frame`]: their framing.
-//! - [`rollup`]: common prefixes in listings. [`explain`]: diagnosis of stale replicas.
+//! - [`rollup`]: common prefixes in listings. [`explain`]: diagnosis of stale replicas. [`exposition`]: the text of metrics.
 //! - [`access`]: access tokens. [`certificate`]: certificate faults. [`text`]: lenient decoding of settings and secrets.
 //!
 //! An *owner* is a replica of a key, and *cluster time* is the wall-clock time on which most nodes agree.
@@ -18,6 +18,7 @@ pub mod certificate;
 pub mod codec;
 pub mod context;
 pub mod explain;
+pub mod exposition;
 pub mod frame;
 pub mod key;
 pub mod large;

@@ -78,7 +78,7 @@ fn failure(doing: &str, unchanged: &str, error: &OperationError, topology: &Topo
         _ => format!("cannot {doing}: {error}"),
     };
     let causes = causes(error, topology).into_iter();
-    with_details(causes.fold(Failure::new(code, message), Failure::advise), error)
+    with_details(Failure::new(code, message).advise_all(causes), error)
 }
 
 /// A line for each node that has failed, or the advice if the cluster is too small.

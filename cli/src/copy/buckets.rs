@@ -152,7 +152,8 @@ pub(super) async fn set_s3_configuration(
             Err(failure) if failure.code() == ExitCode::Conflict => {
                 find(target, &state).await?.ok_or(failure)?;
             }
-            created => drop(created?),
+            Err(failure) => return Err(failure),
+            Ok(_) => {}
         }
     }
     let put = target

@@ -131,7 +131,9 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     written?;
     let older = destination.persist(!left_out.is_empty()).map_err(unwritable)?;
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
-    if let Some(path) = file.filter(|_| output.is_json()) {
+    if output.is_json()
+        && let Some(path) = file
+    {
         let counts = json!({ "file": path.to_string_lossy(), "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
         output.report(&counts)?;
     }
@@ -293,7 +295,9 @@ impl Export {
             siblings.remove(place);
             self.leave_out(described, &key, &failure);
         }
-        self.keys += u64::from(!siblings.is_empty());
+        if !siblings.is_empty() {
+            self.keys += 1;
+        }
         self.values += siblings.len() as u64;
         self.progress.advance();
         Ok(())
@@ -362,7 +366,8 @@ impl Export {
 
     /// Records that a value of this key is not in the export.
     fn leave_out(&mut self, described: &Bucket, key: &Key, failure: &Failure) {
-        let (bucket, mut document) = (described.name.as_str(), get::failed(key, failure));
+        let bucket = described.name.as_str();
+        let mut document = get::failed(key, failure);
         if !self.output.is_json() {
             self.output
                 .remark(&format!("kv: left out {} of bucket {bucket}. {failure}", key_text(key)));

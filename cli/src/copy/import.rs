@@ -119,7 +119,8 @@ impl ImportArguments {
         });
         let default = || "default".parse().expect("a name");
         let bucket = self.buckets.first().cloned().unwrap_or_else(default);
-        let (key, value) = (self.key_column.clone(), self.value_column.clone());
+        let key = self.key_column.clone();
+        let value = self.value_column.clone();
         TableOptions { bucket, key, value, separator, blanks: self.blanks }
     }
 
@@ -227,7 +228,8 @@ fn takes_large_values(bucket: &Bucket, name: &str, line: u64) -> Outcome<()> {
     if bucket.settings.rule.is_plain() && has_copies {
         return Ok(());
     }
-    let (limit, bucket) = (units::bytes(INLINE_VALUE_BYTES as u64), &bucket.name);
+    let limit = units::bytes(INLINE_VALUE_BYTES as u64);
+    let bucket = &bucket.name;
     Err(Failure::usage(format!(
         "{name}: line {line}: the value exceeds the limit of {limit} in bucket {bucket}; nothing was written"
     ))
@@ -257,7 +259,8 @@ async fn prepare(
         |bucket: &&Bucket| options.buckets.is_empty() || options.buckets.contains(&bucket.name);
     let chosen: Vec<&Bucket> = told.iter().filter(is_chosen).collect();
     for bucket in &chosen {
-        let (name, rule) = (&bucket.name, bucket.settings.rule);
+        let name = &bucket.name;
+        let rule = bucket.settings.rule;
         if let Some(known) = find(name).filter(|known| known.settings.rule != rule) {
             let theirs = known.settings.rule.name();
             let message = format!(
@@ -317,7 +320,8 @@ impl Import {
             }
         });
         let mut writes: InFlight<Outcome<Done>> = InFlight::new();
-        let (mut wrong, mut feed) = (None, Feed::default());
+        let mut wrong = None;
+        let mut feed = Feed::default();
         while let Some(next) = wanted.recv().await {
             match next {
                 Err(line) => wrong = Some(line),
@@ -329,7 +333,9 @@ impl Import {
                 Ok(Item::Holds(wanted)) => {
                     let bytes = wanted.held.iter().map(memory).sum();
                     let write = self.key(wanted, &mut feed);
-                    writes.begin(bytes, write).await.into_iter().for_each(|ended| self.note(ended));
+                    for ended in writes.begin(bytes, write).await {
+                        self.note(ended);
+                    }
                 }
             }
             if self.tally.failures.len() >= FAULTS {
@@ -349,7 +355,8 @@ impl Import {
         feed: &mut Feed,
     ) -> impl Future<Output = Outcome<Done>> + Send + use<> {
         let Wanted { line, bucket, key, held } = wanted;
-        let (target, now_ms) = (Arc::clone(&self.buckets[&bucket]), self.client.time_ms());
+        let target = Arc::clone(&self.buckets[&bucket]);
+        let now_ms = self.client.time_ms();
         let mut values = Vec::new();
         for held in held {
             // The pieces of an expired value pass unread.
@@ -467,8 +474,7 @@ impl Tally {
         let failure =
             Failure::new(code, format!("{count} could not be imported, so the import stopped"));
         let failure = failure.detail("done", counts);
-        let failure =
-            wrong.iter().fold(failure, |failure, wrong| failure.advise(format!("{name}: {wrong}")));
+        let failure = failure.advise_all(wrong.iter().map(|wrong| format!("{name}: {wrong}")));
         // Print each cause only once. The cause is the part of the message after the line number.
         let mut causes = BTreeSet::new();
         let distinct = failures.iter().filter(|one| {

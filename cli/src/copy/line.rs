@@ -184,7 +184,8 @@ pub(crate) struct Held {
 impl Held {
     /// A value that was read in its stored form.
     pub(crate) fn of(value: &GetValue, large: Option<Fingerprint>, rule: MergeRule) -> Held {
-        let (stored, about) = (value.value.clone(), value.about.clone());
+        let stored = value.value.clone();
+        let about = value.about.clone();
         Held { stored, large, expires_at_ms: value.expires_at_ms, plain: rule.is_plain(), about }
     }
 

@@ -36,6 +36,7 @@ use crate::terminal::signals::Signals;
 
 mod bucket;
 mod losses;
+mod metrics;
 mod nodes;
 mod scan;
 mod state;
@@ -89,12 +90,10 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
     let patience = deadline(&options.connection);
     let (source, target) = connect_both(options, output).await?;
-    let (state, status) = (
-        State::open(&options.state, [&source, &target], options.overwrite)?,
-        Arc::new(Status::new(output)),
-    );
+    let state = State::open(&options.state, [&source, &target], options.overwrite)?;
+    let status = Arc::new(Status::new(output));
     let admin = match options.admin {
-        Some(address) => Some(status.clone().serve(address).await?),
+        Some(address) => Some(metrics::serve(status.clone(), address).await?),
         None => None,
     };
     let (stop, mut stopped) = mpsc::channel(1);
@@ -121,28 +120,8 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
         )),
     }
     let step = Step::measured(output, "Mirroring", 0);
-    let follow = async {
-        tokio::select! {
-            copied = mirror.watch_progress(&step) => return copied,
-            failure = mirror.follow_buckets() => return Err(failure),
-            () = signals.first() => {}
-        }
-        let asked = Instant::now();
-        tokio::select! {
-            drained = mirror.drain(asked) => return drained,
-            () = sleep(patience) => {}
-            () = signals.first() => {}
-        }
-        let behind =
-            status.behind(asked).unwrap_or_else(|| "the buckets could not be compared".into());
-        Err(Failure::new(
-            ExitCode::Unknown,
-            format!("The mirror stopped before the target had every change: {behind}."),
-        )
-        .advise("Start it again before you move applications to the target."))
-    };
     tokio::select! {
-        ended = follow => ended?,
+        ended = mirror.follow(&step, &mut signals) => ended?,
         Some(failure) = stopped.recv() => return Err(failure),
     }
     step.end(&status.summary());
@@ -176,7 +155,7 @@ async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Cli
 type Task = ([BucketSettings; 2], JoinSet<()>);
 
 /// The target's bucket of a name.
-enum Found {
+enum InTarget {
     Nothing,
     Copy(Bucket),
     /// The copy of an earlier bucket of that name.
@@ -200,6 +179,26 @@ struct Mirror<'a> {
 }
 
 impl Mirror<'_> {
+    /// Mirrors until `--once` is satisfied, or until a signal. After a signal, it first copies the changes that were made before it.
+    async fn follow(&self, step: &Step, signals: &mut Signals) -> Outcome<()> {
+        tokio::select! {
+            copied = self.watch_progress(step) => return copied,
+            failure = self.follow_buckets() => return Err(failure),
+            () = signals.first() => {}
+        }
+        let asked = Instant::now();
+        tokio::select! {
+            drained = self.drain(asked) => return drained,
+            () = sleep(deadline(&self.options.connection)) => {}
+            () = signals.first() => {}
+        }
+        let behind =
+            self.status.behind(asked).unwrap_or_else(|| "the buckets could not be compared".into());
+        let message = format!("The mirror stopped before the target had every change: {behind}.");
+        Err(Failure::new(ExitCode::Unknown, message)
+            .advise("Start it again before you move applications to the target."))
+    }
+
     /// Ends only with `--once`.
     async fn watch_progress(&self, step: &Step) -> Outcome<()> {
         while !(self.options.once && self.status.has_caught_up()) {
@@ -207,10 +206,8 @@ impl Mirror<'_> {
                 0,
                 format!("{}, lag {}", self.status.summary(), units::duration(self.status.lag())),
             );
-            if let Some(failure) = self
-                .status
-                .stuck_for(deadline(&self.options.connection))
-                .filter(|_| self.options.once)
+            if self.options.once
+                && let Some(failure) = self.status.stuck_for(deadline(&self.options.connection))
             {
                 return Err(Failure::new(
                     ExitCode::Unknown,
@@ -280,23 +277,21 @@ impl Mirror<'_> {
 
     /// Creates and changes the target's buckets, and keeps a task running for each. It checks all buckets before it changes any.
     async fn copy_buckets(&self) -> Outcome<()> {
-        let (began, wanted) = (Instant::now(), self.chosen_buckets().await?);
+        let began = Instant::now();
+        let wanted = self.chosen_buckets().await?;
         let pinned = pinned_names(&wanted);
         let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
         let found = try_join_all(checks).await?;
         self.state.save_members([&self.source, &self.target])?;
-        for (name, _) in self
-            .tasks
-            .borrow_mut()
-            .extract_if(.., |name, _| wanted.iter().all(|it| it.name != *name))
-        {
+        let is_gone = |name: &BucketName, _: &mut Task| wanted.iter().all(|it| it.name != *name);
+        for (name, _) in self.tasks.borrow_mut().extract_if(.., is_gone) {
             self.status.remove(&name);
         }
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             let mut target = match found {
-                Found::Copy(found) => found,
-                Found::Nothing => buckets::create(&self.target, source).await?,
-                Found::Outdated(outdated) => {
+                InTarget::Copy(found) => found,
+                InTarget::Nothing => buckets::create(&self.target, source).await?,
+                InTarget::Outdated(outdated) => {
                     self.tasks.borrow_mut().remove(&source.name);
                     buckets::delete(&self.target, pinned_name(&outdated)).await?;
                     buckets::create(&self.target, source).await?
@@ -317,20 +312,20 @@ impl Mirror<'_> {
         let is_known = |name: &BucketName| {
             self.state.knows(name) || remaining.iter().any(|it| it.name == *name)
         };
-        let may_go_on = !remaining.is_empty() || !self.tasks.borrow().is_empty();
-        match may_go_on && self.options.buckets.iter().all(is_known) {
+        let may_continue = !remaining.is_empty() || !self.tasks.borrow().is_empty();
+        match may_continue && self.options.buckets.iter().all(is_known) {
             true => Ok(remaining),
             false => export::chosen(&self.source, &self.options.buckets).await,
         }
     }
 
-    async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<Found> {
+    async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<InTarget> {
         let is_replaced = self.state.is_replaced(pinned)?;
         let found = match is_replaced {
             true => buckets::show(&self.target, &wanted.name).await?,
             false => buckets::find(&self.target, wanted).await?,
         };
-        let Some(found) = found else { return Ok(Found::Nothing) };
+        let Some(found) = found else { return Ok(InTarget::Nothing) };
         if !self.options.overwrite
             && !self.state.is_copy(&pinned_name(&found))?
             && !Mirror::range(&self.target, &wanted.name).is_empty().await?
@@ -342,24 +337,24 @@ impl Mirror<'_> {
             );
             return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
         }
-        if is_replaced { self.check_outdated(found).await } else { Ok(Found::Copy(found)) }
+        if is_replaced { self.check_outdated(found).await } else { Ok(InTarget::Copy(found)) }
     }
 
     /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.
-    async fn check_outdated(&self, outdated: Bucket) -> Outcome<Found> {
+    async fn check_outdated(&self, outdated: Bucket) -> Outcome<InTarget> {
         let name = &outdated.name;
         if self.options.overwrite {
-            return Ok(Found::Outdated(outdated));
+            return Ok(InTarget::Outdated(outdated));
         }
         let keys = Mirror::range(&self.target, name).count_up_to(GUARDED_DELETES).await?;
         let source = Mirror::range(&self.source, name);
-        if keys == GUARDED_DELETES || keys > 0 && source.cluster_looks_empty().await {
+        if keys == GUARDED_DELETES || (keys > 0 && source.cluster_looks_empty().await) {
             let what = format!(
                 "the source's bucket {name} was deleted and created again, and the target still has keys of the old one, so the mirror stopped instead of deleting them"
             );
             return Err(Failure::new(ExitCode::Refused, what).advise(format!("If the source has lost data, the target still has it. If the deletion is intended, run the mirror with --once --overwrite --bucket {name}.")));
         }
-        Ok(Found::Outdated(outdated))
+        Ok(InTarget::Outdated(outdated))
     }
 
     fn start_bucket(&self, source: &Bucket, pinned: &BucketName, target: Bucket) -> Outcome<()> {
@@ -367,18 +362,23 @@ impl Mirror<'_> {
             Mirror::range(&self.source, pinned),
             Mirror::range(&self.target, &pinned_name(&target)),
         ];
-        let (mut tasks, settings) =
-            (self.tasks.borrow_mut(), [source.settings.clone(), target.settings]);
+        let mut tasks = self.tasks.borrow_mut();
+        let settings = [source.settings.clone(), target.settings];
         if tasks.get(&source.name).is_none_or(|(running, _)| *running != settings) {
             let bucket = BucketMirror::new(
                 ranges,
                 settings.each_ref(),
                 self.options,
                 self.state.pairs(&source.name)?,
-                (self.nodes.clone(), self.status.clone()),
+                self.nodes.clone(),
+                self.status.clone(),
             )?;
             let stop = self.stop.clone();
-            let task = async move { drop(stop.send(Arc::new(bucket).run().await).await) };
+            let task = async move {
+                let failure = Arc::new(bucket).run().await;
+                // The receiver is gone if the mirror is ending already.
+                let _ = stop.send(failure).await;
+            };
             tasks.insert(source.name.clone(), (settings, JoinSet::from_iter([task])));
         }
         Ok(())

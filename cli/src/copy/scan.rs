@@ -20,6 +20,9 @@ pub(crate) const BATCH_KEYS: usize = 256;
 /// A batch ends at this size, and counts as at least this size, so that eight are in flight.
 const BATCH_BYTES: u64 = BYTES_IN_FLIGHT / 8;
 
+/// The digest of a key that does not exist.
+pub(crate) const ABSENT: u128 = 0;
+
 /// The pause before failed work is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -110,12 +113,13 @@ impl KeyRange {
 
     /// Counts the keys, and stops at `limit`.
     pub(crate) async fn count_up_to(&self, limit: usize) -> Outcome<usize> {
-        let (mut scan, mut count) = (self.scan(), 0);
+        let mut scan = self.scan();
+        let mut count = 0;
         while count < limit
             && let Some(key) = scan.peek().await?
         {
             // A replica may have missed the key's deletion.
-            if self.read_one(&key).await?.digest != 0 {
+            if self.read_one(&key).await?.digest != ABSENT {
                 count += 1;
             }
             scan.take(&key);
@@ -173,7 +177,9 @@ impl Scan {
 
     /// Takes the next key if it is this one.
     pub(crate) fn take(&mut self, key: &Key) -> Option<KeyDigest> {
-        self.items.front().filter(|it| it.key == *key)?;
+        if self.items.front()?.key != *key {
+            return None;
+        }
         self.items.pop_front()
     }
 }

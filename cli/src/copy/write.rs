@@ -177,7 +177,8 @@ impl<'a> KeyWrite<'a> {
 
     /// Merges a CRDT state or a timestamped value into the key. Returns false if it has expired.
     async fn join(&mut self, value: &Value) -> Outcome<bool> {
-        let (stored, expires_at_ms) = (value.stored.clone(), value.expires_at_ms);
+        let stored = value.stored.clone();
+        let expires_at_ms = value.expires_at_ms;
         let change = match self.rule() {
             MergeRule::LossyLww => Operation::Restore { stamped: stored, expires_at_ms },
             _ => Operation::Join { state: stored },

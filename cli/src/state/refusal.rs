@@ -161,6 +161,6 @@ pub(crate) const FORCED_RECOVERY: &str = "the remaining nodes continue without a
 impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Failure {
         let failure = Failure::new(refusal.code(), format!("{refusal}; nothing was changed"));
-        refusal.advice().into_iter().fold(failure, Failure::advise)
+        failure.advise_all(refusal.advice())
     }
 }

@@ -68,6 +68,17 @@ impl Failure {
         self
     }
 
+    /// Adds several lines of advice.
+    pub(crate) fn advise_all(
+        mut self,
+        lines: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Failure {
+        for line in lines {
+            self = self.advise(line);
+        }
+        self
+    }
+
     /// Puts `text` before the message.
     #[must_use]
     pub(crate) fn prefix(mut self, text: &str) -> Failure {

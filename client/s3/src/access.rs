@@ -65,8 +65,8 @@ impl Call {
         let known = gateway.catalog.known()?;
         let mut progress = tracked.lock();
         let token = progress.access_key.as_ref().and_then(|it| known.tokens.get(it).cloned());
-        let (headers, trailers) =
-            (std::mem::take(&mut progress.request_headers), progress.trailers.take());
+        let headers = std::mem::take(&mut progress.request_headers);
+        let trailers = progress.trailers.take();
         drop(progress);
         let gateway = Arc::clone(gateway);
         Ok((Call { gateway, headers, trailers, tracked, token, known }, request.input))
@@ -78,9 +78,13 @@ impl Call {
 
     pub(crate) async fn bucket(&self, name: &str, need: Need<'_>) -> S3Result<S3Bucket> {
         let bucket = self.gateway.catalog.bucket(name).await?;
+        if self.is_granted(name, need) {
+            return Ok(bucket);
+        }
+        if !self.gateway.options.public_acls {
+            return Err(self.denied());
+        }
         let by_acl = match need {
-            _ if self.is_granted(name, need) => return Ok(bucket),
-            _ if !self.gateway.options.public_acls => return Err(self.denied()),
             Need::See | Need::List(_) => Rights::READ,
             Need::Write(_) => Rights::WRITE,
             _ => return Err(self.denied()),

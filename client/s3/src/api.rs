@@ -34,7 +34,8 @@ macro_rules! calls {
         impl S3 for Hooks {
             $(async fn $call(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 let (call, input) = Call::of(&self.0, request)?;
-                let (known, tracked) = (Arc::clone(&call.known), call.tracked.clone());
+                let known = Arc::clone(&call.known);
+                let tracked = call.tracked.clone();
                 match $module::$call(call, input).await {
                     Ok(output) => Ok(S3Response::new(output)),
                     Err(error) => {

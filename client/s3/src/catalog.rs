@@ -137,41 +137,39 @@ impl Catalog {
     pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
         let state = client.bucket(STATE_BUCKET).expect("a bucket name");
         let wide_state = client.bucket(S3_STATE_BUCKETS[1]).expect("a bucket name");
-        let (poll_error, known, answered, refreshing, is_doubted, configurations) =
-            Default::default();
         let catalog = Catalog {
             client,
             state,
             wide_state,
-            poll_error,
-            known,
-            answered,
-            refreshing,
-            is_doubted,
-            configurations,
+            poll_error: Mutex::default(),
+            known: Mutex::default(),
+            answered: Mutex::default(),
+            refreshing: tokio::sync::Mutex::default(),
+            is_doubted: Notify::new(),
+            configurations: Mutex::default(),
         };
         catalog.poll().await?;
         catalog.confirm().await;
-        let created = match catalog.client.topology().is_consensus(catalog.state.name()) {
-            true => Ok(()),
-            false => catalog.create(catalog.state.name()).await,
-        };
-        match created {
-            Err(error) if error.refusal() != Some(&RequestError::BucketExists) => Err(error.into()),
-            _ => match catalog.client.topology().buckets.get(catalog.state.name()) {
-                Some(settings) if settings.rule != MergeRule::Consensus => {
-                    Err(StartError::StateBucket)
-                }
-                _ => Ok(catalog),
-            },
+        let name = catalog.state.name();
+        if !catalog.client.topology().is_consensus(name)
+            && let Err(error) = catalog.create(name).await
+            && error.refusal() != Some(&RequestError::BucketExists)
+        {
+            return Err(error.into());
         }
+        let rule = catalog.client.topology().buckets.get(name).map(|settings| settings.rule);
+        if rule.is_some_and(|rule| rule != MergeRule::Consensus) {
+            return Err(StartError::StateBucket);
+        }
+        Ok(catalog)
     }
 
     pub(crate) async fn create(&self, name: &BucketName) -> Result<(), OperationError> {
-        let settings = BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
-        let is_wide = name == self.wide_state.name();
-        let settings =
-            if is_wide { settings.with_n(WIDE_N).expect("a replication factor") } else { settings };
+        let mut settings =
+            BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
+        if name == self.wide_state.name() {
+            settings = settings.with_n(WIDE_N).expect("a replication factor");
+        }
         let made = self.client.create_bucket(name.clone(), settings).await?;
         self.client.await_bucket(name, made.buckets.first().map(|it| &it.settings)).await;
         self.refresh().await
@@ -290,7 +288,8 @@ impl Catalog {
             tokio::try_join!(self.client.gateway_tokens(), self.client.list_buckets())
                 .inspect_err(|error| *failure = Some((began, error.clone())))?;
         self.note_answer(began);
-        let (mut tokens, buckets) = (tokens.answer.tokens, buckets.answer.buckets);
+        let mut tokens = tokens.answer.tokens;
+        let buckets = buckets.answer.buckets;
         let mut known = lock(&self.known);
         // Without a catalog, tokens are never removed, and a node that does not list one merely lags.
         if !has_catalog(buckets.iter().map(|bucket| &bucket.settings)) {

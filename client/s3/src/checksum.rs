@@ -25,7 +25,13 @@ impl Algorithm {
         [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
 
     pub(crate) fn name(self) -> &'static str {
-        ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"][self as usize]
+        match self {
+            Self::Crc32 => "CRC32",
+            Self::Crc32c => "CRC32C",
+            Self::Crc64Nvme => "CRC64NVME",
+            Self::Sha1 => "SHA1",
+            Self::Sha256 => "SHA256",
+        }
     }
 
     pub(crate) fn named(name: &str) -> S3Result<Algorithm> {
@@ -97,19 +103,25 @@ impl Checksum {
         is_composite: bool,
         parts: &[(Option<Checksum>, u64)],
     ) -> Option<Checksum> {
-        let (mut composite, mut whole) = (Hasher::new(algorithm), 0);
+        let mut digests = Vec::new();
         for (part, length) in parts {
-            let bytes =
-                BASE64.decode(&part.as_ref().filter(|it| it.algorithm == algorithm)?.value).ok()?;
-            composite.update(&bytes);
-            if !is_composite {
-                let crc = bytes.iter().fold(0, |crc, byte| crc << 8 | u64::from(*byte));
-                whole = crc_fast::checksum_combine(algorithm.crc()?.0, whole, crc, *length);
-            }
+            let part = part.as_ref().filter(|it| it.algorithm == algorithm)?;
+            digests.push((BASE64.decode(&part.value).ok()?, *length));
         }
-        let value = match is_composite {
-            true => format!("{}-{}", composite.finish(), parts.len()),
-            false => BASE64.encode(&whole.to_be_bytes()[8 - algorithm.crc()?.1..]),
+        let value = if is_composite {
+            let mut hasher = Hasher::new(algorithm);
+            for (digest, _) in &digests {
+                hasher.update(digest);
+            }
+            format!("{}-{}", hasher.finish(), parts.len())
+        } else {
+            let (parameters, crc_bytes) = algorithm.crc()?;
+            let mut whole = 0;
+            for (digest, length) in &digests {
+                let crc = digest.iter().fold(0, |crc, byte| crc << 8 | u64::from(*byte));
+                whole = crc_fast::checksum_combine(parameters, whole, crc, *length);
+            }
+            BASE64.encode(&whole.to_be_bytes()[8 - crc_bytes..])
         };
         Some(Checksum { algorithm, value })
     }
@@ -194,13 +206,19 @@ impl Verifier {
         let expected = Checksum::announced(headers)?;
         let trailer =
             header(headers, "x-amz-trailer").map(|it| it.rsplit('-').next().unwrap_or(it));
-        let mut named =
-            Vec::from_iter(required.into_iter().chain(expected.as_ref().map(|it| it.algorithm)));
-        let wanted = header(headers, "x-amz-sdk-checksum-algorithm")
+        let mut named = Vec::from_iter(required);
+        if let Some(expected) = &expected {
+            named.push(expected.algorithm);
+        }
+        let preferred = header(headers, "x-amz-sdk-checksum-algorithm")
             .or(header(headers, "x-amz-checksum-algorithm"));
-        named.extend(
-            trailer.or(wanted.filter(|_| named.is_empty())).map(Algorithm::named).transpose()?,
-        );
+        if let Some(name) = trailer {
+            named.push(Algorithm::named(name)?);
+        } else if let Some(name) = preferred
+            && named.is_empty()
+        {
+            named.push(Algorithm::named(name)?);
+        }
         named.dedup();
         require!(
             named.len() < 2,
@@ -210,8 +228,9 @@ impl Verifier {
             named[1].name()
         );
         let algorithm = named.pop().unwrap_or(Algorithm::Crc64Nvme);
-        let (md5, hasher, expected_md5) =
-            (Md5::new(), Hasher::new(algorithm), expected_md5.transpose()?);
+        let md5 = Md5::new();
+        let hasher = Hasher::new(algorithm);
+        let expected_md5 = expected_md5.transpose()?;
         Ok(Verifier {
             md5,
             hasher,
@@ -228,10 +247,8 @@ impl Verifier {
     }
 
     pub(crate) fn finish(self, trailers: Option<HeaderMap>) -> S3Result<([u8; 16], Checksum)> {
-        let (md5, checksum) = (
-            self.md5.finalize(),
-            Checksum { algorithm: self.algorithm, value: self.hasher.finish() },
-        );
+        let md5 = self.md5.finalize();
+        let checksum = Checksum { algorithm: self.algorithm, value: self.hasher.finish() };
         let trailer = Checksum::announced(&trailers.unwrap_or_default())?;
         require!(
             trailer.is_some() || !self.has_trailer,

@@ -27,7 +27,8 @@ pub(crate) fn decode(header: &str) -> Option<String> {
 
 /// `=` begins a byte in hex, and `_` is a space.
 fn decode_q(text: &str) -> Option<Vec<u8>> {
-    let (mut bytes, mut rest) = (Vec::new(), text.bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.bytes();
     while let Some(byte) = rest.next() {
         bytes.push(match byte {
             b'_' => b' ',

@@ -103,20 +103,18 @@ impl Gateway {
             end.eq_ignore_ascii_case(domain).then_some(rest)
         };
         let rests = self.options.domains.iter().filter_map(before);
-        rests
-            .filter(|it| it.is_empty() || it.ends_with('.'))
-            .min_by_key(|it| it.len())?
-            .strip_suffix('.')
+        let subdomains = rests.filter(|rest| rest.is_empty() || rest.ends_with('.'));
+        // The longest matching domain counts. A domain alone names no bucket.
+        subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')
     }
 }
 
 impl S3Host for Hooks {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
-        Ok(self
-            .0
-            .bucket_in(host)
-            .into_iter()
-            .fold(VirtualHost::new(host), VirtualHost::with_bucket))
+        Ok(match self.0.bucket_in(host) {
+            Some(bucket) => VirtualHost::new(host).with_bucket(bucket),
+            None => VirtualHost::new(host),
+        })
     }
 }
 
@@ -218,11 +216,13 @@ impl Router {
         request: Request<Incoming>,
         peer: SocketAddr,
     ) -> HttpResponse {
-        let (began, tracked) = (Instant::now(), Tracked::default());
+        let began = Instant::now();
+        let tracked = Tracked::default();
         if !request.headers().contains_key("x-amz-copy-source") {
             return self.respond(request, peer, &tracked).await;
         }
-        let (router, shared) = (Arc::clone(self), tracked.clone());
+        let router = Arc::clone(self);
+        let shared = tracked.clone();
         let mut copy = Box::pin(async move { router.respond(request, peer, &shared).await });
         loop {
             if let Ok(response) = timeout(limits::KEEP_ALIVE, &mut copy).await {
@@ -241,7 +241,8 @@ impl Router {
         peer: SocketAddr,
         tracked: &Tracked,
     ) -> HttpResponse {
-        let (uri, length) = (request.uri().clone(), request.body().size_hint().exact());
+        let uri = request.uri().clone();
+        let length = request.body().size_hint().exact();
         let in_host =
             header(request.headers(), "host").and_then(|host| self.gateway.bucket_in(host));
         let arrival = Arrival {
@@ -259,10 +260,14 @@ impl Router {
         let result = self.route(request.map(Body::from), &arrival.bucket, tracked).await;
 
         let mut progress = std::mem::take(&mut *tracked.lock());
-        let result = progress.failure.take().map_or(result, Err);
+        let result = match progress.failure.take() {
+            Some(failure) => Err(failure),
+            None => result,
+        };
         let (mut response, error) =
             response::complete(&self.gateway, result, &mut progress, &arrival);
-        if misses_continue || !progress.is_read && length != Some(progress.received) {
+        let has_unread_body = !progress.is_read && length != Some(progress.received);
+        if misses_continue || has_unread_body {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let Arrival { began, id, peer, method, uri, bucket } = arrival;

@@ -9,6 +9,7 @@
 #![allow(clippy::disallowed_methods)] // A server has deadlines and starts tasks. The simulator does not use it.
 
 mod access;
+pub mod admin;
 mod api;
 mod catalog;
 mod checksum;

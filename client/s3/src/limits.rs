@@ -5,6 +5,10 @@ use std::time::Duration;
 /// Open connections. Further ones wait in the kernel's queue.
 pub(crate) const CONNECTIONS: usize = 1_024;
 
+/// Connections to an admin port, and the time that each may take. Scrapers are few, and each asks once.
+pub(crate) const ADMIN_CONNECTIONS: usize = 64;
+pub(crate) const ADMIN_WITHIN: Duration = Duration::from_secs(5);
+
 /// A connection's read buffer, which also bounds a request's headers. A smaller one costs more system calls in a large put.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
@@ -82,6 +86,10 @@ pub(crate) const PAGE: usize = 1_000;
 
 /// A key (S3).
 pub(crate) const KEY_BYTES: usize = 1_024;
+
+/// The tags of a bucket, and those of an object (S3).
+pub(crate) const BUCKET_TAGS: usize = 50;
+pub(crate) const OBJECT_TAGS: usize = 10;
 
 /// The list of an object's parts, which shares 4 KiB with its other metadata.
 pub(crate) const PART_LIST_BYTES: usize = 1_024;

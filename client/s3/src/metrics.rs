@@ -1,19 +1,32 @@
-//! The admin port: metrics in Prometheus's text format, and health checks.
+//! The gateway's metrics and health checks, which its admin port serves.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper::StatusCode;
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use s3s::HttpResponse;
+use kvorum_protocol::exposition::{Durations, Exposition, Kind};
 
 use crate::Gateway;
+use crate::admin::Page;
+use crate::catalog::lock;
 
-/// The upper bounds of the histogram's buckets, in seconds.
-const BOUNDS: [f64; 10] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 60.0];
+const MS: u64 = 1_000_000;
+
+/// The upper bounds of the histogram's buckets.
+const BOUNDS_NS: [u64; 10] = [
+    MS,
+    3 * MS,
+    10 * MS,
+    30 * MS,
+    100 * MS,
+    300 * MS,
+    1_000 * MS,
+    3_000 * MS,
+    10_000 * MS,
+    60_000 * MS,
+];
 
 #[derive(Default)]
 pub(crate) struct Metrics {
@@ -28,79 +41,68 @@ pub(crate) struct Metrics {
 #[derive(Default)]
 struct CallMetrics {
     by_status: BTreeMap<u16, u64>,
-    within: [u64; BOUNDS.len()],
-    seconds: f64,
+    by_duration: [u64; BOUNDS_NS.len() + 1],
+    sum_ns: u64,
 }
 
 impl Metrics {
     pub(crate) fn count(&self, call: &str, status: StatusCode, took: Duration) {
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        let (call, seconds) = (calls.entry(call.to_owned()).or_default(), took.as_secs_f64());
+        let took_ns = took.as_nanos() as u64;
+        let bucket = BOUNDS_NS.partition_point(|bound| *bound < took_ns);
+        let mut calls = lock(&self.calls);
+        let call = calls.entry(call.to_owned()).or_default();
         *call.by_status.entry(status.as_u16()).or_default() += 1;
-        call.seconds += seconds;
-        call.within
-            .iter_mut()
-            .zip(BOUNDS)
-            .for_each(|(count, bound)| *count += u64::from(seconds <= bound));
+        call.by_duration[bucket] += 1;
+        call.sum_ns = call.sum_ns.wrapping_add(took_ns);
     }
 
-    fn render(&self) -> Result<String, std::fmt::Error> {
-        let head = |name, kind, help| {
-            format!("# HELP kvorum_s3_{name} {help}\n# TYPE kvorum_s3_{name} {kind}\n")
-        };
-        let mut counts = head("requests_total", "counter", "Answered requests.");
-        let mut times = head("request_seconds", "histogram", "Time until the response's headers.");
-        for (call, metrics) in &*self.calls.lock().unwrap_or_else(PoisonError::into_inner) {
+    fn render(&self) -> String {
+        let mut out = Exposition::default();
+        let calls = lock(&self.calls);
+        out.family("kvorum_s3_requests_total", Kind::Counter, "Answered requests.");
+        for (call, metrics) in calls.iter() {
             for (status, count) in &metrics.by_status {
-                writeln!(
-                    counts,
-                    "kvorum_s3_requests_total{{call=\"{call}\",status=\"{status}\"}} {count}"
-                )?;
+                out.sample(&[("call", call), ("status", &status.to_string())], *count as f64);
             }
-            let (name, all) = ("kvorum_s3_request_seconds", metrics.by_status.values().sum());
-            for (bound, count) in
-                BOUNDS.iter().map(f64::to_string).zip(metrics.within).chain([("+Inf".into(), all)])
-            {
-                writeln!(times, "{name}_bucket{{call=\"{call}\",le=\"{bound}\"}} {count}")?;
-            }
-            writeln!(
-                times,
-                "{name}_sum{{call=\"{call}\"}} {}\n{name}_count{{call=\"{call}\"}} {all}",
-                metrics.seconds
-            )?;
         }
-        for (name, kind, help, value) in [
-            ("connections", "gauge", "Open connections.", &self.connections),
-            ("received_bytes_total", "counter", "Bytes of request bodies.", &self.received_bytes),
-            ("sent_bytes_total", "counter", "Bytes of objects sent to clients.", &self.sent_bytes),
-            ("expired_total", "counter", "Deletes and aborts by lifecycle rules.", &self.expired),
-            ("failed_sweeps_total", "counter", "Failed sweeps of a bucket.", &self.failed_sweeps),
-        ] {
-            writeln!(
-                counts,
-                "{}kvorum_s3_{name} {}",
-                head(name, kind, help),
-                value.load(Ordering::Relaxed)
-            )?;
+        out.family(
+            "kvorum_s3_request_seconds",
+            Kind::Histogram,
+            "Time until the response's headers.",
+        );
+        for (call, metrics) in calls.iter() {
+            let durations = Durations {
+                bounds_ns: &BOUNDS_NS,
+                counts: &metrics.by_duration,
+                sum_ns: metrics.sum_ns,
+            };
+            out.histogram(&[("call", call)], durations);
         }
-        Ok(counts + &times)
+        let open = self.connections.load(Ordering::Relaxed);
+        out.single("kvorum_s3_connections", Kind::Gauge, "Open connections.", open as f64);
+        let mut counter = |name, help, count: &AtomicU64| {
+            out.single(name, Kind::Counter, help, count.load(Ordering::Relaxed) as f64);
+        };
+        counter("kvorum_s3_received_bytes_total", "Bytes of request bodies.", &self.received_bytes);
+        counter(
+            "kvorum_s3_sent_bytes_total",
+            "Bytes of objects sent to clients.",
+            &self.sent_bytes,
+        );
+        counter("kvorum_s3_expired_total", "Deletes and aborts by lifecycle rules.", &self.expired);
+        counter("kvorum_s3_failed_sweeps_total", "Failed sweeps of a bucket.", &self.failed_sweeps);
+        out.finish()
     }
 }
 
-pub(crate) fn answer(gateway: &Gateway, path: &str) -> HttpResponse {
-    let (status, text) = match path {
-        "/metrics" => (StatusCode::OK, gateway.metrics.render().expect("a string takes any text")),
+pub(crate) fn page(gateway: &Gateway, path: &str) -> Page {
+    match path {
+        "/metrics" => Page::Found(gateway.metrics.render()),
+        "/healthz" => Page::Found("ok\n".into()),
         "/readyz" => match gateway.fault() {
-            Some(fault) => (StatusCode::SERVICE_UNAVAILABLE, fault + "\n"),
-            None => (StatusCode::OK, "ok\n".into()),
+            Some(fault) => Page::Unavailable(fault + "\n"),
+            None => Page::Found("ok\n".into()),
         },
-        "/healthz" => (StatusCode::OK, "ok\n".into()),
-        _ => (StatusCode::NOT_FOUND, "the pages are /metrics, /healthz and /readyz\n".into()),
-    };
-    let mut response = HttpResponse::new(text.into());
-    *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
-    response
+        _ => Page::Missing("the pages are /metrics, /healthz and /readyz\n"),
+    }
 }

@@ -154,22 +154,24 @@ pub(crate) fn parts(value: &GetValue) -> S3Result<Vec<(u64, Option<Checksum>)>> 
         );
         return Ok(Vec::new());
     };
-    let run = |run: &str| {
-        run.split_once('*').and_then(|(size, count)| {
-            Some(std::iter::repeat_n(size.parse().ok()?, count.parse().ok()?))
-        })
-    };
+    let sizes = runs.split(',').filter_map(sizes_in).flatten().take(limits::PARTS as usize);
     let algorithm = checksum(value).map(|it| it.algorithm);
     let mut sums = value.about.tag(PART_CHECKSUMS).into_iter().flat_map(|it| it.split(','));
-    let part = |size| {
-        (
-            size,
-            algorithm
-                .zip(sums.next())
-                .map(|(algorithm, it)| Checksum { algorithm, value: it.into() }),
-        )
-    };
-    Ok(runs.split(',').filter_map(run).flatten().take(limits::PARTS as usize).map(part).collect())
+    let mut parts = Vec::new();
+    for size in sizes {
+        let checksum = match (algorithm, sums.next()) {
+            (Some(algorithm), Some(sum)) => Some(Checksum { algorithm, value: sum.into() }),
+            _ => None,
+        };
+        parts.push((size, checksum));
+    }
+    Ok(parts)
+}
+
+/// Expands `SIZE*COUNT`.
+fn sizes_in(run: &str) -> Option<impl Iterator<Item = u64>> {
+    let (size, count) = run.split_once('*')?;
+    Some(std::iter::repeat_n(size.parse().ok()?, count.parse().ok()?))
 }
 
 /// Adds or replaces tags.

@@ -25,7 +25,7 @@ use crate::http::Router;
 use crate::memory::Memory;
 use crate::metrics::{self, Metrics};
 use crate::tls::Tls;
-use crate::{Gateway, Options, StartError, limits, sweep};
+use crate::{Gateway, Options, StartError, admin, limits, sweep};
 
 /// A gateway that has reached its cluster and opened its ports.
 pub struct Server {
@@ -67,29 +67,27 @@ impl Server {
     /// Serves until `stop` completes. Then it closes the ports, and gives the requests in flight 25 seconds to end.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let Server { gateway, listener, admin, mut tls } = self;
-        let (router, (stopping, stopped)) = (Arc::new(Router::new(&gateway)), watch::channel(()));
-        let (mut background, mut connections, mut probes) =
-            (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let router = Arc::new(Router::new(&gateway));
+        let mut background = JoinSet::new();
         let shared = Arc::clone(&gateway);
         background.spawn(async move { shared.catalog.follow().await });
         background.spawn(sweep::run(Arc::clone(&gateway)));
-        let connection = |peer, is_admin| Connection {
-            router: Arc::clone(&router),
-            stopped: stopped.clone(),
-            peer,
-            is_admin,
-        };
-        let (mut stop, mut reload) = (pin!(stop), interval(5 * limits::REFRESH));
+        let shared = Arc::clone(&gateway);
+        let pages = move |path: &str| metrics::page(&shared, path);
+        let admin_port = admin.map(|listener| background.spawn(admin::serve(listener, pages)));
+
+        // Dropping the sender tells the connections to end after their current request.
+        let (stopping, stopped) = watch::channel(());
+        let mut connections = JoinSet::new();
+        let mut stop = pin!(stop);
+        let mut reload = interval(5 * limits::REFRESH);
         loop {
             tokio::select! {
                 () = &mut stop => break,
                 Some(_) = connections.join_next() => {}
-                Some(_) = probes.join_next() => {}
-                Some((stream, peer)) = accept(Some(&listener)), if connections.len() < limits::CONNECTIONS => {
-                    connections.spawn(connection(peer, false).run(stream, tls.acceptor.clone()));
-                }
-                Some((stream, peer)) = accept(admin.as_ref()), if probes.len() < limits::CONNECTIONS / 16 => {
-                    probes.spawn(connection(peer, true).run(stream, None));
+                (stream, peer) = accept(&listener), if connections.len() < limits::CONNECTIONS => {
+                    let connection = Connection { router: Arc::clone(&router), stopped: stopped.clone(), peer };
+                    connections.spawn(connection.run(stream, tls.acceptor.clone()));
                 }
                 _ = reload.tick() => {
                     if let Err(error) = tls.load(gateway.options.tls.as_ref()) {
@@ -100,11 +98,13 @@ impl Server {
             }
             gateway.metrics.connections.store(connections.len() as u64, Ordering::Relaxed);
         }
-        drop((listener, admin, probes, stopping));
-        let _ = timeout(limits::STOP_PATIENCE, async {
-            while connections.join_next().await.is_some() {}
-        })
-        .await;
+        drop(listener);
+        drop(stopping);
+        if let Some(admin_port) = admin_port {
+            admin_port.abort();
+        }
+        let drained = async { while connections.join_next().await.is_some() {} };
+        let _ = timeout(limits::STOP_PATIENCE, drained).await;
     }
 }
 
@@ -112,24 +112,28 @@ impl Server {
 fn check_certificate(gateway: &Gateway, tls: &Tls) {
     let fault = tls.fault(gateway.now_ms());
     let before = std::mem::replace(&mut *lock(&gateway.certificate_fault), fault);
-    if let Some(fault) = fault.filter(|_| fault != before) {
+    if fault != before
+        && let Some(fault) = fault
+    {
         tracing::warn!(
             "the certificate of --tls-cert {fault}, so clients will refuse to connect; replace the file"
         );
     }
 }
 
+/// Also writes the actual port into `address`.
 async fn bind(address: &mut SocketAddr) -> Result<TcpListener, StartError> {
-    let bound = TcpListener::bind(*address).await.and_then(|it| Ok((it.local_addr()?, it)));
-    let (actual, listener) = bound.map_err(|error| StartError::Listen(*address, error))?;
-    *address = actual;
+    let asked = *address;
+    let failed = |error| StartError::Listen(asked, error);
+    let listener = TcpListener::bind(asked).await.map_err(failed)?;
+    *address = listener.local_addr().map_err(failed)?;
     Ok(listener)
 }
 
-async fn accept(listener: Option<&TcpListener>) -> Option<(TcpStream, SocketAddr)> {
+pub(crate) async fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
-        match listener?.accept().await {
-            Ok(accepted) => return Some(accepted),
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
             Err(error) => tracing::warn!(%error, "cannot accept a connection"),
         }
         sleep(limits::REFRESH).await;
@@ -140,14 +144,13 @@ struct Connection {
     router: Arc<Router>,
     stopped: watch::Receiver<()>,
     peer: SocketAddr,
-    is_admin: bool,
 }
 
 impl Connection {
     async fn run(mut self, mut stream: TcpStream, tls: Option<TlsAcceptor>) {
         let _ = stream.set_nodelay(true);
-        let ((mut reader, writer), idle) =
-            (stream.split(), self.router.gateway.options.idle_timeout);
+        let (mut reader, writer) = stream.split();
+        let idle = self.router.gateway.options.idle_timeout;
         // A download that is piped into another program may pause for longer than an upload.
         let io =
             tokio::io::join(&mut reader, TimedWriter { writer, patience: 3 * idle, stalled: None });
@@ -163,13 +166,12 @@ impl Connection {
     }
 
     async fn serve(&mut self, io: impl AsyncRead + AsyncWrite + Unpin) {
-        let (router, peer, is_admin) = (&self.router, self.peer, self.is_admin);
-        let service = service_fn(|request| async move {
-            Ok::<_, Infallible>(match is_admin {
-                true => metrics::answer(&router.gateway, request.uri().path()),
-                false => router.answer(request, peer).await,
-            })
-        });
+        let router = &self.router;
+        let peer = self.peer;
+        let service =
+            service_fn(
+                |request| async move { Ok::<_, Infallible>(router.answer(request, peer).await) },
+            );
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(router.gateway.options.idle_timeout);
         builder.max_buf_size(limits::BUFFER_BYTES).max_headers(limits::HEADERS);

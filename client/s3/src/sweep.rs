@@ -28,9 +28,8 @@ pub(crate) async fn run(gateway: Arc<Gateway>) {
     loop {
         let known = gateway.catalog.known().unwrap_or_default();
         for (name, bucket) in known.buckets.iter().filter(|(_, it)| it.is_consensus()) {
-            if let Err(error) =
-                (Sweep { gateway: &gateway, bucket, day_ms: day.as_millis() as u64 }).run().await
-            {
+            let sweep = Sweep { gateway: &gateway, bucket, day_ms: day.as_millis() as u64 };
+            if let Err(error) = sweep.run().await {
                 gateway.metrics.failed_sweeps.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(
                     bucket = name,
@@ -90,34 +89,36 @@ impl Sweep<'_> {
         let (Some(name), Some(newest)) = (object::name(&key), versions.first()) else {
             return Ok(());
         };
-        let (rules, keys) = (self.rules().await?, &self.bucket.keys);
+        let rules = self.rules().await?;
+        let keys = &self.bucket.keys;
         let current = if newest.is_marker { 0 } else { newest.revision() };
         for (age, version) in versions.iter().enumerate().rev() {
-            if !rules.iter().any(|rule| {
+            let is_due = rules.iter().any(|rule| {
                 selects(rule, name, &version.value)
                     && self.is_past(self.due_ms(rule, &versions, age))
-            }) {
+            });
+            if !is_due {
                 continue;
             }
-            let result = match version.revision() == current {
-                true => keys.delete(key.to_bytes()).if_revision(current).send().await,
-                false => {
-                    keys.edit_version(
-                        key.to_bytes(),
-                        version.revision(),
-                        VersionEdit::Remove,
-                        Some(current),
-                    )
+            let revision = version.revision();
+            let result = if revision == current {
+                keys.delete(key.to_bytes()).if_revision(current).send().await
+            } else {
+                keys.edit_version(key.to_bytes(), revision, VersionEdit::Remove, Some(current))
                     .await
-                }
             };
             match result {
-                Ok(_) => self.gateway.metrics.expired.fetch_add(1, Ordering::Relaxed),
+                Ok(_) => self.count_expired(),
+                // The key has changed, so the next sweep decides again.
                 Err(error) if error.refusal().is_some_and(RequestError::settles_retry) => break,
                 Err(error) => return Err(translate(error)),
-            };
+            }
         }
         Ok(())
+    }
+
+    fn count_expired(&self) {
+        self.gateway.metrics.expired.fetch_add(1, Ordering::Relaxed);
     }
 
     fn is_past(&self, due_ms: Option<u64>) -> bool {
@@ -136,9 +137,11 @@ impl Sweep<'_> {
             }
             (0, version) => expires_ms(rule, &version.value, self.day_ms),
             _ => {
-                let rule = rule.noncurrent_version_expiration.as_ref();
-                let rule =
-                    rule.filter(|it| age > it.newer_noncurrent_versions.unwrap_or(0) as usize)?;
+                let rule = rule.noncurrent_version_expiration.as_ref()?;
+                let kept = rule.newer_noncurrent_versions.unwrap_or(0) as usize;
+                if age <= kept {
+                    return None;
+                }
                 // The write time of an imported or restored successor is that of its original. A copy may also add a version beneath
                 // a successor that has long been here.
                 let successor = &versions[age - 1];
@@ -163,9 +166,13 @@ impl Sweep<'_> {
                 key.starts_with(&filter(rule).prefix.unwrap_or_default())
                     && self.is_past(due_ms(Some(begun_ms), days, self.day_ms))
             });
-            if is_due && Upload::named(&self.gateway.catalog, self.bucket, key, id)?.abort().await?
-            {
-                self.gateway.metrics.expired.fetch_add(1, Ordering::Relaxed);
+            if !is_due {
+                continue;
+            }
+            let was_open =
+                Upload::named(&self.gateway.catalog, self.bucket, key, id)?.abort().await?;
+            if was_open {
+                self.count_expired();
             }
         }
         Ok(())

@@ -62,7 +62,8 @@ impl Tls {
             }
             config => config?,
         };
-        (self.acceptor, self.certificate) = (Some(Arc::new(config).into()), Some(certificate));
+        self.acceptor = Some(Arc::new(config).into());
+        self.certificate = Some(certificate);
         Ok(())
     }
 

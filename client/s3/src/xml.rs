@@ -178,7 +178,8 @@ fn write_children(
     known: &[(Count, Element)],
     out: &mut String,
 ) -> S3Result<()> {
-    let (parent, mut counts) = (node.tag_name().name(), vec![0; known.len()]);
+    let parent = node.tag_name().name();
+    let mut counts = vec![0; known.len()];
     let names = || Vec::from_iter(known.iter().map(|(_, it)| format!("<{}>", it.name))).join(", ");
     for child in node.children() {
         if child.is_text() {

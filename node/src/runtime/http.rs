@@ -7,12 +7,19 @@
 //! The port serves a few connections at a time, each with one request and a deadline, so it cannot starve clients. Unauthenticated
 //! connections count as pending [`Handshakes`], and do not block authenticated ones.
 
+use std::convert::Infallible;
 use std::future::{Future, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::spawn_local;
@@ -23,7 +30,7 @@ use crate::readiness::{NodeCondition, Quorums, Unready};
 use crate::runtime::cluster::Snapshot;
 use crate::runtime::handicap;
 use crate::runtime::limits;
-use crate::runtime::metrics::{CONTENT_TYPE, expose};
+use crate::runtime::metrics;
 use crate::runtime::net::handshakes::{HandshakeSlot, Handshakes};
 use crate::runtime::net::transport;
 use crate::runtime::tls::Current;
@@ -137,31 +144,20 @@ impl Port {
     }
 }
 
-/// The first byte of a TLS handshake record (RFC 8446, 5.1).
-const TLS_HANDSHAKE: u8 = 22;
-
-/// Reads one request's head and answers it.
+/// Reads one request and answers it.
 async fn answer(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     driver: mpsc::Sender<Question>,
-) -> io::Result<()> {
-    let mut head = Vec::new();
-    // A TLS client sends nothing more until it gets a reply. An HTTP error shows it what is wrong.
-    while head.first() != Some(&TLS_HANDSHAKE)
-        && !head.windows(4).any(|window| window == b"\r\n\r\n")
-    {
-        if head.len() >= limits::ADMIN_HEAD_BYTES || stream.read_buf(&mut head).await? == 0 {
-            return Ok(());
-        }
-    }
-    let line = head.split(|byte| *byte == b'\r').next().unwrap_or_default();
-    stream.write_all(respond(&String::from_utf8_lossy(line), driver).await.as_bytes()).await?;
-    stream.shutdown().await
+) -> hyper::Result<()> {
+    let service = service_fn(|request: Request<Incoming>| {
+        let driver = driver.clone();
+        async move { Ok::<_, Infallible>(respond(request.method(), request.uri().path(), driver).await) }
+    });
+    let mut builder = http1::Builder::new();
+    // A script may close its half of the connection as soon as it has sent the request.
+    builder.half_close(true).keep_alive(false).max_buf_size(limits::ADMIN_HEAD_BYTES);
+    builder.auto_date_header(false).serve_connection(TokioIo::new(stream), service).await
 }
-
-const TEXT: &str = "text/plain; charset=utf-8";
-
-const PATHS: &str = "/metrics, /healthz, /readyz";
 
 /// The page that a request asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -171,63 +167,45 @@ enum Page {
     Readiness,
 }
 
-/// An error response: HTTP status and body.
-type Refusal = (&'static str, String);
-
-impl Page {
-    /// Parses a request line into the page and whether to send its body, which HEAD omits.
-    fn asked(line: &str) -> Result<(Page, bool), Refusal> {
-        let words: Vec<&str> = line.split(' ').collect();
-        let &[method, target, version] = &words[..] else {
-            return Err(("400 Bad Request", "this is not HTTP\n".to_owned()));
-        };
-        if !version.starts_with("HTTP/1.") {
-            return Err(("400 Bad Request", "only HTTP/1 is supported\n".to_owned()));
-        }
-        // A proxy may send an absolute URL.
-        let absolute = target.strip_prefix("http://").or(target.strip_prefix("https://"));
-        let target = absolute.map_or(target, |rest| rest.find('/').map_or("/", |at| &rest[at..]));
-        let page = match target.split('?').next().unwrap_or_default() {
-            "/metrics" => Page::Metrics,
-            "/healthz" => Page::Health,
-            "/readyz" => Page::Readiness,
-            _ => return Err(("404 Not Found", format!("available paths: {PATHS}\n"))),
-        };
-        match method {
-            "GET" => Ok((page, true)),
-            "HEAD" => Ok((page, false)),
-            _ => Err(("405 Method Not Allowed", "only GET and HEAD are supported\n".to_owned())),
-        }
-    }
-}
-
-async fn respond(line: &str, driver: mpsc::Sender<Question>) -> String {
-    let (page, with_body) = match Page::asked(line) {
-        Ok(asked) => asked,
-        Err((status, body)) => return written(status, TEXT, &body, !line.starts_with("HEAD ")),
+async fn respond(method: &Method, path: &str, driver: mpsc::Sender<Question>) -> Response<String> {
+    let page = match path {
+        "/metrics" => Page::Metrics,
+        "/healthz" => Page::Health,
+        "/readyz" => Page::Readiness,
+        _ => return text(StatusCode::NOT_FOUND, "available paths: /metrics, /healthz, /readyz\n"),
     };
+    if method != Method::GET && method != Method::HEAD {
+        let mut refusal = text(StatusCode::METHOD_NOT_ALLOWED, "only GET and HEAD are supported\n");
+        refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return refusal;
+    }
     let (question, told) = oneshot::channel();
-    let asked = driver.send(question).await.is_ok();
-    let Some(snapshot) = told.await.ok().filter(|_| asked) else {
-        return written("503 Service Unavailable", TEXT, "the node is stopping\n", with_body);
+    // If the driver has ended, the question is dropped, and `told` fails.
+    let _ = driver.send(question).await;
+    let Ok(snapshot) = told.await else {
+        return text(StatusCode::SERVICE_UNAVAILABLE, "the node is stopping\n");
     };
     match page {
-        Page::Metrics => written("200 OK", CONTENT_TYPE, &expose(&snapshot), with_body),
-        Page::Health => written("200 OK", TEXT, "ok\n", with_body),
+        Page::Metrics => {
+            response(StatusCode::OK, metrics::CONTENT_TYPE, metrics::expose(&snapshot))
+        }
+        Page::Health => text(StatusCode::OK, "ok\n"),
         Page::Readiness => match readiness(&snapshot) {
-            Ok(reason) => written("200 OK", TEXT, &reason, with_body),
-            Err(reason) => written("503 Service Unavailable", TEXT, &reason, with_body),
+            Ok(reason) => text(StatusCode::OK, &reason),
+            Err(reason) => text(StatusCode::SERVICE_UNAVAILABLE, &reason),
         },
     }
 }
 
-fn written(status: &str, kind: &str, body: &str, with_body: bool) -> String {
-    let allow = if status.starts_with("405") { "allow: GET, HEAD\r\n" } else { "" };
-    let length = body.len();
-    let body = if with_body { body } else { "" };
-    format!(
-        "HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {length}\r\n{allow}connection: close\r\n\r\n{body}"
-    )
+fn text(status: StatusCode, body: &str) -> Response<String> {
+    response(status, "text/plain; charset=utf-8", body.to_owned())
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: String) -> Response<String> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
 }
 
 /// Whether clients should be sent to this node, with a one-line reason.
@@ -331,8 +309,8 @@ mod tests {
                 }
             }
         };
-        let (answered, ()) = tokio::join!(answer(server, driver), drive);
-        answered.expect("written");
+        // A malformed request is an error for the server, which answers it nonetheless.
+        let _ = tokio::join!(answer(server, driver), drive);
         let mut text = String::new();
         client.read_to_string(&mut text).await.expect("text");
         text
@@ -344,7 +322,10 @@ mod tests {
         assert!(snapshot.starts_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain; version=0.0.4"));
         assert!(snapshot.contains("kvorum_build_info{version=\"0\""), "{snapshot}");
         let (head, body) = snapshot.split_once("\r\n\r\n").expect("a head");
-        assert!(head.contains(&format!("content-length: {}\r\n", body.len())), "{head}");
+        assert!(
+            head.lines().any(|line| line == format!("content-length: {}", body.len())),
+            "{head}"
+        );
         let healthy = ask(b"GET /healthz HTTP/1.0\r\n\r\n", true).await;
         assert!(healthy.ends_with("\r\n\r\nok\n"), "{healthy}");
     }
@@ -361,8 +342,7 @@ mod tests {
             ("POST /metrics HTTP/1.1", "405 Method Not Allowed"),
             ("get /healthz HTTP/1.1", "405 Method Not Allowed"),
             ("GET /healthz", "400 Bad Request"),
-            ("PRI * HTTP/2.0", "400 Bad Request"),
-            ("", "400 Bad Request"),
+            ("GET /healthz HTTP/3.0", "400 Bad Request"),
         ] {
             let answer = ask(format!("{line}\r\n\r\n").as_bytes(), true).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{line}: {answer}");
@@ -424,7 +404,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_head_without_an_end_is_not_gathered_for_ever() {
-        assert_eq!(ask(&[b'a'; 20_000], true).await, "");
+        let answer = ask(&[b'a'; 20_000], true).await;
+        assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
     }
 
     /// Node 1 with fresh credentials.
@@ -508,18 +489,17 @@ mod tests {
             };
             let mut written = Vec::new();
             let answered = answer(tokio::io::join(input, &mut written), driver);
-            runtime.block_on(async { tokio::join!(answered, drive) }).0.expect("written");
+            let _ = runtime.block_on(async { tokio::join!(answered, drive) });
             let text = String::from_utf8(written).expect("text");
             let Some((head, body)) = text.split_once("\r\n\r\n") else {
                 assert_eq!(text, "");
                 return None;
             };
-            let has_length = head.contains(&format!("content-length: {}\r\n", body.len()));
-            assert!(
-                head.starts_with("HTTP/1.1 ") && (has_length || input.starts_with(b"HEAD ")),
-                "{text}"
-            );
-            head.starts_with("HTTP/1.1 200").then_some(())
+            let has_length =
+                head.lines().any(|line| line == format!("content-length: {}", body.len()));
+            let is_head = input.trim_ascii_start().starts_with(b"HEAD ");
+            assert!(head.starts_with("HTTP/1.") && (has_length || is_head), "{text}");
+            (head.split(' ').nth(1) == Some("200")).then_some(())
         });
     }
 }

@@ -6,7 +6,6 @@
 //!
 //! **Invariant:** counting takes no lock and reads no clock on the request path. The store's threads use atomics.
 
-mod exposition;
 mod histogram;
 mod large_values;
 mod render;
@@ -18,7 +17,7 @@ use std::fs;
 use std::rc::Rc;
 use std::sync::Arc;
 
-pub(crate) use exposition::{CONTENT_TYPE, Exposition, Kind};
+pub(crate) use kvorum_protocol::exposition::{CONTENT_TYPE, Exposition, Kind};
 pub(crate) use large_values::{FragmentCounts, LargeValues};
 pub(crate) use render::expose;
 pub(crate) use requests::{Operation, RequestCounts};

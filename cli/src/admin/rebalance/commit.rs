@@ -93,7 +93,7 @@ pub(super) async fn run(
             Some(format!("{names} has already been declared lost. Run the same command again."));
     }
     let moved = operator.take("commit the plan", move_to(&planned.target)).await;
-    moved.map_err(|failure| named.into_iter().fold(failure, Failure::advise))?;
+    moved.map_err(|failure| failure.advise_all(named))?;
     operator.say_begun("committed")?;
     operator.end(document, true).await
 }

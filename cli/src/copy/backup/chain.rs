@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::copy::backup::repository::Repository;
 use crate::copy::disks::DiskIds;
+use crate::copy::scan::ABSENT;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// The version of the repository's format.
@@ -162,8 +163,9 @@ impl File {
 
     pub(super) async fn entries<T: Wire>(&self, repository: &Repository) -> Outcome<VecDeque<T>> {
         let content = self.read(repository).await?;
-        let (length, mut reader, mut entries) =
-            (content.len(), Reader::new(content), VecDeque::new());
+        let length = content.len();
+        let mut reader = Reader::new(content);
+        let mut entries = VecDeque::new();
         while reader.position() < length {
             entries.push_back(
                 T::read(&mut reader)
@@ -196,9 +198,11 @@ impl Parts {
 
     pub(super) async fn read(&self, repository: &Repository, part: &Part) -> Outcome<Bytes> {
         let file = self.file(part.hash);
-        Some(repository.read(&file).await?)
-            .filter(|bytes| is_part(bytes, part))
-            .ok_or_else(|| repository.damaged(&file, "holds another part"))
+        let bytes = repository.read(&file).await?;
+        if !is_part(&bytes, part) {
+            return Err(repository.damaged(&file, "holds another part"));
+        }
+        Ok(bytes)
     }
 }
 
@@ -254,19 +258,19 @@ impl Chain {
         for saved in self.saved() {
             let parts = saved.read_parts(&self.repository).await?;
             files.extend(parts.stored_by.keys().map(|hash| parts.file(ContentHash(*hash))));
-            files.extend(
-                saved
-                    .chunks
-                    .iter()
-                    .flat_map(|it| [&it.keys, &it.data])
-                    .chain(&saved.parts)
-                    .map(|it| it.name.clone()),
-            );
+            for Chunk { keys, data } in &saved.chunks {
+                files.extend([keys.name.clone(), data.name.clone()]);
+            }
+            if let Some(list) = &saved.parts {
+                files.push(list.name.clone());
+            }
         }
         for file in &files {
             match present.get(file) {
                 // A listing silently omits a file whose `stat` has failed, so only a read shows that it is missing.
-                None => drop(self.repository.read(file).await?),
+                None => {
+                    self.repository.read(file).await?;
+                }
                 // An interrupted copy of the repository leaves such files.
                 Some(0) => return Err(self.repository.damaged(file, "is empty")),
                 Some(_) => {}
@@ -318,25 +322,33 @@ impl Cursor {
                 while layer.keys.is_empty()
                     && let Some(Chunk { keys, data }) = layer.chunks.pop_front()
                 {
-                    (layer.keys, layer.unread) =
-                        (keys.entries(&self.repository).await?, Some(data));
+                    layer.keys = keys.entries(&self.repository).await?;
+                    layer.unread = Some(data);
                 }
             }
             // Of equal keys this picks the first, which is the newest.
             let next =
                 self.layers.iter().filter_map(|it| it.keys.front()).min_by_key(|(key, _)| key);
             let Some((key, digest)) = next.cloned() else { return Ok(None) };
-            if digest != 0 && key.as_bytes() >= &self.prefix[..] {
+            if digest != ABSENT && key.as_bytes() >= &self.prefix[..] {
                 return Ok(Some(key).filter(|it| it.as_bytes().starts_with(&self.prefix)));
             }
             self.take(&key);
         }
     }
 
-    /// Takes the next key if it is this one, and returns its digest; otherwise 0.
+    /// Takes the next key if it is this one, and returns its digest; otherwise [`ABSENT`].
     pub(super) fn take(&mut self, key: &Key) -> u128 {
-        let layers = self.layers.iter_mut().rev().filter(|it| it.is_at(key));
-        layers.filter_map(|it| it.keys.pop_front()).fold(0, |_, (_, newer)| newer)
+        let mut digest = ABSENT;
+        // From the oldest layer to the newest, whose digest counts.
+        for layer in self.layers.iter_mut().rev() {
+            if layer.is_at(key)
+                && let Some((_, newer)) = layer.keys.pop_front()
+            {
+                digest = newer;
+            }
+        }
+        digest
     }
 
     /// Like [`Cursor::take_entry`], but skips all lower keys first.
@@ -350,7 +362,7 @@ impl Cursor {
     /// Like [`Cursor::take`], with the key's values.
     pub(super) async fn take_entry(&mut self, key: Key) -> Outcome<(u128, KeyVersions)> {
         let Some(layer) = self.layers.iter_mut().find(|it| it.is_at(&key)) else {
-            return Ok((0, KeyVersions { key, versions: Vec::new() }));
+            return Ok((ABSENT, KeyVersions { key, versions: Vec::new() }));
         };
         if let Some(file) = layer.unread.take() {
             layer.data = Some(Reader::new(file.read(&self.repository).await?));

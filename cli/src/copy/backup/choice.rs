@@ -30,16 +30,16 @@ impl FromStr for Choice {
         if let Ok(number) = text.parse() {
             return Ok(Choice::Number(number));
         }
-        let (text, ends) = (text.replacen(' ', "T", 1), ["", "Z", ":59Z", "T23:59:59Z"]);
-        // The parser takes any character after the day for a `T`, even the sign of an offset.
-        let is_separated = text.as_bytes().get(10).is_none_or(|it| it.eq_ignore_ascii_case(&b'T'));
-        let time = ends
-            .iter()
-            .filter(|_| is_separated)
-            .find_map(|end| OffsetDateTime::parse(&format!("{text}{end}"), &Rfc3339).ok());
-        let seconds = time.and_then(|it| u64::try_from(it.unix_timestamp()).ok());
         let wrong = "write a backup's number, latest, or a time in UTC like 2030-01-31 or '2030-01-31 14:00'";
-        seconds.map(|it| Choice::By(it * 1_000 + 999)).ok_or(wrong)
+        let text = text.replacen(' ', "T", 1);
+        // The parser takes any character after the day for a `T`, even the sign of an offset.
+        if text.as_bytes().get(10).is_some_and(|it| !it.eq_ignore_ascii_case(&b'T')) {
+            return Err(wrong);
+        }
+        let completed = ["", "Z", ":59Z", "T23:59:59Z"].map(|end| format!("{text}{end}"));
+        let time = completed.iter().find_map(|it| OffsetDateTime::parse(it, &Rfc3339).ok());
+        let seconds = u64::try_from(time.ok_or(wrong)?.unix_timestamp()).map_err(|_| wrong)?;
+        Ok(Choice::By(seconds * 1_000 + 999))
     }
 }
 

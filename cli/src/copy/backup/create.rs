@@ -26,7 +26,7 @@ use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Source, Stored};
 use crate::copy::disks::{self, Disks, Loss};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{Batch, KeyRange, lower, retry};
+use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::{drop_expired, needs_versioning};
 use crate::copy::{GUARDED_DELETES, buckets, export, members};
 use crate::keys::in_flight::InFlight;
@@ -46,9 +46,6 @@ const CHAIN_BACKUPS: usize = 32;
 
 /// How long a failed run tries to remove its files.
 const CLEAN_UP_PATIENCE: Duration = Duration::from_secs(10);
-
-/// The digest of a key that does not exist.
-const ABSENT: u128 = 0;
 
 /// The backup fails if more keys of a bucket cannot be read.
 const LEFT_OUT_KEYS: usize = 10_000;
@@ -77,7 +74,8 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let patience = deadline(&options.connection);
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
-    let (began_ms, repository) = (client.time_ms(), options.location.create().await?);
+    let began_ms = client.time_ms();
+    let repository = options.location.create().await?;
     let named = BTreeSet::from_iter(options.buckets.iter().map(ToString::to_string));
     let scope = Scope {
         cluster: client.topology().cluster.clone(),
@@ -94,18 +92,15 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let statuses = statuses(&client, options.connection.timeout).await;
     warn_of_nodes(&client, &statuses, output);
     if options.buckets.is_empty() && found.token.is_some() && !output.is_json() {
-        let names = Vec::from_iter(buckets.iter().map(|it| it.name.as_str()));
-        output.remark(&format!(
-            "kv: backing up the buckets that the access token shows: {}",
-            names.join(", ")
-        ));
+        name_buckets(&buckets, output);
     }
 
     let mut backup = Backup::new(chain, number, options, output);
     let saving = async {
-        let saved = backup.save_all(&client, buckets, (&scope.prefix, options)).await?;
+        let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
         backup.check_missing_keys(&client, options).await?;
-        repository.check_written(number).await.map(|()| saved)
+        repository.check_written(number).await?;
+        Ok(saved)
     };
     let saved = match unless_overtaken(&repository, number, saving.await).await {
         Ok(saved) => saved,
@@ -115,12 +110,13 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         }
     };
     let Backup { chain, is_full, counts, progress, worst, .. } = backup;
+    let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
         number,
         is_full,
         scope,
-        base_began_ms: chain.manifests.first().filter(|_| !is_full).map(|it| it.began_ms),
+        base_began_ms: base.map(|it| it.began_ms),
         began_ms,
         ended_ms: client.time_ms(),
         members: members(&client),
@@ -135,6 +131,12 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         output.warn(&format!("the repository is in bucket {bucket} of the same cluster, and would be lost with it. Use another store."));
     }
     report(&manifest, worst, progress, output)
+}
+
+/// An access token may hide buckets, which the backup then silently lacks.
+fn name_buckets(buckets: &[Bucket], output: Output) {
+    let names = Vec::from_iter(buckets.iter().map(|it| it.name.as_str())).join(", ");
+    output.remark(&format!("kv: backing up the buckets that the access token shows: {names}"));
 }
 
 /// An unknown name is a mistake in the first backup. Later, that bucket has been deleted, which must not end the backups of the others.
@@ -180,15 +182,13 @@ fn report(
     if output.is_json() {
         output.report(&manifest.document())?;
     }
+    let Some(code) = worst else { return Ok(()) };
     let count = units::plural(manifest.left_out() as u64, "key");
-    worst.map_or(Ok(()), |code| {
-        Err(Failure::new(
-            code,
-            format!("Backup {number} is complete except for {count} that could not be read in full."),
-        )
+    let message =
+        format!("Backup {number} is complete except for {count} that could not be read in full.");
+    Err(Failure::new(code, message)
         .advise("Such a key has its intact versions and siblings. If there are none, it has its state from the previous backup, unless --no-reuse was given.")
         .advise("kv repair ls names lost values. kv backup prune keeps an older backup that has one."))
-    })
 }
 
 /// The number of the new backup, and the chain that it may use.
@@ -202,13 +202,16 @@ async fn previous(repository: &Repository, scope: &Scope, no_reuse: bool) -> Out
         if theirs == *scope {
             break;
         }
-        let prefix = Some(&theirs.prefix)
-            .filter(|it| !it.is_empty())
-            .map(|it| format!(" --prefix {}", quoted(it)));
-        let flags = String::from_iter(
-            theirs.buckets.iter().map(|it| format!(" --bucket {it}")).chain(prefix),
-        );
-        let flags = if flags.is_empty() { " all buckets and keys" } else { &flags };
+        let mut flags = String::new();
+        for bucket in &theirs.buckets {
+            flags += &format!(" --bucket {bucket}");
+        }
+        if !theirs.prefix.is_empty() {
+            flags += &format!(" --prefix {}", quoted(&theirs.prefix));
+        }
+        if flags.is_empty() {
+            flags += " all buckets and keys";
+        }
         return Err(Failure::usage(format!(
             "{} holds backups of cluster {}, with{flags}",
             repository.name, theirs.cluster
@@ -218,9 +221,12 @@ async fn previous(repository: &Repository, scope: &Scope, no_reuse: bool) -> Out
     let newest = numbers.last().copied().unwrap_or(0);
     let chain = async {
         let chain = Chain::read(repository, if no_reuse { 0 } else { newest }).await?;
-        chain.check_files(&repository.list_backups().await?).await.map(|_| chain)
+        chain.check_files(&repository.list_backups().await?).await?;
+        Ok(chain)
     };
-    Ok((newest + 1, unless_overtaken(repository, newest + 1, chain.await).await?))
+    let number = newest + 1;
+    let chain = unless_overtaken(repository, number, chain.await).await?;
+    Ok((number, chain))
 }
 
 /// Once another run has taken this number, a prune may remove the files that this run reads. That is not damage.
@@ -252,12 +258,11 @@ async fn check_source(
     if previous.members.is_disjoint(&members(client)) {
         return refuse("is of a cluster with other nodes".to_owned());
     }
-    for name in previous
-        .buckets
-        .iter()
-        .map(|it| &it.bucket.name)
-        .filter(|name| buckets.iter().all(|it| it.name != **name))
-    {
+    for saved in &previous.buckets {
+        let name = &saved.bucket.name;
+        if buckets.iter().any(|it| it.name == *name) {
+            continue;
+        }
         match client.show_bucket(name.clone()).await {
             Err(error) if error.class() == ErrorClass::Refused => {
                 return refuse(format!("has bucket {name}, which this access token cannot read"));
@@ -285,8 +290,8 @@ fn warn_of_nodes(client: &Client, statuses: &[(NodeId, Option<StatusDone>)], out
 }
 
 async fn commit(repository: &Repository, manifest: &Manifest, output: Output) -> Outcome<()> {
-    let (number, content) =
-        (manifest.number, Bytes::from(serde_json::to_vec(manifest).expect("its keys are text")));
+    let number = manifest.number;
+    let content = Bytes::from(serde_json::to_vec(manifest).expect("its keys are text"));
     let file = format!("manifests/{number}");
     match repository.create(&file, content.clone()).await {
         // The file is this run's own, but could not be synced.
@@ -351,13 +356,14 @@ impl Backup {
         &mut self,
         client: &Client,
         buckets: Vec<Bucket>,
-        (prefix, options): (&Bytes, &CreateArguments),
+        prefix: &Bytes,
+        options: &CreateArguments,
     ) -> Outcome<Vec<SavedBucket>> {
         let mut saved = Vec::new();
         // A name with its generation never reaches a later bucket of that name.
         for (pinned, bucket) in pinned_names(&buckets).into_iter().zip(buckets) {
-            let (name, before) =
-                (bucket.name.clone(), (self.counts, self.surviving_keys, self.worst));
+            let name = bucket.name.clone();
+            let before = (self.counts, self.surviving_keys, self.worst);
             let patience = deadline(&options.connection);
             let range = KeyRange {
                 client: client.clone(),
@@ -385,7 +391,8 @@ impl Backup {
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
     async fn check_missing_keys(&self, client: &Client, options: &CreateArguments) -> Outcome<()> {
         let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
-        let (mut before, number) = (previous.counts.keys, previous.number);
+        let mut before = previous.counts.keys;
+        let number = previous.number;
         if before <= self.surviving_keys || Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
@@ -416,7 +423,7 @@ impl Backup {
         if may_be_lost {
             what += ", and enough disks were replaced since then to lose writes";
         }
-        if is_emptied || may_be_lost && missing * 2 > before {
+        if is_emptied || (may_be_lost && missing * 2 > before) {
             return Err(Failure::new(ExitCode::Refused, format!("no backup was made: {what}"))
                 .advise(
                     "If the cluster has lost them, kv restore --existing keep brings them back.",
@@ -437,7 +444,9 @@ impl Backup {
             while let Some(key) = cursor.peek().await? {
                 let (_, mut entry) = cursor.take_entry(key).await?;
                 drop_expired(&mut entry.versions, now_ms);
-                count += u64::from(!entry.versions.is_empty());
+                if !entry.versions.is_empty() {
+                    count += 1;
+                }
             }
         }
         Ok(count)
@@ -471,8 +480,8 @@ impl Backup {
         range: KeyRange,
         reuses: bool,
     ) -> Outcome<SavedBucket> {
-        let [mut before, previous] =
-            [(); 2].map(|()| self.chain.cursor(&bucket.name, &range.prefix));
+        let mut before = self.chain.cursor(&bucket.name, &range.prefix);
+        let previous = self.chain.cursor(&bucket.name, &range.prefix);
         let s3_configuration =
             retry(range.patience, || buckets::s3_configuration(&range.client, &bucket)).await?;
         if s3_configuration.is_none() && self.had_s3_configuration(&bucket.name) {
@@ -487,14 +496,16 @@ impl Backup {
         };
         let mut draft =
             Draft { saved, keys: Vec::new(), data: Vec::new(), parts: BTreeSet::new(), previous };
-        let (mut scan, mut reads) = (range.scan(), InFlight::new());
+        let mut scan = range.scan();
+        let mut reads = InFlight::new();
         let source = Arc::new(Source::new(range, &self.chain, self.number, reuses).await?);
         loop {
             let mut batch = Batch::new();
             while batch.has_room()
                 && let Some(key) = lower(scan.peek().await?, before.peek().await?)
             {
-                let (listed, digest) = (scan.take(&key), before.take(&key));
+                let listed = scan.take(&key);
+                let digest = before.take(&key);
                 if !self.is_full && listed.as_ref().is_some_and(|it| it.digest == Some(digest)) {
                     self.counts.keys += 1;
                     self.surviving_keys += 1;
@@ -542,10 +553,14 @@ impl Backup {
                     self.leave_out(draft, nothing, vec![(name, failure)]).await?
                 }
             };
-            self.counts.keys += u64::from(digest != ABSENT);
+            if digest != ABSENT {
+                self.counts.keys += 1;
+            }
             let lasts = entry.versions.iter().any(|it| it.value.expires_at_ms.is_none());
             let survives = digest != ABSENT && before != ABSENT && (lasts || digest == before);
-            self.surviving_keys += u64::from(survives);
+            if survives {
+                self.surviving_keys += 1;
+            }
             self.progress.advance();
             let saved = if self.is_full { ABSENT } else { before };
             if digest == saved {
@@ -588,7 +603,9 @@ impl Backup {
                 return Err(failure);
             }
             self.output.warn(&format!("left out {name}. {failure}"));
-            self.worst = self.worst.filter(|it| *it == ExitCode::Damaged).or(Some(failure.code()));
+            if self.worst != Some(ExitCode::Damaged) {
+                self.worst = Some(failure.code());
+            }
         }
         let key = intact.key.clone();
         draft.saved.left_out.push(key.clone());

@@ -59,7 +59,8 @@ impl Location {
     }
 
     pub(super) async fn open(&self) -> Outcome<Repository> {
-        let (path, name) = (&self.repository, self.repository.display().to_string());
+        let path = &self.repository;
+        let name = self.repository.display().to_string();
         match self.url() {
             None => {
                 if let Err(error) = fs::read_dir(path) {

@@ -15,27 +15,27 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Step, Table, units};
 
 pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()> {
-    let columns = [
-        "backup",
-        "kind",
-        "began (UTC)",
-        "took",
-        "keys",
-        "changed",
-        "deleted",
-        "left out",
-        "stored",
-    ];
-    let mut table = Table::new(
-        &columns
-            .map(|it| (it, if columns[1..3].contains(&it) { Align::Left } else { Align::Right })),
-    );
-    let (mut documents, mut result) = (Vec::new(), Ok(()));
+    let mut table = Table::new(&[
+        ("backup", Align::Right),
+        ("kind", Align::Left),
+        ("began (UTC)", Align::Left),
+        ("took", Align::Right),
+        ("keys", Align::Right),
+        ("changed", Align::Right),
+        ("deleted", Align::Right),
+        ("left out", Align::Right),
+        ("stored", Align::Right),
+    ]);
+    let mut documents = Vec::new();
+    let mut result = Ok(());
     for number in repository.numbers().await? {
-        let read = Manifest::read(repository, number).await;
-        let Ok(manifest) = read else {
-            result = read.map(drop);
-            continue;
+        let manifest = match Manifest::read(repository, number).await {
+            Ok(manifest) => manifest,
+            Err(failure) => {
+                // The other backups are still listed.
+                result = Err(failure);
+                continue;
+            }
         };
         let Manifest {
             began_ms, ended_ms, counts: Counts { keys, changed, deleted, bytes }, ..
@@ -98,7 +98,8 @@ pub(super) async fn check(
         is_intact: false,
         previous_began_ms: None,
     };
-    let (mut intact, mut damaged) = (Vec::new(), Vec::new());
+    let mut intact = Vec::new();
+    let mut damaged = Vec::new();
     for number in numbers {
         let faults = check.faults.clone();
         check.backup(number, output).await?;
@@ -110,7 +111,11 @@ pub(super) async fn check(
             check.faults = faults;
             continue;
         }
-        if check.is_intact { &mut intact } else { &mut damaged }.push(number);
+        if check.is_intact {
+            intact.push(number);
+        } else {
+            damaged.push(number);
+        }
     }
     let document = json!({ "intact": intact, "damaged": damaged, "faults": check.faults });
     if damaged.is_empty() {
@@ -120,10 +125,9 @@ pub(super) async fn check(
         ExitCode::Damaged,
         format!("Damaged backups: {}. Intact: {}.", listed(&damaged), listed(&intact)),
     );
-    let failure =
-        check.faults.into_iter().fold(failure, Failure::advise).advise(
-            "kv backup create --full --no-reuse makes a new backup that needs no old file.",
-        );
+    let failure = failure
+        .advise_all(check.faults)
+        .advise("kv backup create --full --no-reuse makes a new backup that needs no old file.");
     Ok((document, Err(failure)))
 }
 
@@ -168,10 +172,8 @@ impl Check<'_> {
             let Some(parts) = self.note(saved.read_parts(repository).await)? else { continue };
             for chunk in &saved.chunks {
                 self.note(chunk.keys.entries::<(Key, u128)>(repository).await)?;
-                for entry in self
-                    .note(chunk.data.entries::<KeyVersions>(repository).await)?
-                    .unwrap_or_default()
-                {
+                let entries = self.note(chunk.data.entries::<KeyVersions>(repository).await)?;
+                for entry in entries.unwrap_or_default() {
                     for part in parts_of(&entry) {
                         let file = parts.file(part.hash);
                         if !self.parts.contains_key(&file) {

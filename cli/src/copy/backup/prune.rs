@@ -46,24 +46,30 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         repository.check_owner(newest)?;
     }
     let last_copy = oldest_with_last_copy(repository, &pruned, output).await?;
-    let (mut files, mut needed) = (repository.list_backups().await?, BTreeSet::new());
-    let (mut kept, mut chains) = (Vec::new(), 0);
+    let mut files = repository.list_backups().await?;
+    let mut needed = BTreeSet::new();
+    let mut kept = Vec::new();
+    let mut chains = 0;
     while let Some(&last) = pruned.last()
         && (chains < keep_full || last_copy.is_some_and(|number| number <= last))
     {
         // Nothing is removed unless the backups that stay have all their files.
         let chain = Chain::read(repository, last).await?;
         let checked = repository.unless_pruned(last, chain.check_files(&files).await).await;
-        needed.extend(checked.map_err(|failure| match chains {
-            0 => failure,
-            _ => failure.advise_only(format!(
-                "Nothing was removed. --keep-full {chains} keeps only the newer, complete backups."
-            )),
-        })?);
-        kept.splice(..0, pruned.drain(pruned.len().saturating_sub(chain.manifests.len())..));
+        match checked {
+            Ok(files) => needed.extend(files),
+            Err(failure) if chains == 0 => return Err(failure),
+            Err(failure) => {
+                return Err(failure.advise_only(format!(
+                    "Nothing was removed. --keep-full {chains} keeps only the newer, complete backups."
+                )));
+            }
+        }
+        let of_chain = pruned.split_off(pruned.len().saturating_sub(chain.manifests.len()));
+        kept = [of_chain, kept].concat();
         chains += 1;
     }
-    if !(pruned.is_empty() || dry_run || no_verify) {
+    if !pruned.is_empty() && !dry_run && !no_verify {
         let (_, verdict) = check(repository, Some(newest), output).await?;
         verdict.map_err(|it| it.advise("Nothing was removed."))?;
     }
@@ -76,11 +82,7 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         if let Some(&last) = pruned.last() {
             repository.mark_pruned(last, files.keys()).await?;
         }
-        let removals = stream::iter(files.keys())
-            .map(|file| repository.remove(file))
-            .buffer_unordered(REMOVALS);
-        removals.map_ok(|()| step.advance(1)).try_collect::<()>().await?;
-        (1..=newest).for_each(|number| repository.remove_leftovers(number));
+        remove(repository, files.keys(), newest, &step).await?;
     }
     let bytes = files.values().sum();
     step.end(&format!(
@@ -89,10 +91,28 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         units::bytes(bytes),
         kept[0]
     ));
-    match output.is_json() {
-        true => output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run })),
-        false => Ok(()),
+    if output.is_json() {
+        output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run }))?;
     }
+    Ok(())
+}
+
+/// Removes these files, and then what killed runs have left of the backups up to `newest`.
+async fn remove(
+    repository: &Repository,
+    files: impl Iterator<Item = &String>,
+    newest: u64,
+    step: &Step,
+) -> Outcome<()> {
+    let mut removals =
+        stream::iter(files).map(|file| repository.remove(file)).buffer_unordered(REMOVALS);
+    while removals.try_next().await?.is_some() {
+        step.advance(1);
+    }
+    for number in 1..=newest {
+        repository.remove_leftovers(number);
+    }
+    Ok(())
 }
 
 /// The oldest backup that must stay, because it has a value of a key that the newest one could not read in full.
@@ -102,7 +122,8 @@ async fn oldest_with_last_copy(
     output: Output,
 ) -> Outcome<Option<u64>> {
     let (newest, older) = numbers.split_last().expect("there is a backup");
-    let (newest, mut oldest) = (Chain::read(repository, *newest).await?, None);
+    let newest = Chain::read(repository, *newest).await?;
+    let mut oldest = None;
     for saved in newest.manifests[0].buckets.iter().filter(|it| !it.left_out.is_empty()) {
         let name = &saved.bucket.name;
         let mut open = entries(&newest, name, &saved.left_out).await?;
@@ -142,12 +163,16 @@ async fn oldest_with_last_copy(
             }
         }
     }
-    Ok(oldest.filter(|_| !Planted::LastCopyPruned.is_armed()))
+    if Planted::LastCopyPruned.is_armed() {
+        return Ok(None);
+    }
+    Ok(oldest)
 }
 
 /// What a backup has for these keys, which are in order.
 async fn entries(chain: &Chain, bucket: &BucketName, keys: &[Key]) -> Outcome<Vec<KeyVersions>> {
-    let (mut cursor, mut entries) = (chain.cursor(bucket, &Bytes::new()), Vec::new());
+    let mut cursor = chain.cursor(bucket, &Bytes::new());
+    let mut entries = Vec::new();
     for key in keys {
         entries.push(cursor.seek_entry(key.clone()).await?.1);
     }

@@ -82,8 +82,10 @@ impl Repository {
         };
         let cause = root_cause(error);
         let element = |name| Some(cause.split_once(name)?.1.split_once('<')?.0);
-        let cause = element("<Code>")
-            .map_or(cause.clone(), |code| format!("{code} {}", element("<Message>").unwrap_or("")));
+        let cause = match element("<Code>") {
+            Some(code) => format!("{code} {}", element("<Message>").unwrap_or("")),
+            None => cause.clone(),
+        };
         let failure = Failure::new(
             code,
             format!("cannot {doing} {}/{file}: {}", self.name, cause.trim_end()),
@@ -102,7 +104,9 @@ impl Repository {
         &self,
         send: impl Fn() -> F,
     ) -> Result<T, Error> {
-        let (mut failed_at, mut pause, mut attempts) = (None, FIRST_PAUSE, 0);
+        let mut failed_at = None;
+        let mut pause = FIRST_PAUSE;
+        let mut attempts = 0;
         loop {
             let error = match send().await {
                 Err(error) if self.directory.is_none() && may_pass(&error) => error,
@@ -327,7 +331,10 @@ impl Repository {
             }
         }
         // A prune always keeps a backup.
-        Ok((pruned + 1..=newest.max(pruned + u64::from(pruned > 0))).collect())
+        if pruned > 0 {
+            newest = newest.max(pruned + 1);
+        }
+        Ok((pruned + 1..=newest).collect())
     }
 
     /// Like [`Repository::numbers`], for commands that need a backup.
@@ -377,14 +384,15 @@ impl Repository {
         number: u64,
         unneeded: impl IntoIterator<Item = &String>,
     ) -> Outcome<()> {
-        let (file, mut unneeded) = (format!("pruned/{number}"), unneeded.into_iter());
+        let file = format!("pruned/{number}");
+        let mut unneeded = unneeded.into_iter();
         loop {
             let Err(error) = self.put(&file, Bytes::new(), PutMode::Overwrite).await else {
                 return Ok(());
             };
-            match unneeded.next().filter(|_| is_full(&error)) {
-                Some(other) => self.remove(other).await?,
-                None => return Err(self.failure("write", &file, &error)),
+            match unneeded.next() {
+                Some(other) if is_full(&error) => self.remove(other).await?,
+                _ => return Err(self.failure("write", &file, &error)),
             }
         }
     }
@@ -411,7 +419,9 @@ impl Repository {
             // This fails unless it is empty.
             let _ = fs::remove_dir(root.join(folder));
         }
-        self.directory.iter().for_each(|root| clean(root, &number.to_string()));
+        if let Some(root) = &self.directory {
+            clean(root, &number.to_string());
+        }
     }
 }
 
@@ -468,7 +478,11 @@ fn create_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
             refused.file.persist(path)?;
         }
     }
-    folder.ancestors().take(2).try_for_each(|it| File::open(it)?.sync_all())
+    // The folder may be new too, so its parent is synced as well.
+    for directory in folder.ancestors().take(2) {
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
 }
 
 /// The backup under whose number a file is stored; `None` for manifests, markers and the files of other programs.

@@ -11,7 +11,7 @@ use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use kvorum_client::Client;
 use kvorum_protocol::message::{Bucket, KeyState};
-use kvorum_protocol::{BucketName, Versioning};
+use kvorum_protocol::{BucketName, Key, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
@@ -20,7 +20,7 @@ use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
 use crate::copy::buckets;
 use crate::copy::planted::Planted;
-use crate::copy::scan::{Batch, KeyRange, lower};
+use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
@@ -115,15 +115,12 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         targets.push(restore.prepare(saved, found).await?);
     }
 
-    let (mut progress, mut tally) = (
-        KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total)),
-        Tally { backup, ..Tally::default() },
-    );
+    let mut progress =
+        KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total));
+    let mut tally = Tally { backup, ..Tally::default() };
     for (saved, target) in chosen.iter().zip(targets) {
-        tally.left_out +=
-            saved.left_out.iter().filter(|it| it.as_bytes().starts_with(&restore.prefix)).count()
-                as u64;
-        let written = restore.write(saved, &target, (&mut progress, &mut tally)).await;
+        tally.left_out += restore.left_out(saved).count() as u64;
+        let written = restore.write(saved, &target, &mut progress, &mut tally).await;
         if let Err(failure) = repository.unless_pruned(backup, written).await {
             tally.failures.push(failure);
             break;
@@ -184,6 +181,11 @@ impl Restore<'_> {
         }
     }
 
+    /// The chosen keys that the backup could not read in full.
+    fn left_out<'a>(&'a self, saved: &'a SavedBucket) -> impl Iterator<Item = &'a Key> {
+        saved.left_out.iter().filter(|key| key.as_bytes().starts_with(&self.prefix))
+    }
+
     fn existing(&self) -> Existing {
         self.options.existing.unwrap_or(Existing::Replace)
     }
@@ -197,9 +199,9 @@ impl Restore<'_> {
         let Some(found) = buckets::find(&self.client, &self.wanted(saved)).await? else {
             return Ok(None);
         };
-        let [ours, theirs] =
-            [&saved.bucket, &found].map(|it| it.settings.versioning() != Versioning::Off);
-        if ours && !theirs && !self.replaces_bucket() {
+        let needs_versioning = saved.bucket.settings.versioning() != Versioning::Off;
+        let has_versioning = found.settings.versioning() != Versioning::Off;
+        if needs_versioning && !has_versioning && !self.replaces_bucket() {
             return Err(Failure::usage(format!(
                 "the backup has versions, but bucket {} has no versioning; nothing was written",
                 found.name
@@ -240,28 +242,27 @@ impl Restore<'_> {
     /// Reads all files that the restore needs, and counts its keys.
     async fn check_files(&self, chosen: &[&SavedBucket]) -> Outcome<u64> {
         let output = self.output;
-        let (mut progress, mut keys) = (
-            KeyProgress::begin(
-                output,
-                "Checking the backup",
-                Some(self.chain.manifests[0].counts.keys),
-            ),
-            0,
+        let mut progress = KeyProgress::begin(
+            output,
+            "Checking the backup",
+            Some(self.chain.manifests[0].counts.keys),
         );
-        for SavedBucket { bucket: Bucket { name, .. }, left_out, .. } in chosen {
-            for key in left_out.iter().filter(|it| it.as_bytes().starts_with(&self.prefix)) {
+        let mut keys = 0;
+        for saved in chosen {
+            let name = &saved.bucket.name;
+            for key in self.left_out(saved) {
                 output.warn(&format!("{} of bucket {name} could not be read in full for this backup. It lacks a version or sibling, or has an older state or none.", key_text(key)));
             }
-            let (parts, mut cursor, mut checked) = (
-                self.chain.parts(name).await?,
-                self.chain.cursor(name, &self.prefix),
-                BTreeSet::new(),
-            );
+            let parts = self.chain.parts(name).await?;
+            let mut cursor = self.chain.cursor(name, &self.prefix);
+            let mut checked = BTreeSet::new();
             while let Some(key) = cursor.peek().await? {
-                for part in parts_of(&cursor.take_entry(key).await?.1)
-                    .filter(|it| checked.insert(it.hash.0))
-                {
-                    progress.carry(parts.read(&self.chain.repository, part).await?.len());
+                let (_, entry) = cursor.take_entry(key).await?;
+                for part in parts_of(&entry) {
+                    if checked.insert(part.hash.0) {
+                        let bytes = parts.read(&self.chain.repository, part).await?;
+                        progress.carry(bytes.len());
+                    }
                 }
                 keys += 1;
                 progress.advance();
@@ -301,10 +302,8 @@ impl Restore<'_> {
             return Ok(());
         };
         // A copy under another name must not become public, or expire its objects.
-        let wanted = saved
-            .s3_configuration
-            .clone()
-            .filter(|_| takes_settings && bucket.name == saved.bucket.name);
+        let takes_configuration = takes_settings && bucket.name == saved.bucket.name;
+        let wanted = if takes_configuration { saved.s3_configuration.clone() } else { None };
         match wanted {
             Some(wanted) if wanted.is_empty() && Planted::AbsenceNotRestored.is_armed() => {}
             Some(wanted) if wanted != found => {
@@ -323,17 +322,18 @@ impl Restore<'_> {
     }
 
     async fn copier(&self, saved: &SavedBucket, bucket: &Bucket) -> Outcome<Copier> {
-        let source =
-            Arc::new((self.chain.parts(&saved.bucket.name).await?, self.chain.repository.clone()));
+        let files = Arc::new(self.chain.parts(&saved.bucket.name).await?);
+        let repository = self.chain.repository.clone();
         let large_values = LargeValues::new(move |_, value| {
-            let (source, parts) =
-                (source.clone(), value.large.clone().map_or(Vec::new(), |it| it.parts));
-            stream::iter(parts)
-                .then(move |part| {
-                    let source = source.clone();
-                    async move { source.0.read(&source.1, &part).await }
-                })
-                .boxed()
+            let parts = value.large.clone().map_or(Vec::new(), |it| it.parts);
+            let files = files.clone();
+            let repository = repository.clone();
+            let read = move |part| {
+                let files = files.clone();
+                let repository = repository.clone();
+                async move { files.read(&repository, &part).await }
+            };
+            stream::iter(parts).then(read).boxed()
         });
         Ok(Copier::new(
             self.range(bucket),
@@ -347,14 +347,13 @@ impl Restore<'_> {
         &self,
         saved: &SavedBucket,
         bucket: &Bucket,
-        (progress, tally): (&mut KeyProgress, &mut Tally),
+        progress: &mut KeyProgress,
+        tally: &mut Tally,
     ) -> Outcome<()> {
         let copier = Arc::new(self.copier(saved, bucket).await?);
-        let (mut cursor, mut scan, mut writes) = (
-            self.chain.cursor(&saved.bucket.name, &self.prefix),
-            copier.target.range.scan(),
-            InFlight::new(),
-        );
+        let mut cursor = self.chain.cursor(&saved.bucket.name, &self.prefix);
+        let mut scan = copier.target.range.scan();
+        let mut writes = InFlight::new();
         loop {
             let mut batch = Batch::new();
             while batch.has_room()
@@ -363,7 +362,9 @@ impl Restore<'_> {
                 let is_listed = scan.take(&key).is_some();
                 let (digest, mut entry) = cursor.take_entry(key).await?;
                 drop_expired(&mut entry.versions, self.client.time_ms());
-                tally.expired += u64::from(digest != 0 && entry.versions.is_empty());
+                if digest != ABSENT && entry.versions.is_empty() {
+                    tally.expired += 1;
+                }
                 let is_left_out = saved.left_out.binary_search(&entry.key).is_ok();
                 let deletes = self.options.delete && is_listed && !is_left_out;
                 if deletes || !entry.versions.is_empty() {
@@ -377,13 +378,10 @@ impl Restore<'_> {
             if batch.items.is_empty() {
                 break;
             }
-            for done in writes
-                .begin(
-                    batch.weight(),
-                    write_batch(copier.clone(), batch.items, self.options.existing.is_none()),
-                )
-                .await
-            {
+            let weight = batch.weight();
+            let target_is_empty = self.options.existing.is_none();
+            let write = write_batch(copier.clone(), batch.items, target_is_empty);
+            for done in writes.begin(weight, write).await {
                 tally.add(done, progress)?;
             }
         }
@@ -400,15 +398,11 @@ async fn write_batch(
     mut keys: Vec<Wanted>,
     is_empty: bool,
 ) -> Vec<(Wanted, Outcome<Written>)> {
-    let found = match is_empty {
-        true => vec![Ok(KeyState::default()); keys.len()],
-        false => {
-            copier
-                .target
-                .range
-                .read(&Vec::from_iter(keys.iter().map(|it| it.entry.key.clone())))
-                .await
-        }
+    let found = if is_empty {
+        vec![Ok(KeyState::default()); keys.len()]
+    } else {
+        let names = Vec::from_iter(keys.iter().map(|it| it.entry.key.clone()));
+        copier.target.range.read(&names).await
     };
     for (wanted, found) in keys.iter_mut().zip(found) {
         wanted.found = found.ok();
@@ -453,7 +447,9 @@ impl Tally {
                 }
             }
             progress.advance();
-            parts_of(&entry).for_each(|part| progress.carry(part.length as usize));
+            for part in parts_of(&entry) {
+                progress.carry(part.length as usize);
+            }
         }
         Ok(())
     }
@@ -470,13 +466,9 @@ impl Tally {
                 ExitCode::Unknown,
                 format!("The restore is incomplete. Run it again{again}."),
             );
-            let causes = self
-                .failures
-                .iter()
-                .map(Failure::message)
-                .chain(last.advice().iter().map(String::as_str));
-            return Err(causes
-                .fold(stopped, Failure::advise)
+            return Err(stopped
+                .advise_all(self.failures.iter().map(Failure::message))
+                .advise_all(last.advice())
                 .detail("done", serde_json::json!(self)));
         }
         let others = [
@@ -485,15 +477,13 @@ impl Tally {
             (self.deleted, "deleted"),
             (self.expired, "had expired"),
         ];
-        let others = others
-            .iter()
-            .filter(|(count, _)| *count > 0)
-            .map(|(count, what)| format!(", {} {what}", units::count(*count)));
-        progress.end(&format!(
-            "{} written{}",
-            units::plural(self.written, "key"),
-            String::from_iter(others)
-        ));
+        let mut summary = format!("{} written", units::plural(self.written, "key"));
+        for (count, what) in others {
+            if count > 0 {
+                summary += &format!(", {} {what}", units::count(count));
+            }
+        }
+        progress.end(&summary);
         if output.is_json() {
             output.report(self)?;
         }

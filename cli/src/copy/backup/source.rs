@@ -51,7 +51,8 @@ impl Source {
         number: u64,
         resumes: bool,
     ) -> Outcome<Source> {
-        let (repository, bucket) = (chain.repository.clone(), range.bucket.plain().into_owned());
+        let repository = chain.repository.clone();
+        let bucket = range.bucket.plain().into_owned();
         let stored_by = chain.parts(&bucket).await?.stored_by;
         let leftovers = match resumes {
             true => repository.list(&Parts::folder(&bucket, number)).await?,
@@ -98,7 +99,9 @@ impl Source {
                 Some(state) => state,
                 None => self.range.read_one(key).await?,
             };
-            let (count, mut versions, mut lost) = (state.versions.len(), Vec::new(), Vec::new());
+            let count = state.versions.len();
+            let mut versions = Vec::new();
+            let mut lost = Vec::new();
             for version in state.versions {
                 match retry(self.range.patience, || self.store_parts(key, &version.value)).await {
                     Err(failure) if failure.code() == ExitCode::Conflict => continue 'attempts,
@@ -129,7 +132,8 @@ impl Source {
     }
 
     async fn store_parts(&self, key: &Key, value: &GetValue) -> Outcome<()> {
-        let (Some(manifest), mut end) = (&value.large, 0) else { return Ok(()) };
+        let Some(manifest) = &value.large else { return Ok(()) };
+        let mut end = 0;
         for part in &manifest.parts {
             let range = end..end + u64::from(part.length);
             end = range.end;

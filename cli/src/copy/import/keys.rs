@@ -83,7 +83,8 @@ impl Keys {
     /// # Errors
     /// Some lines are invalid. The failure lists each cause once.
     pub(crate) fn check(self, name: &str) -> Outcome<Checked> {
-        let (mut checked, mut wrong) = (Checked::default(), Vec::new());
+        let mut checked = Checked::default();
+        let mut wrong = Vec::new();
         for read in self {
             match read {
                 Ok(Item::Holds(Wanted { line, held, .. })) => {

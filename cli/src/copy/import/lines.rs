@@ -91,7 +91,9 @@ impl<R: BufRead> Lines<R> {
         }
         let line = self.put_back.take().map_or_else(|| self.read(), Ok);
         let line = line.map_err(|error| self.stop(self.number + 1, error.to_string()))?;
-        self.number += u64::from(!line.is_empty());
+        if !line.is_empty() {
+            self.number += 1;
+        }
         Ok(Some(line).filter(|line| !line.is_empty()))
     }
 

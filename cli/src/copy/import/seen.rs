@@ -40,8 +40,8 @@ impl Seen {
             return Ok(self.memory.insert(hash, line));
         }
         if self.room == 0 {
-            let (file, keys) =
-                (tempfile::tempfile()?, (2 * self.memory_keys as u64) << self.tables.len());
+            let file = tempfile::tempfile()?;
+            let keys = (2 * self.memory_keys as u64) << self.tables.len();
             file.set_len(2 * keys * SLOT_BYTES)?;
             self.tables.push((file, 2 * keys));
             self.room = keys;

@@ -50,7 +50,9 @@ impl<R: BufRead> Source<R> {
         let mut lines = Lines::new(input);
         let first = lines.next_filled()?;
         let is_export = first.as_deref().is_some_and(begins_object);
-        first.into_iter().for_each(|first| lines.put_back(first));
+        if let Some(first) = first {
+            lines.put_back(first);
+        }
         Ok(match is_export {
             true => Source::Export(Export::open(lines, shows)?),
             false => Source::Table(Table::open(lines, options)?),
@@ -112,7 +114,8 @@ impl<R: BufRead> Export<R> {
     fn next(&mut self) -> Option<Result<Item, Wrong>> {
         let item = self.item().transpose()?;
         if item.is_err() {
-            (self.said, self.announced) = (None, None);
+            self.said = None;
+            self.announced = None;
         }
         Some(item)
     }
@@ -317,8 +320,10 @@ pub(super) mod tests {
     fn the_last_piece_of_a_large_value_comes_only_if_all_of_it_is_right() {
         let hash = Fingerprint::of(b"abcdef").hash;
         let large = &format!(r#"{{"key":"a","large":{{"bytes":6,"hash":"{hash:032x}"}}}}"#);
-        let (abc, def) = (r#"{"piece":"YWJj"}"#, r#"{"piece":"ZGVm"}"#);
-        let (sibling, other) = (r#"{"key":"a","value":"1"}"#, r#"{"key":"z","value":"1"}"#);
+        let abc = r#"{"piece":"YWJj"}"#;
+        let def = r#"{"piece":"ZGVm"}"#;
+        let sibling = r#"{"key":"a","value":"1"}"#;
+        let other = r#"{"key":"z","value":"1"}"#;
         let read = |lines: &[&str]| read(format!("{HEAD}\n{}", lines.join("\n")).as_bytes());
         assert_eq!(read(&[large, sibling, abc, def]), ["2 b a=", "3 b a=1", "abc", "def"]);
         for (lines, cause) in [

@@ -98,7 +98,8 @@ impl Header {
 
     /// Splits a row at the separator that yields the wanted columns.
     fn parse(text: &str, separators: &[char], options: &TableOptions) -> Result<Header, Mismatch> {
-        let (mut headers, mut mismatches) = (Vec::new(), Vec::new());
+        let mut headers = Vec::new();
+        let mut mismatches = Vec::new();
         for separator in separators {
             match Header::split(text, *separator, options) {
                 Ok(header) => headers.push(header),
@@ -168,7 +169,8 @@ fn column(
         [] => "no column",
         _ => "several columns",
     };
-    let (named, all) = (excerpt(&wanted_names.join(" or ")), list(names.iter()));
+    let named = excerpt(&wanted_names.join(" or "));
+    let all = list(names.iter());
     Err(format!("the header has {count} {named}. Choose with {option} from: {all}"))
 }
 

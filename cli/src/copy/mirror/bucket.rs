@@ -21,7 +21,7 @@ use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
 use crate::copy::mirror::status::{Lost, Status};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{BATCH_KEYS, KeyRange, RETRY_PAUSE};
+use crate::copy::scan::{ABSENT, BATCH_KEYS, KeyRange, RETRY_PAUSE};
 use crate::copy::write::target::{Copier, Wanted, Written};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
@@ -90,7 +90,8 @@ impl BucketMirror {
         settings: [&BucketSettings; 2],
         options: &MirrorArguments,
         pairs: PathBuf,
-        (nodes, status): (Arc<Nodes>, Arc<Status>),
+        nodes: Arc<Nodes>,
+        status: Arc<Status>,
     ) -> Outcome<BucketMirror> {
         let guard = LossGuard::open(
             pairs.with_extension("disks"),
@@ -125,10 +126,14 @@ impl BucketMirror {
 
     /// Runs until a failure that needs an operator.
     pub(super) async fn run(self: Arc<Self>) -> Failure {
-        let (mut batches, mut large, mut scan) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
-        let (mut waiting, mut scan_due) = (VecDeque::new(), Instant::now() + SCAN_EVERY);
-        let (mut disks, _lost_copies) =
-            (JoinSet::new(), JoinSet::from_iter([self.clone().follow_lost_copies()]));
+        let mut batches = JoinSet::new();
+        let mut large = JoinSet::new();
+        let mut scan = JoinSet::new();
+        let mut waiting = VecDeque::new();
+        let mut scan_due = Instant::now() + SCAN_EVERY;
+        // Dropping a set ends its tasks.
+        let mut disks = JoinSet::new();
+        let _lost_copies = JoinSet::from_iter([self.clone().follow_lost_copies()]);
         loop {
             // The daily scan follows no gap, so it does not count as lag.
             if scan.is_empty()
@@ -139,7 +144,8 @@ impl BucketMirror {
                 scan.spawn(self.clone().scan());
             }
             while batches.len() < BATCHES {
-                let (this, keys) = (self.clone(), self.changes.queue().take(BATCH_KEYS));
+                let this = self.clone();
+                let keys = self.changes.queue().take(BATCH_KEYS);
                 if keys.is_empty() {
                     break;
                 }
@@ -211,8 +217,10 @@ impl BucketMirror {
     pub(super) async fn copy(&self, keys: Vec<Key>, with_large: bool) -> Copied {
         let (ours, theirs) =
             join(self.source.read(&keys), self.copier.target.range.read(&keys)).await;
-        let (mut copied, mut writes, mut digests, mut failed) =
-            (Copied::default(), Vec::new(), Vec::new(), Vec::new());
+        let mut copied = Copied::default();
+        let mut writes = Vec::new();
+        let mut digests = Vec::new();
+        let mut failed = Vec::new();
         let read_at = Instant::now();
         for (key, states) in keys.into_iter().zip(ours.into_iter().zip(theirs)) {
             match self.next_step(&key, states, with_large, read_at).await {
@@ -242,7 +250,7 @@ impl BucketMirror {
                 }
             };
             match done {
-                Done::Written if digest == 0 => self.status.count(|it| &mut it.deleted),
+                Done::Written if digest == ABSENT => self.status.count(|it| &mut it.deleted),
                 Done::Written => self.status.count(|it| &mut it.written),
                 Done::Unchanged | Done::Expired => self.status.count(|it| &mut it.unchanged),
                 Done::Kept => {}
@@ -254,7 +262,9 @@ impl BucketMirror {
         }
         if let Some((_, failure)) = failed.first() {
             self.pause_after(failure.clone()).await;
-            failed.iter().for_each(|(key, _)| self.changes.queue().finish(key, false));
+            for (key, _) in &failed {
+                self.changes.queue().finish(key, false);
+            }
         }
         copied
     }
@@ -274,10 +284,8 @@ impl BucketMirror {
             }
             (ours, theirs) => (ours?, theirs.map_err(|failure| failure.prefix("in the target: "))?),
         };
-        let (is_reported, is_damaged) = {
-            let marks = self.marks();
-            (!marks.unreported.contains(key), marks.damaged.contains(key))
-        };
+        let is_reported = !self.marks().unreported.contains(key);
+        let is_damaged = self.marks().damaged.contains(key);
         if !self.overwrite
             && looks_forgotten(&ours, &theirs, is_reported, self.source.client.time_ms())
         {

@@ -52,7 +52,10 @@ impl LossGuard {
     pub(super) fn observe(&self, disks: &Disks) -> Outcome<bool> {
         let is_first = self.known().complete.is_empty();
         match self.loss(disks) {
-            Loss::Impossible if disks.is_settled || is_first => self.accept(disks).map(|()| false),
+            Loss::Impossible if disks.is_settled || is_first => {
+                self.accept(disks)?;
+                Ok(false)
+            }
             Loss::Possible => Ok(disks.is_settled && self.known().scanned != disks.ids),
             _ => Ok(false),
         }

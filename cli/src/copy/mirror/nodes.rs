@@ -34,7 +34,12 @@ async fn shared<T: Clone>(
     let mut saved = saved.lock().await;
     match &*saved {
         Some((began, result)) if *began >= since => result.clone(),
-        _ => saved.insert((Instant::now(), read.await)).1.clone(),
+        _ => {
+            let began = Instant::now();
+            let result = read.await;
+            *saved = Some((began, result.clone()));
+            result
+        }
     }
 }
 

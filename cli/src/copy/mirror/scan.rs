@@ -10,13 +10,12 @@ use std::time::Instant;
 
 use futures_util::future::{join, join_all};
 use kvorum_protocol::Key;
-use kvorum_protocol::message::KeyState;
 use tokio::time::sleep;
 
 use crate::copy::GUARDED_DELETES;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
-use crate::copy::scan::{BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
+use crate::copy::scan::{ABSENT, BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -36,7 +35,8 @@ struct Extra {
 
 impl BucketMirror {
     pub(super) async fn scan(self: Arc<Self>) -> Outcome<()> {
-        let (bucket, began) = (&self.source.bucket, Instant::now());
+        let bucket = &self.source.bucket;
+        let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
         self.status.forget_losses(bucket);
@@ -53,62 +53,74 @@ impl BucketMirror {
             && self.count_deletes(&extra).await.map_err(unwritable)? * 2 > extra.of
         {
             write_state(&refusal, extra.of.to_string().as_bytes())?;
-            let (keys, of) =
-                (units::count(extra.keys as u64), units::plural(extra.of as u64, "key"));
-            return Err(Failure::new(ExitCode::Refused, format!("the source lacks {keys} of the {of} in the target's bucket {}, so the mirror stopped instead of deleting them", self.source.bucket.plain()))
-                .advise(format!("If the source has lost data, the target still has it. If the deletes are intended, run the mirror with --once --overwrite --bucket {}.", self.source.bucket.plain())));
+            return Err(self.refusal(&extra));
         }
         let mut deletes = InFlight::new();
         for keys in extra.batches().map_err(unwritable)? {
-            deletes
-                .begin(
-                    Batch::<Key>::new().weight(),
-                    self.clone().copy_listed(keys.map_err(unwritable)?, Vec::new()),
-                )
-                .await;
+            let delete = self.clone().copy_listed(keys.map_err(unwritable)?, Vec::new());
+            deletes.begin(Batch::<Key>::new().weight(), delete).await;
         }
         while deletes.next().await.is_some() {}
         if earlier.is_some() {
             fs::remove_file(&refusal).map_err(unwritable)?;
         }
-        match self.overwrite {
-            true => self.guard.accept(&disks)?,
-            false => self.guard.end_scan(
-                &disks,
-                self.status.keeps_keys(bucket) || !self.marks().unreported.is_empty(),
-            )?,
+        if self.overwrite {
+            self.guard.accept(&disks)?;
+        } else {
+            let has_kept_keys =
+                self.status.keeps_keys(bucket) || !self.marks().unreported.is_empty();
+            self.guard.end_scan(&disks, has_kept_keys)?;
         }
         self.changes.queue().end_scan();
         self.status.count(|it| &mut it.scans);
         Ok(())
     }
 
+    fn refusal(&self, extra: &Extra) -> Failure {
+        let bucket = self.source.bucket.plain();
+        let keys = units::count(extra.keys as u64);
+        let of = units::plural(extra.of as u64, "key");
+        let message = format!(
+            "the source lacks {keys} of the {of} in the target's bucket {bucket}, so the mirror stopped instead of deleting them"
+        );
+        Failure::new(ExitCode::Refused, message).advise(format!(
+            "If the source has lost data, the target still has it. If the deletes are intended, run the mirror with --once --overwrite --bucket {bucket}."
+        ))
+    }
+
     /// Copies the source's keys that differ from their saved pairs, and saves the new pairs.
     async fn compare(self: &Arc<Self>) -> io::Result<Extra> {
-        let (new, mut old) =
-            (self.pairs.with_extension("new"), BufReader::new(File::open(&self.pairs)?));
+        let new = self.pairs.with_extension("new");
+        let mut old = BufReader::new(File::open(&self.pairs)?);
         let mut saved = std::iter::from_fn(move || read_pair(&mut old).ok()).peekable();
         let mut out = BufWriter::new(File::create(&new)?);
-        let (mut extra, mut keys, mut of) =
-            (BufWriter::new(tempfile::tempfile_in(new.with_file_name("."))?), 0, 0);
-        let (mut ours, mut theirs, mut copies) =
-            (self.source.scan(), self.copier.target.range.scan(), InFlight::new());
+        let mut extra = BufWriter::new(tempfile::tempfile_in(new.with_file_name("."))?);
+        let mut keys = 0;
+        let mut of = 0;
+        let mut ours = self.source.scan();
+        let mut theirs = self.copier.target.range.scan();
+        let mut copies = InFlight::new();
         loop {
-            let (mut batch, mut skipped) = (Batch::new(), Vec::new());
+            let mut batch = Batch::new();
+            let mut skipped = Vec::new();
             while batch.has_room()
                 && skipped.len() < SKIPPED_KEYS
                 && let Some(key) = lower(self.peek(&mut ours).await, self.peek(&mut theirs).await)
             {
-                while saved.next_if(|it| it.0 < key).is_some() {}
-                let (source, target) = (ours.take(&key), theirs.take(&key));
-                of += usize::from(target.is_some());
+                while saved.next_if(|(saved, _)| *saved < key).is_some() {}
+                let source = ours.take(&key);
+                let target = theirs.take(&key);
+                if target.is_some() {
+                    of += 1;
+                }
                 let Some(source) = source else {
                     keys += 1;
                     write_pair(&mut extra, &(key, [0; 2]))?;
                     continue;
                 };
                 let listed = [source.digest, target.and_then(|it| it.digest)];
-                match saved.next_if(|it| it.0 == key && it.1.map(Some) == listed) {
+                match saved.next_if(|(saved, digests)| *saved == key && digests.map(Some) == listed)
+                {
                     Some(pair) => {
                         self.status.count(|it| &mut it.unchanged);
                         skipped.push(pair);
@@ -121,10 +133,14 @@ impl BucketMirror {
             }
             let ended =
                 copies.begin(batch.weight(), self.clone().copy_listed(batch.items, skipped)).await;
-            ended.iter().flatten().try_for_each(|pair| write_pair(&mut out, pair))?;
+            for pair in ended.iter().flatten() {
+                write_pair(&mut out, pair)?;
+            }
         }
         while let Some(pairs) = copies.next().await {
-            pairs.iter().try_for_each(|pair| write_pair(&mut out, pair))?;
+            for pair in &pairs {
+                write_pair(&mut out, pair)?;
+            }
         }
         out.into_inner()?;
         fs::rename(new, &self.pairs)?;
@@ -180,11 +196,14 @@ impl BucketMirror {
             let keys = keys?;
             let (ours, theirs) =
                 join(self.source.read(&keys), self.copier.target.range.read(&keys)).await;
-            let is_delete = |(ours, theirs): &(Outcome<KeyState>, Outcome<KeyState>)| {
-                !ours.as_ref().is_ok_and(|it| it.digest != 0)
-                    && !theirs.as_ref().is_ok_and(|it| it.digest == 0)
-            };
-            deletes += ours.into_iter().zip(theirs).filter(is_delete).count();
+            for (ours, theirs) in ours.into_iter().zip(theirs) {
+                // A key that cannot be read counts as a delete, so that the guard errs towards stopping.
+                let is_in_source = ours.is_ok_and(|it| it.digest != ABSENT);
+                let is_gone_in_target = theirs.is_ok_and(|it| it.digest == ABSENT);
+                if !is_in_source && !is_gone_in_target {
+                    deletes += 1;
+                }
+            }
         }
         Ok(deletes)
     }

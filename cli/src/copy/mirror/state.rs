@@ -132,7 +132,8 @@ pub(super) fn write_pair(out: &mut impl Write, (key, digests): &Pair) -> io::Res
 }
 
 pub(super) fn read_pair(input: &mut impl Read) -> io::Result<Pair> {
-    let (mut length, mut digests) = ([0; 2], [[0; 16]; 2]);
+    let mut length = [0; 2];
+    let mut digests = [[0; 16]; 2];
     input.read_exact(&mut length)?;
     let mut key = vec![0; u16::from_be_bytes(length).into()];
     input.read_exact(&mut key)?;

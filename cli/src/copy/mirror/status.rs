@@ -1,22 +1,14 @@
-//! How far the mirror is: its lag, counts and failures, and the metrics endpoint.
+//! How far the mirror is: its lag, counts and failures.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use kvorum_client::changes::Changes;
 use kvorum_protocol::{BucketName, Key};
 use serde::Serialize;
-use tokio::net::TcpListener;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
 
-use crate::copy::scan::RETRY_PAUSE;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
@@ -31,17 +23,13 @@ const BUCKETS_LATE: Duration = Duration::from_secs(30);
 const INCOMPLETE_KEYS: usize = 10_000;
 const WARNED_KEYS: usize = 100;
 
-/// The metrics endpoint serves this many connections at once, each for at most this long.
-const SCRAPES: usize = 16;
-const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
-
 #[derive(Clone, Copy, Default, Serialize)]
 pub(super) struct Counts {
     pub(super) written: u64,
     pub(super) deleted: u64,
     pub(super) unchanged: u64,
     pub(super) scans: u64,
-    errors: u64,
+    pub(super) errors: u64,
 }
 
 pub(super) struct Status {
@@ -53,12 +41,18 @@ struct Progress {
     buckets: BTreeMap<BucketName, Arc<Changes>>,
     compared_at: Instant,
     counts: Counts,
-    /// The times of the first and the latest failure since the last success, and that failure.
-    failing: Option<([Instant; 2], Failure)>,
+    failing: Option<Failing>,
     warned_at: Option<Instant>,
     lost: BTreeMap<BucketName, Losses>,
     /// Why the target's own lost values are unknown.
     unchecked: Option<Failure>,
+}
+
+/// The failures since the last success.
+struct Failing {
+    first_at: Instant,
+    latest_at: Instant,
+    latest: Failure,
 }
 
 /// How a key of the target differs from the source for good.
@@ -119,14 +113,15 @@ impl Status {
     }
 
     pub(super) fn note_failure(&self, failure: Failure) {
-        let (mut progress, now) = (self.progress(), Instant::now());
+        let mut progress = self.progress();
+        let now = Instant::now();
         progress.counts.errors += 1;
         if progress.warned_at.is_none_or(|at| now >= at + WARN_EVERY) {
             progress.warned_at = Some(now);
             self.output.warn(&format!("{}. Retrying.", failure.message().trim_end_matches('.')));
         }
-        progress.failing =
-            Some(([progress.failing.as_ref().map_or(now, |([first, _], _)| *first), now], failure));
+        let first_at = progress.failing.as_ref().map_or(now, |it| it.first_at);
+        progress.failing = Some(Failing { first_at, latest_at: now, latest: failure });
     }
 
     /// A scan finds the losses again.
@@ -139,24 +134,33 @@ impl Status {
         let mut progress = self.progress();
         let losses = progress.lost.entry(bucket.plain().detached()).or_default();
         let known = losses.keys.remove(key);
-        match &lost {
-            _ if known.as_ref() == Some(&lost) || losses.keys.len() > WARNED_KEYS => {}
-            _ if losses.keys.len() == WARNED_KEYS => {
-                self.output.warn(&format!(
+        if known.as_ref() != Some(&lost) {
+            match losses.keys.len().cmp(&WARNED_KEYS) {
+                Ordering::Less => self.warn_of(&lost),
+                Ordering::Equal => self.output.warn(&format!(
                     "the source has lost further keys of bucket {}, which are not named",
                     bucket.plain()
-                ));
+                )),
+                Ordering::Greater => {}
             }
-            Lost::Values(names) => names.iter().for_each(|name| {
-                self.output.warn(&format!("cannot copy {name}: it is lost in the source"))
-            }),
+        }
+        if losses.keys.len() < INCOMPLETE_KEYS {
+            losses.keys.insert(key.detached(), lost);
+        } else {
+            losses.further_keys += 1;
+        }
+    }
+
+    fn warn_of(&self, lost: &Lost) {
+        match lost {
+            Lost::Values(names) => {
+                for name in names {
+                    self.output.warn(&format!("cannot copy {name}: it is lost in the source"));
+                }
+            }
             Lost::Key(name) => self.output.warn(&format!(
                 "the target keeps {name}: the source may have lost it with its replaced disks"
             )),
-        }
-        match losses.keys.len() < INCOMPLETE_KEYS {
-            true => drop(losses.keys.insert(key.detached(), lost)),
-            false => losses.further_keys += 1,
         }
     }
 
@@ -187,7 +191,8 @@ impl Status {
     /// Fails if a loss keeps the target from being equal to the source.
     pub(super) fn check_complete(&self) -> Outcome<()> {
         let progress = self.progress();
-        let (mut values, mut keys) = (Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut keys = Vec::new();
         for lost in progress.lost.values().flat_map(|it| it.keys.values()) {
             match lost {
                 Lost::Values(names) => values.extend(names.iter().cloned()),
@@ -222,11 +227,9 @@ impl Status {
 
     /// The latest failure, if there has been nothing but failures for this long.
     pub(super) fn stuck_for(&self, time: Duration) -> Option<Failure> {
-        self.progress()
-            .failing
-            .clone()
-            .filter(|([first, latest], _)| *latest >= *first + time)
-            .map(|(_, failure)| failure)
+        let progress = self.progress();
+        let failing = progress.failing.as_ref()?;
+        (failing.latest_at >= failing.first_at + time).then(|| failing.latest.clone())
     }
 
     pub(super) fn counts(&self) -> Counts {
@@ -246,13 +249,14 @@ impl Status {
     /// An upper bound for the age of the oldest change that the target lacks.
     pub(super) fn lag(&self) -> Duration {
         let progress = self.progress();
-        let lags = progress
-            .buckets
-            .values()
-            .map(|it| Duration::from_millis(it.now_ms().saturating_sub(it.queue().complete_ms())));
-        lags.chain(Some(progress.compared_at.elapsed()).filter(|it| *it > BUCKETS_LATE))
-            .max()
-            .unwrap_or(progress.compared_at.elapsed())
+        let since_compared = progress.compared_at.elapsed();
+        let lag_ms =
+            |changes: &Arc<Changes>| changes.now_ms().saturating_sub(changes.queue().complete_ms());
+        let Some(longest_ms) = progress.buckets.values().map(lag_ms).max() else {
+            return since_compared;
+        };
+        let longest = Duration::from_millis(longest_ms);
+        if since_compared > BUCKETS_LATE { longest.max(since_compared) } else { longest }
     }
 
     /// Whether the first scan of each bucket is over, and all its keys are copied.
@@ -262,94 +266,34 @@ impl Status {
 
     /// Why the target may lack a change from before this time, if it may.
     pub(super) fn behind(&self, time: Instant) -> Option<String> {
-        self.progress().buckets.iter().find_map(|(name, changes)| {
-            let (at_ms, queue) = (
-                changes.now_ms().saturating_sub(time.elapsed().as_millis() as u64),
-                changes.queue(),
-            );
-            match queue.unheard(at_ms).count() as u64 {
-                0 if queue.needs_scan() => {
-                    Some(format!("the scan of bucket {name} has not finished"))
-                }
-                0 => (queue.complete_ms() <= at_ms).then(|| {
-                    format!(
-                        "{} of bucket {name} still to copy",
-                        units::plural(queue.len() as u64, "key")
-                    )
-                }),
-                silent => {
-                    Some(format!("{} of the source did not answer", units::plural(silent, "node")))
-                }
-            }
-        })
-    }
-
-    fn metrics(&self) -> String {
-        let Counts { written, deleted, scans, errors, .. } = self.counts();
-        let pending: usize = self.progress().buckets.values().map(|it| it.queue().len()).sum();
-        let incomplete: usize =
-            self.progress().lost.values().map(|it| it.keys.len() + it.further_keys).sum();
-        let metrics = [
-            (
-                "lag_seconds",
-                "The age of the oldest change that the target may lack.",
-                self.lag().as_secs_f64(),
-            ),
-            ("pending_keys", "Keys that wait to be copied.", pending as f64),
-            (
-                "incomplete_keys",
-                "Keys that differ because the source has lost a value.",
-                incomplete as f64,
-            ),
-            ("written_total", "Keys written to the target.", written as f64),
-            ("deleted_total", "Keys deleted from the target.", deleted as f64),
-            ("scans_total", "Completed comparisons of a whole bucket.", scans as f64),
-            ("errors_total", "Failures that led to a retry.", errors as f64),
-        ];
-        String::from_iter(metrics.map(|(name, help, value)| {
-            let (kind, name) = (
-                if name.ends_with("_total") { "counter" } else { "gauge" },
-                format!("kvorum_mirror_{name}"),
-            );
-            format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n")
-        }))
-    }
-
-    /// Serves `/metrics` in the background, and returns the server's URL.
-    pub(super) async fn serve(self: Arc<Self>, address: SocketAddr) -> Outcome<String> {
-        let bound = TcpListener::bind(address).await.and_then(|it| Ok((it.local_addr()?, it)));
-        let (address, listener) = bound
-            .map_err(|error| Failure::usage(format!("cannot listen at {address}: {error}")))?;
-        let service = service_fn(move |request: hyper::Request<_>| {
-            let (code, text) = if request.uri().path() == "/metrics" {
-                (200, self.metrics())
-            } else {
-                (404, "Try /metrics\n".into())
-            };
-            let response = hyper::Response::builder()
-                .status(code)
-                .header("content-type", "text/plain; version=0.0.4")
-                .body(text);
-            std::future::ready(Ok::<_, Infallible>(response.expect("the header is valid")))
-        });
-        tokio::spawn(async move {
-            let mut scrapes = JoinSet::new();
-            loop {
-                let Ok((stream, _)) = listener.accept().await else {
-                    sleep(RETRY_PAUSE).await;
-                    continue;
-                };
-                scrapes.spawn(timeout(
-                    SCRAPE_TIMEOUT,
-                    http1::Builder::new()
-                        .keep_alive(false)
-                        .serve_connection(TokioIo::new(stream), service.clone()),
+        for (name, changes) in &self.progress().buckets {
+            let at_ms = changes.now_ms().saturating_sub(time.elapsed().as_millis() as u64);
+            let queue = changes.queue();
+            let silent = queue.unheard(at_ms).count() as u64;
+            if silent > 0 {
+                return Some(format!(
+                    "{} of the source did not answer",
+                    units::plural(silent, "node")
                 ));
-                if scrapes.len() >= SCRAPES {
-                    scrapes.join_next().await;
-                }
             }
-        });
-        Ok(format!("http://{address}"))
+            if queue.needs_scan() {
+                return Some(format!("the scan of bucket {name} has not finished"));
+            }
+            if queue.complete_ms() <= at_ms {
+                let keys = units::plural(queue.len() as u64, "key");
+                return Some(format!("{keys} of bucket {name} still to copy"));
+            }
+        }
+        None
+    }
+
+    /// The keys that wait to be copied.
+    pub(super) fn pending_keys(&self) -> usize {
+        self.progress().buckets.values().map(|it| it.queue().len()).sum()
+    }
+
+    /// The keys that differ because the source has lost a value.
+    pub(super) fn incomplete_keys(&self) -> usize {
+        self.progress().lost.values().map(|it| it.keys.len() + it.further_keys).sum()
     }
 }

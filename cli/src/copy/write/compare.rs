@@ -92,7 +92,8 @@ impl Comparison {
             (_, Some(wanted), Some(found)) => found >= wanted,
             (Expiry::NoEarlier, None, Some(_)) => false,
         };
-        let (ours, theirs) = (&wanted.about.description, &found.about.description);
+        let ours = &wanted.about.description;
+        let theirs = &found.about.description;
         let is_described = match self.metadata {
             Metadata::Equal => ours == theirs,
             Metadata::EqualIfGiven => ours.is_none() || ours == theirs,

@@ -28,7 +28,9 @@ impl KeyWrite<'_> {
         let mut now_ms = self.target.range.client.time_ms();
         for attempt in 0..=ATTEMPTS {
             let live = Vec::from_iter(wanted.iter().filter(|it| it.is_live(now_ms)));
-            wanted.iter().filter(|it| !it.is_live(now_ms)).for_each(Value::skip);
+            for expired in wanted.iter().filter(|it| !it.is_live(now_ms)) {
+                expired.skip();
+            }
             if live.is_empty() && !wanted.is_empty() {
                 return Ok(Done::Expired);
             }
@@ -102,7 +104,9 @@ impl KeyWrite<'_> {
         spared: Vec<&Value>,
     ) -> Outcome<u64> {
         let Difference { present, missing, extra } = difference;
-        present.iter().for_each(|(value, _)| value.skip());
+        for (value, _) in &present {
+            value.skip();
+        }
         let mut puts = Vec::from_iter(missing.into_iter().map(|value| (value, None)));
         // A large value may turn out to be lost, which must be known before anything is removed.
         puts.sort_by_key(|(value, _)| !value.is_large());
@@ -110,9 +114,10 @@ impl KeyWrite<'_> {
             let kept = present.into_iter().map(|(value, copy)| (value, Some(copy)));
             puts.extend(kept.chain(spared.into_iter().map(|copy| (copy, Some(copy)))));
         }
-        let (mut count, mut bytes) =
-            (found.values.len(), found.values.iter().map(|it| it.stored.len()).sum::<usize>());
-        let (mut expired_ms, mut has_removed) = (0, found.values.is_empty());
+        let mut count = found.values.len();
+        let mut bytes = found.values.iter().map(|it| it.stored.len()).sum::<usize>();
+        let mut expired_ms = 0;
+        let mut has_removed = found.values.is_empty();
         for (index, &(value, copy)) in puts.iter().enumerate() {
             let is_complete = self.lost.is_empty();
             if !is_complete && copy.is_some() && !has_removed {

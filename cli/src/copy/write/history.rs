@@ -140,7 +140,8 @@ impl KeyWrite<'_> {
         let mut older = std::mem::take(&mut plan.appends);
         older.retain(|it| !(it.is_null && newest.is_null));
         if !older.is_empty() && self.can_insert().await? {
-            (plan.insertions, plan.kept_newest) = (older, Some(newest));
+            plan.insertions = older;
+            plan.kept_newest = Some(newest);
         }
         Ok(())
     }
@@ -292,7 +293,8 @@ impl KeyWrite<'_> {
         let index =
             self.comparison().find(version, removals).await.map_err(|it| self.unread(it))?;
         let copy = index.map(|index| removals[index]);
-        let (is_null, is_marker) = (version.is_null, version.is_marker);
+        let is_null = version.is_null;
+        let is_marker = version.is_marker;
         let is_conditional = self.target.needs_condition(is_null, is_marker);
         loop {
             let put = self.put(version, copy, |put| {

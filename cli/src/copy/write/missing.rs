@@ -81,7 +81,9 @@ impl KeyWrite<'_> {
         );
         let Difference { present, missing, extra } =
             difference.await.map_err(|it| self.unread(it))?;
-        present.iter().for_each(|(value, _)| value.skip());
+        for (value, _) in &present {
+            value.skip();
+        }
 
         // The comparison has read the large values that have the bytes of a wanted one.
         let lost = extra.iter().filter(|it| it.is_known_lost()).count();
@@ -95,7 +97,8 @@ impl KeyWrite<'_> {
         // A lost value may come from an earlier import. Use new operation ids, or the nodes would ignore the write as a retry.
         let is_new_write = lost > 0 || self.policy().adds_again;
         let salt = found.context.as_deref().filter(|_| is_new_write).unwrap_or(salt);
-        let (mut done, mut expired) = (Done::Unchanged, 0);
+        let mut done = Done::Unchanged;
+        let mut expired = 0;
         for value in missing {
             let operation =
                 if is_consensus { None } else { Some(self.operation(wanted, value, salt).await?) };
@@ -138,7 +141,9 @@ impl KeyWrite<'_> {
         for earlier in wanted.iter().take_while(|it| !std::ptr::eq(*it, value)) {
             let is_alike = (&earlier.stored, earlier.expires_at_ms, &earlier.about.description)
                 == (&value.stored, value.expires_at_ms, &value.about.description);
-            twins += u64::from(is_alike && large_hash(earlier).await? == hash);
+            if is_alike && large_hash(earlier).await? == hash {
+                twins += 1;
+            }
         }
         let numbers = [value.expires_at_ms.unwrap_or(0), twins].map(u64::to_be_bytes).concat();
         let mut text = Vec::new();

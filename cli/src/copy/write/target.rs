@@ -109,7 +109,8 @@ impl Copier {
     }
 
     pub(crate) async fn write(&self, keys: &[Wanted]) -> Vec<Outcome<Written>> {
-        let (mut done, mut puts) = (vec![None; keys.len()], Vec::new());
+        let mut done = vec![None; keys.len()];
+        let mut puts = Vec::new();
         for (index, Wanted { entry, found, doubts }) in keys.iter().enumerate() {
             let Some(found) = found else { continue };
             let has_doubts =
@@ -242,7 +243,8 @@ impl Copier {
             return Ok(false);
         }
         let comparison = Comparison { roles: true, ..Comparison::EXACT };
-        let (ours, theirs) = (self.values(wanted), self.target.found(&wanted.key, &found.versions));
+        let ours = self.values(wanted);
+        let theirs = self.target.found(&wanted.key, &found.versions);
         if !self.copies_history(wanted) {
             return Ok(Difference::between(
                 ours.iter().collect(),
@@ -272,8 +274,8 @@ pub(crate) fn drop_expired(versions: &mut Vec<KeyVersion>, now_ms: u64) {
     let has_history = versions.iter().any(|it| !it.is_null) && versions.iter().any(is_live);
     if let Some(newest) = versions.first_mut().filter(|it| has_history && !is_live(it)) {
         let about = About { written_ms: newest.value.expires_at_ms, description: None };
-        (newest.value, newest.is_marker) =
-            (GetValue { about, ..GetValue::new(newest.value.dot, Default::default()) }, true);
+        newest.value = GetValue { about, ..GetValue::new(newest.value.dot, Default::default()) };
+        newest.is_marker = true;
     }
     versions.retain(is_live);
 }

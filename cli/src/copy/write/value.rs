@@ -48,7 +48,8 @@ impl LargeValues {
 
     /// Reads a value to its end. `None` if it is lost.
     async fn read(&self, key: &Key, value: &GetValue) -> Outcome<Option<Fingerprint>> {
-        let (mut pieces, mut hasher) = ((self.open)(key, value), Hasher::default());
+        let mut pieces = (self.open)(key, value);
+        let mut hasher = Hasher::default();
         loop {
             match pieces.try_next().await {
                 Ok(Some(piece)) => hasher.add(&piece),
@@ -57,7 +58,8 @@ impl LargeValues {
                 Err(failure) => return Err(failure),
             }
         }
-        let (fingerprint, mut known) = (hasher.end(), lock(&self.fingerprints));
+        let fingerprint = hasher.end();
+        let mut known = lock(&self.fingerprints);
         if known.len() >= FINGERPRINTS {
             known.pop_first();
         }
@@ -129,7 +131,9 @@ impl Value {
     ) -> Value {
         let value = &version.value;
         let large = value.large.is_some().then(|| {
-            let (values, key, value) = (Arc::clone(values), key.clone(), value.clone());
+            let values = Arc::clone(values);
+            let key = key.clone();
+            let value = value.clone();
             Box::new(Large::Stored { values, key, value, read: OnceCell::new() })
         });
         Value {

@@ -102,7 +102,7 @@ fn check_ready(node: &NodeHealth, members: usize) -> Result<(), String> {
 
 /// Appends the end of a node's log to a failure.
 fn with_log(failure: Failure, log: &Path) -> Failure {
-    let failure = end_of(log).into_iter().fold(failure, Failure::advise);
+    let failure = failure.advise_all(end_of(log));
     failure.advise(format!("Full log: {}", log.display()))
 }
 

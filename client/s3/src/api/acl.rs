@@ -49,28 +49,36 @@ pub(super) fn tag(public: Rights) -> Option<Tag> {
     public.contains(Rights::READ).then(|| object::tag(ACL, "public-read"))
 }
 
+/// The public's grants, and then the owner's.
 fn grants(call: &Call, public: Rights) -> Option<Vec<Grant>> {
-    let grant = |kind, id: Option<&str>, permission| {
-        let (uri, id) = (id.is_none().then(|| EVERYONE.into()), id.map(str::to_owned));
-        let grantee = Grantee {
-            display_name: id.clone(),
-            email_address: None,
-            id,
-            type_: dto::Type::from_static(kind),
-            uri,
-        };
-        Grant { grantee: Some(grantee), permission: Some(Permission::from_static(permission)) }
+    let mut grants = Vec::new();
+    for (right, permission) in
+        [(Rights::READ, Permission::READ), (Rights::WRITE, Permission::WRITE)]
+    {
+        if public.contains(right) && call.gateway.options.public_acls {
+            let everyone = Grantee {
+                display_name: None,
+                email_address: None,
+                id: None,
+                type_: dto::Type::from_static(dto::Type::GROUP),
+                uri: Some(EVERYONE.into()),
+            };
+            grants.push(grant(everyone, permission));
+        }
+    }
+    let owner = Grantee {
+        display_name: Some(OWNER.into()),
+        email_address: None,
+        id: Some(OWNER.into()),
+        type_: dto::Type::from_static(dto::Type::CANONICAL_USER),
+        uri: None,
     };
-    let all = [(Rights::READ, Permission::READ), (Rights::WRITE, Permission::WRITE)].into_iter();
-    let public =
-        all.filter(|(right, _)| public.contains(*right) && call.gateway.options.public_acls);
-    let owner = grant(dto::Type::CANONICAL_USER, Some(OWNER), Permission::FULL_CONTROL);
-    Some(
-        public
-            .map(|(_, permission)| grant(dto::Type::GROUP, None, permission))
-            .chain([owner])
-            .collect(),
-    )
+    grants.push(grant(owner, Permission::FULL_CONTROL));
+    Some(grants)
+}
+
+fn grant(grantee: Grantee, permission: &'static str) -> Grant {
+    Grant { grantee: Some(grantee), permission: Some(Permission::from_static(permission)) }
 }
 
 pub(super) async fn get_bucket_acl(
@@ -101,7 +109,8 @@ pub(super) async fn get_object_acl(
     let bucket =
         call.bucket(&input.bucket, Need::to_read(&input.key, input.version_id.as_deref())).await?;
     let object = read::stat(&call, &bucket, &input.key, input.version_id.as_deref()).await?;
-    let public = object.value.about.tag(ACL).map_or(Rights::NONE, |_| Rights::READ);
+    let is_public = object.value.about.tag(ACL).is_some();
+    let public = if is_public { Rights::READ } else { Rights::NONE };
     Ok(dto::GetObjectAclOutput {
         grants: grants(&call, public),
         owner: object::owner(),
@@ -113,12 +122,13 @@ pub(super) async fn put_object_acl(
     call: Call,
     input: dto::PutObjectAclInput,
 ) -> S3Result<dto::PutObjectAclOutput> {
-    let tags = Vec::from_iter(tag(requested(&call, input.access_control_policy)?));
+    let public = requested(&call, input.access_control_policy)?;
+    let tags = Vec::from_iter(tag(public));
+    let id = input.version_id.as_deref();
     if !tags.is_empty() {
         // Otherwise a key that may only write could read any object by making it public.
-        call.bucket(&input.bucket, Need::to_read(&input.key, input.version_id.as_deref())).await?;
+        call.bucket(&input.bucket, Need::to_read(&input.key, id)).await?;
     }
-    tagging::retag(&call, (&input.bucket, &input.key, input.version_id.as_deref()), ACL, tags)
-        .await?;
+    tagging::retag(&call, (&input.bucket, &input.key, id), ACL, tags).await?;
     Ok(dto::PutObjectAclOutput::default())
 }

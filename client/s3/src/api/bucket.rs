@@ -6,9 +6,9 @@ use s3s::{S3Result, s3_error};
 
 use super::{acl, tagging};
 use crate::access::{Call, Need};
-use crate::catalog::to_xml;
+use crate::catalog::{Stored, to_xml};
 use crate::error::{require, translate};
-use crate::object;
+use crate::{limits, object};
 
 /// In this region, S3 reports no location, and creating one's own bucket again succeeds.
 const FIRST_REGION: &str = "us-east-1";
@@ -17,8 +17,9 @@ pub(super) async fn create_bucket(
     call: Call,
     input: dto::CreateBucketInput,
 ) -> S3Result<dto::CreateBucketOutput> {
-    let (catalog, name, region) =
-        (&call.gateway.catalog, &input.bucket, &call.gateway.options.region);
+    let catalog = &call.gateway.catalog;
+    let name = &input.bucket;
+    let region = &call.gateway.options.region;
     let public = acl::requested(&call, None)?;
     let configuration = input.create_bucket_configuration.unwrap_or_default();
     require!(
@@ -30,17 +31,20 @@ pub(super) async fn create_bucket(
         .location_constraint
         .is_none_or(|it| it.as_str() == region || it.as_str().is_empty());
     require!(is_here, InvalidLocationConstraint, "The gateway's region is {region}.");
-    let tag_set =
-        call.tracked.lock().bucket_tags.as_deref().map_or(Vec::new(), tagging::in_document);
-    tagging::check(&tag_set, 50)?;
+    let tag_set = match &call.tracked.lock().bucket_tags {
+        Some(document) => tagging::in_document(document),
+        None => Vec::new(),
+    };
+    tagging::check(&tag_set, limits::BUCKET_TAGS)?;
     let mut is_new = false;
     if call.is_granted(name, Need::Admin) {
-        match catalog.create(&name.parse().map_err(|_| s3_error!(InvalidBucketName))?).await {
-            Err(error) if error.refusal() != Some(&RequestError::BucketExists) => {
-                return Err(translate(error));
-            }
-            Err(_) => catalog.confirm_bucket(name).await?,
+        let parsed = name.parse().map_err(|_| s3_error!(InvalidBucketName))?;
+        match catalog.create(&parsed).await {
             Ok(()) => is_new = true,
+            Err(error) if error.refusal() == Some(&RequestError::BucketExists) => {
+                catalog.confirm_bucket(name).await?;
+            }
+            Err(error) => return Err(translate(error)),
         }
     }
     // Some clients create their bucket before each upload, even without the right to.
@@ -60,9 +64,11 @@ pub(super) async fn create_bucket(
         require!(is_same, BucketAlreadyOwnedByYou, "The bucket exists, and was not changed.");
     } else if public != Rights::NONE || !tag_set.is_empty() {
         let tagging = to_xml(&dto::Tagging { tag_set })?;
-        catalog
-            .configure(&bucket, |it| (it.public, it.tagging) = (public, tagging.clone()))
-            .await?;
+        let change = |stored: &mut Stored| {
+            stored.public = public;
+            stored.tagging = tagging.clone();
+        };
+        catalog.configure(&bucket, change).await?;
     }
     Ok(dto::CreateBucketOutput { location: Some(format!("/{name}")) })
 }
@@ -71,7 +77,8 @@ pub(super) async fn delete_bucket(
     call: Call,
     input: dto::DeleteBucketInput,
 ) -> S3Result<dto::DeleteBucketOutput> {
-    let (bucket, catalog) = (call.bucket(&input.bucket, Need::Admin).await?, &call.gateway.catalog);
+    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let catalog = &call.gateway.catalog;
     catalog.client.delete_bucket(bucket.keys.name().clone()).await.map_err(translate)?;
     // A configuration that stays behind applies to no other bucket.
     let _ = tokio::join!(catalog.state.delete(bucket.state_key()).send(), catalog.refresh());
@@ -93,8 +100,11 @@ pub(super) async fn list_buckets(
     call: Call,
     input: dto::ListBucketsInput,
 ) -> S3Result<dto::ListBucketsOutput> {
-    call.token.as_ref().ok_or_else(|| call.denied())?;
-    let (most, region) = (input.max_buckets.unwrap_or(10_000), &call.gateway.options.region);
+    if call.token.is_none() {
+        return Err(call.denied());
+    }
+    let most = input.max_buckets.unwrap_or(10_000);
+    let region = &call.gateway.options.region;
     require!(
         (1..=10_000).contains(&most),
         InvalidArgument,
@@ -108,13 +118,19 @@ pub(super) async fn list_buckets(
             && input.bucket_region.as_ref().is_none_or(|it| it == region)
             && call.is_granted(name, Need::See)
     });
-    let buckets =
-        Vec::from_iter(wanted.by_ref().take(most as usize).map(|(name, bucket)| dto::Bucket {
+    let mut buckets = Vec::new();
+    for (name, bucket) in wanted.by_ref().take(most as usize) {
+        buckets.push(dto::Bucket {
             bucket_region: Some(region.clone()),
             creation_date: Some(object::timestamp(bucket.created_ms())),
             name: Some(name.clone()),
-        }));
-    let continuation_token = wanted.next().and(buckets.last()).and_then(|it| it.name.clone());
+        });
+    }
+    let is_truncated = wanted.next().is_some();
+    let continuation_token = match buckets.last() {
+        Some(last) if is_truncated => last.name.clone(),
+        _ => None,
+    };
     Ok(dto::ListBucketsOutput {
         buckets: Some(buckets),
         continuation_token,
@@ -128,8 +144,9 @@ pub(super) async fn get_bucket_location(
     input: dto::GetBucketLocationInput,
 ) -> S3Result<dto::GetBucketLocationOutput> {
     call.bucket(&input.bucket, Need::See).await?;
-    let region = Some(call.gateway.options.region.clone()).filter(|it| it != FIRST_REGION);
-    Ok(dto::GetBucketLocationOutput { location_constraint: region.map(Into::into) })
+    let region = &call.gateway.options.region;
+    let location_constraint = (region != FIRST_REGION).then(|| region.clone().into());
+    Ok(dto::GetBucketLocationOutput { location_constraint })
 }
 
 pub(super) async fn get_bucket_versioning(
@@ -152,7 +169,8 @@ pub(super) async fn put_bucket_versioning(
     call: Call,
     input: dto::PutBucketVersioningInput,
 ) -> S3Result<dto::PutBucketVersioningOutput> {
-    let (bucket, catalog) = (call.bucket(&input.bucket, Need::Admin).await?, &call.gateway.catalog);
+    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let catalog = &call.gateway.catalog;
     bucket.require_consensus("Versioning")?;
     let dto::VersioningConfiguration { mfa_delete, status } = input.versioning_configuration;
     require!(

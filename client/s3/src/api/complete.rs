@@ -36,34 +36,17 @@ pub(super) async fn complete_multipart_upload(
     let digests = Vec::from_iter(listed.iter().filter_map(md5_of));
     let etag = format!("{}-{}", object::hex(Md5::checksum(digests.as_flattened())), listed.len());
     let stored = match complete(&call, &target, &upload, listed, &etag).await {
-        Err(error)
-            if matches!(
-                error.code(),
-                S3ErrorCode::NoSuchUpload
-                    | S3ErrorCode::InvalidPart
-                    | S3ErrorCode::PreconditionFailed
-            ) =>
-        {
-            let read = target
-                .bucket
-                .keys
-                .stat(target.key.to_bytes())
-                .strict()
-                .send()
-                .await
-                .map_err(translate)?;
-            let is_same = |it: &GetValue| {
-                (it.dot.actor == upload.native
-                    || it.size() == 0 && *error.code() == S3ErrorCode::NoSuchUpload)
-                    && object::etag(it).value() == etag
-            };
-            read.answer.values.into_iter().find(is_same).ok_or(error)?
-        }
-        completed => completed?,
+        Ok(stored) => stored,
+        Err(error) => completed_before(&target, &upload, &etag, error).await?,
     };
-    // The object is stored, so these may fail. An empty object has left its native upload open.
-    let _ = if stored.size() == 0 { upload.abort().await.map(drop) } else { upload.forget().await };
-    let (checksum, location) = (object::checksum(&stored), call.tracked.lock().url.take());
+    // The object is stored, so the clean-up may fail. An empty object has left its native upload open.
+    if stored.size() == 0 {
+        let _ = upload.abort().await;
+    } else {
+        let _ = upload.forget().await;
+    }
+    let checksum = object::checksum(&stored);
+    let location = call.tracked.lock().url.take();
     Ok(with_checksum!(
         checksum,
         dto::CompleteMultipartUploadOutput {
@@ -77,6 +60,28 @@ pub(super) async fn complete_multipart_upload(
             ..Default::default()
         }
     ))
+}
+
+/// The object that an earlier or concurrent completion has made of the same parts. Without one, `error` stands.
+async fn completed_before(
+    target: &Target,
+    upload: &Upload,
+    etag: &str,
+    error: S3Error,
+) -> S3Result<GetValue> {
+    let has_ended = match error.code() {
+        S3ErrorCode::NoSuchUpload => true,
+        S3ErrorCode::InvalidPart | S3ErrorCode::PreconditionFailed => false,
+        _ => return Err(error),
+    };
+    let stat = target.bucket.keys.stat(target.key.to_bytes()).strict();
+    let read = stat.send().await.map_err(translate)?;
+    let is_same = |value: &GetValue| {
+        // An empty object is stored by a plain put, so its dot does not name the upload.
+        let is_of_upload = value.dot.actor == upload.native || (value.size() == 0 && has_ended);
+        is_of_upload && object::etag(value).value() == etag
+    };
+    read.answer.values.into_iter().find(is_same).ok_or(error)
 }
 
 fn md5_of(part: &CompletedPart) -> Option<[u8; 16]> {
@@ -94,8 +99,10 @@ async fn complete(
     let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
     let parts = chosen_parts(upload, listed, &numbers).await?;
     // The S3 part number of each native part.
-    let numbered = numbers.iter().zip(&parts);
-    let numbers = Vec::from_iter(numbered.flat_map(|(number, it)| vec![*number; it.parts.len()]));
+    let mut s3_numbers = Vec::new();
+    for (number, part) in numbers.iter().zip(&parts) {
+        s3_numbers.extend(std::iter::repeat_n(*number, part.parts.len()));
+    }
     let size: u64 = parts.iter().map(|it| it.size).sum();
     require!(
         call.header("x-amz-mp-object-size").is_none_or(|it| it.parse() == Ok(size)),
@@ -113,7 +120,9 @@ async fn complete(
         Payload::Uploaded(upload.native, parts)
     };
     match target.commit(&call.gateway, &payload, about, size).await {
-        Err(error) => Err(name_missing_parts(&call.gateway.catalog.client, &numbers, error).await),
+        Err(error) => {
+            Err(name_missing_parts(&call.gateway.catalog.client, &s3_numbers, error).await)
+        }
         stored => stored,
     }
 }
@@ -166,13 +175,17 @@ async fn chosen_parts(
         "List the parts in ascending order, each once."
     );
     let mut parts: Vec<StoredPart> = Vec::new();
-    for ((mut listed, found), number) in
-        listed.into_iter().zip(upload.parts(numbers).await?).zip(numbers)
-    {
-        let found = found.map(|it| it.0).filter(|it| md5_of(&listed) == Some(it.md5));
-        let part = found.ok_or_else(|| {
-            s3_error!(InvalidPart, "Part {number} was not uploaded, or has another ETag.")
-        })?;
+    let stored = upload.parts(numbers).await?;
+    for ((mut listed, stored), number) in listed.into_iter().zip(stored).zip(numbers) {
+        let part = match stored {
+            Some((part, _)) if md5_of(&listed) == Some(part.md5) => part,
+            _ => {
+                return Err(s3_error!(
+                    InvalidPart,
+                    "Part {number} was not uploaded, or has another ETag."
+                ));
+            }
+        };
         for (value, algorithm) in checksum_fields!(listed).into_iter().zip(Algorithm::ALL) {
             let given =
                 value.take().filter(|it| !it.is_empty()).map(|value| Checksum { algorithm, value });
@@ -194,8 +207,8 @@ async fn chosen_parts(
 
 /// The object's checksum, which must be the one that the request announces.
 fn checksum(call: &Call, open: &Open, parts: &[StoredPart]) -> S3Result<Option<Checksum>> {
-    let (announced, asked) =
-        (Checksum::announced(&call.headers)?, call.header("x-amz-checksum-type"));
+    let announced = Checksum::announced(&call.headers)?;
+    let asked = call.header("x-amz-checksum-type");
     let kind = open.kind.as_ref().map(ChecksumType::as_str).or(asked);
     require!(
         asked.is_none() || asked == kind,
@@ -208,39 +221,43 @@ fn checksum(call: &Call, open: &Open, parts: &[StoredPart]) -> S3Result<Option<C
         .unwrap_or(Algorithm::Crc64Nvme);
     let parts = Vec::from_iter(parts.iter().map(|it| (it.checksum(), it.size)));
     let actual = Checksum::of_parts(algorithm, kind == Some(ChecksumType::COMPOSITE), &parts);
-    let is_actual = |it: Checksum| {
-        actual.as_ref().is_some_and(|actual| {
-            it.algorithm == algorithm && [&actual.value, actual.digest()].contains(&&*it.value)
-        })
+    let is_actual = |announced: Checksum| {
+        let Some(actual) = &actual else { return false };
+        // Clients send a composite checksum with or without its number of parts.
+        let has_value = announced.value == actual.value || announced.value == actual.digest();
+        announced.algorithm == algorithm && has_value
     };
     require!(announced.is_none_or(is_actual), BadDigest, "The object does not match its checksum.");
     Ok(actual)
 }
 
 fn metadata(open: &Open, etag: &str, checksum: Option<Checksum>, parts: &[StoredPart]) -> About {
-    let digests = [
-        Some(object::tag(object::ETAG, etag)),
-        checksum.map(|it| object::tag(object::CHECKSUM, it.text())),
-    ];
-    let mut about = open
-        .record
-        .about
-        .retagged(object::CHECKSUM, &Vec::from_iter(digests.into_iter().flatten()));
-    let runs = parts
-        .chunk_by(|left, right| left.size == right.size)
-        .map(|run| format!("{}*{}", run[0].size, run.len()));
-    let sums = parts.iter().filter_map(|it| Some(open.algorithm.and(it.checksum())?.value));
-    for (name, list) in [
-        (object::PART_SIZES, Vec::from_iter(runs).join(",")),
-        (object::PART_CHECKSUMS, Vec::from_iter(sums).join(",")),
-    ] {
-        if (1..=limits::PART_LIST_BYTES).contains(&list.len()) {
-            about = Some(object::with_tags(&about, &[object::tag(name, list)]))
-                .filter(About::is_valid)
-                .unwrap_or(about);
-        }
+    let mut digests = vec![object::tag(object::ETAG, etag)];
+    if let Some(checksum) = checksum {
+        digests.push(object::tag(object::CHECKSUM, checksum.text()));
+    }
+    let mut about = open.record.about.retagged(object::CHECKSUM, &digests);
+
+    let runs = parts.chunk_by(|left, right| left.size == right.size);
+    let sizes: Vec<String> = runs.map(|run| format!("{}*{}", run[0].size, run.len())).collect();
+    add_list_if_it_fits(&mut about, object::PART_SIZES, &sizes);
+    if open.algorithm.is_some() {
+        let sums: Vec<String> =
+            parts.iter().filter_map(StoredPart::checksum).map(|it| it.value).collect();
+        add_list_if_it_fits(&mut about, object::PART_CHECKSUMS, &sums);
     }
     About { written_ms: None, ..about }
+}
+
+fn add_list_if_it_fits(about: &mut About, name: &str, entries: &[String]) {
+    let list = entries.join(",");
+    if list.is_empty() || list.len() > limits::PART_LIST_BYTES {
+        return;
+    }
+    let extended = object::with_tags(about, &[object::tag(name, list)]);
+    if extended.is_valid() {
+        *about = extended;
+    }
 }
 
 /// A `siblings` bucket could acknowledge two different finishes of one upload. So the first writes a hash of its parts into the record.
@@ -253,8 +270,10 @@ async fn claim(upload: &Upload, mut open: Open, parts: &Vec<Part>) -> S3Result<(
             .about(open.record.about)
             .ttl(limits::UPLOAD_AGE);
         match put.if_revision(open.record.dot.counter).send().await {
+            Ok(_) => return Ok(()),
+            // Another completion came first.
             Err(error) if error.failed_at_revision().is_some() => open = upload.open().await?,
-            claimed => return claimed.map(drop).map_err(translate),
+            Err(error) => return Err(translate(error)),
         }
     }
     require!(

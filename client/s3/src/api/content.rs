@@ -84,8 +84,8 @@ impl Content {
         algorithm: Option<Algorithm>,
     ) -> S3Result<Content> {
         check_size(length)?;
-        let (source, verifier) =
-            (Source::Object(reader.into()), Verifier::new(&HeaderMap::new(), algorithm)?);
+        let source = Source::Object(reader.into());
+        let verifier = Verifier::new(&HeaderMap::new(), algorithm)?;
         Ok(Content { source, trailers: None, verifier, announced: Some(length), size: 0 })
     }
 

@@ -61,13 +61,12 @@ async fn open(
             "The range ends beyond the source."
         );
         if let Some(reader) = read::open(&bucket, source.1, &version.value, range.clone()).await? {
-            read::shown_id(&bucket, &version)
-                .inspect(|id| call.tracked.set_header("x-amz-copy-source-version-id", id));
+            if let Some(id) = read::shown_id(&bucket, &version) {
+                call.tracked.set_header("x-amz-copy-source-version-id", id);
+            }
             let algorithm = algorithm.or(object::checksum(&version.value).map(|it| it.algorithm));
-            return Ok((
-                version.value,
-                Content::of_object(reader, range.end - range.start, algorithm)?,
-            ));
+            let content = Content::of_object(reader, range.end - range.start, algorithm)?;
+            return Ok((version.value, content));
         }
     }
     Err(s3_error!(SlowDown, "The source keeps changing."))
@@ -83,12 +82,28 @@ fn replaces(call: &Call, directive: &str) -> S3Result<bool> {
     Ok(value == "REPLACE")
 }
 
+/// The metadata that a copy takes from its source: the content headers and the user's metadata.
+fn inherited(source: &About) -> About {
+    let mut about = About { written_ms: None, ..source.clone() };
+    for name in [
+        object::ETAG,
+        object::CHECKSUM,
+        object::PART_SIZES,
+        object::PART_CHECKSUMS,
+        object::OBJECT_TAG,
+        object::ACL,
+    ] {
+        about = about.retagged(name, &[]);
+    }
+    about
+}
+
 pub(super) async fn copy_object(
     call: Call,
     input: dto::CopyObjectInput,
 ) -> S3Result<dto::CopyObjectOutput> {
-    let (target, source) =
-        (Target::of(&call, &input.bucket, &input.key).await?, address(&input.copy_source)?);
+    let target = Target::of(&call, &input.bucket, &input.key).await?;
+    let source = address(&input.copy_source)?;
     let algorithm =
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let (original, content) = open(&call, source, None, algorithm).await?;
@@ -103,23 +118,14 @@ pub(super) async fn copy_object(
             InvalidRequest,
             "A copy of an object onto itself must replace its metadata."
         );
-        let own = [
-            object::ETAG,
-            object::CHECKSUM,
-            object::PART_SIZES,
-            object::PART_CHECKSUMS,
-            object::OBJECT_TAG,
-            object::ACL,
-        ];
-        own.iter().fold(About { written_ms: None, ..original.about.clone() }, |about, name| {
-            about.retagged(name, &[])
-        })
+        inherited(&original.about)
     };
     let tags = match replaces(&call, "x-amz-tagging-directive")? {
         true => tagging::in_header(input.tagging.as_deref()),
         false => tagging::of(&original.about),
     };
     let about = complete_metadata(&call, &about, &tags)?;
+    // An early 200 can carry neither a failed condition nor the version id.
     let needs_head = target.condition != Condition::default()
         || target.bucket.settings.versioning() == Versioning::Enabled;
     call.tracked.lock().keep_alive_after =
@@ -144,7 +150,8 @@ pub(super) async fn upload_part_copy(
 ) -> S3Result<dto::UploadPartCopyOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
     let algorithm = upload.open().await?.algorithm;
-    let (source, range) = (address(&input.copy_source)?, input.copy_source_range.as_deref());
+    let source = address(&input.copy_source)?;
+    let range = input.copy_source_range.as_deref();
     let (_, content) = open(&call, source, range, algorithm.or(Some(Algorithm::Crc64Nvme))).await?;
     multipart::check_part_number(input.part_number)?;
     call.tracked.lock().keep_alive_after = Some(limits::KEEP_ALIVE);
@@ -154,8 +161,9 @@ pub(super) async fn upload_part_copy(
         last_modified: Some(object::timestamp(call.gateway.now_ms())),
         ..Default::default()
     };
+    let checksum = if algorithm.is_some() { part.checksum() } else { None };
     Ok(dto::UploadPartCopyOutput {
-        copy_part_result: Some(with_checksum!(algorithm.and(part.checksum()), result)),
+        copy_part_result: Some(with_checksum!(checksum, result)),
         ..Default::default()
     })
 }

@@ -14,7 +14,8 @@ const REQUEST_METHOD: &str = "access-control-request-method";
 
 /// Matches a pattern with at most one `*`, ignoring case.
 fn matches(pattern: &str, text: &str) -> bool {
-    let (pattern, text) = (pattern.to_ascii_lowercase(), text.to_ascii_lowercase());
+    let pattern = pattern.to_ascii_lowercase();
+    let text = text.to_ascii_lowercase();
     match pattern.split_once('*') {
         Some((start, end)) => text.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
         None => pattern == text,
@@ -48,12 +49,10 @@ pub(crate) async fn allow(
         "vary",
         "Origin, Access-Control-Request-Headers, Access-Control-Request-Method",
     );
-    let configuration =
-        gateway.catalog.configuration(&gateway.catalog.bucket(bucket).await?).await?;
-    let (origin, method) = (
-        header(headers, "origin").unwrap_or_default(),
-        header(headers, REQUEST_METHOD).unwrap_or(method.as_str()),
-    );
+    let bucket = gateway.catalog.bucket(bucket).await?;
+    let configuration = gateway.catalog.configuration(&bucket).await?;
+    let origin = header(headers, "origin").unwrap_or_default();
+    let method = header(headers, REQUEST_METHOD).unwrap_or(method.as_str());
     let asked = header(headers, "access-control-request-headers").filter(|it| !it.is_empty());
     let rule = configuration.cors.iter().find(|rule| {
         let allows =
@@ -69,16 +68,21 @@ pub(crate) async fn allow(
             "No CORS rule of the bucket allows this request.",
         )
     })?;
-    let is_for_all = rule.allowed_origins.iter().any(|it| it == "*");
-    for (name, value) in [
-        ("access-control-allow-origin", Some(if is_for_all { "*" } else { origin }.to_owned())),
-        ("access-control-allow-credentials", (!is_for_all).then(|| "true".into())),
-        ("access-control-allow-methods", Some(rule.allowed_methods.join(", "))),
-        ("access-control-allow-headers", asked.map(str::to_owned)),
-        ("access-control-expose-headers", rule.expose_headers.as_ref().map(|it| it.join(", "))),
-        ("access-control-max-age", rule.max_age_seconds.map(|it| it.to_string())),
-    ] {
-        value.inspect(|value| tracked.set_header(name, value));
+    if rule.allowed_origins.iter().any(|it| it == "*") {
+        tracked.set_header("access-control-allow-origin", "*");
+    } else {
+        tracked.set_header("access-control-allow-origin", origin);
+        tracked.set_header("access-control-allow-credentials", true);
+    }
+    tracked.set_header("access-control-allow-methods", rule.allowed_methods.join(", "));
+    if let Some(asked) = asked {
+        tracked.set_header("access-control-allow-headers", asked);
+    }
+    if let Some(exposed) = &rule.expose_headers {
+        tracked.set_header("access-control-expose-headers", exposed.join(", "));
+    }
+    if let Some(seconds) = rule.max_age_seconds {
+        tracked.set_header("access-control-max-age", seconds);
     }
     Ok(())
 }
@@ -97,8 +101,8 @@ pub(super) async fn put_bucket_cors(
     call: Call,
     input: dto::PutBucketCorsInput,
 ) -> S3Result<dto::PutBucketCorsOutput> {
-    let (bucket, xml) =
-        (call.bucket(&input.bucket, Need::Admin).await?, to_xml(&input.cors_configuration)?);
+    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let xml = to_xml(&input.cors_configuration)?;
     require!(
         (1..=100).contains(&input.cors_configuration.cors_rules.len()),
         MalformedXML,

@@ -1,6 +1,8 @@
 //! Deletes objects and versions. Deleting what does not exist succeeds.
 
 use futures_util::{StreamExt, stream};
+use kvorum_client::OperationError;
+use kvorum_client::bucket::DeleteRequest;
 use kvorum_protocol::message::{ArgumentKind, KeyVersion};
 use kvorum_protocol::{Context, RequestError, VersionEdit, Versioning};
 use s3s::S3Result;
@@ -9,6 +11,7 @@ use s3s::dto::{self, DeletedObject, ETagCondition, ObjectIdentifier};
 use super::read;
 use super::write::Condition;
 use crate::access::{Call, Need};
+use crate::catalog::S3Bucket;
 use crate::error::{conflict, require, translate};
 use crate::{limits, object};
 
@@ -18,13 +21,10 @@ async fn delete(
     wanted: &ObjectIdentifier,
     condition: &Condition,
 ) -> S3Result<DeletedObject> {
-    let (key, id) = (object::key(&wanted.key)?.to_bytes(), wanted.version_id.as_deref());
-    let bucket = call
-        .bucket(
-            bucket,
-            if id.is_some() { Need::EditVersion(&wanted.key) } else { Need::Write(&wanted.key) },
-        )
-        .await?;
+    let key = object::key(&wanted.key)?.to_bytes();
+    let id = wanted.version_id.as_deref();
+    let need = if id.is_some() { Need::EditVersion(&wanted.key) } else { Need::Write(&wanted.key) };
+    let bucket = call.bucket(bucket, need).await?;
     let is_conditional = *condition != Condition::default()
         || wanted.size.is_some()
         || wanted.last_modified_time.is_some();
@@ -38,38 +38,52 @@ async fn delete(
         version_id: wanted.version_id.clone(),
     };
     for _ in 0..limits::CONFLICTS {
-        let (mut request, mut found) = (bucket.keys.delete(key.clone()), None);
-        if !bucket.is_consensus() {
+        let request = bucket.keys.delete(key.clone());
+        let outcome = if !bucket.is_consensus() {
             let read = bucket.keys.stat(key.clone()).strict().send().await.map_err(translate)?;
-            request = request.strict().context(read.answer.context.unwrap_or(Context::EMPTY));
-        } else if is_conditional || id.is_some() {
-            found = read::find(&bucket, &wanted.key, id, false).await?;
-            request = request.if_revision(check(wanted, condition, found.as_ref())?);
-        }
-        let marker = match (id.filter(|_| bucket.is_consensus()), found) {
-            (Some(_), None) => Ok(None),
-            (Some(id), Some(found)) => {
-                let removed = bucket
-                    .keys
-                    .edit_version(key.clone(), found.revision(), VersionEdit::Remove, None)
-                    .await;
-                removed.map(|_| found.is_marker.then(|| id.to_owned()))
-            }
-            (None, _) => request.send().await.map(|done| match bucket.settings.versioning() {
-                Versioning::Off => None,
-                Versioning::Enabled => Some(object::dot_id(done.dot)),
-                Versioning::Suspended => Some("null".into()),
-            }),
+            let context = read.answer.context.unwrap_or(Context::EMPTY);
+            delete_current(&bucket, request.strict().context(context)).await
+        } else if let Some(id) = id {
+            let found = read::find(&bucket, &wanted.key, Some(id), false).await?;
+            check(wanted, condition, found.as_ref())?;
+            let Some(found) = found else { return Ok(deleted(None)) };
+            let removal =
+                bucket.keys.edit_version(key.clone(), found.revision(), VersionEdit::Remove, None);
+            removal.await.map(|_| found.is_marker.then(|| id.to_owned()))
+        } else if is_conditional {
+            let found = read::find(&bucket, &wanted.key, None, false).await?;
+            let revision = check(wanted, condition, found.as_ref())?;
+            delete_current(&bucket, request.if_revision(revision)).await
+        } else {
+            delete_current(&bucket, request).await
         };
-        match marker.as_ref().err().and_then(|error| error.refusal()) {
+        let error = match outcome {
+            Ok(marker) => return Ok(deleted(marker)),
+            Err(error) => error,
+        };
+        match error.refusal() {
+            // Another write has intervened.
             Some(RequestError::ConditionFailed { .. } | RequestError::NoSuchVersion) => {}
             Some(RequestError::InvalidArgument { argument: ArgumentKind::NothingToDelete }) => {
                 return Ok(deleted(None));
             }
-            _ => return marker.map(deleted).map_err(translate),
+            _ => return Err(translate(error)),
         }
     }
     Err(conflict())
+}
+
+/// Returns the id of the delete marker, if the bucket keeps one.
+async fn delete_current(
+    bucket: &S3Bucket,
+    request: DeleteRequest,
+) -> Result<Option<String>, OperationError> {
+    let done = request.send().await?;
+    Ok(match bucket.settings.versioning() {
+        Versioning::Off => None,
+        Versioning::Enabled => Some(object::dot_id(done.dot)),
+        Versioning::Suspended => Some("null".into()),
+    })
 }
 
 /// Checks the conditions, and returns the revision at which they hold.
@@ -110,21 +124,28 @@ pub(super) async fn delete_objects(
     call: Call,
     input: dto::DeleteObjectsInput,
 ) -> S3Result<dto::DeleteObjectsOutput> {
-    let (call, bucket, dto::Delete { objects, quiet }) = (&call, &input.bucket, input.delete);
+    let call = &call;
+    let bucket = &input.bucket;
+    let dto::Delete { objects, quiet } = input.delete;
     call.bucket(bucket, Need::See).await?;
     require!((1..=limits::PAGE).contains(&objects.len()), MalformedXML, "Name 1 to 1,000 objects.");
-    let results = stream::iter(objects).map(|mut wanted| async move {
-        let matching = wanted
-            .e_tag
-            .take()
-            .map(|it| if it.value() == "*" { ETagCondition::Any } else { ETagCondition::ETag(it) });
-        (delete(call, bucket, &wanted, &Condition { matching, not_matching: None }).await, wanted)
+    let deletes = stream::iter(objects).map(|mut wanted| async move {
+        let matching = match wanted.e_tag.take() {
+            Some(etag) if etag.value() == "*" => Some(ETagCondition::Any),
+            Some(etag) => Some(ETagCondition::ETag(etag)),
+            None => None,
+        };
+        let condition = Condition { matching, not_matching: None };
+        let result = delete(call, bucket, &wanted, &condition).await;
+        (result, wanted)
     });
-    let (mut results, mut deleted, mut errors) =
-        (results.buffered(limits::DELETES_AT_ONCE), Vec::new(), Vec::new());
+    let mut results = deletes.buffered(limits::DELETES_AT_ONCE);
+    let mut deleted = Vec::new();
+    let mut errors = Vec::new();
     while let Some((result, wanted)) = results.next().await {
         match result {
-            Ok(done) => deleted.extend(Some(done).filter(|_| quiet != Some(true))),
+            Ok(_) if quiet == Some(true) => {}
+            Ok(done) => deleted.push(done),
             Err(error) => errors.push(dto::Error {
                 code: Some(error.code().as_str().into()),
                 key: Some(wanted.key),

@@ -33,7 +33,8 @@ pub(crate) fn enabled(rules: &[LifecycleRule]) -> impl Iterator<Item = &Lifecycl
 }
 
 pub(crate) fn selects(rule: &LifecycleRule, key: &str, value: &GetValue) -> bool {
-    let (filter, size) = (filter(rule), value.size() as i64);
+    let filter = filter(rule);
+    let size = value.size() as i64;
     let has =
         |(name, wanted)| value.about.tag(&format!("{}{name}", object::OBJECT_TAG)) == Some(wanted);
     key.starts_with(&filter.prefix.unwrap_or_default())
@@ -44,17 +45,18 @@ pub(crate) fn selects(rule: &LifecycleRule, key: &str, value: &GetValue) -> bool
 
 /// The first midnight UTC that is at least `days` after `since_ms`.
 pub(crate) fn due_ms(since_ms: Option<u64>, days: Option<i32>, day_ms: u64) -> Option<u64> {
-    Some(since_ms?.div_ceil(day_ms).saturating_add(days?.try_into().ok()?).saturating_mul(day_ms))
+    let next_midnight = since_ms?.div_ceil(day_ms);
+    let days = u64::try_from(days?).ok()?;
+    Some(next_midnight.saturating_add(days).saturating_mul(day_ms))
 }
 
 /// When a rule expires a current version.
 pub(crate) fn expires_ms(rule: &LifecycleRule, value: &GetValue, day_ms: u64) -> Option<u64> {
     let expiration = rule.expiration.as_ref()?;
-    expiration.date.as_ref().map(date_ms).or(due_ms(
-        value.about.written_ms,
-        expiration.days,
-        day_ms,
-    ))
+    match &expiration.date {
+        Some(date) => Some(date_ms(date)),
+        None => due_ms(value.about.written_ms, expiration.days, day_ms),
+    }
 }
 
 fn date_ms(date: &dto::Timestamp) -> u64 {
@@ -94,7 +96,6 @@ fn check_has_filter(rule: &LifecycleRule) -> S3Result<()> {
 }
 
 fn check(rule: &LifecycleRule) -> S3Result<()> {
-    let count = |given: &[bool]| given.iter().filter(|it| **it).count();
     require!(
         matches!(rule.status.as_str(), ExpirationStatus::ENABLED | ExpirationStatus::DISABLED),
         MalformedXML,
@@ -124,17 +125,16 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
         );
     }
     let removes_markers = expiration.expired_object_delete_marker == Some(true);
+    let kinds = [expiration.days.is_some(), expiration.date.is_some(), removes_markers];
     require!(
-        count(&[expiration.days.is_some(), expiration.date.is_some(), removes_markers]) < 2,
+        kinds.into_iter().filter(|is_given| *is_given).count() < 2,
         MalformedXML,
         "An expiration has one of Days, Date and ExpiredObjectDeleteMarker."
     );
-    let (noncurrent, abort) = (
-        rule.noncurrent_version_expiration.as_ref(),
-        rule.abort_incomplete_multipart_upload.as_ref(),
-    );
+    let noncurrent = rule.noncurrent_version_expiration.as_ref();
+    let abort = rule.abort_incomplete_multipart_upload.as_ref();
     require!(
-        count(&[rule.expiration.is_some(), noncurrent.is_some(), abort.is_some()]) > 0,
+        rule.expiration.is_some() || noncurrent.is_some() || abort.is_some(),
         InvalidRequest,
         "A rule needs an action."
     );
@@ -189,8 +189,8 @@ pub(super) async fn put_bucket_lifecycle_configuration(
     input: dto::PutBucketLifecycleConfigurationInput,
 ) -> S3Result<dto::PutBucketLifecycleConfigurationOutput> {
     let bucket = call.bucket(&input.bucket, Need::Admin).await?;
-    let (mut configuration, mut ids) =
-        (input.lifecycle_configuration.unwrap_or_default(), BTreeSet::new());
+    let mut configuration = input.lifecycle_configuration.unwrap_or_default();
+    let mut ids = BTreeSet::new();
     require!(
         (1..=limits::PAGE).contains(&configuration.rules.len()),
         MalformedXML,
@@ -216,8 +216,10 @@ pub(super) async fn put_bucket_lifecycle_configuration(
         }
     };
     let xml = to_xml(&configuration)?;
-    let change =
-        |it: &mut Stored| (it.lifecycle, it.transitions_small_objects) = (xml.clone(), small);
+    let change = |stored: &mut Stored| {
+        stored.lifecycle = xml.clone();
+        stored.transitions_small_objects = small;
+    };
     call.gateway.catalog.configure(&bucket, change).await?;
     Ok(dto::PutBucketLifecycleConfigurationOutput {
         transition_default_minimum_object_size: transition_minimum(small),

@@ -101,12 +101,45 @@ struct Query {
     is_encoded: bool,
 }
 
-/// A version and whether it is its key's newest, or with `None` a common prefix.
-type Entry = (String, Option<(KeyVersion, bool)>);
+/// An entry of a page.
+struct Entry<T> {
+    /// A key or a common prefix.
+    name: String,
+    /// `None` for a common prefix.
+    item: Option<T>,
+}
+
+impl<T> Entry<T> {
+    fn of(key: &str, item: T) -> Entry<T> {
+        Entry { name: key.to_owned(), item: Some(item) }
+    }
+
+    fn common_prefix(prefix: &str) -> Entry<T> {
+        Entry { name: prefix.to_owned(), item: None }
+    }
+}
+
+struct ListedVersion {
+    version: KeyVersion,
+    is_latest: bool,
+}
+
+struct ListedUpload {
+    id: String,
+    begun_ms: u64,
+}
+
+/// The entries for all versions of a key, which are given newest first.
+fn entries_of(key: &str, versions: Vec<KeyVersion>) -> impl Iterator<Item = Entry<ListedVersion>> {
+    let entry =
+        move |(age, version)| Entry::of(key, ListedVersion { version, is_latest: age == 0 });
+    versions.into_iter().enumerate().map(entry)
+}
 
 macro_rules! query {
     ($call:ident, $input:ident, $most:ident, $need:path) => {{
-        let (prefix, encoding) = ($input.prefix.unwrap_or_default(), $input.encoding_type.as_ref());
+        let prefix = $input.prefix.unwrap_or_default();
+        let encoding = $input.encoding_type.as_ref();
         require!(
             encoding.is_none_or(|it| it.as_str() == EncodingType::URL),
             InvalidArgument,
@@ -140,9 +173,16 @@ impl Query {
     }
 
     /// Fills a page with the entries after `marker`. Returns whether it is truncated.
-    async fn fill(&self, page: &mut Vec<Entry>, marker: &str, history: bool) -> S3Result<bool> {
-        let mut scan = Scan::new(&self.bucket.keys, &self.prefix, history)
-            .after(self.prefix_of(marker).unwrap_or(marker), self.most)?;
+    async fn fill(
+        &self,
+        page: &mut Vec<Entry<ListedVersion>>,
+        marker: &str,
+        history: bool,
+    ) -> S3Result<bool> {
+        // A marker within a common prefix skips all of that prefix.
+        let after = self.prefix_of(marker).unwrap_or(marker);
+        let mut scan =
+            Scan::new(&self.bucket.keys, &self.prefix, history).after(after, self.most)?;
         scan.request = scan.request.delimiter(self.delimiter.clone().unwrap_or_default());
         while self.most > 0 && page.len() <= self.most {
             if page.len() == limits::PAGE && scan.ready.is_empty() {
@@ -154,35 +194,40 @@ impl Query {
             if !self.bucket.is_consensus() {
                 versions = Vec::from_iter(object::newest(versions.into_iter().map(|it| it.value)));
             }
-            page.extend(versions.is_empty().then(|| (name.to_owned(), None)));
-            page.extend(
-                versions
-                    .into_iter()
-                    .zip(0..)
-                    .map(|(it, age)| (name.to_owned(), Some((it, age == 0)))),
-            );
+            if versions.is_empty() {
+                page.push(Entry::common_prefix(name));
+            } else {
+                page.extend(entries_of(name, versions));
+            }
         }
         let is_truncated = page.len() > self.most && self.most > 0;
         page.truncate(self.most);
         Ok(is_truncated)
     }
 
-    fn prefixes<T>(&self, page: &[(String, Option<T>)]) -> Option<Vec<CommonPrefix>> {
-        let prefixes = page.iter().filter(|(_, it)| it.is_none());
-        Some(prefixes.map(|(name, _)| CommonPrefix { prefix: Some(self.encode(name)) }).collect())
+    fn prefixes<T>(&self, page: &[Entry<T>]) -> Option<Vec<CommonPrefix>> {
+        let prefixes = page.iter().filter(|entry| entry.item.is_none());
+        Some(
+            prefixes.map(|entry| CommonPrefix { prefix: Some(self.encode(&entry.name)) }).collect(),
+        )
     }
 
-    fn objects(&self, page: &[Entry], has_owner: bool) -> Option<Vec<dto::Object>> {
-        let objects = page.iter().filter_map(|(name, it)| Some((name, &it.as_ref()?.0.value)));
-        Some(Vec::from_iter(objects.map(|(name, value)| dto::Object {
-            e_tag: Some(object::etag(value)),
-            key: Some(self.encode(name)),
-            last_modified: Some(object::modified(value)),
-            owner: has_owner.then(object::owner).flatten(),
-            size: Some(value.size() as i64),
-            storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
-            ..Default::default()
-        })))
+    fn objects(&self, page: &[Entry<ListedVersion>], has_owner: bool) -> Option<Vec<dto::Object>> {
+        let mut objects = Vec::new();
+        for entry in page {
+            let Some(listed) = &entry.item else { continue };
+            let value = &listed.version.value;
+            objects.push(dto::Object {
+                e_tag: Some(object::etag(value)),
+                key: Some(self.encode(&entry.name)),
+                last_modified: Some(object::modified(value)),
+                owner: if has_owner { object::owner() } else { None },
+                size: Some(value.size() as i64),
+                storage_class: Some(dto::ObjectStorageClass::from_static("STANDARD")),
+                ..Default::default()
+            });
+        }
+        Some(objects)
     }
 
     /// Where the next page begins. Unlike `null`, a revision still has a place in the history once the client has removed its version.
@@ -194,7 +239,7 @@ impl Query {
     }
 
     /// The versions of `key` that are older than the one with this id, which may have been removed.
-    async fn older_versions(&self, key: &str, id: &str) -> S3Result<Vec<Entry>> {
+    async fn older_versions(&self, key: &str, id: &str) -> S3Result<Vec<Entry<ListedVersion>>> {
         require!(!key.is_empty(), InvalidArgument, "A version-id marker needs a key marker.");
         let revision = object::revision_in(id)?;
         if !self.bucket.is_consensus()
@@ -203,19 +248,13 @@ impl Query {
         {
             return Ok(Vec::new());
         }
-        let versions = self
-            .bucket
-            .keys
-            .versions(key.to_owned(), None)
-            .await
-            .map_err(translate)?
-            .answer
-            .versions;
+        let read = self.bucket.keys.versions(key.to_owned(), None).await.map_err(translate)?;
+        let versions = read.answer.versions;
         let revision = revision.or(versions.iter().find(|it| it.is_null).map(KeyVersion::revision));
         // The place of a removed null version is unknown. Repeating the newest versions could make a script remove them as old ones.
         let Some(revision) = revision else { return Ok(Vec::new()) };
-        let older = versions.into_iter().zip(0..).filter(|(it, _)| it.revision() < revision);
-        Ok(older.map(|(it, age)| (key.to_owned(), Some((it, age == 0)))).collect())
+        let newer = versions.iter().take_while(|it| it.revision() >= revision).count();
+        Ok(entries_of(key, versions).skip(newer).collect())
     }
 }
 
@@ -223,8 +262,9 @@ pub(super) async fn list_objects(
     call: Call,
     input: dto::ListObjectsInput,
 ) -> S3Result<dto::ListObjectsOutput> {
-    let (query, marker, mut page) =
-        (query!(call, input, max_keys, Need::List), input.marker.unwrap_or_default(), Vec::new());
+    let query = query!(call, input, max_keys, Need::List);
+    let marker = input.marker.unwrap_or_default();
+    let mut page = Vec::new();
     let is_truncated = query.fill(&mut page, &marker, false).await?;
     Ok(dto::ListObjectsOutput {
         common_prefixes: query.prefixes(&page),
@@ -235,7 +275,7 @@ pub(super) async fn list_objects(
         marker: Some(query.encode(&marker)),
         max_keys: input.max_keys.or(Some(query.most as i32)),
         name: Some(input.bucket),
-        next_marker: page.last().filter(|_| is_truncated).map(|it| query.encode(&it.0)),
+        next_marker: page.last().filter(|_| is_truncated).map(|it| query.encode(&it.name)),
         // Amazon's SDKs do not decode this one.
         prefix: Some(query.prefix),
         ..Default::default()
@@ -246,7 +286,8 @@ pub(super) async fn list_objects_v2(
     call: Call,
     input: dto::ListObjectsV2Input,
 ) -> S3Result<dto::ListObjectsV2Output> {
-    let (query, mut page) = (query!(call, input, max_keys, Need::List), Vec::new());
+    let query = query!(call, input, max_keys, Need::List);
+    let mut page = Vec::new();
     let marker = match input.continuation_token.as_ref().filter(|it| !it.is_empty()) {
         Some(token) => BASE64.decode(token).ok().and_then(|it| String::from_utf8(it).ok()),
         None => Some(input.start_after.clone().unwrap_or_default()),
@@ -267,7 +308,7 @@ pub(super) async fn list_objects_v2(
         next_continuation_token: page
             .last()
             .filter(|_| is_truncated)
-            .map(|it| BASE64.encode(&it.0)),
+            .map(|it| BASE64.encode(&it.name)),
         prefix: Some(query.encode(&query.prefix)),
         start_after: input.start_after.map(|it| query.encode(&it)),
         ..Default::default()
@@ -278,21 +319,24 @@ pub(super) async fn list_object_versions(
     call: Call,
     input: dto::ListObjectVersionsInput,
 ) -> S3Result<dto::ListObjectVersionsOutput> {
-    let (query, marker) =
-        (query!(call, input, max_keys, Need::ReadVersions), input.key_marker.unwrap_or_default());
+    let query = query!(call, input, max_keys, Need::ReadVersions);
+    let marker = input.key_marker.unwrap_or_default();
     let id = input.version_id_marker.unwrap_or_default();
     let mut page =
         if id.is_empty() { Vec::new() } else { query.older_versions(&marker, &id).await? };
     let is_truncated = query.fill(&mut page, &marker, true).await?;
-    let (mut versions, mut markers, last) =
-        (Vec::new(), Vec::new(), page.last().filter(|_| is_truncated));
-    for (name, (version, is_latest)) in
-        page.iter().filter_map(|(name, it)| Some((name, it.as_ref()?)))
-    {
+    let last = if is_truncated { page.last() } else { None };
+    let last_version = last.and_then(|entry| entry.item.as_ref());
+    let mut versions = Vec::new();
+    let mut markers = Vec::new();
+    for Entry { name, item } in &page {
+        let Some(ListedVersion { version, is_latest }) = item else { continue };
         call.tracked.lock().listed_markers.push(version.is_marker);
-        let (key, is_latest, owner) = (Some(query.encode(name)), Some(*is_latest), object::owner());
-        let (last_modified, version_id) =
-            (Some(object::modified(&version.value)), Some(object::version_id(version)));
+        let key = Some(query.encode(name));
+        let is_latest = Some(*is_latest);
+        let owner = object::owner();
+        let last_modified = Some(object::modified(&version.value));
+        let version_id = Some(object::version_id(version));
         match version.is_marker {
             true => markers.push(dto::DeleteMarkerEntry {
                 is_latest,
@@ -323,8 +367,8 @@ pub(super) async fn list_object_versions(
         key_marker: Some(query.encode(&marker)),
         max_keys: Some(query.most as i32),
         name: Some(input.bucket),
-        next_key_marker: last.map(|it| query.encode(&it.0)),
-        next_version_id_marker: last.and_then(|it| Some(query.marker_after(&it.1.as_ref()?.0))),
+        next_key_marker: last.map(|it| query.encode(&it.name)),
+        next_version_id_marker: last_version.map(|it| query.marker_after(&it.version)),
         prefix: Some(query.encode(&query.prefix)),
         version_id_marker: Some(id),
         versions: Some(versions),
@@ -337,43 +381,46 @@ pub(super) async fn list_multipart_uploads(
     input: dto::ListMultipartUploadsInput,
 ) -> S3Result<dto::ListMultipartUploadsOutput> {
     call.gateway.catalog.confirm_bucket(&input.bucket).await?;
-    let (query, marker) =
-        (query!(call, input, max_uploads, Need::List), input.key_marker.unwrap_or_default());
-    let (start, id) =
-        (multipart::open_prefix(&query.bucket), input.upload_id_marker.unwrap_or_default());
+    let query = query!(call, input, max_uploads, Need::List);
+    let marker = input.key_marker.unwrap_or_default();
+    let start = multipart::open_prefix(&query.bucket);
+    let id = input.upload_id_marker.unwrap_or_default();
     // Upload ids are hex digits, so `~` skips all uploads of the marker's key.
     let after = format!("{start}{marker}\0{}", if id.is_empty() { "~" } else { &id });
     let mut scans = Vec::new();
     for state in call.gateway.catalog.upload_states(&query.bucket) {
-        scans.push(
-            Scan::new(state, &format!("{start}{}", query.prefix), false)
-                .after(&after, query.most)?,
-        );
+        let scan = Scan::new(state, &format!("{start}{}", query.prefix), false);
+        scans.push(scan.after(&after, query.most)?);
     }
-    let mut page: Vec<(String, Option<(String, u64)>)> = Vec::new();
+    let mut page: Vec<Entry<ListedUpload>> = Vec::new();
     while page.len() <= query.most
         && let Some(record) = Scan::next_of(&mut scans).await?
     {
         let Some((key, id, begun_ms)) = multipart::listed(&query.bucket, &record) else { continue };
+        let previous = page.last().map_or(&marker, |entry| &entry.name);
         match query.prefix_of(key) {
-            Some(prefix) if prefix <= page.last().map_or(&*marker, |it| &it.0) => {}
-            Some(prefix) => page.push((prefix.to_owned(), None)),
-            None => page.push((key.to_owned(), Some((id.to_owned(), begun_ms)))),
+            // This page or an earlier one has the prefix already.
+            Some(prefix) if prefix <= previous.as_str() => {}
+            Some(prefix) => page.push(Entry::common_prefix(prefix)),
+            None => page.push(Entry::of(key, ListedUpload { id: id.to_owned(), begun_ms })),
         }
     }
     let is_truncated = page.len() > query.most && query.most > 0;
     page.truncate(query.most);
-    let uploads = page.iter().filter_map(|(key, it)| Some((key, it.clone()?))).map(
-        |(key, (id, begun_ms))| dto::MultipartUpload {
-            initiated: Some(object::timestamp(begun_ms)),
+    let mut uploads = Vec::new();
+    for Entry { name, item } in &page {
+        let Some(upload) = item else { continue };
+        uploads.push(dto::MultipartUpload {
+            initiated: Some(object::timestamp(upload.begun_ms)),
             initiator: multipart::initiator(),
-            key: Some(query.encode(key)),
+            key: Some(query.encode(name)),
             owner: object::owner(),
             storage_class: Some(dto::StorageClass::from_static("STANDARD")),
-            upload_id: Some(id),
+            upload_id: Some(upload.id.clone()),
             ..Default::default()
-        },
-    );
+        });
+    }
+    let last_upload = page.last().and_then(|entry| entry.item.as_ref());
     Ok(dto::ListMultipartUploadsOutput {
         bucket: Some(input.bucket),
         common_prefixes: query.prefixes(&page),
@@ -382,11 +429,11 @@ pub(super) async fn list_multipart_uploads(
         is_truncated: Some(is_truncated),
         key_marker: Some(query.encode(&marker)),
         max_uploads: Some(query.most as i32),
-        next_key_marker: page.last().map(|it| query.encode(&it.0)),
-        next_upload_id_marker: page.last().and_then(|it| Some(it.1.clone()?.0)),
+        next_key_marker: page.last().map(|it| query.encode(&it.name)),
+        next_upload_id_marker: last_upload.map(|it| it.id.clone()),
         prefix: Some(query.encode(&query.prefix)),
         upload_id_marker: Some(id),
-        uploads: Some(uploads.collect()),
+        uploads: Some(uploads),
         ..Default::default()
     })
 }

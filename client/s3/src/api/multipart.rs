@@ -73,11 +73,10 @@ pub(crate) fn listed<'a>(
     bucket: &S3Bucket,
     record: &'a KeyVersions,
 ) -> Option<(&'a str, &'a str, u64)> {
-    let (key, id) = str::from_utf8(record.key.as_bytes())
-        .ok()?
-        .strip_prefix(&open_prefix(bucket))?
-        .rsplit_once('\0')?;
-    Some((key, id, record.versions.first()?.value.about.written_ms?))
+    let name = str::from_utf8(record.key.as_bytes()).ok()?;
+    let (key, id) = name.strip_prefix(&open_prefix(bucket))?.rsplit_once('\0')?;
+    let begun_ms = record.versions.first()?.value.about.written_ms?;
+    Some((key, id, begun_ms))
 }
 
 pub(super) fn initiator() -> Option<dto::Initiator> {
@@ -140,19 +139,15 @@ impl Upload {
     }
 
     pub(super) async fn open(&self) -> S3Result<Open> {
-        let record = self
-            .state
-            .get(self.open_key())
-            .send()
-            .await
-            .map_err(translate)?
-            .answer
-            .values
-            .pop()
-            .ok_or_else(no_such_upload)?;
-        let (algorithm, kind) =
-            object::checksum(&record).map(|it| (it.algorithm, it.value.into())).unzip();
-        Ok(Open { record, algorithm, kind })
+        let mut read = self.state.get(self.open_key()).send().await.map_err(translate)?;
+        let record = read.answer.values.pop().ok_or_else(no_such_upload)?;
+        // The tag has the checksum type in the place of a value.
+        Ok(match object::checksum(&record) {
+            Some(Checksum { algorithm, value }) => {
+                Open { record, algorithm: Some(algorithm), kind: Some(value.into()) }
+            }
+            None => Open { record, algorithm: None, kind: None },
+        })
     }
 
     pub(super) async fn store_part(&self, number: i32, content: Content) -> S3Result<StoredPart> {
@@ -185,18 +180,19 @@ impl Upload {
                 .iter()
                 .map(|it| object::key(&self.part_key(*it)))
                 .collect::<S3Result<_>>()?;
-            for outcome in
-                self.state.get_batch(keys).send().await.map_err(translate)?.answer.outcomes
-            {
+            let batch = self.state.get_batch(keys).send().await.map_err(translate)?;
+            for outcome in batch.answer.outcomes {
                 let GetOutcome::Done(read) = outcome else {
                     return Err(s3_error!(
                         ServiceUnavailable,
                         "The record of a part cannot be read now."
                     ));
                 };
-                parts.push(read.values.first().and_then(|it| {
-                    Some((codec::decode(it.value.clone()).ok()?, object::modified(it)))
-                }));
+                let part = read.values.first().and_then(|record| {
+                    let part = codec::decode(record.value.clone()).ok()?;
+                    Some((part, object::modified(record)))
+                });
+                parts.push(part);
             }
         }
         Ok(parts)
@@ -204,23 +200,26 @@ impl Upload {
 
     /// Aborts the native upload, and deletes the records. Returns whether it was open.
     pub(crate) async fn abort(self) -> S3Result<bool> {
-        match self.bucket.keys.abort_upload(self.key.to_bytes(), self.native).await {
-            Err(error) if error.refusal() != Some(&RequestError::NoSuchUpload) => {
-                Err(translate(error))
-            }
-            aborted => self.forget().await.map(|()| aborted.is_ok()),
-        }
+        let was_open = match self.bucket.keys.abort_upload(self.key.to_bytes(), self.native).await {
+            Ok(_) => true,
+            Err(error) if error.refusal() == Some(&RequestError::NoSuchUpload) => false,
+            Err(error) => return Err(translate(error)),
+        };
+        self.forget().await?;
+        Ok(was_open)
     }
 
     /// Deletes the records of an upload that has ended.
     pub(super) async fn forget(self) -> S3Result<()> {
         match self.state.delete(self.open_key()).send().await {
+            Ok(_) => {}
             Err(error) if error.class() == ErrorClass::NotFound => return Ok(()),
-            deleted => deleted.map_err(translate)?,
-        };
+            Err(error) => return Err(translate(error)),
+        }
         // Records that this misses expire.
         tokio::spawn(async move {
-            let (mut scan, mut deletes) = (self.scan_parts(), Vec::new());
+            let mut scan = self.scan_parts();
+            let mut deletes = Vec::new();
             while let Ok(Some(part)) = scan.next().await {
                 deletes.push(part.key.to_bytes());
             }
@@ -258,11 +257,8 @@ pub(super) async fn create_multipart_upload(
     input: dto::CreateMultipartUploadInput,
 ) -> S3Result<dto::CreateMultipartUploadOutput> {
     let Target { bucket, key, .. } = Target::of(&call, &input.bucket, &input.key).await?;
-    let about = complete_metadata(
-        &call,
-        &object::described(&call.headers)?,
-        &tagging::in_header(input.tagging.as_deref()),
-    )?;
+    let tags = tagging::in_header(input.tagging.as_deref());
+    let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
     let algorithm =
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let kind = checksum_type(algorithm, input.checksum_type.as_ref().map(ChecksumType::as_str))?;
@@ -271,12 +267,8 @@ pub(super) async fn create_multipart_upload(
     });
     let native = bucket.keys.start_upload(&key, None).await.map_err(translate)?;
     let suffix = if call.gateway.catalog.is_wide(&bucket) { WIDE_SUFFIX } else { "" };
-    let upload = Upload::named(
-        &call.gateway.catalog,
-        &bucket,
-        &input.key,
-        &format!("{:012x}{:016x}{suffix}", call.gateway.now_ms(), native.0),
-    )?;
+    let id = format!("{:012x}{:016x}{suffix}", call.gateway.now_ms(), native.0);
+    let upload = Upload::named(&call.gateway.catalog, &bucket, &input.key, &id)?;
     let put = upload
         .state
         .put(upload.open_key(), "")
@@ -298,12 +290,8 @@ pub(super) async fn upload_part(
 ) -> S3Result<dto::UploadPartOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
     let algorithm = upload.open().await?.algorithm;
-    let part = upload
-        .store_part(
-            input.part_number,
-            Content::of_body(&call, input.body, input.content_length, algorithm)?,
-        )
-        .await?;
+    let content = Content::of_body(&call, input.body, input.content_length, algorithm)?;
+    let part = upload.store_part(input.part_number, content).await?;
     let is_wanted = algorithm.is_some()
         || call.header("x-amz-trailer").is_some()
         || Checksum::announced(&call.headers)?.is_some();
@@ -322,33 +310,34 @@ pub(super) async fn list_parts(
 ) -> S3Result<dto::ListPartsOutput> {
     call.gateway.catalog.confirm_bucket(&input.bucket).await?;
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
-    let (open, most) = (upload.open().await?, page_size(input.max_parts)?);
+    let open = upload.open().await?;
+    let most = page_size(input.max_parts)?;
     let after = input.part_number_marker.unwrap_or(0).clamp(0, limits::PARTS);
-    let (mut scan, mut numbers) =
-        (upload.scan_parts().after(&upload.part_key(after), most)?, Vec::<i32>::new());
+    let mut scan = upload.scan_parts().after(&upload.part_key(after), most)?;
+    let mut numbers = Vec::<i32>::new();
     while numbers.len() <= most
         && let Some(record) = scan.next().await?
     {
-        numbers.extend(
-            object::name(&record.key).and_then(|it| it.rsplit('/').next()?.parse::<i32>().ok()),
-        );
+        let digits = object::name(&record.key).and_then(|name| name.rsplit('/').next());
+        if let Some(Ok(number)) = digits.map(str::parse) {
+            numbers.push(number);
+        }
     }
     let is_truncated = numbers.len() > most && most > 0;
     numbers.truncate(most);
-    let parts =
-        upload.parts(&numbers).await?.into_iter().zip(&numbers).filter_map(|(found, number)| {
-            let (part, modified) = found?;
-            Some(with_checksum!(
-                open.algorithm.and(part.checksum()),
-                dto::Part {
-                    e_tag: Some(ETag::Strong(object::hex(part.md5))),
-                    last_modified: Some(modified),
-                    part_number: Some(*number),
-                    size: Some(part.size as i64),
-                    ..Default::default()
-                }
-            ))
-        });
+    let mut parts = Vec::new();
+    for (found, number) in upload.parts(&numbers).await?.into_iter().zip(&numbers) {
+        let Some((part, modified)) = found else { continue };
+        let checksum = if open.algorithm.is_some() { part.checksum() } else { None };
+        let listed = dto::Part {
+            e_tag: Some(ETag::Strong(object::hex(part.md5))),
+            last_modified: Some(modified),
+            part_number: Some(*number),
+            size: Some(part.size as i64),
+            ..Default::default()
+        };
+        parts.push(with_checksum!(checksum, listed));
+    }
     Ok(dto::ListPartsOutput {
         bucket: Some(input.bucket),
         checksum_algorithm: open.algorithm.map(|it| ChecksumAlgorithm::from_static(it.name())),
@@ -360,7 +349,7 @@ pub(super) async fn list_parts(
         next_part_number_marker: numbers.last().copied(),
         owner: object::owner(),
         part_number_marker: Some(after),
-        parts: Some(parts.collect()),
+        parts: Some(parts),
         storage_class: Some(dto::StorageClass::from_static("STANDARD")),
         upload_id: Some(input.upload_id),
         ..Default::default()
@@ -373,5 +362,9 @@ pub(super) async fn abort_multipart_upload(
 ) -> S3Result<dto::AbortMultipartUploadOutput> {
     let upload = Upload::of(&call, &input.bucket, &input.key, &input.upload_id).await?;
     upload.open().await?;
-    upload.abort().await?.then(dto::AbortMultipartUploadOutput::default).ok_or_else(no_such_upload)
+    let was_open = upload.abort().await?;
+    if !was_open {
+        return Err(no_such_upload());
+    }
+    Ok(dto::AbortMultipartUploadOutput::default())
 }

@@ -36,19 +36,20 @@ pub(super) async fn find(
     with_bytes: bool,
 ) -> S3Result<Option<KeyVersion>> {
     let key = object::key(key)?.to_bytes();
-    let mut revision = id.map_or(Ok(Some(0)), object::revision_in)?;
+    // The revision whose bytes are wanted: 0 for the newest, and `None` while it is unknown.
+    let mut revision = match id {
+        Some(id) => object::revision_in(id)?,
+        None => Some(0),
+    };
     let is_wanted = |it: &KeyVersion| has_id(it, id);
     if !bucket.is_consensus() || id.is_none() && bucket.settings.versioning() == Versioning::Off {
         let get = if with_bytes { bucket.keys.get(key).any_size() } else { bucket.keys.stat(key) };
-        return Ok(object::newest(get.strict().send().await.map_err(translate)?.answer.values)
-            .filter(is_wanted));
+        let read = get.strict().send().await.map_err(translate)?;
+        return Ok(object::newest(read.answer.values).filter(is_wanted));
     }
     for _ in 0..limits::CONFLICTS {
-        let read = bucket
-            .keys
-            .versions(key.clone(), revision.filter(|_| with_bytes))
-            .await
-            .map_err(translate)?;
+        let bytes_of = if with_bytes { revision } else { None };
+        let read = bucket.keys.versions(key.clone(), bytes_of).await.map_err(translate)?;
         match read.answer.versions.into_iter().find(is_wanted) {
             // The revision of the null version was not known.
             Some(found) if with_bytes && found.value.left_out.is_some() => {
@@ -100,24 +101,24 @@ pub(super) async fn readable(
     if !is_granted && !call.gateway.options.public_acls {
         return Err(call.denied());
     }
-    let found = match id.is_none() || call.is_granted(name, Need::ReadVersions(key)) {
-        true => find(&bucket, key, id, with_bytes).await?,
+    let found = if id.is_none() || call.is_granted(name, Need::ReadVersions(key)) {
+        find(&bucket, key, id, with_bytes).await?
+    } else {
         // The public may name only the current version.
-        false => {
-            let current = find(&bucket, key, None, with_bytes).await?;
-            Some(
-                current
-                    .filter(|it| !it.is_marker && has_id(it, id))
-                    .ok_or_else(|| call.denied())?,
-            )
+        match find(&bucket, key, None, with_bytes).await? {
+            Some(current) if !current.is_marker && has_id(&current, id) => Some(current),
+            _ => return Err(call.denied()),
         }
     };
-    match found.as_ref().filter(|it| !it.is_marker) {
-        _ if is_granted => {}
-        Some(found) if found.value.about.tag(object::ACL) == Some("public-read") => {}
-        Some(_) => return Err(call.denied()),
-        // Only a caller who may list the bucket learns that a key is missing.
-        None => drop(call.bucket(name, Need::List(key)).await?),
+    if !is_granted {
+        match found.as_ref().filter(|it| !it.is_marker) {
+            Some(found) if found.value.about.tag(object::ACL) == Some("public-read") => {}
+            Some(_) => return Err(call.denied()),
+            None => {
+                // Only a caller who may list the bucket learns that a key is missing.
+                call.bucket(name, Need::List(key)).await?;
+            }
+        }
     }
     Ok((bucket, existing(call, found, id)?))
 }
@@ -153,13 +154,13 @@ pub(super) fn check_conditions(
     let header = |name| call.header(name).filter(|it| !it.is_empty());
     // Each returns the header and its result, unless the header is absent or is no date.
     let matches = |name| {
-        Some((
-            name,
-            header(name)?.parse().is_ok_and(|it: ETagCondition| object::matches(&it, value)),
-        ))
+        let condition = header(name)?.parse::<ETagCondition>();
+        Some((name, condition.is_ok_and(|it| object::matches(&it, value))))
     };
-    let is_as_old =
-        |name| Some((name, object::modified(value) <= object::parse_date(header(name)?)?));
+    let is_as_old = |name| {
+        let date = object::parse_date(header(name)?)?;
+        Some((name, object::modified(value) <= date))
+    };
     if let Some((name, false)) =
         matches(names.matching).or_else(|| is_as_old(names.unmodified_since))
     {
@@ -198,10 +199,8 @@ fn select(
     range: Option<dto::Range>,
     part: Option<i32>,
 ) -> S3Result<Selection> {
-    let (etag, modified) = (
-        format!("\"{}\"", object::etag(value).value()),
-        object::http_date(&object::modified(value)),
-    );
+    let etag = format!("\"{}\"", object::etag(value).value());
+    let modified = object::http_date(&object::modified(value));
     let is_modified = check_conditions(call, &CONDITIONS, value)?.is_none();
     // An earlier attempt may have described another version.
     call.tracked.lock().object_headers.clear();
@@ -219,39 +218,57 @@ fn select(
         InvalidRequest,
         "Give either a range or a part number."
     );
-    let mut selection =
-        Selection { range: None, checksum: object::checksum(value), parts_count: None };
-    if let Some(range) =
-        range.filter(|_| call.header("if-range").is_none_or(|it| it == etag || it == modified))
-    {
-        let range = range.check(value.size()).map_err(|_| {
-            call.tracked.set_header("content-range", format!("bytes */{}", value.size()));
-            s3_error!(InvalidRange, "The range begins beyond the object's {} bytes.", value.size())
-        })?;
-        (selection.range, selection.checksum) = (Some(range), None);
-    } else if let Some(number) = part {
-        let (parts, number) = (object::parts(value)?, number as usize);
-        require!(
-            (1..=parts.len().max(1)).contains(&number),
-            InvalidPart,
-            "The object has no part with this number."
-        );
-        selection.range = Some(0..value.size());
-        if let Some((size, checksum)) = parts.get(number - 1).cloned() {
-            let after = |start: u64, size: u64| start.saturating_add(size).min(value.size());
-            let start = parts[..number - 1].iter().fold(0, |start, (size, _)| after(start, *size));
-            selection = Selection {
-                range: Some(start..after(start, size)),
-                checksum,
-                parts_count: Some(parts.len() as i32),
-            };
-        }
+    let is_unchanged = call.header("if-range").is_none_or(|it| it == etag || it == modified);
+    let mut selection = match (range, part) {
+        (Some(range), _) if is_unchanged => select_range(call, value, range)?,
+        (_, Some(number)) => select_part(value, number as usize)?,
+        _ => Selection { range: None, checksum: object::checksum(value), parts_count: None },
+    };
+    if call.header("x-amz-checksum-mode").is_none() {
+        selection.checksum = None;
     }
-    selection.checksum.take_if(|_| call.header("x-amz-checksum-mode").is_none());
-    if let count @ 1.. = tagging::of(&value.about).len() {
-        call.tracked.set_header("x-amz-tagging-count", count);
+    let tag_count = tagging::of(&value.about).len();
+    if tag_count > 0 {
+        call.tracked.set_header("x-amz-tagging-count", tag_count);
     }
     Ok(selection)
+}
+
+fn select_range(call: &Call, value: &GetValue, range: dto::Range) -> S3Result<Selection> {
+    let size = value.size();
+    let Ok(range) = range.check(size) else {
+        call.tracked.set_header("content-range", format!("bytes */{size}"));
+        return Err(s3_error!(InvalidRange, "The range begins beyond the object's {size} bytes."));
+    };
+    Ok(Selection { range: Some(range), checksum: None, parts_count: None })
+}
+
+fn select_part(value: &GetValue, number: usize) -> S3Result<Selection> {
+    let parts = object::parts(value)?;
+    require!(
+        (1..=parts.len().max(1)).contains(&number),
+        InvalidPart,
+        "The object has no part with this number."
+    );
+    let Some((size, checksum)) = parts.get(number - 1).cloned() else {
+        // An object from a single put is its own first part.
+        return Ok(Selection {
+            range: Some(0..value.size()),
+            checksum: object::checksum(value),
+            parts_count: None,
+        });
+    };
+    // A native client can store any list of sizes, so they may exceed the object.
+    let after = |start: u64, size: u64| start.saturating_add(size).min(value.size());
+    let mut start = 0;
+    for (size, _) in &parts[..number - 1] {
+        start = after(start, *size);
+    }
+    Ok(Selection {
+        range: Some(start..after(start, size)),
+        checksum,
+        parts_count: Some(parts.len() as i32),
+    })
 }
 
 /// The tags that are valid in a header's name, which excludes the gateway's own.
@@ -263,7 +280,8 @@ fn user_metadata(value: &GetValue) -> dto::Metadata {
 /// The headers of a get or head, and the range of its bytes.
 macro_rules! describe {
     ($output:ident, $call:ident, $input:ident, $bucket:ident, $version:ident) => {{
-        let (value, size) = (&$version.value, $version.value.size());
+        let value = &$version.value;
+        let size = $version.value.size();
         let Selection { range, checksum, parts_count } =
             select(&$call, value, $input.range, $input.part_number)?;
         let partial = range.clone().filter(|it| !it.is_empty());
@@ -302,19 +320,21 @@ pub(super) async fn get_object(
         InvalidRequest,
         "Only a signed request can override the response's headers."
     );
-    let mut reserved = (Reservation::default(), 0);
+    let mut reserved = Reservation::default();
+    let mut reserved_bytes = 0;
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) =
             readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), true).await?;
         let needed = memory_for(&version.value, input.range);
-        if needed > reserved.1 {
+        if needed > reserved_bytes {
             drop(reserved);
+            reserved_bytes = needed;
             match call.gateway.memory.try_reserve(call.sender(), needed) {
-                Some(memory) => reserved = (memory, needed),
+                Some(memory) => reserved = memory,
                 None => {
                     // A request that waits must not hold the value, so it reads the key again.
                     drop(version);
-                    reserved = (call.gateway.memory.reserve(call.sender(), needed).await?, needed);
+                    reserved = call.gateway.memory.reserve(call.sender(), needed).await?;
                     continue;
                 }
             }
@@ -326,11 +346,11 @@ pub(super) async fn get_object(
             let bytes = Bytes::copy_from_slice(
                 &version.value.value[range.start as usize..range.end as usize],
             );
-            output.body = Some(s3s::Body::from(memory::attach(reserved.0, bytes)).into());
+            output.body = Some(s3s::Body::from(memory::attach(reserved, bytes)).into());
             return Ok(output);
         }
         if let Some(reader) = Box::pin(open(&bucket, &input.key, &version.value, range)).await? {
-            output.body = Some(stream_of(reader, call.gateway, reserved.0));
+            output.body = Some(stream_of(reader, call.gateway, reserved));
             return Ok(output);
         }
     }
@@ -368,7 +388,8 @@ pub(super) async fn head_object(
 ) -> S3Result<dto::HeadObjectOutput> {
     let (bucket, version) =
         readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), false).await?;
-    Ok(describe!(HeadObjectOutput, call, input, bucket, version).0)
+    let (output, _) = describe!(HeadObjectOutput, call, input, bucket, version);
+    Ok(output)
 }
 
 pub(super) async fn get_object_attributes(
@@ -387,23 +408,18 @@ pub(super) async fn get_object_attributes(
             .any(|it| it.trim() == name)
     };
     let parts = if wants("ObjectParts") { object::parts(value)? } else { Vec::new() };
-    let (count, after, most) = (
-        parts.len(),
-        input.part_number_marker.unwrap_or(0).max(0),
-        list::page_size(input.max_parts)?,
-    );
-    let page = Vec::from_iter(parts.into_iter().zip(1..).skip(after as usize).take(most).map(
-        |((size, checksum), number)| {
-            with_checksum!(
-                checksum,
-                dto::ObjectPart {
-                    part_number: Some(number),
-                    size: Some(size as i64),
-                    ..Default::default()
-                }
-            )
-        },
-    ));
+    let count = parts.len();
+    let after = input.part_number_marker.unwrap_or(0).max(0);
+    let most = list::page_size(input.max_parts)?;
+    let mut page = Vec::new();
+    for ((size, checksum), number) in parts.into_iter().zip(1..).skip(after as usize).take(most) {
+        let part = dto::ObjectPart {
+            part_number: Some(number),
+            size: Some(size as i64),
+            ..Default::default()
+        };
+        page.push(with_checksum!(checksum, part));
+    }
     let checksum = object::checksum(value).filter(|_| wants("Checksum")).map(|it| {
         let output = dto::Checksum { checksum_type: Some(it.kind()), ..Default::default() };
         with_checksum!(Some(it), output)

@@ -63,7 +63,7 @@ pub(super) fn check(tags: &[dto::Tag], most: usize) -> S3Result<()> {
 
 /// Checks an object's tags, and converts them to native ones.
 pub(super) fn stored(tags: &[dto::Tag]) -> S3Result<Vec<Tag>> {
-    check(tags, 10)?;
+    check(tags, limits::OBJECT_TAGS)?;
     Ok(tags
         .iter()
         .map(texts)
@@ -84,10 +84,13 @@ pub(super) async fn retag(
     let edit = VersionEdit::Retag { prefix: prefix.into(), tags };
     for _ in 0..limits::CONFLICTS {
         let version = read::stat(call, &bucket, key, id).await?;
-        match bucket.keys.edit_version(key.to_owned(), version.revision(), edit.clone(), None).await
-        {
+        let edited =
+            bucket.keys.edit_version(key.to_owned(), version.revision(), edit.clone(), None);
+        match edited.await {
+            Ok(_) => return Ok(read::shown_id(&bucket, &version)),
+            // Another write has replaced the version.
             Err(error) if error.refusal() == Some(&RequestError::NoSuchVersion) => {}
-            edited => return edited.map(|_| read::shown_id(&bucket, &version)).map_err(translate),
+            Err(error) => return Err(translate(error)),
         }
     }
     Err(conflict())
@@ -140,8 +143,9 @@ pub(super) async fn put_bucket_tagging(
     call: Call,
     input: dto::PutBucketTaggingInput,
 ) -> S3Result<dto::PutBucketTaggingOutput> {
-    let (bucket, xml) = (call.bucket(&input.bucket, Need::Admin).await?, to_xml(&input.tagging)?);
-    check(&input.tagging.tag_set, 50)?;
+    let bucket = call.bucket(&input.bucket, Need::Admin).await?;
+    let xml = to_xml(&input.tagging)?;
+    check(&input.tagging.tag_set, limits::BUCKET_TAGS)?;
     call.gateway.catalog.configure(&bucket, |it| it.tagging = xml.clone()).await?;
     Ok(dto::PutBucketTaggingOutput::default())
 }

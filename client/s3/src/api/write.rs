@@ -8,7 +8,7 @@ use kvorum_protocol::{About, Actor, Context, Key, Part, Versioning};
 use s3s::dto::{self, ETagCondition};
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
-use super::content::Content;
+use super::content::{Content, Verified};
 use super::{acl, lifecycle, tagging};
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
@@ -42,11 +42,11 @@ impl Condition {
             NoSuchKey,
             "The specified key does not exist."
         );
-        let matches = |it: &Option<ETagCondition>| Some(object::matches(it.as_ref()?, current?));
-        if matches(&self.matching) == Some(false) {
+        let Some(current) = current else { return Ok(()) };
+        if self.matching.as_ref().is_some_and(|it| !object::matches(it, current)) {
             return Err(precondition_failed("If-Match"));
         }
-        if matches(&self.not_matching) == Some(true) {
+        if self.not_matching.as_ref().is_some_and(|it| object::matches(it, current)) {
             return Err(precondition_failed("If-None-Match"));
         }
         Ok(())
@@ -67,8 +67,8 @@ pub(super) enum Payload {
 
 impl Target {
     pub(super) async fn of(call: &Call, bucket: &str, key: &str) -> S3Result<Target> {
-        let (bucket, condition) =
-            (call.bucket(bucket, Need::Write(key)).await?, Condition::of(call)?);
+        let bucket = call.bucket(bucket, Need::Write(key)).await?;
+        let condition = Condition::of(call)?;
         if condition != Condition::default() {
             bucket.require_consensus("A conditional write")?;
         }
@@ -81,7 +81,8 @@ impl Target {
             return Ok(None);
         }
         let read = self.bucket.keys.stat(self.key.to_bytes()).send().await.map_err(translate)?;
-        self.condition.check(read.values.first()).map(|()| Some(read.revision()))
+        self.condition.check(read.values.first())?;
+        Ok(Some(read.revision()))
     }
 
     /// Stores an object, and returns its metadata.
@@ -110,30 +111,17 @@ impl Target {
         about: About,
     ) -> S3Result<GetValue> {
         let mut is_large = content.announced.is_some_and(|it| it > INLINE_VALUE_BYTES as u64);
-        let mut head =
-            BytesMut::with_capacity(content.announced.filter(|_| !is_large).unwrap_or(0) as usize);
+        let expected_bytes = if is_large { 0 } else { content.announced.unwrap_or(0) };
+        let mut head = BytesMut::with_capacity(expected_bytes as usize);
         while !is_large && let Some(bytes) = content.next().await? {
             head.extend_from_slice(&bytes);
             is_large = head.len() > INLINE_VALUE_BYTES;
         }
         let mut abort = AbortOnDrop { upload: None, may_be_finished: false };
-        let (verified, payload) = match is_large {
-            false => (content.verify()?, Payload::Inline(head.freeze())),
-            true => {
-                Box::pin(async {
-                    self.check().await?;
-                    let (keys, ttl) = (&self.bucket.keys, Some(call.gateway.options.put_timeout));
-                    let upload = keys.start_upload(&self.key, ttl).await.map_err(translate)?;
-                    abort.upload = Some((keys.clone(), self.key.clone(), upload));
-                    let mut writer = keys.write_parts(self.key.clone(), upload);
-                    writer.write(&std::mem::take(&mut head)).await.map_err(translate)?;
-                    content
-                        .store(writer)
-                        .await
-                        .map(|(verified, parts)| (verified, Payload::Uploaded(upload, parts)))
-                })
-                .await?
-            }
+        let (verified, payload) = if is_large {
+            Box::pin(self.upload(call, head, content, &mut abort)).await?
+        } else {
+            (content.verify()?, Payload::Inline(head.freeze()))
         };
         let digests = [
             object::tag(object::ETAG, object::hex(verified.md5)),
@@ -145,6 +133,27 @@ impl Target {
             .await?;
         abort.upload = None;
         Ok(stored)
+    }
+
+    /// Stores a large object's bytes in a native upload: `head`, and then the rest of `content`.
+    async fn upload(
+        &self,
+        call: &Call,
+        head: BytesMut,
+        content: Content,
+        abort: &mut AbortOnDrop,
+    ) -> S3Result<(Verified, Payload)> {
+        // A condition that fails already should not cost the transfer.
+        self.check().await?;
+        let keys = &self.bucket.keys;
+        let ttl = call.gateway.options.put_timeout;
+        let upload = keys.start_upload(&self.key, Some(ttl)).await.map_err(translate)?;
+        abort.upload = Some((keys.clone(), self.key.clone(), upload));
+        let mut writer = keys.write_parts(self.key.clone(), upload);
+        writer.write(&head).await.map_err(translate)?;
+        drop(head);
+        let (verified, parts) = content.store(writer).await?;
+        Ok((verified, Payload::Uploaded(upload, parts)))
     }
 
     /// Makes an object visible if the condition holds, and returns its metadata.
@@ -162,14 +171,8 @@ impl Target {
             let mut put = self.bucket.keys.put(self.key.to_bytes(), bytes.clone());
             if !self.bucket.is_consensus() {
                 // The new value must count as the newest even beside a sibling from a fast clock.
-                let read = self
-                    .bucket
-                    .keys
-                    .stat(self.key.to_bytes())
-                    .strict()
-                    .send()
-                    .await
-                    .map_err(translate)?;
+                let stat = self.bucket.keys.stat(self.key.to_bytes()).strict();
+                let read = stat.send().await.map_err(translate)?;
                 let newest_ms = read.values.iter().filter_map(|it| it.about.written_ms).max();
                 about.written_ms =
                     Some(gateway.now_ms().max(newest_ms.unwrap_or(0).saturating_add(1)));
@@ -197,6 +200,7 @@ impl Target {
                 }
                 Err(error) if error.failed_at_revision().is_none() => return Err(translate(error)),
                 Err(_) if is_create => return Err(precondition_failed("If-None-Match")),
+                // Another write has intervened, so the condition is checked again.
                 Err(_) => {}
             }
         }
@@ -218,11 +222,8 @@ struct AbortOnDrop {
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
-        let (Some((keys, key, upload)), may_be_finished) =
-            (self.upload.take(), self.may_be_finished)
-        else {
-            return;
-        };
+        let Some((keys, key, upload)) = self.upload.take() else { return };
+        let may_be_finished = self.may_be_finished;
         // If this fails, the upload expires.
         tokio::spawn(async move {
             if !may_be_finished {

@@ -41,11 +41,15 @@ impl Chunks {
     }
 
     pub(super) fn feed(&mut self, mut bytes: Bytes, out: &mut VecDeque<Bytes>) -> S3Result<()> {
-        let whole = bytes.clone();
-        let mut emit = {
-            let is_signed = self.is_signed;
-            out.extend(is_signed.then_some(whole));
-            move |parts: &[Bytes]| out.extend(parts.iter().filter(|_| !is_signed).cloned())
+        // Signed chunks pass unchanged, and are only measured below. Unsigned ones are written anew.
+        let is_signed = self.is_signed;
+        if is_signed {
+            out.push_back(bytes.clone());
+        }
+        let mut emit = |parts: &[Bytes]| {
+            if !is_signed {
+                out.extend(parts.iter().cloned());
+            }
         };
         while !bytes.is_empty() {
             match self.state {

@@ -57,22 +57,20 @@ pub(super) async fn normalise(
 
     let boundary = format!("{:032x}", rand::random::<u128>());
     let start = format!("--{boundary}\r\nContent-Disposition: form-data; name=");
-    let field = |name: &HeaderName| {
-        format!(
-            "{start}\"{name}\"\r\n\r\n{}\r\n",
-            header(&fields, name.as_str()).unwrap_or_default()
-        )
-    };
-    let head = String::from_iter(fields.keys().map(field))
-        + &start
-        + "\"file\"; filename=\"file\"\r\n\r\n";
+    let mut head = String::new();
+    for name in fields.keys() {
+        let value = header(&fields, name.as_str()).unwrap_or_default();
+        head += &format!("{start}\"{name}\"\r\n\r\n{value}\r\n");
+    }
+    head += &format!("{start}\"file\"; filename=\"file\"\r\n\r\n");
     let pieces = [head.into(), file, format!("\r\n--{boundary}--\r\n").into()];
     *request.body_mut() =
         StreamingBlob::wrap(stream::iter(pieces.map(Ok::<Bytes, Infallible>))).into();
     let content_type = format!("multipart/form-data; boundary={boundary}");
     request.headers_mut().insert(CONTENT_TYPE, content_type.try_into().expect("it is ASCII"));
     let mut progress = tracked.lock();
-    (progress.is_form, progress.request_headers) = (true, fields);
+    progress.is_form = true;
+    progress.request_headers = fields;
     Ok(())
 }
 
@@ -85,7 +83,8 @@ async fn read(
 ) -> S3Result<Bytes> {
     // Storing the file takes the memory of a put.
     let needed = length + length.min(limits::TRANSFER_BYTES);
-    let (mut body, mut reserved) = (BytesMut::with_capacity(length), 0);
+    let mut body = BytesMut::with_capacity(length);
+    let mut reserved = 0;
     while let Some(bytes) = request.body_mut().next().await {
         let bytes = bytes.map_err(|_| s3_error!(IncompleteBody))?;
         require!(
@@ -111,11 +110,14 @@ async fn read(
 
 /// The fields and the file. As in S3, anything after the file is ignored.
 fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
-    let (delimiter, mut fields) = (format!("\r\n--{boundary}"), Vec::new());
+    let delimiter = format!("\r\n--{boundary}");
+    let mut fields = Vec::new();
     let mut at = find(body, &delimiter.as_bytes()[2..])? + delimiter.len() - 2;
     let (filename, file) = loop {
-        let start = Some(at + find(&body[at..], b"\r\n\r\n")? + 4)
-            .filter(|it| *it <= limits::FORM_FIELDS_BYTES)?;
+        let start = at + find(&body[at..], b"\r\n\r\n")? + 4;
+        if start > limits::FORM_FIELDS_BYTES {
+            return None;
+        }
         let end = start + find(&body[start..], delimiter.as_bytes())?;
         let mut lines = str::from_utf8(&body[at..start]).ok()?.lines();
         let disposition =
@@ -127,7 +129,8 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
         fields.push((name, str::from_utf8(&body[start..end]).ok()?));
         at = end + delimiter.len();
     };
-    let (mut map, filename) = (HeaderMap::new(), filename.rsplit(['/', '\\']).next()?);
+    let mut map = HeaderMap::new();
+    let filename = filename.rsplit(['/', '\\']).next()?;
     for (name, value) in fields {
         let value = match name.as_str() {
             "tagging" => value.replace(['\r', '\n'], " "),
@@ -137,7 +140,10 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
                 2,
             ),
         };
-        map.insert(name, HeaderValue::try_from(value).ok()?).is_none().then_some(())?;
+        let is_repeated = map.insert(name, HeaderValue::try_from(value).ok()?).is_some();
+        if is_repeated {
+            return None;
+        }
     }
     Some((map, file))
 }
@@ -221,17 +227,12 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
 /// `s3s` reports an unmet condition as an invalid policy. S3 denies access. S3 also quotes the ETag in a redirect, and gives the
 /// object's whole URL.
 pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result<HttpResponse> {
-    let parts = header(response.headers(), "location")
-        .and_then(|it| it.rsplit_once("&etag="))
-        .and_then(|(url, rest)| Some((url, rest.split_at_checked(32)?)));
-    if let Some(Ok(location)) =
-        parts.map(|(url, (etag, rest))| format!("{url}&etag=%22{etag}%22{rest}").try_into())
-    {
+    if let Some(location) = header(response.headers(), "location").and_then(with_quoted_etag) {
         response.headers_mut().insert("location", location);
     }
     let xml = response.body().bytes().unwrap_or_default();
-    if let Some(url) =
-        tracked.lock().url.clone().filter(|_| response.status() == hyper::StatusCode::CREATED)
+    if response.status() == hyper::StatusCode::CREATED
+        && let Some(url) = tracked.lock().url.clone()
     {
         let xml = String::from_utf8_lossy(&xml);
         let old = format!("<Location>{}<", element(&xml, "Location").unwrap_or_default());
@@ -249,6 +250,12 @@ pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result
         message.replace("&apos;", "'")
     );
     Ok(response)
+}
+
+fn with_quoted_etag(location: &str) -> Option<HeaderValue> {
+    let (url, rest) = location.rsplit_once("&etag=")?;
+    let (etag, rest) = rest.split_at_checked(32)?;
+    format!("{url}&etag=%22{etag}%22{rest}").try_into().ok()
 }
 
 #[cfg(test)]

@@ -78,7 +78,8 @@ fn interleaved(response: &HttpResponse, listed_markers: &[bool]) -> Option<Strin
 /// What precedes a run of elements with this name, the run, and what follows it.
 fn split_at_elements<'a>(xml: &'a str, name: &str) -> Option<(&'a str, &'a str, &'a str)> {
     let end_tag = format!("</{name}>");
-    let (start, end) = (xml.find(&format!("<{name}>"))?, xml.rfind(&end_tag)? + end_tag.len());
+    let start = xml.find(&format!("<{name}>"))?;
+    let end = xml.rfind(&end_tag)? + end_tag.len();
     Some((&xml[..start], &xml[start..end], &xml[end..]))
 }
 
@@ -93,7 +94,8 @@ fn correct_xml(
         *response.body_mut() = Body::empty();
         response.headers_mut().remove(CONTENT_TYPE);
     }
-    let (bytes, is_error) = (response.body().bytes()?, !response.status().is_success());
+    let bytes = response.body().bytes()?;
+    let is_error = !response.status().is_success();
     if !is_error && progress.call.as_deref() == Some("GetObjectAttributes") {
         // Only this call has an ETag without quotes.
         let xml = String::from_utf8_lossy(&bytes)

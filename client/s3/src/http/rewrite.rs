@@ -85,7 +85,11 @@ fn document_of(gateway: &Gateway, request: &HttpRequest) -> S3Result<Option<&'st
     let path = percent_decode_str(request.uri().path()).decode_utf8_lossy();
     let is_in_host =
         header(request.headers(), "host").and_then(|it| gateway.bucket_in(it)).is_some();
-    let key = path.splitn(if is_in_host { 2 } else { 3 }, '/').nth(if is_in_host { 1 } else { 2 });
+    let key = if is_in_host {
+        path.split_once('/').map(|(_, key)| key)
+    } else {
+        path.splitn(3, '/').nth(2)
+    };
     let creates_bucket = request.method() == Method::PUT
         && key.is_none_or(str::is_empty)
         && query.keys().all(|name| screen::is_neutral(name));
@@ -108,7 +112,8 @@ async fn rewrite_document(
     let announced =
         request.headers().iter().filter(|(name, _)| !describes_object || *name == "content-md5");
     let announced = HeaderMap::from_iter(announced.map(|(name, it)| (name.clone(), it.clone())));
-    let (mut verifier, mut bytes) = (Verifier::new(&announced, None)?, Vec::new());
+    let mut verifier = Verifier::new(&announced, None)?;
+    let mut bytes = Vec::new();
     while let Some(piece) = request.body_mut().next().await {
         bytes.extend_from_slice(&piece.map_err(|error| body_error(&error.to_string()))?);
         check_document_length(bytes.len())?;

@@ -54,7 +54,8 @@ pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
 /// A V2 signature in `s3s` omits a repeated parameter, although it still selects the call.
 pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
-    let (mut query, text) = (Query::new(), uri.query().unwrap_or_default());
+    let mut query = Query::new();
+    let text = uri.query().unwrap_or_default();
     require!(is_encoded_text(text), InvalidURI, "The query is not percent-encoded UTF-8.");
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
         require!(
@@ -82,7 +83,8 @@ pub(super) fn is_neutral(name: &str) -> bool {
 /// The checks before the signature's.
 pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
     let uri = request.uri().clone();
-    let (query, headers) = (query(&uri)?, request.headers_mut());
+    let query = query(&uri)?;
+    let headers = request.headers_mut();
     let is_presigned = query.contains_key("X-Amz-Signature") || query.contains_key("Signature");
     // `s3s` treats these as absent, so it would read the request differently from this module.
     for (name, value) in headers.iter().filter(|(name, _)| is_significant(name.as_str())) {

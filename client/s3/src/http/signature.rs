@@ -48,7 +48,8 @@ pub(super) async fn check(
     tracked: &Tracked,
 ) -> S3Result<Checked> {
     let uri = request.uri().clone();
-    let (query, authorization) = (screen::query(&uri)?, header(request.headers(), "authorization"));
+    let query = screen::query(&uri)?;
+    let authorization = header(request.headers(), "authorization");
     let is_presigned = SIGNATURES.iter().any(|name| query.contains_key(*name));
     if authorization.is_none() && !is_presigned {
         return Ok(Checked::Valid(request));
@@ -74,7 +75,8 @@ pub(super) async fn check(
     progress.trailers = signed.trailing_headers;
 
     let mut request = Request::new(kept_body.unwrap_or(signed.input));
-    (*request.method_mut(), *request.headers_mut()) = (signed.method, signed.headers);
+    *request.method_mut() = signed.method;
+    *request.headers_mut() = signed.headers;
     request.headers_mut().remove("authorization");
     *request.uri_mut() = if is_presigned { without_signature(&uri, &query)? } else { uri.clone() };
     Ok(Checked::Valid(request))

@@ -6,6 +6,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvorum_protocol::exposition::{Durations, Exposition, Label};
+
 /// Upper bounds in nanoseconds, ascending. Larger values go into an overflow bucket.
 pub(crate) const BOUNDS: [u64; 41] = bounds();
 
@@ -52,9 +54,10 @@ impl Histogram {
         std::array::from_fn(|bucket| self.counts[bucket].load(Ordering::Relaxed))
     }
 
-    /// The sum of all durations in seconds.
-    pub(crate) fn sum_seconds(&self) -> f64 {
-        self.sum_ns.load(Ordering::Relaxed) as f64 / 1e9
+    /// Writes it as a histogram of the current family.
+    pub(crate) fn expose(&self, out: &mut Exposition, labels: &[Label<'_>]) {
+        let sum_ns = self.sum_ns.load(Ordering::Relaxed);
+        out.histogram(labels, Durations { bounds_ns: &BOUNDS, counts: &self.counts(), sum_ns });
     }
 }
 

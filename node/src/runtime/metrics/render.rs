@@ -7,7 +7,7 @@ use kvorum_store::ShardStats;
 
 use crate::engine::EngineStats;
 use crate::runtime::cluster::{PartitionCounts, PeerState, Snapshot};
-use crate::runtime::metrics::exposition::{Exposition, Kind};
+use crate::runtime::metrics::{Exposition, Kind};
 use crate::runtime::storage::index_memory::reported_limit_bytes;
 
 use Kind::{Counter, Gauge, Histogram};
@@ -307,8 +307,8 @@ fn disk(out: &mut Exposition, snapshot: &Snapshot) {
     let help = "Time of each sync of the log. `commit`: a batch of writes waits for it; `other`: new segments, the \
                 manifest, directories.";
     out.family("kvorum_sync_seconds", Histogram, help);
-    out.histogram(&[("purpose", "commit")], &snapshot.meters.syncs.commits);
-    out.histogram(&[("purpose", "other")], &snapshot.meters.syncs.others);
+    snapshot.meters.syncs.commits.expose(out, &[("purpose", "commit")]);
+    snapshot.meters.syncs.others.expose(out, &[("purpose", "other")]);
     snapshot.large().expose(out);
 }
 

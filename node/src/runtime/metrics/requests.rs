@@ -7,8 +7,8 @@ use std::cell::Cell;
 use kvorum_protocol::message::{ErrorClass, RequestError};
 use kvorum_protocol::{Request, Response};
 
-use crate::runtime::metrics::exposition::{Exposition, Kind};
 use crate::runtime::metrics::histogram::Histogram;
+use crate::runtime::metrics::{Exposition, Kind};
 
 /// The values of the label `operation`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -172,7 +172,7 @@ impl RequestCounts {
         for (operation, name) in Operation::ALL {
             let times = &self.times[operation as usize];
             if times.counts().iter().any(|count| *count > 0) {
-                out.histogram(&[("operation", name)], times);
+                times.expose(out, &[("operation", name)]);
             }
         }
         let help = "Quorums of single puts, deletes, updates and gets: met; met, but a node that may have newer data did not reply \
@@ -199,7 +199,7 @@ mod tests {
     use kvorum_protocol::message::{GetDone, RequestError};
 
     use super::{Operation, RequestCounts};
-    use crate::runtime::metrics::exposition::Exposition;
+    use crate::runtime::metrics::Exposition;
 
     #[test]
     fn answers_are_counted_by_operation_result_and_quorum() {

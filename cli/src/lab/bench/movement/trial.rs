@@ -416,7 +416,7 @@ async fn crash(cluster: &mut LocalCluster) -> Failure {
         if !cluster.is_gone(node) {
             let failure =
                 Failure::unavailable(format!("{} has exited", cluster.nodes()[node].name));
-            return end_of(&cluster.log(node)).into_iter().fold(failure, Failure::advise);
+            return failure.advise_all(end_of(&cluster.log(node)));
         }
     }
 }
