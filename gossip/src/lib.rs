@@ -12,12 +12,10 @@
 pub mod facts;
 pub mod limits;
 pub mod membership;
-#[cfg(feature = "planted")]
 pub mod planted;
 
 pub use facts::{
     Fact, FactKey, FactKind, FactSet, FactVersion, Facts, FactsMessage, FactsOutput, MemberFact,
 };
 pub use membership::{Membership, MembershipOptions, MembershipOutput, Seed};
-#[cfg(feature = "planted")]
 pub use planted::Planted;

@@ -36,6 +36,7 @@ use rand::seq::SliceRandom;
 
 use crate::facts::FactSummary;
 use crate::limits;
+use crate::planted::{Armed, Planted};
 use codec::{Announcement, MsgpackCodec, NewsHandler, PeerIdentity};
 
 mod codec;
@@ -118,8 +119,7 @@ pub struct Membership {
     health: Health,
     irregularities: u64,
     outputs: VecDeque<MembershipOutput>,
-    #[cfg(feature = "planted")]
-    armed: crate::planted::Armed,
+    armed: Armed,
 }
 
 impl Membership {
@@ -157,14 +157,12 @@ impl Membership {
             health: Health::default(),
             irregularities: 0,
             outputs: VecDeque::new(),
-            #[cfg(feature = "planted")]
-            armed: crate::planted::Armed::default(),
+            armed: Armed::default(),
         }
     }
 
     /// Arms a known bug.
-    #[cfg(feature = "planted")]
-    pub fn arm(&mut self, planted: crate::Planted) {
+    pub fn arm(&mut self, planted: Planted) {
         self.armed.arm(planted);
         let config = local_network(self.seeds.len() + 1);
         let config = foca::Config { periodic_announce_to_down_members: None, ..config };
@@ -333,7 +331,6 @@ impl Membership {
     }
 
     fn ask(&mut self, seed: Seed) {
-        #[cfg(feature = "planted")]
         if self.armed.passes_over(seed.node) {
             return;
         }
@@ -381,7 +378,6 @@ impl Membership {
                 OwnedNotification::Rename(_, peer) => self.moved(peer),
                 OwnedNotification::Active => {
                     self.connected = true;
-                    #[cfg(feature = "planted")]
                     self.armed.joined();
                 }
                 OwnedNotification::Idle | OwnedNotification::Defunct => self.connected = false,

@@ -1,5 +1,5 @@
-//! Planted bugs that the simulator must find. They are compiled only with the `planted` feature, and stay inactive until
-//! [`Membership::arm`](crate::Membership::arm) is called.
+//! Planted bugs that the simulator must find. [`Membership::arm`](crate::Membership::arm) selects one. Without the `planted` feature no bug
+//! can be armed, and the compiler removes their code.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +30,11 @@ impl Planted {
     pub fn named(name: &str) -> Option<Planted> {
         Planted::ALL.into_iter().find(|planted| planted.name() == name)
     }
+
+    /// Whether this bug is the armed one. Always false without the `planted` feature.
+    pub(crate) fn is_armed(self, armed: Option<Planted>) -> bool {
+        cfg!(feature = "planted") && armed == Some(self)
+    }
 }
 
 #[derive(Default)]
@@ -51,10 +56,9 @@ impl Armed {
 
     /// Whether the bug keeps a seed from being asked.
     pub(crate) fn passes_over(&mut self, seed: NodeId) -> bool {
-        match self.bug {
-            None => false,
-            Some(Planted::NeverRejoins) => self.joined,
-            Some(Planted::AnnouncesOnce) => !self.asked.insert(seed),
+        if Planted::AnnouncesOnce.is_armed(self.bug) {
+            return !self.asked.insert(seed);
         }
+        Planted::NeverRejoins.is_armed(self.bug) && self.joined
     }
 }

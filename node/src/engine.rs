@@ -147,7 +147,7 @@ impl Engine {
             child_results: VecDeque::new(),
             hint_deliveries: BTreeMap::new(),
             full_sync: None,
-            scheduler: Scheduler::new(options.pace, Planted::TurnLost.is_armed(options.planted)),
+            scheduler: Scheduler::new(options.pace, options.planted),
             anti_entropy: AntiEntropy::new(options.exchange_every_ms, options.missed_keys_bytes),
             damaged: DamagedRecords::new(options.shrink),
             rebuild: Rebuild::new(options.shrink, options.stream_after_records),

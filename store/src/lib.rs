@@ -39,7 +39,6 @@ mod log;
 mod manifest;
 pub mod memory_index;
 pub mod options;
-#[cfg(feature = "planted")]
 pub mod planted;
 mod random;
 pub mod recovery;
@@ -62,7 +61,6 @@ pub use job::{CommitJob, CompactJob, Done, IndexJob, Job, ReadJob};
 pub use log::committer::Committer;
 pub use log::{Location, SegmentId};
 pub use options::{OptionsError, ShardOptions};
-#[cfg(feature = "planted")]
 pub use planted::Planted;
 pub use recovery::{IndexFate, IndexFault, OpenError, Opened, RecoveryReport, give_up_spare, open};
 pub use request::{

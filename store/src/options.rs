@@ -3,7 +3,6 @@
 use kvorum_antientropy::LeafKey;
 
 use crate::limits;
-#[cfg(feature = "planted")]
 use crate::planted::Planted;
 
 /// A shard's settings. The defaults are for production; [`ShardOptions::small`] is for tests and simulations.
@@ -76,8 +75,7 @@ pub struct ShardOptions {
     pub scrub_bytes_per_s: u64,
     /// The time between two passes of the scrub, in milliseconds; 0 for passes on request only.
     pub scrub_every_ms: u64,
-    /// The known bug to plant.
-    #[cfg(feature = "planted")]
+    /// A planted bug. Ignored without the `planted` feature.
     pub planted: Option<Planted>,
 }
 
@@ -116,7 +114,6 @@ impl Default for ShardOptions {
             spare_ms: limits::SPARE_MS,
             scrub_bytes_per_s: limits::SCRUB_BYTES_PER_S,
             scrub_every_ms: limits::SCRUB_EVERY_MS,
-            #[cfg(feature = "planted")]
             planted: None,
         }
     }

@@ -1,5 +1,15 @@
-//! Planted bugs that the tests and the simulator must find. They are compiled only with the `planted` feature, and stay inactive unless
-//! [`crate::ShardOptions::planted`] selects one.
+//! Planted bugs that the tests and the simulator must find. [`crate::ShardOptions::planted`] selects one. Without the `planted` feature no
+//! bug can be armed, and the compiler removes their code.
+//!
+//! A bug takes one line in the store: `Planted::is_armed`, or a call into this module.
+
+mod minting;
+mod uploads;
+mod voting;
+
+pub(crate) use minting::{actor, continued_mark, mark_of_merge};
+pub(crate) use uploads::UploadBug;
+pub(crate) use voting::conditional_write;
 
 /// A known bug that can be armed in the store.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -140,5 +150,10 @@ impl Planted {
     /// The bug of this name.
     pub fn named(name: &str) -> Option<Planted> {
         Planted::ALL.into_iter().find(|planted| planted.name() == name)
+    }
+
+    /// Whether this bug is the armed one. Always false without the `planted` feature.
+    pub(crate) fn is_armed(self, armed: Option<Planted>) -> bool {
+        cfg!(feature = "planted") && armed == Some(self)
     }
 }

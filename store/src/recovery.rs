@@ -23,6 +23,7 @@ use crate::log::committer::{Committer, LogShape, SegmentExtent};
 use crate::log::{FileName, Handles, LogEntry, SEGMENT_HEADER_BYTES, SegmentId};
 use crate::manifest::{Manifest, SavedTrees, Sealed, SegmentRecord, StoreId};
 use crate::options::{OptionsError, ShardOptions};
+use crate::planted::Planted;
 use crate::random::Stream;
 use crate::shard::space::Segments;
 use crate::shard::trees::Trees;
@@ -288,21 +289,16 @@ fn trees<F: Files, I: Index>(
 }
 
 /// Deletes the saved trees, except under the planted bug.
-fn forget_saved_trees<F: Files>(files: &F, _options: &ShardOptions) -> Result<(), FileError> {
-    #[cfg(feature = "planted")]
-    if _options.planted == Some(crate::Planted::TreeHidesLoss) {
+fn forget_saved_trees<F: Files>(files: &F, options: &ShardOptions) -> Result<(), FileError> {
+    if Planted::TreeHidesLoss.is_armed(options.planted) {
         return Ok(());
     }
     SavedTrees::remove(files)
 }
 
 /// Whether a rebuild honours removal markers: always, except under the planted bug.
-fn honours_markers(_options: &ShardOptions) -> bool {
-    #[cfg(feature = "planted")]
-    if _options.planted == Some(crate::Planted::RebuildResurrects) {
-        return false;
-    }
-    true
+fn honours_markers(options: &ShardOptions) -> bool {
+    !Planted::RebuildResurrects.is_armed(options.planted)
 }
 
 /// The store as the directory describes it, before any segment is read.
@@ -480,9 +476,7 @@ impl<F: Files> Log<F> {
                 };
             }
         }
-        let is_lacking = index.is_lacking;
-        #[cfg(feature = "planted")]
-        let is_lacking = is_lacking && options.planted != Some(crate::Planted::EmptyIndexTrusted);
+        let is_lacking = index.is_lacking && !Planted::EmptyIndexTrusted.is_armed(options.planted);
         if !is_lacking {
             index.checkpoint(batch)?;
         }

@@ -3,14 +3,16 @@
 //! Requests come in through [`Shard::submit`], finished jobs through [`Shard::complete`]. Events and new jobs go out through
 //! [`Shard::poll_event`] and [`Shard::poll_job`].
 //!
-//! - `write.rs`: the write path, from admission control to group commit.
+//! - `admission.rs`, `write.rs`, `commit.rs`: the write path, from admission control to group commit.
 //! - `table.rs`: the in-memory table. `loads.rs`: cache misses. `lists.rs`: scheduling of reads and scans. `stream.rs`: reads in log order.
 //! - `backlog.rs`: keys that are not indexed yet. `feed.rs`: index updates and checkpoints.
 //! - `space.rs`: segments, spare files and compaction. `purge.rs`: full compaction that frees index memory.
 //! - `hints.rs`, `trees.rs`, `tombstones.rs`, `recent.rs`: derived state for hinted handoff, anti-entropy, tombstone GC and watches.
 //! - `scrub.rs`, `damage.rs`: detection and repair of corruption.
 
+mod admission;
 mod backlog;
+mod commit;
 mod damage;
 mod feed;
 mod hints;
@@ -39,9 +41,11 @@ use crate::index::EntrySum;
 use crate::job::{Done, Finished, HintedKey, Job, LoadAtOnce};
 use crate::log::record_bytes;
 use crate::options::ShardOptions;
+use crate::planted::Planted;
 use crate::random::Stream;
 use crate::request::{StoreRequest, Token};
 use backlog::Backlog;
+use commit::Commits;
 pub use damage::RebuildProgress;
 use damage::{Doubts, Ending, Rebuilding};
 use feed::{Checkpointing, Feed};
@@ -58,7 +62,6 @@ use space::{Compaction, Segments, Space};
 use table::{Seeded, Slot, Table};
 use tombstones::Tombstones;
 use trees::Trees;
-use write::Commits;
 
 /// The unindexed records that recovery found in the log.
 #[derive(Debug)]
@@ -246,13 +249,11 @@ impl Shard {
         if let Err(reason) = self.admit(&request) {
             return self.refuse(request.token(), reason);
         }
-        #[cfg(feature = "planted")]
-        if let StoreRequest::Write { hint: Some(hint), write, .. } = &request {
-            self.make_room_for(hint, write.bytes());
+        if Planted::BearingDropped.is_armed(self.options.planted) {
+            self.make_room_for(&request);
         }
-        #[cfg(feature = "planted")]
-        if let (StoreRequest::Digest { key, .. }, Some(crate::Planted::DigestStale)) =
-            (&request, self.options.planted)
+        if Planted::DigestStale.is_armed(self.options.planted)
+            && let StoreRequest::Digest { key, .. } = &request
             && self.table.find(key).is_some_and(|slot| self.table.entry(slot).feeds_index())
         {
             return self.loads.queue(key.clone(), loads::Operation::Serve(request));

@@ -30,7 +30,7 @@ pub struct EngineOptions {
     pub ask_clock_every_ms: u64,
     /// The interval between searches for abandoned uploads. The default, 0, disables them. A node uses [`limits::ABANDONED_EVERY_MS`].
     pub abandoned_every_ms: u64,
-    /// The interval between the gets that ask all owners, for read repair. The others ask R owners first (`request/get.rs`). With the
+    /// The interval between the gets that ask all owners, for read repair. The others ask R owners first (`get/hedging.rs`). With the
     /// default, 0, every get asks all owners, and a strict one sends its result to all. A node uses [`limits::READ_ALL_EVERY_MS`].
     pub read_all_every_ms: u64,
     /// How many missing records a rebuild or a layout change fetches in key order before it streams the rest (`sync/rebuild/stream.rs`).

@@ -3,7 +3,8 @@
 //! [`Planted`] describes each bug, and [`Planted::name`] gives the name that arms it. Without the `planted` feature no bug can be armed,
 //! and the compiler removes their code. The store's bugs are in `kvorum_store::planted`.
 //!
-//! Where possible, a bug alters the engine's inputs or effects (`Edge`), which keeps it out of the machines' code.
+//! Where possible, a bug alters the engine's inputs or effects (`Edge`), which keeps it out of the machines' code. Any other bug takes one
+//! line there: `Planted::is_armed`, or a call into this module.
 
 use std::collections::BTreeSet;
 
@@ -465,6 +466,13 @@ impl Planted {
     pub(crate) fn is_armed(self, armed: Option<Planted>) -> bool {
         cfg!(feature = "planted") && armed == Some(self)
     }
+}
+
+/// [`Planted::EarlyAnswer`]: whether a final error from a node that is no longer asked is taken as the answer.
+pub(super) fn is_early_answer(armed: Option<Planted>, message: &PeerMessage) -> bool {
+    let PeerMessage::Forwarded { response, .. } = message else { return false };
+    let Response::Error { error } = &**response else { return false };
+    Planted::EarlyAnswer.is_armed(armed) && error.settles_retry()
 }
 
 /// Injects bugs into the engine's inputs and effects.

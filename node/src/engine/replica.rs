@@ -171,7 +171,7 @@ impl Replica {
     fn is_outdated(&self, turn: &Turn<'_>) -> bool {
         let Some((bucket, revision)) = &self.fenced else { return false };
         turn.view.has_changed_since(bucket, *revision)
-            && !turn.has_planted(Planted::NoAcceptorCheck)
+            && !Planted::NoAcceptorCheck.is_armed(turn.planted)
     }
 
     /// Merges a read with the previous one. Returns `None` if it has started a second read.
@@ -401,12 +401,12 @@ impl Machine for Replica {
             }
             (reply, StoreEvent::Voted { abstains, .. })
                 if (abstains || !turn.may_vote())
-                    && !turn.has_planted(Planted::RebuildingVotes) =>
+                    && !Planted::RebuildingVotes.is_armed(turn.planted) =>
             {
                 reply.refused(ReplicaRefusal::Refilling)
             }
             (Reply::Accepted { round }, StoreEvent::Voted { set, .. })
-                if turn.has_planted(Planted::PromiseBeforeSync)
+                if Planted::PromiseBeforeSync.is_armed(turn.planted)
                     && self.voted.as_ref().is_some_and(|it| {
                         it.rank() == Default::default() && it.promised() != Default::default()
                     }) =>

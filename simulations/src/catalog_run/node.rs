@@ -165,15 +165,9 @@ fn engine_options(whole: &Plan, plan: &CatalogPlan) -> EngineOptions {
     }
 }
 
-#[cfg(feature = "planted")]
 fn store_options(whole: &Plan) -> ShardOptions {
     let planted = whole.planted.as_deref().and_then(kvorum_store::Planted::named);
     ShardOptions { planted, ..ShardOptions::small() }
-}
-
-#[cfg(not(feature = "planted"))]
-fn store_options(_whole: &Plan) -> ShardOptions {
-    ShardOptions::small()
 }
 
 impl Node {

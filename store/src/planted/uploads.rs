@@ -6,13 +6,13 @@ use kvorum_protocol::{
     SupersededIds, Version, VersionSet,
 };
 
-use super::Applied;
-use crate::Planted;
+use super::Planted;
+use crate::event::MintedDot;
 use crate::request::StoreWrite;
 
 /// The effect of a planted bug on one write.
 #[derive(Clone, Copy)]
-pub(super) enum UploadBug {
+pub(crate) enum UploadBug {
     /// A completed upload is completed again, with this dot.
     EndedAgain(Dot),
     /// An aborted or unknown upload is completed.
@@ -25,24 +25,28 @@ pub(super) enum UploadBug {
 
 impl UploadBug {
     /// What the armed bug does to a write, if anything.
-    pub(super) fn of(
+    pub(crate) fn of(
         armed: Option<Planted>,
         current: Option<&Record>,
         write: &StoreWrite,
     ) -> Option<UploadBug> {
         let StoreWrite::Update { replaces, change, .. } = write else { return None };
         let events = |upload| current.map_or(0, |record| record.set.clock().get(upload));
-        match (armed?, change) {
-            (Planted::SecondDot, Change::Finish(end)) if events(end.upload) >= 2 => {
+        match change {
+            Change::Finish(end)
+                if Planted::SecondDot.is_armed(armed) && events(end.upload) >= 2 =>
+            {
                 Some(UploadBug::EndedAgain(Dot::new(end.upload, events(end.upload) + 1)))
             }
-            (Planted::FinishBlind, Change::Finish(end)) if events(end.upload) < 2 => {
+            Change::Finish(end)
+                if Planted::FinishBlind.is_armed(armed) && events(end.upload) < 2 =>
+            {
                 Some(UploadBug::EndedBlindly(end.upload))
             }
-            (Planted::AbortCoversFinish, Change::Abort { upload }) => {
+            Change::Abort { upload } if Planted::AbortCoversFinish.is_armed(armed) => {
                 Some(UploadBug::EndCovered(*upload))
             }
-            (Planted::PutsCoverUploads, Change::Value { .. } | Change::Delete) => {
+            Change::Value { .. } | Change::Delete if Planted::PutsCoverUploads.is_armed(armed) => {
                 (*replaces == Replaces::Latest).then_some(UploadBug::OpenReplaced)
             }
             _ => None,
@@ -50,7 +54,7 @@ impl UploadBug {
     }
 
     /// The record that minting sees instead of the real one. In it, the upload is open.
-    pub(super) fn shown(self, key: &RecordKey, current: Option<&Record>) -> Option<Record> {
+    pub(crate) fn shown(self, key: &RecordKey, current: Option<&Record>) -> Option<Record> {
         let (UploadBug::EndedAgain(Dot { actor: upload, .. }) | UploadBug::EndedBlindly(upload)) =
             self
         else {
@@ -80,32 +84,30 @@ impl UploadBug {
             surplus: Surplus::NONE,
         })
     }
-}
 
-/// Applies the bug to the result of minting, and returns the result to store.
-pub(super) fn stored(
-    bug: Option<UploadBug>,
-    current: Option<&Record>,
-    mut applied: Applied,
-) -> Applied {
-    let (Some(bug), Some(minted)) = (bug, &mut applied.minted) else { return applied };
-    let set = &applied.set;
-    applied.set = match bug {
-        UploadBug::EndedAgain(dot) => {
-            // The first version stays beside the second, as those of a retried put do.
-            let before = current.iter().flat_map(|record| record.set.versions());
-            let first = before.filter(|(other, _)| other.actor == dot.actor).cloned();
-            let second = set.version(minted.dot).map(|version| (dot, version.clone()));
-            minted.dot = dot;
-            with_upload(set, dot, first.chain(second))
+    /// The set to store instead of the one that minting has returned.
+    pub(crate) fn stored(
+        self,
+        current: Option<&Record>,
+        set: &EncodedSet,
+        minted: &mut MintedDot,
+    ) -> EncodedSet {
+        match self {
+            UploadBug::EndedAgain(dot) => {
+                // The first version stays beside the second, as those of a retried put do.
+                let before = current.iter().flat_map(|record| record.set.versions());
+                let first = before.filter(|(other, _)| other.actor == dot.actor).cloned();
+                let second = set.version(minted.dot).map(|version| (dot, version.clone()));
+                minted.dot = dot;
+                with_upload(set, dot, first.chain(second))
+            }
+            UploadBug::EndedBlindly(_) => set.clone(),
+            UploadBug::EndCovered(upload) => with_upload(set, Dot::new(upload, 2), []),
+            UploadBug::OpenReplaced => set
+                .uploads()
+                .fold(set.clone(), |set, open| with_upload(&set, Dot::new(open.id, 1), [])),
         }
-        UploadBug::EndedBlindly(_) => set.clone(),
-        UploadBug::EndCovered(upload) => with_upload(set, Dot::new(upload, 2), []),
-        UploadBug::OpenReplaced => {
-            set.uploads().fold(set.clone(), |set, open| with_upload(&set, Dot::new(open.id, 1), []))
-        }
-    };
-    applied
+    }
 }
 
 /// Copies `set`, replacing one upload's clock entry with `last` and its live versions with `live`.

@@ -13,6 +13,7 @@ use crate::log::scan::Found;
 use crate::log::{Logged, SegmentId};
 use crate::manifest::Partition;
 use crate::options::ShardOptions;
+use crate::planted::Planted;
 use crate::shard::table::{Body, Entry, Placed, Seeded, Slot, Table};
 use crate::workers::indexer::{Reindex, stands};
 
@@ -23,9 +24,7 @@ pub(super) struct Waiting {
     touched: BTreeSet<Partition>,
     most_keys: usize,
     most_bytes: usize,
-    /// The planted bug.
-    #[cfg(feature = "planted")]
-    loses_one: bool,
+    planted: Option<Planted>,
 }
 
 /// The keys in index order.
@@ -40,8 +39,7 @@ impl Waiting {
             touched: BTreeSet::new(),
             most_keys: options.unindexed_records - options.unindexed_records / 8,
             most_bytes: options.table_bytes + options.table_bytes / 2,
-            #[cfg(feature = "planted")]
-            loses_one: options.planted == Some(crate::Planted::OverflowLosesOne),
+            planted: options.planted,
         }
     }
 
@@ -111,8 +109,7 @@ impl Waiting {
         if self.table.len() <= most_keys && self.table.bytes() <= most_bytes {
             return Ok(());
         }
-        #[cfg(feature = "planted")]
-        if self.loses_one {
+        if Planted::OverflowLosesOne.is_armed(self.planted) {
             let lost = self.table.occupied().next();
             lost.into_iter().for_each(|slot| self.table.remove(slot));
         }

@@ -110,15 +110,6 @@ impl Shard {
         }
     }
 
-    /// Whether an armed planted bug takes a damaged record for an absent one.
-    pub(super) fn takes_damage_for_absence(&self) -> bool {
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::DamageIsAbsence) {
-            return true;
-        }
-        false
-    }
-
     /// A record was repaired from the other replicas, or turned out to be readable.
     pub(super) fn note_repaired(&mut self, key: &RecordKey) {
         self.doubts.healed += u64::from(self.doubts.keys.remove(key));

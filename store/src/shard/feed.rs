@@ -29,6 +29,7 @@ use crate::limits;
 use crate::log::{Location, SegmentId};
 use crate::manifest::{Manifest, StoreId};
 use crate::options::ShardOptions;
+use crate::planted::Planted;
 use crate::request::Token;
 
 /// A pass over the backlog.
@@ -351,7 +352,6 @@ fn change_of(entry: &Entry) -> (IndexChange, Option<Placed>) {
 }
 
 /// The key that the planted bug leaves out of the list.
-#[cfg(feature = "planted")]
 const FORGOTTEN: usize = 40;
 
 /// A checkpoint in progress.
@@ -518,8 +518,7 @@ impl Shard {
     /// The locations of all synced versions that the index does not reference.
     pub(super) fn backlog_places(&self) -> Vec<Location> {
         let places = self.unindexed.places(&self.table);
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::CheckpointForgetsOne) {
+        if Planted::CheckpointForgetsOne.is_armed(self.options.planted) {
             let is_listed = |(number, _): &(usize, Location)| *number != FORGOTTEN;
             return places.enumerate().filter(is_listed).map(|(_, place)| place).collect();
         }

@@ -35,7 +35,8 @@ use crate::event::{StoreEvent, StoreRefusal};
 use crate::job::HintedKey;
 use crate::limits;
 use crate::log::{EntryBody, record_bytes};
-use crate::request::{Hint, Token};
+use crate::planted::Planted;
+use crate::request::{Hint, StoreRequest, Token};
 
 /// Hint statistics of a shard. Counters start when it is opened. Byte counts are estimates that include log and memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -116,12 +117,10 @@ impl Shard {
 
     /// Whether a partition has any hint. A hint blocks tombstone GC in its partition.
     pub fn holds_hints(&self, class: ClassId, partition: PartitionId) -> bool {
-        let counts = |_: &Hinted| true;
-        #[cfg(feature = "planted")]
-        let counts = |hinted: &Hinted| match self.options.planted {
-            Some(crate::Planted::UnreadUntold) => !matches!(hinted, Hinted::Unread(_)),
-            Some(crate::Planted::UnreadableUntold) => !matches!(hinted, Hinted::Unreadable(_)),
-            _ => counts(hinted),
+        let counts = |hinted: &Hinted| match hinted {
+            Hinted::Unread(_) => !Planted::UnreadUntold.is_armed(self.options.planted),
+            Hinted::Unreadable(_) => !Planted::UnreadableUntold.is_armed(self.options.planted),
+            _ => true,
         };
         self.hints.of_partition(class, partition).any(|(_, hinted)| counts(hinted))
     }
@@ -165,20 +164,10 @@ impl Shard {
         self.hints.taken(hint.spare) + bytes + limits::HINT_LISTING_BYTES > most
     }
 
-    /// Whether an armed planted bug makes room for every hint.
-    pub(super) fn drops_quorum_hints(&self) -> bool {
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::BearingDropped) {
-            return true;
-        }
-        false
-    }
-
-    /// The planted bug: drops the first hint to make room, even if it counted towards a quorum.
-    #[cfg(feature = "planted")]
-    pub(super) fn make_room_for(&mut self, hint: &Hint, bytes: usize) {
-        if self.drops_quorum_hints()
-            && self.has_no_place_for(hint, bytes)
+    /// For [`Planted::BearingDropped`]: drops the first hint to make room, even if it counted towards a quorum.
+    pub(super) fn make_room_for(&mut self, request: &StoreRequest) {
+        if let StoreRequest::Write { hint: Some(hint), write, .. } = request
+            && self.has_no_place_for(hint, write.bytes())
             && let Some((key, _)) =
                 self.hints.keys.iter().find(|(_, hinted)| matches!(hinted, Hinted::Listed(_)))
         {
@@ -316,15 +305,6 @@ impl Shard {
         self.hints.damaged += 1;
         self.remove(None, Some(slot), key);
         self.events.push_back(StoreEvent::HintDropped { key: key.clone() });
-    }
-
-    /// Whether an armed planted bug gives up unreadable hints without notice.
-    pub(super) fn gives_up_unreadable(&self) -> bool {
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::UnreadableGivenUp) {
-            return true;
-        }
-        false
     }
 
     /// Drops an expired hint, unless it has become a quorum hint.

@@ -9,6 +9,7 @@ use super::feed::LogReader;
 use crate::index::summary_at;
 use crate::job::{Fingerprinting, LogRead, Overlay, ReadJob, Reading};
 use crate::limits;
+use crate::planted::Planted;
 use crate::request::{ContentsRange, Fetch, RecordsRange, ScanRange, TombstoneRange};
 
 /// A listing request that waits for a reader.
@@ -68,13 +69,11 @@ impl Shard {
                 break;
             }
             let range = RecordsRange { class, partition, after: None, through: None };
-            let overlay = self.contents_overlays(class, partition);
+            let mut overlay = self.contents_overlays(class, partition);
             unindexed += overlay.len();
-            #[cfg(feature = "planted")]
-            let overlay = match self.options.planted {
-                Some(crate::Planted::FingerprintOfIndex) => Vec::new(),
-                _ => overlay,
-            };
+            if Planted::FingerprintOfIndex.is_armed(self.options.planted) {
+                overlay.clear();
+            }
             ahead.push(Fingerprinting {
                 verify_through: self.verify_through(&range, fetch),
                 range,

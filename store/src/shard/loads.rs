@@ -14,6 +14,7 @@ use crate::index::IndexEntry;
 use crate::job::{LoadAtOnce, Loaded, Missing, Need, ReadJob, Reading};
 use crate::limits;
 use crate::log::{Location, Logged};
+use crate::planted::Planted;
 use crate::request::{StoreRequest, StoreWrite, Token};
 
 /// An operation that waits for its key to be loaded.
@@ -238,7 +239,8 @@ impl Shard {
         if key.space == Space::Owned
             && !self.loads.keys.contains_key(key)
             && let Some(Loaded::Digest { digest, entry }) = load(key, Need::Digest)
-            && (digest == *expected || set.is_some() && self.overwrites_any_record())
+            && (digest == *expected
+                || set.is_some() && Planted::OverwritesAnyRecord.is_armed(self.options.planted))
         {
             // Like a damaged record, it is known only by its index entry, and is replaced at once.
             // A removal is not cached, so its key may share the memory of its page.
@@ -249,14 +251,6 @@ impl Shard {
                 Some(set) => self.overwrite(request.token(), slot, set),
                 None => self.remove(Some(request.token()), Some(slot), key),
             }
-            return true;
-        }
-        false
-    }
-
-    fn overwrites_any_record(&self) -> bool {
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::OverwritesAnyRecord) {
             return true;
         }
         false
@@ -317,10 +311,7 @@ impl Shard {
 
     /// Inserts the result of a load into the table, except for absent keys and temporarily unreadable records.
     fn take_in(&mut self, key: &RecordKey, loaded: Loaded) -> Result<(), Unserved> {
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::DigestStale)
-            && self.table.find(key).is_some()
-        {
+        if Planted::DigestStale.is_armed(self.options.planted) && self.table.find(key).is_some() {
             return Ok(());
         }
         let (entry, body) = match loaded {
@@ -344,7 +335,8 @@ impl Shard {
                 (entry, Body::Removed { covers_through: Some(covers_through) })
             }
             Loaded::Damaged { entry } | Loaded::Unreadable { entry }
-                if key.space == Space::Hinted && self.gives_up_unreadable() =>
+                if key.space == Space::Hinted
+                    && Planted::UnreadableGivenUp.is_armed(self.options.planted) =>
             {
                 let slot = self.table.insert(damaged(key, &entry));
                 self.remove(None, Some(slot), key);
@@ -498,7 +490,9 @@ impl Shard {
     fn newest(&self, slot: Option<Slot>) -> Result<Option<&EncodedSet>, ReadError> {
         match slot.map(|slot| &self.table.entry(slot).body) {
             Some(Body::Record(record)) => Ok(Some(&record.set)),
-            Some(Body::Damaged) if !self.takes_damage_for_absence() => Err(ReadError::Damaged),
+            Some(Body::Damaged) if !Planted::DamageIsAbsence.is_armed(self.options.planted) => {
+                Err(ReadError::Damaged)
+            }
             Some(Body::Damaged | Body::Removed { .. } | Body::Gone) | None => Ok(None),
         }
     }

@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kvorum_protocol::{Change, RecordKey, VersionEdit};
 
+use super::commit::Move;
 use super::feed::LogReader;
 use super::loads::Operation;
 use super::table::{Body, Entry, Placed, Slot};
-use super::write::Move;
 use super::{Life, Shard};
 use crate::clock::{NS_PER_MS, Now};
 use crate::event::{DamageNotice, PoisonReason, StoreEvent};
@@ -33,6 +33,7 @@ use crate::log::{
 };
 use crate::manifest::SegmentRecord;
 use crate::options::ShardOptions;
+use crate::planted::Planted;
 use crate::request::StoreWrite;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -683,13 +684,8 @@ impl Shard {
     /// Whether absence from the index marks a record as dead: only under planted bugs. (`RebuildResurrects` leaves markers out of the
     /// index, which must not be noticed here.)
     pub(super) fn compaction_trusts_index(&self) -> bool {
-        #[cfg(feature = "planted")]
-        {
-            use crate::Planted::{CompactionTrustsIndex, RebuildResurrects};
-            matches!(self.options.planted, Some(CompactionTrustsIndex | RebuildResurrects))
-        }
-        #[cfg(not(feature = "planted"))]
-        false
+        Planted::CompactionTrustsIndex.is_armed(self.options.planted)
+            || Planted::RebuildResurrects.is_armed(self.options.planted)
     }
 
     pub(super) fn judge(&self, key: &RecordKey, candidate: &Candidate) -> Verdict {

@@ -13,6 +13,7 @@ use crate::event::StoreEvent;
 use crate::job::{Candidate, CompactionStep, LogRead, StepError};
 use crate::limits;
 use crate::log::{Logged, SEGMENT_HEADER_BYTES, SegmentId, SegmentKind};
+use crate::planted::Planted;
 use crate::request::{LogPage, Token};
 
 impl Shard {
@@ -80,8 +81,7 @@ impl Shard {
     }
 
     fn is_newest(&self, candidate: &Candidate) -> bool {
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::StreamsSuperseded) {
+        if Planted::StreamsSuperseded.is_armed(self.options.planted) {
             return true;
         }
         matches!(

@@ -19,6 +19,7 @@ use crate::index::expiry;
 use crate::job::TombstoneOverlay;
 use crate::log::EntryBody;
 use crate::manifest::Partition;
+use crate::planted::Planted;
 use crate::request::{Obsolete, Token, TombstonePage, TombstoneRange};
 
 /// Cached results of tombstone listings.
@@ -149,12 +150,8 @@ impl Shard {
         if self.lacks_room_for_set(record.set.encoded().len()) {
             return self.refuse(token, StoreRefusal::DiskFull);
         }
-        let mark = record.mark.filter(|mark| set.clock().get(mark.actor) > 0);
-        #[cfg(feature = "planted")]
-        let mark = match self.options.planted {
-            Some(crate::Planted::SpentMarkKept) => record.mark,
-            _ => mark,
-        };
+        let keeps_spent = Planted::SpentMarkKept.is_armed(self.options.planted);
+        let mark = record.mark.filter(|mark| set.clock().get(mark.actor) > 0 || keeps_spent);
         let gone = spent.iter().filter(|event| set.clock().get(event.actor) == 0);
         let clock = Clock::of(gone.map(|event| (event.actor, event.counter)));
         self.events.push_back(StoreEvent::Reclaiming { token, clock });

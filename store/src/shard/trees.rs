@@ -32,6 +32,7 @@ use crate::job::{ContentsOverlay, CountedTree, Digested, Indexing, ReadJob, Read
 use crate::limits;
 use crate::manifest::{Partition, SavedTree, SavedTrees, StoreId};
 use crate::options::ShardOptions;
+use crate::planted::Planted;
 use crate::request::Token;
 
 /// What is known of a partition's tree.
@@ -66,8 +67,7 @@ pub(crate) struct Trees {
     version: u64,
     /// Partitions computed since the shard was opened.
     pub(super) counted: u64,
-    #[cfg(feature = "planted")]
-    planted: Option<crate::Planted>,
+    planted: Option<Planted>,
 }
 
 /// The partition whose tree a key belongs to. Hints belong to none.
@@ -81,7 +81,6 @@ impl Trees {
     pub(crate) fn empty(options: &ShardOptions) -> Trees {
         Trees {
             key: options.leaf_key,
-            #[cfg(feature = "planted")]
             planted: options.planted,
             partitions: BTreeMap::new(),
             others_are_empty: true,
@@ -106,10 +105,10 @@ impl Trees {
         saved: &SavedTrees,
         touched: &BTreeSet<Partition>,
     ) -> Trees {
-        #[cfg(feature = "planted")]
-        let touched = match options.planted {
-            Some(crate::Planted::TreeMissesCrash) => &BTreeSet::new(),
-            _ => touched,
+        let touched = if Planted::TreeMissesCrash.is_armed(options.planted) {
+            &BTreeSet::new()
+        } else {
+            touched
         };
         let SavedTrees { version, others_are_empty, .. } = *saved;
         let mut trees = Trees { version, others_are_empty, ..Trees::empty(options) };
@@ -171,15 +170,15 @@ impl Trees {
         }
         entry.has_changed = entry.sequence != sequence;
         let old = Digest::new(entry.tree_digest);
-        let new = Digest::new(digest);
-        #[cfg(feature = "planted")]
-        let new = match (self.planted, &entry.body) {
-            (Some(crate::Planted::TreeNotCanonical), Body::Record(record)) => {
-                new.and(Digest::new(u128::from_be_bytes(record.set.digest().0)))
-            }
-            (Some(crate::Planted::TreeKeepsDeleted), _) => new.or(old),
-            _ => new,
-        };
+        let mut new = Digest::new(digest);
+        if Planted::TreeNotCanonical.is_armed(self.planted)
+            && let Body::Record(record) = &entry.body
+        {
+            new = new.and(Digest::new(u128::from_be_bytes(record.set.digest().0)));
+        }
+        if Planted::TreeKeepsDeleted.is_armed(self.planted) {
+            new = new.or(old);
+        }
         entry.tree_digest = new.map_or(0, Digest::get);
         self.change(&entry.key, old, new);
     }

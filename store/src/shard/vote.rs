@@ -12,6 +12,7 @@ use super::Shard;
 use super::table::Slot;
 use crate::event::{StoreEvent, StoreRefusal};
 use crate::log::EntryBody;
+use crate::planted;
 use crate::request::{Proposal, Token};
 
 impl Shard {
@@ -69,10 +70,7 @@ impl Shard {
     ) -> Option<Decision> {
         let Proposal { won, write, floor, bucket_revision, wall_ms, latest_ms } = proposal;
         let (promised, run) = (set.promised(), self.run);
-        #[cfg(feature = "planted")]
-        if self.options.planted == Some(crate::Planted::ActorContinued) {
-            *mark = mark.map(|mark| Mark { run, ..mark });
-        }
+        *mark = planted::continued_mark(self.options.planted, *mark, run);
         let is_outdated = set.rank().0 == promised && set.bucket_revision() != bucket_revision;
         if *mark != Some(Mark { actor: Actor(promised.actor), run }) || is_outdated {
             let actor = Actor(self.actors.next_u64());
@@ -85,34 +83,7 @@ impl Shard {
             set.set_bucket_revision(bucket_revision);
         }
         set.delete_expired(wall_ms);
-        #[cfg(feature = "planted")]
-        let write = match self.options.planted {
-            Some(crate::Planted::StaleDeleteUnmarked) => write.map(|write| unmarked(set, write)),
-            Some(crate::Planted::OldVersionCurrent) => write.map(|mut write| {
-                write.condition = write.beneath.take().or(write.condition);
-                write
-            }),
-            _ => write,
-        };
+        let write = write.map(|write| planted::conditional_write(self.options.planted, set, write));
         write.map(|write| set.decide(write, floor, latest_ms))
     }
-}
-
-/// A planted bug: a delete without versioning only removes the null version, if there is one.
-#[cfg(feature = "planted")]
-fn unmarked(
-    set: &VersionSet,
-    mut write: kvorum_protocol::version::ConditionalWrite,
-) -> kvorum_protocol::version::ConditionalWrite {
-    use kvorum_protocol::version::VersionEdit;
-    use kvorum_protocol::{Change, Versioning};
-
-    if write.change == Change::Delete && write.versioning == Versioning::Off && set.revision() > 0 {
-        let no_edit = VersionEdit::Retag { prefix: "no such tag".to_owned(), tags: Vec::new() };
-        write.change = match set.history().iter().find(|(_, entry)| entry.is_null) {
-            Some((_, null)) => Change::Edit(null.revision, Box::new(VersionEdit::Remove)),
-            None => Change::Edit(set.revision(), Box::new(no_edit)),
-        };
-    }
-    write
 }

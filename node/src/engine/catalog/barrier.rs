@@ -69,14 +69,15 @@ impl Barrier {
     /// Whether this node knows everything that a voter may have helped to choose.
     fn has_caught_up(&self, turn: &Turn<'_>, voter: NodeId) -> bool {
         let Some(report) = self.reports.get(&voter) else { return false };
-        let is_deciding = report.is_deciding && !turn.has_planted(Planted::BarrierIgnoresAccepted);
+        let is_deciding =
+            report.is_deciding && !Planted::BarrierIgnoresAccepted.is_armed(turn.planted);
         turn.view.position().revision >= report.revision.saturating_add(is_deciding.into())
     }
 
     fn is_named(&self, turn: &Turn<'_>, voter: NodeId) -> bool {
         let report = self.reports.get(&voter);
         report.is_none_or(|report| turn.view.epoch.names_store(voter, report.store))
-            || turn.has_planted(Planted::BarrierCountsWiped)
+            || Planted::BarrierCountsWiped.is_armed(turn.planted)
     }
 
     /// Whether these voters are a quorum, as in Paxos: a majority that has not lost its disks, or all.
@@ -99,7 +100,7 @@ impl Barrier {
     }
 
     fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let is_current = turn.has_planted(Planted::NoBarrier)
+        let is_current = Planted::NoBarrier.is_armed(turn.planted)
             || self.is_quorum(turn, |node| self.has_caught_up(turn, node));
         let is_new = turn.view.is_new_and_alone() && !turn.epochs.has_lost_catalog(turn.view);
         if is_current && turn.view.catalog.is_some() || is_new {
@@ -167,7 +168,7 @@ impl Machine for Barrier {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if turn.has_planted(Planted::BarrierKeepsVoters) && turn.view.catalog.is_some() {
+        if Planted::BarrierKeepsVoters.is_armed(turn.planted) && turn.view.catalog.is_some() {
             return self.end(turn, Response::Done(Nothing {}));
         }
         turn.enter_current_epoch();

@@ -86,7 +86,7 @@ impl ChangeRequest {
     fn fence(&mut self, turn: &mut Turn<'_>, response: Response, is_in_place: bool) -> Progress {
         let settings = match &response {
             Response::Buckets(done)
-                if !(is_in_place && turn.has_planted(Planted::RetrySkipsFence)) =>
+                if !(is_in_place && Planted::RetrySkipsFence.is_armed(turn.planted)) =>
             {
                 &done.buckets[0].settings
             }
@@ -135,7 +135,7 @@ impl Machine for ChangeRequest {
 
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         let is_fenced = matches!(outcome, ChildOutcome::Fenced { .. })
-            || turn.has_planted(Planted::FailedFenceAcknowledged);
+            || Planted::FailedFenceAcknowledged.is_armed(turn.planted);
         match &self.step {
             Step::Fence { response } if is_fenced => {
                 turn.answer(Response::clone(response));

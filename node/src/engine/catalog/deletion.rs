@@ -110,7 +110,9 @@ impl Deletion {
         self.step = Step::Fence;
         let fence = Fence::new(self.closed, Some(class), self.deadline_ns);
         match rule {
-            MergeRule::Consensus if turn.has_planted(Planted::FloorNotRaised) => fence.begin(turn),
+            MergeRule::Consensus if Planted::FloorNotRaised.is_armed(turn.planted) => {
+                fence.begin(turn)
+            }
             MergeRule::Consensus => fence.with_floor_of(self.name.clone()).begin(turn),
             _ => fence.with_hints_of(self.name.clone()).begin(turn),
         }
@@ -131,7 +133,7 @@ impl Deletion {
     fn conclude(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
         match turn.view.revision_of(&self.name) {
             None => self.spread(turn),
-            Some(_) if turn.has_planted(Planted::ClosedDeletionFails) => fail(turn, error),
+            Some(_) if Planted::ClosedDeletionFails.is_armed(turn.planted) => fail(turn, error),
             Some(revision) if revision == self.closed => fail(turn, OUTCOME_UNKNOWN),
             Some(_) => fail(turn, error),
         }
@@ -149,7 +151,7 @@ impl Deletion {
             Response::VersionPage(page) if !page.items.is_empty() => RequestError::BucketNotEmpty,
             Response::VersionPage(page)
                 if page.next.is_some()
-                    && !turn.has_planted(Planted::EmptyPageEndsDeletionCheck) =>
+                    && !Planted::EmptyPageEndsDeletionCheck.is_armed(turn.planted) =>
             {
                 return self.list(turn, self.step.clone(), page.next);
             }

@@ -91,13 +91,13 @@ fn unfenced_owners(
         let counted = remaining.clone().filter(|node| counts(**node)).count();
         2 * counted > owners.len() || counted == remaining.count()
     };
-    if turn.has_planted(Planted::FenceByVoters) {
+    if Planted::FenceByVoters.is_armed(turn.planted) {
         return Some(epoch.voters().into_iter().collect()).filter(|voters| !is_enough(voters));
     }
-    if turn.has_planted(Planted::NoFence) || epoch.people().into_iter().all(&counts) {
+    if Planted::NoFence.is_armed(turn.planted) || epoch.people().into_iter().all(&counts) {
         return None;
     }
-    let target = epoch.target().filter(|_| turn.has_planted(Planted::FenceByTarget));
+    let target = epoch.target().filter(|_| Planted::FenceByTarget.is_armed(turn.planted));
     let layout = target.unwrap_or(&epoch.layout);
     let lists = layout.partitions().partitions().filter_map(|it| layout.preference(class, it));
     lists.map(|list| list.owners().collect()).find(|owners| !is_enough(owners))
@@ -114,7 +114,7 @@ pub(super) fn check_reachable(turn: &Turn<'_>, class: ClassId) -> Result<(), Req
 /// Whether the nodes that hold records, and that `counts` does not select, are enough for a sloppy quorum of two.
 fn leaves_sloppy_quorum(turn: &Turn<'_>, counts: impl Fn(NodeId) -> bool) -> bool {
     let others = turn.view.epoch.people().into_iter().filter(|node| !counts(*node));
-    others.count() > 1 && !turn.has_planted(Planted::DeletionLeavesSloppyQuorum)
+    others.count() > 1 && !Planted::DeletionLeavesSloppyQuorum.is_armed(turn.planted)
 }
 
 /// Fails if too few nodes are reachable for a fence [with hints](Fence::with_hints_of).
@@ -217,7 +217,8 @@ impl Fence {
         let members = turn.view.members.iter().map(|member| member.id);
         let awaited: Vec<NodeId> = members.filter(|node| self.is_awaited(turn, *node)).collect();
         let is_late = turn.now.mono_ns >= self.deadline_ns;
-        let has_failed = !self.failed.is_empty() && !turn.has_planted(Planted::FenceIgnoresFailure);
+        let has_failed =
+            !self.failed.is_empty() && !Planted::FenceIgnoresFailure.is_armed(turn.planted);
         if self.needs_all && (has_failed || is_late && !awaited.is_empty()) {
             return turn.finish(ChildOutcome::Failed);
         }
@@ -259,7 +260,8 @@ impl Machine for Fence {
                 self.confirmed.insert(from);
             }
             PeerMessage::Floor { count: Some(_), revision }
-                if revision < self.revision && !turn.has_planted(Planted::FencedBeforeAdoption) =>
+                if revision < self.revision
+                    && !Planted::FencedBeforeAdoption.is_armed(turn.planted) =>
             {
                 self.stalled.insert(from, true);
             }

@@ -53,13 +53,16 @@ impl Machine for HintCheck {
             let may_be_due = targets.is_empty() || targets.iter().any(|it| turn.reaches(*it));
             key.bucket == self.bucket && !best_effort.contains(key) && may_be_due
         };
-        if hints.iter().any(is_due) && !turn.has_planted(Planted::DeletionIgnoresHints) {
+        if hints.iter().any(is_due) && !Planted::DeletionIgnoresHints.is_armed(turn.planted) {
             return self.report(turn, false);
         }
-        match hints.pop().filter(|_| more && !turn.has_planted(Planted::HintCheckEndsAfterPage)) {
+        match hints
+            .pop()
+            .filter(|_| more && !Planted::HintCheckEndsAfterPage.is_armed(turn.planted))
+        {
             Some((last, _)) => HintCheck::list(turn, Some(last)),
             None if turn.view.epoch.is_resting()
-                || turn.has_planted(Planted::DeletionIgnoresMoves) =>
+                || Planted::DeletionIgnoresMoves.is_armed(turn.planted) =>
             {
                 self.report(turn, true)
             }

@@ -173,7 +173,8 @@ impl Walk {
 
     fn visit(&mut self, turn: &mut Turn<'_>, page: ScanPage) {
         let last = page.through.or_else(|| Some(page.keys.last()?.key.clone()));
-        self.next = last.filter(|_| page.more && !turn.has_planted(Planted::WalkEndsAfterPage));
+        self.next =
+            last.filter(|_| page.more && !Planted::WalkEndsAfterPage.is_armed(turn.planted));
         let (token, partitions) = (turn.token, turn.view.layout().partitions());
         for scanned in page.keys {
             let key = RecordKey::new(self.class, partitions, self.bucket.clone(), scanned.key);

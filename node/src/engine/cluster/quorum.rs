@@ -13,6 +13,8 @@ use kvorum_protocol::message::{OwnerCause, OwnerFailure};
 use kvorum_ring::NodeId;
 use smallvec::SmallVec;
 
+use crate::engine::planted::Planted;
+
 /// A list of nodes, usually a key's owners. Up to three need no allocation.
 pub(crate) type Owners = SmallVec<[NodeId; 3]>;
 
@@ -72,8 +74,7 @@ impl OwnerSet {
 pub(crate) struct Quorum {
     needed: usize,
     sets: SmallVec<[OwnerSet; 1]>,
-    /// A planted bug: the quorum does not grow with the new replica set.
-    pub(crate) ignores_growth: bool,
+    pub(crate) planted: Option<Planted>,
 }
 
 impl Quorum {
@@ -84,7 +85,7 @@ impl Quorum {
         reachable: impl Fn(NodeId) -> bool,
     ) -> Quorum {
         let sets = SmallVec::from_buf([OwnerSet::new(owners, &[], reachable)]);
-        Quorum { needed, sets, ignores_growth: false }
+        Quorum { needed, sets, planted: None }
     }
 
     /// Like [`Quorum::new`], over all replica sets of a partition.
@@ -96,7 +97,7 @@ impl Quorum {
         let all = std::iter::once(&replicas.serving)
             .chain(Some(&replicas.next).filter(|it| !it.is_empty()));
         let sets = all.map(|list| OwnerSet::new(list, &replicas.gone, &reachable)).collect();
-        Quorum { needed, sets, ignores_growth: false }
+        Quorum { needed, sets, planted: None }
     }
 
     /// The quorum size: the request's R or W.
@@ -233,7 +234,7 @@ impl Quorum {
     /// Counts the `wanted` nodes in the set that is furthest from its quorum. The count is shifted as if that quorum were exactly `needed`.
     fn least(&self, needed: usize, wanted: impl Fn(NodeId, OwnerState) -> bool) -> usize {
         let [old, new] = &self.sets[..] else { return self.sets[0].count(wanted) };
-        let grows = needed > 0 && !self.ignores_growth;
+        let grows = needed > 0 && !Planted::LongerRowSameQuorum.is_armed(self.planted);
         let longer = if grows { new.owners.len().saturating_sub(old.owners.len()) } else { 0 };
         let of_old = needed.min(old.count(|_, state| state != OwnerState::Gone));
         let of_new = (needed + longer).min(new.owners.len());

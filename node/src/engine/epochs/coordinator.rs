@@ -156,7 +156,7 @@ impl Advance {
             let left: Vec<NodeId> = nodes.into_iter().collect();
             return (!left.is_empty()).then(|| epoch.without(&left, false));
         }
-        let can_serve = || !epoch.is_stuck() || turn.has_planted(Planted::AdvancesOntoLost);
+        let can_serve = || !epoch.is_stuck() || Planted::AdvancesOntoLost.is_armed(turn.planted);
         (nodes.iter().all(is_done) && can_serve()).then(|| {
             let mut next = epoch.advanced();
             next.stores.extend(self.survey.stores());

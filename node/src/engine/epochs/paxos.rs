@@ -165,7 +165,7 @@ impl Proposal {
     fn recover_catalog(&mut self, turn: &Turn<'_>) {
         let held = turn.view.catalog.as_ref();
         let accepted = self.outranked.as_ref().and_then(|accepted| accepted.catalog.as_ref());
-        let accepted = accepted.filter(|_| !turn.has_planted(Planted::RecoveryDropsAccepted));
+        let accepted = accepted.filter(|_| !Planted::RecoveryDropsAccepted.is_armed(turn.planted));
         let newest = accepted.and_then(|update| update.applied_to(held)).or(held.cloned());
         if let (Some(catalog), Some(epoch)) = (newest, &mut self.wanted.epoch) {
             Arc::make_mut(epoch).catalog = CatalogPhase::Active;
@@ -177,7 +177,7 @@ impl Proposal {
         if stage == Stage::Preparing {
             (self.round, self.found, self.outranked) = (self.round + 1, None, None);
         }
-        self.is_out &= !turn.has_planted(Planted::BallotForgetsProposal);
+        self.is_out &= !Planted::BallotForgetsProposal.is_armed(turn.planted);
         self.is_out |= stage == Stage::Proposing && self.proposed() == self.wanted;
         self.stage = stage;
         self.agreed.clear();
@@ -208,7 +208,7 @@ impl Proposal {
         let is_named = |(node, store): &(&NodeId, &u128)| {
             turn.view.epoch.names_store(**node, **store)
                 || self.voters.are_all_needed
-                || turn.has_planted(Planted::WipedVotes)
+                || Planted::WipedVotes.is_armed(turn.planted)
         };
         self.agreed.iter().filter(is_named).count()
     }
@@ -238,7 +238,8 @@ impl Proposal {
         if self.stage == Stage::Preparing && ballot(&outranked) > ballot(&self.outranked) {
             self.outranked = outranked;
         }
-        let keeps_first = self.found.is_some() && turn.has_planted(Planted::AdoptsFirstAccepted);
+        let keeps_first =
+            self.found.is_some() && Planted::AdoptsFirstAccepted.is_armed(turn.planted);
         if self.stage == Stage::Preparing && ballot(&taken) > ballot(&self.found) && !keeps_first {
             self.found = taken;
         }
@@ -319,7 +320,8 @@ impl Machine for Proposal {
         };
         let (ballot, is_voter) = (self.ballot(turn), self.voters.all.contains(&from));
         let has_taken = has_taken
-            || self.stage == Stage::Proposing && turn.has_planted(Planted::PromiseCountsAsAccept);
+            || self.stage == Stage::Proposing
+                && Planted::PromiseCountsAsAccept.is_armed(turn.planted);
         match (self.stage, vote.promised) {
             (Stage::Yielding | Stage::Chosen, _) => Progress::Waiting,
             (_, Some(promised)) if promised > ballot => self.back_off(turn, promised),
@@ -344,7 +346,7 @@ impl Machine for Proposal {
     fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.wanted.epoch.is_some() && (self.wanted.catalog.is_none() || self.order.is_some())
         {
-            true if turn.has_planted(Planted::PromisesOutliveEdit) => self.ask(turn),
+            true if Planted::PromisesOutliveEdit.is_armed(turn.planted) => self.ask(turn),
             true => self.enter(turn, Stage::Preparing),
             false => Progress::Done,
         }

@@ -112,7 +112,7 @@ impl Search {
 
     /// Queues the aborts for a page's old uploads, ahead of the request for the next page.
     fn take(&mut self, turn: &Turn<'_>, list: List, page: Uploads) {
-        let ignores_age = turn.has_planted(Planted::SearchIgnoresAge);
+        let ignores_age = Planted::SearchIgnoresAge.is_armed(turn.planted);
         let old_ms =
             if ignores_age { u64::MAX } else { turn.now.wall_ms.saturating_sub(self.age_ms) };
         let bucket = list.bucket.clone();

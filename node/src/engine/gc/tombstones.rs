@@ -506,10 +506,10 @@ impl GcRound {
             return self.leave(turn);
         }
         self.participants = self.owners.clone();
-        if !turn.has_planted(Planted::FallbacksUnasked) {
+        if !Planted::FallbacksUnasked.is_armed(turn.planted) {
             self.participants.extend(turn.view.fallbacks(class, partition));
         }
-        if turn.has_planted(Planted::SilentPassedOver) {
+        if Planted::SilentPassedOver.is_armed(turn.planted) {
             let reaches = |node: &mut NodeId| turn.reaches(*node);
             self.participants.retain(reaches);
             self.owners.retain(reaches);
@@ -695,8 +695,8 @@ impl GcRound {
         let (_, key) = self.in_flight.swap_remove(place);
         if let ChildOutcome::Repaired { merged, lacking, floor } = outcome {
             self.floor = self.floor.join(floor);
-            let skips_owners = turn.has_planted(Planted::Unconfirmed)
-                || turn.has_planted(Planted::SilentPassedOver);
+            let skips_owners = Planted::Unconfirmed.is_armed(turn.planted)
+                || Planted::SilentPassedOver.is_armed(turn.planted);
             match (merged, lacking) {
                 (RepairHolding::Record { values: 0, digest, .. }, None) => {
                     self.confirmed.push(Tombstone { key, digest, spent: Vec::new() });
@@ -791,7 +791,7 @@ impl Machine for GcRound {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match turn.has_planted(Planted::ReclaimsAcross) {
+        match Planted::ReclaimsAcross.is_armed(turn.planted) {
             true => turn.enter_current_epoch(),
             false => self.pause(turn),
         }

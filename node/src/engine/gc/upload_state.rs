@@ -236,7 +236,7 @@ impl UploadLookup {
         }
         turn.wake_at(turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into()));
         match turn.view.is_consensus(&self.judged.key.bucket)
-            && !turn.has_planted(Planted::JudgedByMajority)
+            && !Planted::JudgedByMajority.is_armed(turn.planted)
         {
             true => self.read_chosen(turn),
             false => self.ask(turn, Phase::Owners),
@@ -269,7 +269,7 @@ impl UploadLookup {
             } else if turn.reaches(node) {
                 turn.send(node, PeerMessage::Fetch { key, digest_only: false, deadline_ms });
             } else {
-                self.lacks_replies |= !turn.has_planted(Planted::UnreachableKnowsNothing);
+                self.lacks_replies |= !Planted::UnreachableKnowsNothing.is_armed(turn.planted);
                 continue;
             }
             self.awaited.insert(node);
@@ -287,8 +287,8 @@ impl UploadLookup {
         if !self.awaited.remove(&node) {
             return;
         }
-        let refilling = refilling && !turn.has_planted(Planted::RefillingCounts);
-        let synced = synced || turn.has_planted(Planted::MemoryCounts);
+        let refilling = refilling && !Planted::RefillingCounts.is_armed(turn.planted);
+        let synced = synced || Planted::MemoryCounts.is_armed(turn.planted);
         if let FetchOutcome::Held { set } = outcome {
             let live = set.versions().iter().find(|(dot, _)| dot.actor == self.judged.upload);
             let expires_at_ms = live.and_then(|(_, version)| version.expires_at_ms);
@@ -299,12 +299,12 @@ impl UploadLookup {
             // The bucket's rule has not reached this node yet.
             FetchOutcome::Held { set } if set.agreement().is_some() => {
                 let is_gone = synced && set.clock().get(self.judged.upload) == 0;
-                (is_gone && turn.has_planted(Planted::JudgedByMajority))
+                (is_gone && Planted::JudgedByMajority.is_armed(turn.planted))
                     .then_some(ReplicaState::Replaced)
             }
             FetchOutcome::Held { set } => match ReplicaState::of(set, self.judged.upload, synced) {
                 ReplicaState::Ended
-                    if synced && turn.has_planted(Planted::AbortedCountsAsReplaced) =>
+                    if synced && Planted::AbortedCountsAsReplaced.is_armed(turn.planted) =>
                 {
                     Some(ReplicaState::Replaced)
                 }
@@ -320,7 +320,7 @@ impl UploadLookup {
     }
 
     fn lose(&mut self, turn: &Turn<'_>, node: NodeId) {
-        if turn.has_planted(Planted::RestartsIgnored) && !self.awaited.contains(&node) {
+        if Planted::RestartsIgnored.is_armed(turn.planted) && !self.awaited.contains(&node) {
             return;
         }
         let has_answered = self.states.remove(&node).is_some();
@@ -337,7 +337,7 @@ impl UploadLookup {
         let verdict = match self.phase {
             Phase::Owners => self.verdict(turn),
             Phase::Fallbacks => match self.all_say(|state| *state == ReplicaState::Nothing) {
-                true if turn.has_planted(Planted::OwnersFirst) && !self.judged.thoroughly => {
+                true if Planted::OwnersFirst.is_armed(turn.planted) && !self.judged.thoroughly => {
                     Some(Verdict::Unknown)
                 }
                 true => return self.ask(turn, Phase::OwnersAgain),
@@ -374,7 +374,8 @@ impl UploadLookup {
                 self.all_say(|state| !matches!(state, ReplicaState::Open | ReplicaState::Value(_)));
             return Some(if is_over { Verdict::Ending } else { Verdict::Unsure });
         }
-        let is_resting = turn.view.epoch.is_resting() || turn.has_planted(Planted::UnknownInChange);
+        let is_resting =
+            turn.view.epoch.is_resting() || Planted::UnknownInChange.is_armed(turn.planted);
         let value = self.states.values().find_map(|state| match state {
             ReplicaState::Value(manifest) => Some(manifest.clone()),
             _ => None,
@@ -400,9 +401,9 @@ impl UploadLookup {
             say.count() >= left.count().min(list.len() / 2 + 1)
         };
         let is_enough = agrees(&replicas.serving)
-            && (agrees(&replicas.next) || turn.has_planted(Planted::OldRowDrops));
+            && (agrees(&replicas.next) || Planted::OldRowDrops.is_armed(turn.planted));
         self.states.values().any(|state| *state == ReplicaState::Replaced)
-            && (is_enough || turn.has_planted(Planted::OneWordDrops))
+            && (is_enough || Planted::OneWordDrops.is_armed(turn.planted))
     }
 
     fn agree_on(&self, manifest: &Manifest) -> bool {

@@ -306,14 +306,9 @@ impl Turn<'_> {
         self.catalog.0.await_barrier(self.token);
     }
 
-    /// Whether this planted bug is armed.
-    pub(crate) fn has_planted(&self, bug: Planted) -> bool {
-        bug.is_armed(self.planted)
-    }
-
     /// Logs an event for `kv key why`.
     pub(crate) fn note(&mut self, key: EventKey, what: Happened) {
-        if self.has_planted(Planted::LeftBehindUntold)
+        if Planted::LeftBehindUntold.is_armed(self.planted)
             && matches!(what, Happened::LeftBehind { .. })
         {
             return;
@@ -367,7 +362,7 @@ impl Turn<'_> {
     /// Asks the store, which answers through [`Machine::on_store`].
     pub(crate) fn store(&mut self, mut request: StoreRequest) {
         if let StoreRequest::Write { key, hint: Some(_), .. } = &request
-            && !self.has_planted(Planted::GivenUnseen)
+            && !Planted::GivenUnseen.is_armed(self.planted)
         {
             self.tombstone_gc.0.promises.given(key);
         }
@@ -377,7 +372,7 @@ impl Turn<'_> {
             && key.space == Space::Owned
         {
             let bucket = (key.bucket.detached(), key.class);
-            if self.has_planted(Planted::StoresRemovedBucket) || !discard_merge(&mut request) {
+            if Planted::StoresRemovedBucket.is_armed(self.planted) || !discard_merge(&mut request) {
                 self.catalog.0.note_leftover(bucket);
             }
         }

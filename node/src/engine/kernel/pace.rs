@@ -29,6 +29,7 @@ use kvorum_store::{Now, Upkeep};
 use crate::engine::Engine;
 use crate::engine::cluster::peers::Latency;
 use crate::engine::effect::Effect;
+use crate::engine::planted::Planted;
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -73,8 +74,7 @@ impl Lane {
 #[derive(Clone, Debug)]
 pub(crate) struct Scheduler {
     pub(crate) pace: Pace,
-    /// A planted bug: throttled work loses the time slot that it waits for.
-    loses_turns: bool,
+    planted: Option<Planted>,
     lanes: BTreeMap<TaskKind, Lane>,
     paused: BTreeSet<TaskKind>,
     /// Overloaded nodes, and until when they get no background work.
@@ -86,10 +86,10 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    pub(crate) fn new(options: PaceOptions, loses_turns: bool) -> Scheduler {
+    pub(crate) fn new(options: PaceOptions, planted: Option<Planted>) -> Scheduler {
         Scheduler {
             pace: Pace::new(options),
-            loses_turns,
+            planted,
             lanes: BTreeMap::new(),
             paused: BTreeSet::new(),
             spared: BTreeMap::new(),
@@ -134,7 +134,7 @@ impl Scheduler {
         let due_ns = lane.next_ns.max(now.mono_ns.saturating_sub(limits::STEPS_SAVED_NS));
         if due_ns > now.mono_ns {
             self.pace.fall_short();
-            if self.loses_turns {
+            if Planted::TurnLost.is_armed(self.planted) {
                 lane.next_ns = due_ns.saturating_add(interval_ns);
             }
             return Err(due_ns);
@@ -781,7 +781,7 @@ mod tests {
     #[test]
     fn a_scrub_goes_slowly_while_the_pace_falls_and_never_ends_for_it() {
         let mut node = Node::new(3_000);
-        let mut tasks = Scheduler::new(PaceOptions::default(), false);
+        let mut tasks = Scheduler::new(PaceOptions::default(), None);
         assert_eq!(tasks.upkeep(node.now).scrub_percent, 100);
         node.feels_per_s = 1;
         node.run(20_000);
@@ -795,7 +795,7 @@ mod tests {
     fn a_large_step_is_paid_off_as_fast_as_the_pace_rises() {
         let took_ms = |most_per_s| {
             let options = PaceOptions { most_per_s, ..PaceOptions::default() };
-            let (mut tasks, mut now) = (Scheduler::new(options, false), Now::default());
+            let (mut tasks, mut now) = (Scheduler::new(options, None), Now::default());
             for _ in 0..9 {
                 while let Err(at_ns) = tasks.begin(now, (TaskKind::Mendings, None)) {
                     now = Now { mono_ns: at_ns, wall_ms: at_ns / NS_PER_MS };
@@ -815,7 +815,7 @@ mod tests {
     /// Runs for 10 s at the default floor. Each kind wants a step of the given bytes every so many milliseconds. Returns KiB per second.
     fn shares<const N: usize>(work: [(TaskKind, usize, u64); N]) -> [usize; N] {
         let options = PaceOptions { most_per_s: 0, rest_every_ms: 0, ..PaceOptions::default() };
-        let (mut tasks, mut moved) = (Scheduler::new(options, false), [0; N]);
+        let (mut tasks, mut moved) = (Scheduler::new(options, None), [0; N]);
         for ms in 0..10_000_u64 {
             for ((kind, bytes, every_ms), moved) in work.into_iter().zip(&mut moved) {
                 if ms.is_multiple_of(every_ms) && tasks.begin(at(ms), (kind, None)).is_ok() {
@@ -832,7 +832,7 @@ mod tests {
 
     #[test]
     fn only_a_node_with_client_work_rests() {
-        let mut tasks = Scheduler::new(PaceOptions::default(), false);
+        let mut tasks = Scheduler::new(PaceOptions::default(), None);
         let now = at(limits::REST_EVERY_MS);
         assert_eq!(tasks.begin(now, (TaskKind::Moves, None)), Ok(()));
         tasks.pace.note(now, Foreground::Read, now.mono_ns);
@@ -874,7 +874,7 @@ mod tests {
 
     #[test]
     fn a_node_without_clients_uses_the_top_rate_until_they_return() {
-        let mut tasks = Scheduler::new(PaceOptions::default(), false);
+        let mut tasks = Scheduler::new(PaceOptions::default(), None);
         let (first, most) = (limits::STEPS_FIRST_PER_S, limits::STEPS_MOST_PER_S);
         tasks.pace.note(at(1_000), Foreground::Read, at(999).mono_ns);
         for (ms, per_s) in [(1_499, first), (1_500, most)] {

@@ -24,7 +24,7 @@ use crate::catalog::intent::unavailable;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
-use crate::engine::planted::Planted;
+use crate::engine::planted::{self, Planted};
 use crate::engine::request::forward::Relay;
 use crate::engine::request::put::Write;
 use crate::engine::request::resolve;
@@ -275,13 +275,13 @@ impl Consensus {
             Request::GetStored(get) => (true, get.about_only),
             request => (false, matches!(request, Request::Get(get) if get.about_only)),
         };
-        let hides = turn.has_planted(Planted::ExpiryUnwritten);
+        let hides = Planted::ExpiryUnwritten.is_armed(turn.planted);
         let set = chosen.set.as_ref().filter(|set| !(hides && set.has_expired(turn.now.wall_ms)));
         let value = set.and_then(|set| set.current());
         let mut values: Vec<GetValue> = match set {
             // Fragment GC needs everything that has fragments: open uploads and older versions too.
             Some(set) if is_stored && about_only => {
-                let keeps_old = !turn.has_planted(Planted::OldVersionsCollected);
+                let keeps_old = !Planted::OldVersionsCollected.is_armed(turn.planted);
                 let large = set.versions().iter().filter(|it| {
                     it.1.is_open()
                         || keeps_old && it.1.large.is_some()
@@ -392,12 +392,10 @@ impl Machine for Consensus {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         let is_asked = self.asked == Some(from);
-        let is_heard = is_asked
-            || turn.has_planted(Planted::EarlyAnswer)
-                && matches!(&message, PeerMessage::Forwarded { response, .. } if matches!(&**response, Response::Error { error } if error.settles_retry()));
+        let is_expected = is_asked || planted::is_early_answer(turn.planted, &message);
         match message {
             PeerMessage::Stamped { .. } if is_asked => self.forward(turn, from),
-            PeerMessage::Forwarded { response, .. } if is_heard => match *response {
+            PeerMessage::Forwarded { response, .. } if is_expected => match *response {
                 Response::Error { error } => self.handle_error(turn, error),
                 response => {
                     turn.answer(response);
@@ -432,7 +430,7 @@ impl Machine for Consensus {
 
     fn on_catalog(&mut self, turn: &mut Turn<'_>) -> Progress {
         let revision = turn.view.revision_of(&self.paxos.place.key.bucket);
-        match revision == Some(self.paxos.revision) || turn.has_planted(Planted::NoRestart) {
+        match revision == Some(self.paxos.revision) || Planted::NoRestart.is_armed(turn.planted) {
             true => Progress::Waiting,
             false => self.on_epoch(turn),
         }

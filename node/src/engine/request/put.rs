@@ -27,27 +27,15 @@
 //!
 //! An epoch change restarts a write that has not been answered. It restarts as a retry if it has already reached the store.
 //!
-//! A delete without a context covers the versions in the local store. A strict one must cover every earlier strict write, so it first runs
-//! a strict get, and checks that read repair has brought the result here. A node whose disk has been full reads first for every such delete,
-//! and forwards it if the result cannot be stored.
-//!
-//! # Sloppy quorum
-//! A fallback's copy costs a later handoff, so fallbacks are used as late as possible:
-//!
-//! - when fewer than W owners are reachable;
-//! - for silent owners, after a quarter of the write's time; if a fallback is silent too, again after a quarter of the remainder;
-//! - at once, if a fallback coordinates because all owners are silent;
-//! - at the end, for the owners that lack the write. The client does not wait for these hints.
-//!
-//! An owner that has since acknowledged another write is slow, not down. Replacing every slow owner would add load to an overloaded
-//! cluster, so a node's writes share a small budget for that. An owner that reports overload is never replaced.
+//! `delete` reads before a delete, `hints` uses fallbacks, and `reply` answers the client.
+
+mod delete;
+mod hints;
+mod reply;
 
 use kvorum_protocol::limits as bounds;
 use kvorum_protocol::mergeable::Joined;
-use kvorum_protocol::message::{
-    ArgumentKind, Get as GetRequest, Happened, LimitKind, MergeRule, OwnerCause, PutDone, Request,
-    RequestError, RequestOptions, Response, UpdateDone, Way, WriteMode,
-};
+use kvorum_protocol::message::{LimitKind, MergeRule, OwnerCause, RequestError, Response, Way};
 use kvorum_protocol::{
     About, Change, Clock, Dot, EncodedSet, Found, MintRefusal, OperationId, Replaces, Space,
     Version,
@@ -59,12 +47,10 @@ use crate::catalog::intent::unavailable;
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
-use crate::engine::kernel::machine::{
-    Machine, Progress, SubRequest, Turn, Writes, error_of, remaining_ms, small,
-};
+use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
 use crate::engine::planted::Planted;
 use crate::engine::replica::cause_of;
-use crate::engine::request::forward::{self, Forward, Relay};
+use crate::engine::request::forward::Relay;
 use crate::engine::request::lww_clock_check::ClockCheck;
 use crate::engine::request::resolve;
 use crate::engine::request::retry_lookup::{LookupResult, LookupTarget, RetryLookup};
@@ -73,7 +59,7 @@ use crate::engine::request::session::KeySession;
 use crate::engine::request::sloppy_quorum::SloppyQuorum;
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::limits;
-use crate::peer_message::{PeerHold, PeerMessage, ReplicateOutcome};
+use crate::peer_message::{PeerMessage, ReplicateOutcome};
 
 /// A validated write request.
 #[derive(Clone, Debug)]
@@ -176,15 +162,14 @@ impl Put {
         let needs_peer = write.session.is_some() && context.may_be_outdated;
         let w = if needs_peer { write.w.max(write.place.n().min(2)) } else { write.w };
         let mut owners = write.place.quorum(w, |node| context.reaches(node));
-        owners.ignores_growth = Planted::LongerRowSameQuorum.is_armed(context.planted);
+        owners.planted = context.planted;
         let mut copies = match write.place.owners.contains(&context.me) {
             true => SloppyQuorum::new(owners, write.sloppy),
             false => SloppyQuorum::at_fallback(owners, context.me, context.fallbacks(&write.place)),
         };
-        copies.epoch = Some(context.view.epoch.clone())
-            .filter(|_| !Planted::MachineCountsTwice.is_armed(context.planted));
-        copies.ignores_handoff = Planted::HandoffJoinsCopies.is_armed(context.planted);
-        copies.counts_twice = Planted::FallbackCountsTwice.is_armed(context.planted);
+        if !Planted::MachineCountsTwice.is_armed(context.planted) {
+            copies.epoch = Some(context.view.epoch.clone());
+        }
         Put {
             is_operation: matches!(write.change, Change::Operation(_)),
             write,
@@ -196,6 +181,19 @@ impl Put {
             has_searched: false,
             answered: false,
             request: Some(request),
+        }
+    }
+
+    fn is_owner(&self, turn: &Turn<'_>) -> bool {
+        self.copies.owners().has(turn.me)
+    }
+
+    fn check_clocks(&mut self, turn: &mut Turn<'_>) -> Progress {
+        let Phase::CheckingClock(check) = &mut self.phase else { return Progress::Waiting };
+        match check.verdict(turn) {
+            None => Progress::Waiting,
+            Some(Ok(())) => self.begin(turn),
+            Some(Err(error)) => self.fail(turn, error),
         }
     }
 
@@ -309,51 +307,6 @@ impl Put {
         self.fail(turn, refusal_of(reason))
     }
 
-    /// Fetches a record that is missing locally, because this owner may have been down or lost it.
-    ///
-    /// A delete without a context runs a get, whose read repair updates this node.
-    /// Ending an unknown upload also reads the fallbacks, and a coordinating fallback stores the result as a hint.
-    ///
-    /// Other writes need no search: a put that finds nothing creates a sibling, and loses no data.
-    fn search(&mut self, turn: &mut Turn<'_>) -> Progress {
-        self.has_searched = true;
-        if let Some(dot) = self.write.change.end_dot() {
-            let (place, sought) = (&self.write.place, LookupTarget::Upload(dot.actor));
-            self.phase =
-                Phase::LookingUp(RetryLookup::start(turn, place, sought, self.deadline_ns));
-            return Progress::Waiting;
-        }
-        self.phase = Phase::Searching;
-        self.read(turn)
-    }
-
-    /// Fails a delete that has not seen every owner's record. A retry may succeed.
-    fn fail_incomplete(&mut self, turn: &mut Turn<'_>, heard: Option<u8>) -> Progress {
-        let needed = small(self.copies.owners().all().len());
-        let got = heard.unwrap_or(needed).min(needed.saturating_sub(1));
-        self.fail(turn, RequestError::Unavailable { needed, got, causes: self.copies.failures() })
-    }
-
-    fn reads_strictly(&self) -> bool {
-        self.write.first_read.is_some_and(|it| it.strict)
-    }
-
-    /// Starts a get of the key, which may use half of the remaining time.
-    fn read(&self, turn: &mut Turn<'_>) -> Progress {
-        let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
-        let key = &self.write.place.key;
-        let r = self.write.first_read.map(|it| small(it.r));
-        let options = RequestOptions {
-            r,
-            strict: self.reads_strictly(),
-            ..RequestOptions::new(self.write.operation)
-        };
-        let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
-        let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
-        turn.begin(SubRequest { index: 0, request, deadline_ns });
-        Progress::Waiting
-    }
-
     /// Sends the locally applied record to the other owners, the same bytes to each.
     fn replicate(
         &mut self,
@@ -425,108 +378,6 @@ impl Put {
         if self.copies.is_settled() { self.finish(turn) } else { Progress::Waiting }
     }
 
-    /// Whether the reply waits for the remaining owners, so that the session need not list the write.
-    fn lingers(&mut self, turn: &mut Turn<'_>) -> bool {
-        let is_awaited = !self.copies.owners().is_settled();
-        let session = self.write.session.as_mut().filter(|_| is_awaited);
-        session.is_some_and(|session| session.lingers(turn, self.deadline_ns))
-    }
-
-    /// Replies that the write has reached its quorum.
-    fn succeed(&mut self, turn: &mut Turn<'_>) {
-        let Phase::Replicating(applied) = &mut self.phase else { return };
-        let (copies, retry_checked) = (&self.copies, self.retry_checked);
-        let (acked_owners, acked_fallbacks) =
-            (small(copies.at_owners()), small(copies.at_fallbacks()));
-        let (dot, needed) = (applied.dot, small(copies.needed()));
-        let response = match self.is_operation {
-            true => {
-                let value = applied.value.take();
-                Response::Update(UpdateDone {
-                    dot,
-                    acked_owners,
-                    acked_fallbacks,
-                    needed,
-                    retry_checked,
-                    value,
-                })
-            }
-            false => {
-                let (hash, keys) = (self.write.place.hash, &turn.view.context_keys);
-                Response::Put(PutDone {
-                    context: applied.context.as_ref().map(|clock| keys.seal(hash, clock)),
-                    dot,
-                    replaced: std::mem::take(&mut applied.replaced),
-                    acked_owners,
-                    acked_fallbacks,
-                    needed,
-                    retry_checked,
-                })
-            }
-        };
-        turn.stats.writes_applied += 1;
-        turn.stats.writes_with_fallbacks += u64::from(!copies.has_enough_owners());
-        let response = match &mut self.write.session {
-            Some(session) => {
-                session.wrote(turn, applied.dot, &applied.set, copies.owners().is_complete());
-                session.answer(response)
-            }
-            None => response,
-        };
-        self.answer(turn, response);
-    }
-
-    /// Replies that the write reached the store but not its quorum.
-    fn fall_short(&mut self, turn: &mut Turn<'_>) {
-        let operation = self.write.operation;
-        let error = match self.copies.got() {
-            0 => RequestError::OutcomeUnknown { operation },
-            got => RequestError::AppliedBelowW {
-                needed: small(self.copies.needed()),
-                got: small(got),
-                operation,
-                causes: self.copies.failures(),
-            },
-        };
-        self.answer(turn, Response::Error { error });
-    }
-
-    /// Ends an attempt that has applied nothing. If the cause is node-local, forwards the write to another owner.
-    fn fail(&mut self, turn: &mut Turn<'_>, error: RequestError) -> Progress {
-        let may_forward = self.is_owner(turn) && forward::may_forward(&error);
-        if let Some(request) = self.request.take_if(|it| may_forward && it.hops <= limits::MAX_HOPS)
-        {
-            let Write { place, sloppy, .. } = &self.write;
-            let mut fallbacks = turn.view.coordinating_fallbacks(place, &request.request);
-            fallbacks.retain(|node| *sloppy && *node != turn.me);
-            let nodes = (place.coordinators(), fallbacks);
-            let needed = small(self.copies.needed());
-            let forward = Forward::new(request, self.deadline_ns, needed, nodes);
-            return turn.replace_with(Box::new(forward.after(turn.me, error)));
-        }
-        let error = match self.write.retry {
-            true => error.of_retry(self.write.operation),
-            false => error,
-        };
-        self.answer(turn, Response::Error { error });
-        Progress::Done
-    }
-
-    fn answer(&mut self, turn: &mut Turn<'_>, response: Response) {
-        self.answered = true;
-        turn.answer(response);
-    }
-
-    /// Stops waiting, at the deadline or after a store failure. Sends the reply if it is still due.
-    fn give_up(&mut self, turn: &mut Turn<'_>) {
-        self.copies.expire();
-        if !self.answered && self.copies.is_reached() {
-            self.succeed(turn);
-        } else if !self.answered {
-            self.fall_short(turn);
-        }
-    }
-
     /// Ends the write, and leaves hints for the owners that lack it.
     fn finish(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !self.copies.owners().is_complete() {
@@ -541,200 +392,6 @@ impl Put {
         }
         self.hand_off(turn);
         Progress::Done
-    }
-
-    /// Remembers the key for catch-up, if no fallback can take a hint. An owner with a full disk would only refuse it again.
-    fn note_missed(&self, turn: &mut Turn<'_>, away: &Owners) {
-        let Phase::Replicating(Applied { set, .. }) = &self.phase else { return };
-        let key = &self.write.place.key;
-        if turn.view.fallbacks(key.class, key.partition).iter().any(|it| turn.reaches(*it)) {
-            return;
-        }
-        for failure in self.copies.owners().failures() {
-            let is_away = away.contains(&failure.node) && failure.cause != OwnerCause::DiskFull;
-            if is_away && failure.node != turn.me {
-                turn.anti_entropy.write(self).note_missed(failure.node, key, set);
-            }
-        }
-    }
-
-    /// Starts hinted handoff if this phase may have stored a hint. Only handoff removes it, even for owners that have the write.
-    fn hand_off(&self, turn: &mut Turn<'_>) {
-        if matches!(self.phase, Phase::Searching | Phase::Replicating(_)) && !self.is_owner(turn) {
-            turn.hinted(&self.copies.owners().all());
-        }
-    }
-}
-
-/// Sloppy quorum.
-impl Put {
-    fn is_owner(&self, turn: &Turn<'_>) -> bool {
-        self.copies.owners().has(turn.me)
-    }
-
-    /// Whether enough owners and fallbacks are reachable for W.
-    fn could_reach(&self, turn: &Turn<'_>) -> bool {
-        if self.copies.owners_suffice() {
-            return true;
-        }
-        let key = &self.write.place.key;
-        let fallbacks = turn.view.fallbacks(key.class, key.partition);
-        let others = fallbacks.iter().filter(|node| **node != turn.me && turn.reaches(**node));
-        self.copies.could_reach(self.copies.further_machines(turn.me, others.copied()))
-    }
-
-    /// When to check for silent owners.
-    fn patience_ns(&self, turn: &Turn<'_>) -> u64 {
-        let key = &self.write.place.key;
-        if !turn.view.has_fallbacks(key.class, key.partition) {
-            return self.deadline_ns;
-        }
-        let now_ns = turn.now.mono_ns;
-        now_ns + self.deadline_ns.saturating_sub(now_ns) / limits::STAND_IN_SHARE
-    }
-
-    /// Replaces owners that have been silent for too long with fallbacks.
-    fn handle_timeout(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let again_ns = self.patience_ns(turn).max(turn.now.after_ms(limits::STAND_IN_AGAIN_MS));
-        turn.wake_at(again_ns.min(self.deadline_ns));
-        let Phase::Replicating(Applied { sent_ns, .. }) = self.phase else {
-            return Progress::Waiting;
-        };
-        if self.copies.is_reached() {
-            // The reply was delayed only for the session.
-            return self.advance(turn);
-        }
-        if !self.copies.counts_fallbacks() {
-            return Progress::Waiting;
-        }
-        for owner in self.copies.owners().awaited() {
-            if self.silent.contains(&owner) {
-                continue;
-            }
-            let is_slow = turn.peers.has_acknowledged_after(owner, sent_ns);
-            if !is_slow || turn.peers.write(self).spend_stand_in() {
-                self.silent.push(owner);
-            } else {
-                turn.stats.slow_owners_spared += 1;
-            }
-        }
-        self.copies.handle_timeout();
-        self.advance(turn)
-    }
-
-    /// Uses fallbacks if too few owners are left, or some are silent.
-    fn replace_missing(&mut self, turn: &mut Turn<'_>) {
-        let is_needed = !self.copies.owners_suffice() || !self.silent.is_empty();
-        if self.copies.counts_fallbacks() && is_needed {
-            let mut missing = self.away();
-            let awaited = self.copies.owners().awaited();
-            missing.extend(awaited.into_iter().filter(|owner| self.silent.contains(owner)));
-            self.assign_fallbacks(turn, &missing);
-        }
-    }
-
-    /// The owners that are down, timed out or cannot write. Overloaded owners are not included.
-    fn away(&self) -> Owners {
-        let is_away = |cause: OwnerCause| {
-            matches!(
-                cause,
-                OwnerCause::Unreachable
-                    | OwnerCause::TimedOut
-                    | OwnerCause::Stopping
-                    | OwnerCause::DiskFull
-                    | OwnerCause::Refilling
-            )
-        };
-        let failures = self.copies.owners().failures();
-        failures.iter().filter(|one| is_away(one.cause)).map(|one| one.node).collect()
-    }
-
-    /// Sends hints for these owners to fallbacks.
-    fn assign_fallbacks(&mut self, turn: &mut Turn<'_>, missing: &Owners) {
-        let Phase::Replicating(Applied { set, .. }) = &self.phase else { return };
-        let (view, me, place) = (turn.view, turn.me, &self.write.place);
-        let spare = self.copies.has_enough_owners();
-        let calls = self.copies.assign_fallbacks(
-            missing,
-            || view.fallbacks(place.key.class, place.key.partition),
-            |node| node != me && turn.reaches(node),
-        );
-        // The request's deadline may have passed.
-        let deadline_ms = remaining_ms(turn.now, self.deadline_ns).max(limits::REPAIR_DEADLINE_MS);
-        for (node, targets) in calls {
-            let (key, set) = (place.key.clone().in_space(Space::Hinted), set.clone());
-            let held = Box::new(PeerHold { key, set, targets, spare });
-            turn.stats.called_in += 1;
-            turn.send(node, PeerMessage::Hold { held, deadline_ms });
-        }
-    }
-}
-
-/// Updates to the event log and the client's session.
-impl Put {
-    fn note_applied(
-        &self,
-        turn: &mut Turn<'_>,
-        set: &EncodedSet,
-        minted: Option<&MintedDot>,
-        changed: bool,
-    ) {
-        if let Change::Abort { .. } = self.write.change {
-            // An abort mints no dot. The upload's dot was logged at its start.
-            return;
-        }
-        let (live, key) = (set.live(), self.write.place.event_key());
-        if let Some(MintedDot { dot, replaced, .. }) = minted {
-            let mode = match &self.write.replaces {
-                Replaces::Latest => WriteMode::Latest,
-                Replaces::Nothing
-                | Replaces::Revision { .. }
-                | Replaces::Version { .. }
-                | Replaces::OldVersion { .. } => WriteMode::Beside,
-                Replaces::Context { .. } => WriteMode::Context,
-            };
-            let minted = Happened::Minted {
-                dot: *dot,
-                operation: self.write.operation,
-                mode,
-                replaced: u32::try_from(replaced.len()).unwrap_or(u32::MAX),
-                live,
-                within_ms: remaining_ms(turn.now, self.deadline_ns),
-                stands_in: !self.is_owner(turn),
-            };
-            turn.note(key, minted);
-        } else if changed {
-            turn.note(key, Happened::Merged { from: turn.me, way: Way::Retry, live });
-        }
-    }
-
-    /// Logs the owners that did not acknowledge the write. A retry logs none: they may have acknowledged the attempt that minted the dot.
-    fn note_left_behind(&self, turn: &mut Turn<'_>) {
-        let (key, operation) = (self.write.place.event_key(), self.write.operation);
-        match self.phase {
-            Phase::Replicating(Applied { dot, has_minted: true, .. }) => {
-                for failure in self.copies.owners().failures() {
-                    let (node, cause) = (failure.node, failure.cause);
-                    turn.note(key, Happened::LeftBehind { node, cause, dot });
-                }
-            }
-            Phase::Replicating(_) | Phase::Applying { earlier: Some(_) } => {}
-            _ => turn.note(key, Happened::Unanswered { operation }),
-        }
-    }
-
-    /// Removes the versions that this write replaced from the session.
-    fn forget_replaced(&mut self, set: &EncodedSet) {
-        let Some(session) = &mut self.write.session else { return };
-        let replaced = match &self.write.replaces {
-            Replaces::Latest => set.clock(),
-            Replaces::Context { context: clock } => clock,
-            Replaces::Nothing
-            | Replaces::Revision { .. }
-            | Replaces::Version { .. }
-            | Replaces::OldVersion { .. } => &Clock::EMPTY,
-        };
-        session.forget(|dot| replaced.covers(dot));
     }
 }
 
@@ -839,7 +496,7 @@ impl Machine for Put {
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
         let is_applying = matches!(self.phase, Phase::Applying { .. });
-        if is_applying && turn.has_planted(Planted::MintsLate) {
+        if is_applying && Planted::MintsLate.is_armed(turn.planted) {
             return turn.enter_current_epoch();
         }
         let is_out = is_applying || matches!(self.phase, Phase::Replicating(_));
@@ -865,35 +522,8 @@ impl Machine for Put {
         }
     }
 
-    /// Handles the result of a delete's get. "Nothing to delete" needs a complete read.
     fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
-        let (is_found, is_complete, got, context) = match response {
-            Response::Get(done) => (done.is_found(), done.complete, done.owners, done.context),
-            Response::Merged(done) => {
-                (done.value.is_some(), done.complete, done.owners, done.context)
-            }
-            // A plain delete needs no read quorum.
-            _ if matches!(self.phase, Phase::Reading { .. }) && !self.reads_strictly() => {
-                return self.mint(turn);
-            }
-            other => return self.fail(turn, error_of(other)),
-        };
-        if let Phase::Reading { found } = &mut self.phase {
-            let Place { key, hash, .. } = &self.write.place;
-            let Some(context) = context.filter(|_| is_found) else { return self.mint(turn) };
-            let Ok(clock) = turn.view.context_keys.open(*hash, &context) else {
-                return self.fail_incomplete(turn, None);
-            };
-            *found = Some(clock);
-            turn.store(StoreRequest::Read { token: turn.token, key: key.clone() });
-            return Progress::Waiting;
-        }
-        let argument = ArgumentKind::NothingToDelete;
-        match (is_found, is_complete) {
-            (true, _) => self.mint(turn),
-            (false, true) => self.fail(turn, RequestError::InvalidArgument { argument }),
-            (false, false) => self.fail_incomplete(turn, Some(got)),
-        }
+        self.handle_read(turn, response)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -924,17 +554,6 @@ impl Machine for Put {
                 self.give_up(turn);
                 self.finish(turn)
             }
-        }
-    }
-}
-
-impl Put {
-    fn check_clocks(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let Phase::CheckingClock(check) = &mut self.phase else { return Progress::Waiting };
-        match check.verdict(turn) {
-            None => Progress::Waiting,
-            Some(Ok(())) => self.begin(turn),
-            Some(Err(error)) => self.fail(turn, error),
         }
     }
 }

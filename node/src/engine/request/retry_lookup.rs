@@ -4,7 +4,8 @@
 //! record first, and then those of the other owners and the fallbacks. If it finds the id, it replicates that record instead of minting a
 //! second dot.
 //!
-//! "Not found" is certain only if all nodes replied, no list of ids was full, and no hint was delivered between the replies (see `get.rs`).
+//! "Not found" is certain only if all nodes replied, no list of ids was full, and no hint was delivered between the replies
+//! (see `get/fallbacks.rs`).
 //! Otherwise the write still proceeds, so that one slow owner does not block it, and the response says that the check was incomplete. Two
 //! dots of one operation collapse into one version when they are merged.
 //!
@@ -143,7 +144,7 @@ impl RetryLookup {
         if !matches!(result, LookupResult::Searching) {
             return result;
         }
-        if turn.has_planted(Planted::RecallsAlone) {
+        if Planted::RecallsAlone.is_armed(turn.planted) {
             return LookupResult::NotFound { certain: true };
         }
         let deadline_ms = remaining_ms(turn.now, self.deadline_ns);

@@ -65,7 +65,7 @@ impl KeySession {
         set: &EncodedSet,
         is_everywhere: bool,
     ) {
-        if is_everywhere || turn.has_planted(Planted::SessionForgetsEarly) {
+        if is_everywhere || Planted::SessionForgetsEarly.is_armed(turn.planted) {
             self.forget(|dot| set.clock().covers(dot));
             self.session.settle();
         } else {

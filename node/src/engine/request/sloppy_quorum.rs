@@ -22,6 +22,7 @@ use kvorum_ring::NodeId;
 use smallvec::SmallVec;
 
 use crate::engine::cluster::quorum::{Owners, Quorum};
+use crate::engine::planted::Planted;
 use crate::epoch::Epoch;
 
 /// A fallback that was asked to store a hint.
@@ -85,24 +86,12 @@ pub(crate) struct SloppyQuorum {
     coordinator: Option<NodeId>,
     /// The source of the nodes' machines. Without it, each node has its own.
     pub(crate) epoch: Option<Arc<Epoch>>,
-    /// A planted bug: a fallback on an owner's machine counts for any owner.
-    pub(crate) ignores_handoff: bool,
-    /// A planted bug: a fallback counts for every owner that it holds the write for.
-    pub(crate) counts_twice: bool,
 }
 
 impl SloppyQuorum {
     /// For a coordinator that is an owner.
     pub(crate) fn new(owners: Quorum, sloppy: bool) -> SloppyQuorum {
-        SloppyQuorum {
-            owners,
-            sloppy,
-            fallbacks: None,
-            coordinator: None,
-            epoch: None,
-            ignores_handoff: false,
-            counts_twice: false,
-        }
+        SloppyQuorum { owners, sloppy, fallbacks: None, coordinator: None, epoch: None }
     }
 
     /// For a coordinator that is one of the `fallbacks`.
@@ -153,7 +142,11 @@ impl SloppyQuorum {
         for (node, held) in hints {
             let free = missing.iter().filter(|it| held.contains(it) && !taken.contains(it));
             let free = free.filter(|owner| self.may_count(node, **owner, &counted));
-            let most = if self.counts_twice { usize::MAX } else { 1 };
+            let most = if Planted::FallbackCountsTwice.is_armed(self.owners.planted) {
+                usize::MAX
+            } else {
+                1
+            };
             let free: Owners = free.take(most).copied().collect();
             counted.extend((!free.is_empty()).then_some(node));
             taken.extend(free);
@@ -171,7 +164,9 @@ impl SloppyQuorum {
     fn may_count(&self, fallback: NodeId, owner: NodeId, counted: &[NodeId]) -> bool {
         let shares = |others: &[NodeId]| self.shares_machine(fallback, others);
         !shares(counted)
-            && (shares(&[owner]) || !shares(&self.owners.all()) || self.ignores_handoff)
+            && (shares(&[owner])
+                || !shares(&self.owners.all())
+                || Planted::HandoffJoinsCopies.is_armed(self.owners.planted))
     }
 
     /// The number of machines that these fallbacks add to those of the coordinator and the awaited owners.

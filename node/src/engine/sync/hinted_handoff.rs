@@ -149,7 +149,9 @@ impl OwnerDelivery {
             self.started += 1;
         }
         match self.list {
-            HintList::More if self.page.is_empty() && turn.has_planted(Planted::FirstPageAlone) => {
+            HintList::More
+                if self.page.is_empty() && Planted::FirstPageAlone.is_armed(turn.planted) =>
+            {
                 return Progress::Done;
             }
             HintList::More if self.page.is_empty() => self.list_next(turn),
@@ -179,7 +181,7 @@ impl OwnerDelivery {
     }
 
     fn end_pass(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let is_last = self.failed == 0 && turn.has_planted(Planted::SingleHintPass);
+        let is_last = self.failed == 0 && Planted::SingleHintPass.is_armed(turn.planted);
         if (self.started == 0 || is_last) && !self.is_incomplete {
             return Progress::Done;
         }
@@ -298,7 +300,7 @@ impl HintDelivery {
         let deliver = PeerMessage::Deliver { key, set: set.clone(), deadline_ms, way };
         turn.send(self.target, deliver);
         turn.wake_at(turn.now.after_ms(deadline_ms.into()));
-        match turn.has_planted(Planted::HintForgottenEarly) {
+        match Planted::HintForgottenEarly.is_armed(turn.planted) {
             true => self.delete(turn, set),
             false => self.phase = DeliveryPhase::Sent(set),
         }
@@ -311,7 +313,7 @@ impl HintDelivery {
         self.phase = DeliveryPhase::Deleting;
         turn.peers.write(self).hand_over();
         let (token, key, target) = (turn.token, self.key.clone(), self.target);
-        turn.store(match turn.has_planted(Planted::DeliveryRemovesHint) {
+        turn.store(match Planted::DeliveryRemovesHint.is_armed(turn.planted) {
             true => StoreRequest::Remove { token, key },
             false => StoreRequest::EndHint { token, key, target, set },
         });

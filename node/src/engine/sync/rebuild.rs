@@ -127,11 +127,10 @@ impl Engine {
         if self.rebuild.must_start_over {
             self.repeat_walks(now, reason);
         }
-        let is_early = Planted::RefilledByOne.is_armed(self.options.planted);
         loop {
             // A walk can end as soon as it starts. The last one from a former owner must not end the whole rebuild.
             if self.rebuild.reason == Some(Reason::LostFromFormer)
-                && self.rebuild.take_end(is_early)
+                && self.rebuild.take_end(self.options.planted)
             {
                 self.begin_walks(now, Some(Reason::Lost));
             }
@@ -147,7 +146,7 @@ impl Engine {
             let checkpoint = Checkpoint { attempt: self.rebuild.attempt, walked };
             self.start(now, Box::new(checkpoint), None, Kind::Background);
         }
-        if self.rebuild.take_end(is_early) {
+        if self.rebuild.take_end(self.options.planted) {
             let end = RebuildEnd { attempt: self.rebuild.attempt, run: self.rebuild.run };
             self.start(now, Box::new(end), None, Kind::Background);
         }
@@ -504,13 +503,14 @@ impl Rebuild {
         }
     }
 
-    /// Returns true once, when all walks are complete. With `is_early` (a planted bug), one complete source is enough.
-    fn take_end(&mut self, is_early: bool) -> bool {
+    /// Returns true once, when all walks are complete.
+    fn take_end(&mut self, planted: Option<Planted>) -> bool {
         if self.reason.is_none() || self.is_ending {
             return false;
         }
         let are_done = || self.others.values().map(SourceProgress::is_done);
-        self.is_ending = are_done().all(|it| it) || is_early && are_done().any(|it| it);
+        let ends_early = Planted::RefilledByOne.is_armed(planted) && are_done().any(|it| it);
+        self.is_ending = are_done().all(|it| it) || ends_early;
         self.is_ending
     }
 
@@ -586,9 +586,9 @@ mod tests {
         assert_eq!(rebuild.away().collect::<Vec<_>>(), [(OTHER, 0, 7)]);
         rebuild.on_peer_up(Now::default(), OTHER);
         finish(&mut rebuild);
-        assert!(!rebuild.take_end(false));
+        assert!(!rebuild.take_end(None));
         finish(&mut rebuild);
-        assert_eq!((rebuild.take_end(false), rebuild.take_end(false)), (true, false), "once");
+        assert_eq!((rebuild.take_end(None), rebuild.take_end(None)), (true, false), "once");
         rebuild.end(Some(Run(8)));
         assert!(rebuild.is_rebuilding(), "that was another loss");
         rebuild.end(Some(RUN));

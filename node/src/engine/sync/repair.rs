@@ -210,7 +210,7 @@ impl RepairKey {
             self.holdings.expire(expiry);
         }
         let merged = self.holdings.merged();
-        let gives_nothing = self.confirms() && turn.has_planted(Planted::Unconfirmed);
+        let gives_nothing = self.confirms() && Planted::Unconfirmed.is_armed(turn.planted);
         for (node, holding) in self.holdings.owners() {
             // An equal record is written as well, because it may not be durable.
             let needs = |merged| matches!(holding, Holding::Set(_)) || holding.is_behind(merged);

@@ -221,12 +221,7 @@ impl World {
             renewal: node.starts,
             seeds: (0..self.plan.topology.nodes).map(seed).collect(),
         };
-        #[cfg_attr(
-            not(feature = "planted"),
-            expect(unused_mut, reason = "only mutated to plant a bug")
-        )]
         let mut machine = Membership::new(options, node.draw(Purpose::Gossip));
-        #[cfg(feature = "planted")]
         if let Some(planted) = self.plan.planted.as_deref().and_then(kvorum_gossip::Planted::named)
         {
             machine.arm(planted);

@@ -863,10 +863,7 @@ fn shard_options(plan: &Plan) -> ShardOptions {
         None => small_shard(plan),
     };
     options.recent_bytes = plan.watcher.map_or(0, |it| it.buffer_bytes.into());
-    #[cfg(feature = "planted")]
-    {
-        options.planted = plan.planted.as_deref().and_then(kvorum_store::Planted::named);
-    }
+    options.planted = plan.planted.as_deref().and_then(kvorum_store::Planted::named);
     options
 }
 
@@ -939,11 +936,8 @@ fn engine_options(plan: &Plan) -> EngineOptions {
             options.stamp_ms = options.stamp_ms.min(pace.rest_ms.clamp(100, 400));
         }
     }
-    #[cfg(feature = "planted")]
-    {
-        options.planted =
-            plan.planted.as_deref().and_then(kvorum_node::engine::planted::Planted::named);
-    }
+    options.planted =
+        plan.planted.as_deref().and_then(kvorum_node::engine::planted::Planted::named);
     options
 }
 

@@ -255,7 +255,7 @@ impl Machine for DropTombstone {
             true => Obsolete::Tombstone(digest),
             false => Obsolete::Entries(spent),
         };
-        turn.store(match turn.has_planted(Planted::ReapsBlindly) {
+        turn.store(match Planted::ReapsBlindly.is_armed(turn.planted) {
             true => StoreRequest::Remove { token, key },
             false => StoreRequest::Reclaim { token, key, what },
         });

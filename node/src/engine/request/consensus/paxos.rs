@@ -147,12 +147,12 @@ impl Paxos {
         if !turn.may_vote() || proposes && turn.rebuild.is_rebuilding() {
             return self.abstain(turn);
         }
-        if !self.is_possible(turn) && !turn.has_planted(Planted::FallbackVotes) {
+        if !self.is_possible(turn) && !Planted::FallbackVotes.is_armed(turn.planted) {
             return self.fail();
         }
         if self.write.is_some()
             && turn.view.epoch.catalog != CatalogPhase::Absent
-            && !turn.has_planted(Planted::NoConfirmation)
+            && !Planted::NoConfirmation.is_armed(turn.planted)
         {
             return self.confirm(turn);
         }
@@ -185,7 +185,7 @@ impl Paxos {
     fn step(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
         let (won, floor, wall_ms) = (self.won, turn.epochs.floor(), turn.now.wall_ms);
         let (write, bucket_revision) = (&self.write, self.revision);
-        let latest_ms = match turn.has_planted(Planted::SlowClockLimitsOperations) {
+        let latest_ms = match Planted::SlowClockLimitsOperations.is_armed(turn.planted) {
             true => wall_ms,
             false => turn.clocks.written_ms(turn.now),
         };
@@ -221,7 +221,7 @@ impl Paxos {
         }
         let needs_no_votes = match decision {
             Some(Decision::Stale(_) | Decision::Premature) => true,
-            Some(Decision::ConditionFailed(_)) => turn.has_planted(Planted::FailsUnconfirmed),
+            Some(Decision::ConditionFailed(_)) => Planted::FailsUnconfirmed.is_armed(turn.planted),
             _ => false,
         };
         if needs_no_votes {
@@ -232,7 +232,7 @@ impl Paxos {
             return Some(Ended::NeedsBallot);
         }
         let is_blind = self.write.as_ref().is_some_and(|write| write.condition.is_none());
-        if !is_clean(&set) && is_blind && turn.has_planted(Planted::PutUnprepared) {
+        if !is_clean(&set) && is_blind && Planted::PutUnprepared.is_armed(turn.planted) {
             self.won = Some(set.promised());
             return self.step(turn);
         }
@@ -262,7 +262,8 @@ impl Paxos {
     ) -> Option<Ended> {
         let Phase::Voting { offered, .. } = &self.phase else { return None };
         if let Some(held) = held {
-            let is_copy = turn.has_planted(Planted::CopyIsVote) && held.rank() == offered.rank();
+            let is_copy =
+                Planted::CopyIsVote.is_armed(turn.planted) && held.rank() == offered.rank();
             let is_preempted = held.promised() != offered.promised() && !is_copy;
             let merged = self.learned.as_ref().map(|it| EncodedSet::bounded(&it.merge(&held)));
             match merged.unwrap_or(Ok(held)) {
@@ -280,11 +281,11 @@ impl Paxos {
     fn tally(&mut self, turn: &mut Turn<'_>) -> Option<Ended> {
         let Phase::Voting { offered, decision } = &self.phase else { return None };
         let mut voters = self.votes.counted();
-        if turn.has_planted(Planted::FallbackVotes) {
+        if Planted::FallbackVotes.is_armed(turn.planted) {
             let fallbacks = turn.view.fallbacks(self.place.key.class, self.place.key.partition);
             voters.extend(self.votes.failures().iter().map(|it| it.node).take(fallbacks.len()));
         }
-        let has_own = voters.contains(&turn.me) || turn.has_planted(Planted::OwnVoteSkipped);
+        let has_own = voters.contains(&turn.me) || Planted::OwnVoteSkipped.is_armed(turn.planted);
         if !(has_own && self.place.is_majority(turn.planted, |node| voters.contains(&node))) {
             if self.is_possible(turn) {
                 return None;
@@ -300,7 +301,7 @@ impl Paxos {
         if self.proposes || is_newest && self.is_final(turn, offered) {
             return self.choose(Some(offered.clone()), *decision);
         }
-        if !is_newest && turn.has_planted(Planted::ReadUnconfirmed) {
+        if !is_newest && Planted::ReadUnconfirmed.is_armed(turn.planted) {
             return self.choose(self.learned.clone(), None);
         }
         self.is_current = true;
@@ -330,7 +331,7 @@ impl Paxos {
     fn is_from_other_settings(&self, turn: &Turn<'_>, set: &VersionSet) -> bool {
         set.rank().0 != Ballot::default()
             && set.bucket_revision() != self.revision
-            && !turn.has_planted(Planted::GetIgnoresRevision)
+            && !Planted::GetIgnoresRevision.is_armed(turn.planted)
     }
 
     /// Whether a get may return this record once a majority has voted for it.
@@ -396,7 +397,10 @@ impl Paxos {
         peers.sort_unstable_by(|left, right| right.cmp(left));
         let needs_all = own.as_ref().is_some_and(|own| self.is_from_other_settings(turn, own));
         // A former owner may still hand over such a write.
-        if needs_all && epoch.former().is_some() && !turn.has_planted(Planted::GetTrustsHandover) {
+        if needs_all
+            && epoch.former().is_some()
+            && !Planted::GetTrustsHandover.is_armed(turn.planted)
+        {
             return self.step(turn);
         }
         let is_majority = |asked: &Owners| {
@@ -519,7 +523,7 @@ impl Paxos {
             return self.step(turn);
         }
         self.votes.expire();
-        if turn.has_planted(Planted::FailsWhileStepping) {
+        if Planted::FailsWhileStepping.is_armed(turn.planted) {
             self.phase = Phase::Idle;
         }
         self.fail()
@@ -532,6 +536,6 @@ fn is_clean(set: &VersionSet) -> bool {
 
 /// Whether a get may return this record once a majority has it. Under a higher promise, the state may never have been chosen.
 fn is_readable(turn: &Turn<'_>, set: &VersionSet) -> bool {
-    (is_clean(set) || turn.has_planted(Planted::AlikeIsChosen))
-        && (!set.has_expired(turn.now.wall_ms) || turn.has_planted(Planted::ExpiryUnwritten))
+    (is_clean(set) || Planted::AlikeIsChosen.is_armed(turn.planted))
+        && (!set.has_expired(turn.now.wall_ms) || Planted::ExpiryUnwritten.is_armed(turn.planted))
 }

@@ -50,7 +50,7 @@ impl PairRepair {
 
     fn end(&self, turn: &mut Turn<'_>, outcome: ChildOutcome) -> Progress {
         let keeps_claim =
-            turn.has_planted(Planted::FailedRepairKeepsClaim) && outcome != ChildOutcome::Done;
+            Planted::FailedRepairKeepsClaim.is_armed(turn.planted) && outcome != ChildOutcome::Done;
         if self.is_claimed && !keeps_claim {
             turn.anti_entropy.write(self).end_repair(&self.key);
         }

@@ -155,7 +155,7 @@ impl Machine for OfferAnswer {
                         continue;
                     };
                     let (_, offered, place) = &mut self.offered[at];
-                    if offered == digest || turn.has_planted(Planted::OfferIgnoresDigest) {
+                    if offered == digest || Planted::OfferIgnoresDigest.is_armed(turn.planted) {
                         *place = None;
                     }
                 }

@@ -111,13 +111,13 @@ impl HandoverPass {
             }
             if best_effort.binary_search(&key).is_err()
                 && stands_in_for_lost_owner(turn, &key, &targets)
-                && !turn.has_planted(Planted::LostOwnersHintDropped)
+                && !Planted::LostOwnersHintDropped.is_armed(turn.planted)
             {
                 self.handovers.waiting.push_back(RecordHandover::keeping(key, owners));
                 continue;
             }
             let to = match owners.contains(&turn.me) {
-                _ if turn.has_planted(Planted::DropsForeignHints) => Owners::new(),
+                _ if Planted::DropsForeignHints.is_armed(turn.planted) => Owners::new(),
                 // The hint becomes this node's replica, so no copy is lost. Anti-entropy updates the other owners.
                 true => Owners::from_slice(&[turn.me]),
                 false => owners,

@@ -71,8 +71,8 @@ impl Handovers {
     /// Records the end of a handover. Its child index is its share of `sent_bytes`.
     pub(super) fn end(&mut self, turn: &Turn<'_>, index: usize, outcome: &ChildOutcome) {
         (self.in_flight, self.sent_bytes) = (self.in_flight - 1, self.sent_bytes - index);
-        self.has_left_some |=
-            *outcome != ChildOutcome::Done && !turn.has_planted(Planted::FailedHandoverForgotten);
+        self.has_left_some |= *outcome != ChildOutcome::Done
+            && !Planted::FailedHandoverForgotten.is_armed(turn.planted);
     }
 }
 
@@ -120,7 +120,7 @@ impl RecordHandover {
     /// Sends the record to the reachable owners, even if others are down.
     fn send(&mut self, turn: &mut Turn<'_>, set: &EncodedSet) -> Progress {
         self.has_failed = !self.awaited.iter().all(|node| turn.reaches(*node))
-            && !turn.has_planted(Planted::HandoverSkipsUnreachable);
+            && !Planted::HandoverSkipsUnreachable.is_armed(turn.planted);
         self.awaited.retain(|node| turn.reaches(*node));
         let way = if self.key.space == Space::Owned { Way::HandOver } else { Way::Hint };
         let deadline_ms = limits::DELIVERY_DEADLINE_MS;

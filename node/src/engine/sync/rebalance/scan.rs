@@ -105,7 +105,7 @@ impl PartitionScan {
         } else {
             Vec::new()
         };
-        awaited.retain(|_| !turn.has_planted(Planted::RemovesUnasked));
+        awaited.retain(|_| !Planted::RemovesUnasked.is_armed(turn.planted));
         self.offers += 1;
         let records = page.digests.iter().map(|it| (it.key.key_hash().0, it.digest)).collect();
         let (after, through) = (self.after.clone(), page.through.clone());
@@ -158,7 +158,7 @@ impl PartitionScan {
         for (index, partition) in offer.ahead.into_iter().enumerate().take(answered) {
             let first = offer.fingerprints[0][index];
             let is_agreed = offer.fingerprints.iter().all(|it| it[index] == first)
-                || turn.has_planted(Planted::OneFingerprintSuffices);
+                || Planted::OneFingerprintSuffices.is_armed(turn.planted);
             self.agreed.insert(partition, first.filter(|_| is_agreed));
         }
         for (record, to) in offer.records {

@@ -89,7 +89,7 @@ impl Machine for MergeBatch {
                 self.in_flight -= 1;
                 // If the merge would be too large, there is a record here, so the key does not count as absent.
                 if reason != StoreRefusal::Oversized
-                    && !turn.has_planted(Planted::RefillSkipsRefused)
+                    && !Planted::RefillSkipsRefused.is_armed(turn.planted)
                 {
                     self.unsent.push(index);
                     turn.alarm_ns.get_or_insert(turn.now.after_ms(limits::REFILL_PAUSE_MS));

@@ -123,7 +123,7 @@ impl RebuildPage {
         let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
         let through = match &self.question {
             Question::Records { through, .. }
-                if turn.has_planted(Planted::SkipsBehindShortPage) =>
+                if Planted::SkipsBehindShortPage.is_armed(turn.planted) =>
             {
                 through.clone()
             }

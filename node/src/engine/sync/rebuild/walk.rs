@@ -240,11 +240,11 @@ impl Machine for RebuildWalk {
                         (self.held, records.len()),
                     );
                 }
-                if !turn.has_planted(Planted::FloorNotCopied) {
+                if !Planted::FloorNotCopied.is_armed(turn.planted) {
                     turn.epochs.write(self).raise_floor(floor);
                 }
                 if turn.rebuild.is_current(self.attempt)
-                    && !turn.has_planted(Planted::CountsIncompleteSource)
+                    && !Planted::CountsIncompleteSource.is_armed(turn.planted)
                 {
                     turn.rebuild.write(self).note_answer(self.peer, rebuild);
                 }

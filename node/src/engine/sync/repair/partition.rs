@@ -144,7 +144,7 @@ impl RepairPartition {
 
     fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, mut answer: Answer) -> Progress {
         if let Answer::Contents { extra, .. } = &mut answer
-            && turn.has_planted(Planted::RepairIgnoresExtraKeys)
+            && Planted::RepairIgnoresExtraKeys.is_armed(turn.planted)
         {
             extra.clear();
         }

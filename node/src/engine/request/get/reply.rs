@@ -1,0 +1,87 @@
+//! Answers the client with the merged record, or with the reason why the quorum has failed.
+
+use kvorum_protocol::EncodedSet;
+use kvorum_protocol::message::{
+    GetDone, GetValue, MergedDone, OwnerCause, OwnerFailure, RequestError, Response,
+};
+
+use super::{Get, Read, ReadMode};
+use crate::engine::kernel::machine::{Turn, small};
+use crate::engine::planted::Planted;
+use crate::engine::request::resolve::{self, Shown};
+
+impl Get {
+    pub(super) fn succeed(&mut self, turn: &mut Turn<'_>, merged: Option<&EncodedSet>) {
+        let (hash, keys) = (self.read.place.hash, &turn.view.context_keys);
+        let seen = merged.map(|set| set.visible_clock()).filter(|clock| !clock.is_empty());
+        let context = seen.map(|clock| keys.seal(hash, &clock));
+        let Read { look, rule, .. } = self.read;
+        let shown = match look {
+            ReadMode::Stored | ReadMode::State { stored: true } => {
+                resolve::stored(merged, rule, turn.now.wall_ms)
+            }
+            _ => resolve::shown(merged, rule, turn.now.wall_ms),
+        };
+        let shown = match shown {
+            Ok(shown) => shown,
+            Err(error) => return self.answer(turn, Response::Error { error }),
+        };
+        if let ReadMode::State { .. } = look {
+            return self.answer(turn, Response::State(shown.state(merged, context)));
+        }
+        let complete = shown.is_found() || self.is_complete(turn);
+        let (owners, fallbacks) = (small(self.owners.counted().len()), small(self.at_fallbacks()));
+        let needed = small(self.owners.needed());
+        let response = match shown {
+            Shown::Values(mut values) => {
+                if look == ReadMode::About {
+                    values.iter_mut().for_each(GetValue::leave_out);
+                }
+                look.response(GetDone { values, context, complete, owners, fallbacks, needed })
+            }
+            Shown::Merged(value) => {
+                let written_ms = merged.and_then(|set| set.written_ms());
+                Response::Merged(MergedDone {
+                    value,
+                    context,
+                    complete,
+                    owners,
+                    fallbacks,
+                    needed,
+                    written_ms,
+                })
+            }
+        };
+        let is_everywhere = self.is_everywhere()
+            || Planted::SessionIgnoresDisagreement.is_armed(turn.planted)
+                && self.owners.is_complete()
+                && !self.is_volatile;
+        let response = match &mut self.read.session {
+            Some(session) => {
+                session.read(merged, is_everywhere, self.read.strict);
+                session.answer(response)
+            }
+            None => response,
+        };
+        self.answer(turn, response);
+    }
+
+    /// Replies "damaged" if every owner's record is damaged, and "unavailable" otherwise.
+    pub(super) fn fail(&mut self, turn: &mut Turn<'_>) {
+        let quorum = match &self.confirmed {
+            Some((_, copies)) => copies,
+            None => &self.owners,
+        };
+        let causes = quorum.failures();
+        let is_damaged = |failure: &OwnerFailure| failure.cause == OwnerCause::Damaged;
+        let owners = self.read.place.owners.len();
+        let error = match causes.len() == owners && causes.iter().all(is_damaged) {
+            true => RequestError::Damaged,
+            false => {
+                let (needed, got) = (small(quorum.needed()), small(quorum.possible()));
+                RequestError::Unavailable { needed, got, causes }
+            }
+        };
+        self.answer(turn, Response::Error { error });
+    }
+}

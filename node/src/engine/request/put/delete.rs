@@ -1,0 +1,93 @@
+//! The reads of a write that needs a record which this node may lack: a delete without a context, or the end of an upload.
+//!
+//! A delete without a context covers the versions in the local store. A strict one must cover every earlier strict write, so it first runs
+//! a strict get, and checks that read repair has brought the result here. A node whose disk has been full reads first for every such delete,
+//! and forwards it if the result cannot be stored.
+
+use kvorum_protocol::message::{
+    ArgumentKind, Get as GetRequest, Request, RequestError, RequestOptions, Response,
+};
+use kvorum_store::StoreRequest;
+
+use super::{Phase, Put};
+use crate::engine::cluster::view::Place;
+use crate::engine::kernel::machine::{Progress, SubRequest, Turn, error_of, small};
+use crate::engine::request::retry_lookup::{LookupTarget, RetryLookup};
+
+impl Put {
+    /// Fetches a record that is missing locally, because this owner may have been down or lost it.
+    ///
+    /// A delete without a context runs a get, whose read repair updates this node.
+    /// Ending an unknown upload also reads the fallbacks, and a coordinating fallback stores the result as a hint.
+    ///
+    /// Other writes need no search: a put that finds nothing creates a sibling, and loses no data.
+    pub(super) fn search(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.has_searched = true;
+        if let Some(dot) = self.write.change.end_dot() {
+            let (place, sought) = (&self.write.place, LookupTarget::Upload(dot.actor));
+            self.phase =
+                Phase::LookingUp(RetryLookup::start(turn, place, sought, self.deadline_ns));
+            return Progress::Waiting;
+        }
+        self.phase = Phase::Searching;
+        self.read(turn)
+    }
+
+    /// Fails a delete that has not seen every owner's record. A retry may succeed.
+    pub(super) fn fail_incomplete(&mut self, turn: &mut Turn<'_>, heard: Option<u8>) -> Progress {
+        let needed = small(self.copies.owners().all().len());
+        let got = heard.unwrap_or(needed).min(needed.saturating_sub(1));
+        self.fail(turn, RequestError::Unavailable { needed, got, causes: self.copies.failures() })
+    }
+
+    pub(super) fn reads_strictly(&self) -> bool {
+        self.write.first_read.is_some_and(|it| it.strict)
+    }
+
+    /// Starts a get of the key, which may use half of the remaining time.
+    pub(super) fn read(&self, turn: &mut Turn<'_>) -> Progress {
+        let left_ns = self.deadline_ns.saturating_sub(turn.now.mono_ns);
+        let key = &self.write.place.key;
+        let r = self.write.first_read.map(|it| small(it.r));
+        let options = RequestOptions {
+            r,
+            strict: self.reads_strictly(),
+            ..RequestOptions::new(self.write.operation)
+        };
+        let get = GetRequest::new(key.bucket.clone(), key.key.clone(), options);
+        let (request, deadline_ns) = (Request::Get(get), turn.now.mono_ns + left_ns / 2);
+        turn.begin(SubRequest { index: 0, request, deadline_ns });
+        Progress::Waiting
+    }
+
+    /// Handles the result of a delete's get. "Nothing to delete" needs a complete read.
+    pub(super) fn handle_read(&mut self, turn: &mut Turn<'_>, response: Response) -> Progress {
+        let (is_found, is_complete, got, context) = match response {
+            Response::Get(done) => (done.is_found(), done.complete, done.owners, done.context),
+            Response::Merged(done) => {
+                (done.value.is_some(), done.complete, done.owners, done.context)
+            }
+            // A plain delete needs no read quorum.
+            _ if matches!(self.phase, Phase::Reading { .. }) && !self.reads_strictly() => {
+                return self.mint(turn);
+            }
+            other => return self.fail(turn, error_of(other)),
+        };
+        if let Phase::Reading { found } = &mut self.phase {
+            let Place { key, hash, .. } = &self.write.place;
+            let Some(context) = context.filter(|_| is_found) else { return self.mint(turn) };
+            let Ok(clock) = turn.view.context_keys.open(*hash, &context) else {
+                return self.fail_incomplete(turn, None);
+            };
+            *found = Some(clock);
+            turn.store(StoreRequest::Read { token: turn.token, key: key.clone() });
+            return Progress::Waiting;
+        }
+        let argument = ArgumentKind::NothingToDelete;
+        match (is_found, is_complete) {
+            (true, _) => self.mint(turn),
+            (false, true) => self.fail(turn, RequestError::InvalidArgument { argument }),
+            (false, false) => self.fail_incomplete(turn, Some(got)),
+        }
+    }
+}
