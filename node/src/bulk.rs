@@ -50,7 +50,7 @@ use crate::bulk::request::read::ReadRange;
 use crate::bulk::request::write::{SealAll, StorePiece};
 use crate::bulk::task::{Holders, Outcome, Progress, Question, Task, Turn, UNAWAITED, is_current};
 use crate::engine::planted::Planted;
-use crate::engine::{ClientId, ClusterView, Input, Judged, Verdict};
+use crate::engine::{ClientId, ClusterView, Input, UploadQuery, Verdict};
 use crate::limits;
 
 /// Settings.
@@ -143,7 +143,7 @@ pub enum BulkInput {
         response: Response,
     },
     /// The engine has determined the state of an upload.
-    Judged {
+    UploadVerdict {
         /// The task that asked.
         task: u64,
         /// The upload's state.
@@ -188,7 +188,7 @@ pub enum BulkEffect {
         request: Request,
     },
     /// Ask the engine for the state of an upload.
-    Judge(Judged),
+    LookUpUpload(UploadQuery),
     /// Ask the engine for a full sync, under this number.
     FullSync(u64),
     /// Report this node's fragment counts to the engine: once it is ready, and whenever they change.
@@ -459,7 +459,7 @@ impl Bulk {
             BulkInput::Answered { task, response } => {
                 self.turn(now, task, Event::Response(Box::new(response)));
             }
-            BulkInput::Judged { task, verdict } => {
+            BulkInput::UploadVerdict { task, verdict } => {
                 self.turn(now, task, Event::Verdict(verdict));
             }
             BulkInput::FullySynced(number) => self.startup.end_full_sync(number),
@@ -869,7 +869,7 @@ impl Bulk {
         self.alarms.remove(&(running.alarm_ns, number));
         let mut turn = turn_of(self, now, &mut running.alarm_ns, &mut running.open);
         let progress = dispatch(running.task.as_mut(), &mut turn, event);
-        let Turn { questions, to_engine, request, judge, start, outcome, .. } = turn;
+        let Turn { questions, to_engine, request, look_up, start, outcome, .. } = turn;
         let origin = running.origin;
         match progress {
             Progress::Waiting => {
@@ -881,9 +881,9 @@ impl Bulk {
         if let Some(request) = to_engine {
             self.effects.push_back(BulkEffect::Ask { task: number, request });
         }
-        if let Some(Question { key, upload, thoroughly, work }) = judge {
-            let judged = Judged { number, key, upload, thoroughly, work };
-            self.effects.push_back(BulkEffect::Judge(judged));
+        if let Some(Question { key, upload, thoroughly, work }) = look_up {
+            let query = UploadQuery { number, key, upload, thoroughly, work };
+            self.effects.push_back(BulkEffect::LookUpUpload(query));
         }
         for (node, question, message) in questions {
             let frame = BulkFrame { task: number, number: question, message };
@@ -946,7 +946,7 @@ fn turn_of<'a>(
         questions: VecDeque::new(),
         to_engine: None,
         request: None,
-        judge: None,
+        look_up: None,
         start: None,
         outcome: None,
     }

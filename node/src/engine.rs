@@ -45,7 +45,7 @@ use kvorum_store::{StoreEvent, StoreRefusal, Upkeep};
 pub use catalog::takes as is_for_catalog;
 pub use cluster::view::{ClusterView, MemberView};
 pub use effect::Effect;
-pub use gc::upload_state::{Judged, Verdict};
+pub use gc::upload_state::{UploadQuery, Verdict};
 pub use input::{ClientId, Input};
 pub(crate) use kernel::pace;
 pub use kernel::pace::{PaceOptions, Reading, TaskFigures};
@@ -201,7 +201,7 @@ impl Engine {
             Input::TaskPaused { kind, paused } => self.pause(now, kind, paused),
             Input::TasksFloor { bytes_per_s } => self.scheduler.pace.set_floor(bytes_per_s),
             Input::FullSync(number) => self.request_full_sync(number),
-            Input::Judge(judged) => self.look_up_upload(now, judged),
+            Input::LookUpUpload(query) => self.look_up_upload(now, query),
             Input::ExchangeEvery(every_ms) => self.anti_entropy.set_every(
                 now,
                 (self.me, &self.view),
@@ -563,7 +563,7 @@ impl Engine {
                 self.answer_question(now, from, (token, number), *question);
             }
             PeerMessage::Explain { key, .. } => self.explain(now, from, token, key),
-            PeerMessage::Reclaim { step } => self.handle_gc_step(now, (from, token), *step),
+            PeerMessage::Collect { step } => self.handle_gc_step(now, (from, token), *step),
             PeerMessage::Offer { number, page } => {
                 self.answer_offer(now, (from, token, number), *page);
             }
@@ -581,7 +581,7 @@ impl Engine {
             PeerMessage::Clock { .. }
             | PeerMessage::Replicated { .. }
             | PeerMessage::Answered { .. }
-            | PeerMessage::Reclaimed { .. }
+            | PeerMessage::Collected { .. }
             | PeerMessage::Delivered { .. }
             | PeerMessage::Fetched { .. }
             | PeerMessage::Accepted { .. }
@@ -652,7 +652,7 @@ impl Engine {
         let room = match self.is_fenced_off(from, token, &message) {
             true => Err(ReplicaRefusal::Late),
             false if self.is_outdated(&message, revision) => Err(ReplicaRefusal::Outdated),
-            false if self.may_write_to_deleted(&message) => Err(ReplicaRefusal::Refilling),
+            false if self.may_write_to_deleted(&message) => Err(ReplicaRefusal::Rebuilding),
             false => self.replica_room(),
         };
         let foreground = Foreground::of_message(&message);
@@ -686,7 +686,7 @@ impl Engine {
                 self.stopped = true;
                 self.turn_all(now, |machine, turn| machine.on_store(turn, event.clone()));
             }
-            StoreEvent::Refilling { run } => {
+            StoreEvent::Rebuilding { run } => {
                 self.tombstone_gc.promises.lose();
                 self.turn_all(now, |machine, turn| machine.on_loss(turn, None));
                 self.begin_rebuild(now, run);

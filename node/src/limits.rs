@@ -272,66 +272,66 @@ pub const SCANNED_PER_RECORD: u64 = 4 * 1024;
 pub const PARTITIONS_AT_ONCE: usize = 16;
 
 /// Records of one page that a rebuild merges as a batch: enough for group commit.
-pub const REFILL_RECORDS: usize = 128;
+pub const REBUILD_RECORDS: usize = 128;
 
 /// The same on a node without client requests, which a long batch cannot delay.
-pub const IDLE_REFILL_RECORDS: usize = 512;
+pub const IDLE_REBUILD_RECORDS: usize = 512;
 
 /// How long a rebuild waits before it retries a write that the store refused, in milliseconds.
-pub const REFILL_PAUSE_MS: u64 = 50;
+pub const REBUILD_PAUSE_MS: u64 = 50;
 
 /// How long a rebuild waits for a page, in milliseconds. The source serves its own clients first, and gossip reports if it dies.
-pub const REFILL_SILENCE_MS: u64 = 30_000;
+pub const REBUILD_SILENCE_MS: u64 = 30_000;
 
 /// The pause of a rebuild when either node is overloaded, in milliseconds.
-pub const REFILL_REST_MS: u64 = 500;
+pub const REBUILD_REST_MS: u64 = 500;
 
 /// Milliseconds between tombstone GC sweeps: a small fraction of the grace period.
-pub const RECLAIM_EVERY_MS: u64 = 15_000;
+pub const GC_EVERY_MS: u64 = 15_000;
 
 /// Grace period of a tombstone after all owners hold it, in milliseconds. A request sent before the delete may use its whole deadline, be
 /// retried within the retry window, and be forwarded with a stamp that is still valid.
-pub const RECLAIM_REST_MS: u64 =
+pub const GC_REST_MS: u64 =
     (protocol::DEADLINE_MAX_MS + protocol::RETRY_WINDOW_MS) as u64 + STAMP_MS;
 
 /// Lifetime of the stamp that a node issues to peers that forward writes, in milliseconds. An expired stamp costs an extra round trip.
 pub const STAMP_MS: u64 = 10_000;
 
 /// How long a tombstone GC round waits for a reply before it aborts, in milliseconds.
-pub const RECLAIM_SILENCE_MS: u64 = 10_000;
+pub const GC_SILENCE_MS: u64 = 10_000;
 
 /// Steps of one sweep over all partitions. An idle node wakes up four times a second for it.
-pub const RECLAIM_STEPS: usize = 60;
+pub const GC_STEPS: usize = 60;
 
 /// Tombstone GC rounds that a node may coordinate, or have waiting for it to settle. Most are in their grace period.
-pub const RECLAIM_ROUNDS: usize = 4_096;
+pub const GC_ROUNDS: usize = 4_096;
 
 /// Tombstones per GC round. With 1,000 partitions, GC keeps up with 10,000 deletes per second.
-pub const RECLAIM_PAGE: u32 = 1_024;
+pub const GC_PAGE: u32 = 1_024;
 
 /// Memory for the tombstones of all rounds during their grace period: about 200,000 with typical keys. Further tombstones wait.
-pub const RECLAIM_BYTES: usize = 32 * 1024 * 1024;
+pub const GC_BYTES: usize = 32 * 1024 * 1024;
 
 /// The size of a tombstone without its key, roughly.
 pub const TOMBSTONE_BYTES: usize = 128;
 
 /// GC rounds per node that confirm tombstones concurrently. A few are enough to use the whole background work budget.
-pub const RECLAIM_CONFIRMING: usize = 8;
+pub const GC_CONFIRMING: usize = 8;
 
 /// Concurrent tombstone removals per round and owner: one disk batch, and few compared with client requests.
-pub const RECLAIM_DROPS: usize = 32;
+pub const GC_DROPS: usize = 32;
 
 /// Clock entries of removed tombstones that an owner remembers for sessions: two megabytes, for about 10,000 deletes.
-pub const RECLAIMED_ENTRIES: usize = 32_768;
+pub const COLLECTED_ENTRIES: usize = 32_768;
 
 /// Tombstones of one round that are confirmed at a time. Each takes a few small messages.
-pub const RECLAIM_CONFIRMS: usize = 4;
+pub const GC_CONFIRMS: usize = 4;
 
 /// The most turns that an owner defers to preceding owners. It then coordinates a GC round itself, because they may lack its tombstones.
-pub const RECLAIM_LEFT: u64 = 4;
+pub const GC_LEFT: u64 = 4;
 
 /// Runs of one peer for which late messages are fenced off. Messages from older runs can no longer be in flight.
-pub const RECLAIM_LIVES: usize = 16;
+pub const GC_LIVES: usize = 16;
 
 /// Bytes of client pieces and ranges in flight on a node, including their fragments: a few pieces each for a few clients.
 pub const BULK_BYTES: usize = 64 * 1024 * 1024;
@@ -352,7 +352,7 @@ pub const LOCATED_UPLOADS: usize = 64;
 pub const LOCATED_MS: u64 = 60_000;
 
 /// Timeout for determining the state of an upload, in milliseconds.
-pub const JUDGE_DEADLINE_MS: u32 = 5_000;
+pub const UPLOAD_LOOKUP_MS: u32 = 5_000;
 
 /// Last-resort timeout of a maintenance step, in milliseconds. It is long because the scheduler may delay the step, and the step's requests
 /// have their own deadlines.

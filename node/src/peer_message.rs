@@ -124,7 +124,7 @@ wire_enum! {
             /// What the replica holds.
             outcome: FetchOutcome,
             /// The replica is rebuilding lost records, so a missing record proves nothing.
-            refilling: bool,
+            rebuilding: bool,
             /// For hints: a number that changes whenever the node delivers one; 0 if not reported.
             handovers: u64 = 0,
             /// The record is durable. Assumed false for releases that do not report it.
@@ -234,7 +234,7 @@ wire_enum! {
         /// The answer to [`PeerMessage::Explain`].
         41 = Explained {
             /// The replica report.
-            testimony: Box<Testimony>,
+            replica_report: Box<Testimony>,
         },
         /// The request was refused.
         42 = NotExplained {
@@ -246,15 +246,15 @@ wire_enum! {
             /// The current stamp.
             stamp: u64,
         },
-        /// A step of a tombstone GC round. Answered by [`PeerMessage::Reclaimed`].
-        50 = Reclaim {
+        /// A step of a tombstone GC round. Answered by [`PeerMessage::Collected`].
+        50 = Collect {
             /// What to do.
-            step: Box<ReclaimStep>,
+            step: Box<GcStep>,
         },
-        /// The answer to [`PeerMessage::Reclaim`].
-        51 = Reclaimed {
+        /// The answer to [`PeerMessage::Collect`].
+        51 = Collected {
             /// The outcome.
-            answer: Box<ReclaimAnswer>,
+            answer: Box<GcAnswer>,
         },
         /// Prune the clock entries of finished uploads from this record in your next GC round, because the sender waits for that. Not
         /// answered.
@@ -413,7 +413,7 @@ wire_struct! {
 
 wire_enum! {
     /// The steps of a tombstone GC round, in order.
-    pub enum ReclaimStep {
+    pub enum GcStep {
         /// Report whether you hold hints for this partition, and watch for new ones from now on.
         1 = Watch {
             /// The replication class.
@@ -450,7 +450,7 @@ wire_enum! {
 
 wire_enum! {
     /// The answer to a step.
-    pub enum ReclaimAnswer {
+    pub enum GcAnswer {
         /// The node is watching and holds no hints.
         1 = Watching {
             /// The node's wall clock, in milliseconds since 1970. A value expires only when all clocks agree that it has.
@@ -534,9 +534,9 @@ impl PeerMessage {
             | PeerMessage::Clock { .. }
             | PeerMessage::Explained { .. }
             | PeerMessage::NotExplained { .. }
-            | PeerMessage::Reclaimed { .. } => false,
+            | PeerMessage::Collected { .. } => false,
             // These replies may wait for other work in flight.
-            PeerMessage::Reclaim { .. } | PeerMessage::Offer { .. } => false,
+            PeerMessage::Collect { .. } | PeerMessage::Offer { .. } => false,
             PeerMessage::Hello
             | PeerMessage::Epoch { .. }
             | PeerMessage::Propose { .. }
@@ -735,7 +735,7 @@ wire_enum! {
         /// It is stopping.
         5 = Stopping,
         /// It is rebuilding lost records, so its listings would have gaps.
-        6 = Refilling,
+        6 = Rebuilding,
         /// The key does not hash to the partition in the request: the sender has a different partition count.
         7 = Misplaced,
         /// The merged record would exceed the size limit.

@@ -70,7 +70,7 @@ impl Quorums {
 
 /// Whether a store counts for no read quorum yet, because it is rebuilding its records or its index.
 pub fn is_rebuilding(store: &ShardStats) -> bool {
-    store.refilling || store.rebuilding
+    store.rebuilding || store.reindexing
 }
 
 /// Everything that readiness depends on.

@@ -42,7 +42,8 @@ pub use hello::{Features, Greeting, Hello, NoCommonVersion, PROTOCOL_VERSION, We
 pub use redundancy::{AtRiskPage, LargeValueStatus, ListAtRisk, ValueAtRisk, ValueCount};
 pub use request::{
     BatchGet, BatchPut, Bucket, BucketRequest, BucketSet, BucketSettings, BucketState, Delete,
-    Diag, Get, List, MergeRule, Nothing, Put, PutItem, Request, RequestOptions, Update,
+    Diag, Get, List, MergeRule, Nothing, Put, PutItem, Request, RequestKind, RequestOptions,
+    Update,
 };
 pub use response::{
     BatchGetDone, BatchPutDone, Buckets, DiagSection, Diagnosis, GetDone, GetOutcome, GetValue,

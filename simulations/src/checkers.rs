@@ -12,7 +12,7 @@ pub mod p14_honest_results;
 pub mod p15_large_values;
 pub mod p16_reconstruction;
 pub mod p17_fragment_gc;
-pub mod p18_reclaim;
+pub mod p18_garbage_collection;
 pub mod p19_liveness;
 pub mod p1_acknowledged_writes;
 pub mod p22_determinism;

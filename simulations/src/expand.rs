@@ -15,8 +15,8 @@ mod machines;
 mod upkeep;
 
 use crate::plan::{
-    Action, ClockPlan, ContextChoice, DetectorPlan, DiskErrorKind, DiskPlan, Fault, GossipPlan,
-    IndexDamage, NetworkPlan, Operation, OperationKind, PLAN_FORMAT, Plan, PlanEvent, ReclaimPlan,
+    Action, ClockPlan, ContextChoice, DetectorPlan, DiskErrorKind, DiskPlan, Fault, GcPlan,
+    GossipPlan, IndexDamage, NetworkPlan, Operation, OperationKind, PLAN_FORMAT, Plan, PlanEvent,
     Rule, Topology, WatcherPlan,
 };
 use crate::streams::{Purpose, Stream};
@@ -94,8 +94,8 @@ pub fn expand(seed: u64) -> Plan {
         dies: own.below(2) == 0,
     });
     let mut events = operations(seed, &topology, buggify);
-    let reclaim = tombstone_gc_pace(seed);
-    reclaim.inspect(|pace| tombstone_gc_amid_faults(seed, *pace, &mut events));
+    let gc = tombstone_gc_pace(seed);
+    gc.inspect(|pace| tombstone_gc_amid_faults(seed, *pace, &mut events));
     let last_us = events.last().map_or(0, |event| event.at_us);
     let heal_at_us = last_us + 200_000;
     events.extend(faults(seed, &topology, &disk, last_us));
@@ -129,7 +129,7 @@ pub fn expand(seed: u64) -> Plan {
         index_loss: Stream::new(seed, Purpose::Topology, 1).below(12) == 0,
         exchange_every_ms: Stream::new(seed, Purpose::Topology, 4).pick(&[0, 0, 100, 1_000]),
         ask_clock_every_ms: 0,
-        reclaim,
+        gc,
         explain_at_us: explain_at_us(seed, heal_at_us),
         patience_us: Stream::new(seed, Purpose::Topology, 6).pick(&[0, 0, 2_000, 20_000, 200_000]),
         sessions: sessions(seed),
@@ -554,17 +554,15 @@ fn clocks(stream: &mut Stream, nodes: u16) -> Vec<ClockPlan> {
 const TIMEOUT_US: u64 = 300_000;
 
 /// An eighth of the seeds run tombstone GC during faults.
-fn tombstone_gc_pace(seed: u64) -> Option<ReclaimPlan> {
+fn tombstone_gc_pace(seed: u64) -> Option<GcPlan> {
     let mut own = Stream::new(seed, Purpose::Topology, 60);
-    let pace = ReclaimPlan {
-        every_ms: own.pick(&[20, 50, 200]),
-        rest_ms: own.pick(&[20, 100, 400, 1_500]),
-    };
+    let pace =
+        GcPlan { every_ms: own.pick(&[20, 50, 200]), rest_ms: own.pick(&[20, 100, 400, 1_500]) };
     (own.below(8) == 0).then_some(pace)
 }
 
 /// Turns a quarter of the puts into deletes. After half of the deletes, the workload pauses for about one tombstone GC round.
-fn tombstone_gc_amid_faults(seed: u64, pace: ReclaimPlan, events: &mut [PlanEvent]) {
+fn tombstone_gc_amid_faults(seed: u64, pace: GcPlan, events: &mut [PlanEvent]) {
     let mut later_us = 0;
     for (event, number) in events.iter_mut().zip(0..) {
         let mut own = Stream::new(seed, Purpose::Workload, 1 << 32 | number);

@@ -188,7 +188,7 @@ impl Holders {
     /// Garbage-collected versions need no copy.
     pub fn may_rot(&self, node: u16, nodes: u16, key: u16, oracle: &KeyOracle) -> bool {
         let Some(held) = self.held(node, key) else { return false };
-        held.iter().filter(|version| !oracle.reclaimed().contains(*version)).all(|version| {
+        held.iter().filter(|version| !oracle.collected().contains(*version)).all(|version| {
             let write = oracle.versions()[version].write;
             self.copies(key, oracle, write, nodes, Some(node)) > 0
         })
@@ -334,7 +334,7 @@ impl Holders {
         seen: &Seen,
     ) -> Result<(), Violation> {
         let Some(durable) = self.durable.get(&(node, key)) else { return Ok(()) };
-        let known = oracle.with_reclaimed(oracle.recorded(seen));
+        let known = oracle.with_collected(oracle.recorded(seen));
         match durable.on(shelf).first_missing_from(&known) {
             None => Ok(()),
             Some(version) => Err(Violation::new(
@@ -354,11 +354,11 @@ impl Holders {
         keys.iter().zip(0..).all(|(oracle, key)| {
             let held = self.held(node, key);
             let here = held.into_iter().flat_map(Bits::iter);
-            let here = here.filter(|version| !oracle.reclaimed().contains(*version));
+            let here = here.filter(|version| !oracle.collected().contains(*version));
             let here = here.map(|version| oracle.versions()[version].write);
             let acknowledged = oracle.acknowledged().iter().map(|write| write as WriteId);
             let acknowledged =
-                acknowledged.filter(|write| !oracle.write_is_in(*write, oracle.reclaimed()));
+                acknowledged.filter(|write| !oracle.write_is_in(*write, oracle.collected()));
             acknowledged.chain(here).all(|write| {
                 oracle.failed().contains(write as usize)
                     || self.copies(key, oracle, write, nodes, Some(node)) > 0
@@ -391,14 +391,14 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_reclaimed_keeps_no_disk_from_being_lost() {
+    fn a_write_that_was_collected_keeps_no_disk_from_being_lost() {
         let mut key = KeyOracle::default();
         let version = key.register(1, ShadowDot { actor: 9, counter: 1 }, true, Bits::new());
         let copy: Bits = [version].into_iter().collect();
         let mut holders = Holders::default();
         holders.hold(0, 0, Shelf::Owned, &copy);
         key.acknowledge(1);
-        key.reclaim(&copy);
+        key.note_collected(&copy);
         assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)), "the others have removed it");
         holders.let_go(0, 0, Shelf::Owned);
         assert!(holders.may_lose(0, 3, std::slice::from_ref(&key)), "all have");

@@ -85,7 +85,7 @@ pub struct KeyOracle {
     acknowledged: Bits,
     failed: Bits,
     /// Versions whose tombstone some owner has removed.
-    reclaimed: Bits,
+    collected: Bits,
     /// The expiry of versions that have one, in milliseconds of the wall clocks.
     expiries: BTreeMap<usize, u64>,
     /// Versions that have expired by the clocks of all owners. They may count as deleted.
@@ -252,13 +252,13 @@ impl KeyOracle {
     }
 
     /// Records that an owner removed the record that accounted for these versions.
-    pub fn reclaim(&mut self, versions: &Bits) {
-        self.reclaimed.union_with(versions);
+    pub fn note_collected(&mut self, versions: &Bits) {
+        self.collected.union_with(versions);
     }
 
     /// These versions and all garbage-collected ones, which a clock may cover or leave out.
-    pub fn with_reclaimed(&self, mut versions: Bits) -> Bits {
-        versions.union_with(&self.reclaimed);
+    pub fn with_collected(&self, mut versions: Bits) -> Bits {
+        versions.union_with(&self.collected);
         versions
     }
 
@@ -268,8 +268,8 @@ impl KeyOracle {
     }
 
     /// The versions whose tombstone was removed. No record needs to account for them.
-    pub const fn reclaimed(&self) -> &Bits {
-        &self.reclaimed
+    pub const fn collected(&self) -> &Bits {
+        &self.collected
     }
 
     /// Records that a version expires.

@@ -107,7 +107,8 @@ pub struct Plan {
     pub ask_clock_every_ms: u64,
     /// The timing of tombstone GC, which is disabled if this is absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reclaim: Option<ReclaimPlan>,
+    #[serde(rename = "reclaim")]
+    pub gc: Option<GcPlan>,
     /// Moments during faults at which `why` requests for all keys are sent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub explain_at_us: Vec<u64>,
@@ -238,7 +239,7 @@ pub struct DetectorPlan {
 
 /// The timing of tombstone GC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReclaimPlan {
+pub struct GcPlan {
     /// Milliseconds between two searches for tombstones.
     pub every_ms: u64,
     /// The grace period of a tombstone, in milliseconds.

@@ -82,7 +82,8 @@ pub struct RunReport {
     /// Differences between owners that were explained during faults.
     pub explained: u64,
     /// For each tombstone that a tombstone GC round removed from an owner, the milliseconds since its delete.
-    pub reclaimed_ms: Vec<u64>,
+    #[serde(rename = "reclaimed_ms")]
+    pub collected_ms: Vec<u64>,
 }
 
 /// Plays a plan. After a violation it is played again to get the trace's text.
@@ -193,7 +194,7 @@ pub(crate) fn play(plan: &Plan, text: bool) -> Result<Verdict, PlanError> {
                 end_ns: 0,
                 reached: Reached::default(),
                 explained: 0,
-                reclaimed_ms: Vec::new(),
+                collected_ms: Vec::new(),
                 lines: Vec::new(),
                 record: Record::default(),
             })
@@ -228,6 +229,6 @@ fn report(options: &RunOptions, plan: Plan, verdict: Verdict) -> RunReport {
         plan,
         reached: verdict.reached.visits(),
         explained: verdict.explained,
-        reclaimed_ms: verdict.reclaimed_ms,
+        collected_ms: verdict.collected_ms,
     }
 }

@@ -17,7 +17,7 @@ mod script;
 use kvorum_ring::Zone;
 use serde::{Deserialize, Serialize};
 
-pub use action::{Change, Deed};
+pub use action::{Change, StepAction};
 pub use file::{ScenarioError, parse_time};
 pub use record::{Look, Record, Sighting, Work};
 pub use results::{Figures, Moment, moments};

@@ -63,7 +63,8 @@ pub struct SwarmReport {
     /// Differences between replicas that were explained correctly during faults.
     pub explained: u64,
     /// Tombstones that tombstone GC rounds removed from owners.
-    pub reclaimed: u64,
+    #[serde(rename = "reclaimed")]
+    pub collected: u64,
     /// The rare states that were reached.
     pub reached: Vec<Visits>,
     /// The rare states that no seed reached, by name.
@@ -96,7 +97,7 @@ struct Found {
     progress: SwarmProgress,
     twins: u64,
     explained: u64,
-    reclaimed: u64,
+    collected: u64,
     reached: Reached,
     faults: FaultCounts,
     violations: Vec<(u64, Violation)>,
@@ -146,7 +147,7 @@ impl Swarm {
         found.progress.events += verdict.events * if is_twin { 2 } else { 1 };
         found.twins += u64::from(is_twin);
         found.explained += verdict.explained;
-        found.reclaimed += verdict.reclaimed_ms.len() as u64;
+        found.collected += verdict.collected_ms.len() as u64;
         found.reached.add(&verdict.reached);
         found.faults.add(plan, &verdict.reached);
         if let Some(violation) = verdict.violation {
@@ -188,7 +189,7 @@ impl Swarm {
             events_per_s: (found.progress.events * 1_000).checked_div(elapsed_ms).unwrap_or(0),
             twins: found.twins,
             explained: found.explained,
-            reclaimed: found.reclaimed,
+            collected: found.collected,
             violations,
             first,
             reached: found.reached.visits(),

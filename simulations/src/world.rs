@@ -143,7 +143,7 @@ pub(crate) enum Event {
     /// An anti-entropy interval of the final phases ends.
     Exchanged,
     /// A tombstone GC interval of the final phases ends.
-    Reclaimed,
+    Collected,
     /// A fragment maintenance interval of the final phases ends.
     Maintained,
     /// A membership datagram reaches a node.
@@ -202,7 +202,7 @@ pub(crate) struct Verdict {
     /// Differences between owners that were explained correctly.
     pub explained: u64,
     /// For each tombstone that a tombstone GC round removed from an owner, the milliseconds since its delete.
-    pub reclaimed_ms: Vec<u64>,
+    pub collected_ms: Vec<u64>,
     /// The trace's text, if it was asked for.
     pub lines: Vec<TraceLine>,
     /// The measurements of a timed plan.
@@ -230,7 +230,7 @@ pub(crate) struct World {
     tombstone_gc_paused: bool,
     /// Whether nodes run fragment maintenance rounds.
     is_maintaining: bool,
-    reclaimed_ms: Vec<u64>,
+    collected_ms: Vec<u64>,
     /// Digests of the owners' live versions, by node, partition and key, as last read.
     digests: BTreeMap<(u16, PartitionId), BTreeMap<u16, u128>>,
     network: Network,
@@ -336,7 +336,7 @@ impl World {
             exchange_every_ms: plan.exchange_every_ms,
             tombstone_gc_paused: false,
             is_maintaining: true,
-            reclaimed_ms: Vec::new(),
+            collected_ms: Vec::new(),
             digests: BTreeMap::new(),
             network: Network::new(plan.seed, plan.topology.nodes, &plan.network),
             nodes,
@@ -435,7 +435,7 @@ impl World {
             end_ns: self.schedule.now_ns(),
             reached: self.reached,
             explained: self.explanations.explained,
-            reclaimed_ms: self.reclaimed_ms,
+            collected_ms: self.collected_ms,
             lines: self.trace.into_lines(),
             violation: self.violation,
         }
@@ -520,7 +520,7 @@ impl World {
             Event::Look => self.look(),
             Event::Watcher(event) => self.handle_watcher(event),
             Event::Exchanged => self.continue_anti_entropy(),
-            Event::Reclaimed => self.continue_tombstone_gc(),
+            Event::Collected => self.continue_tombstone_gc(),
             Event::Datagram { from, to, connection, datagram } => {
                 self.receive_datagram(from, to, connection, datagram);
             }
@@ -620,7 +620,7 @@ impl World {
             Input::TaskPaused { .. } | Input::TasksFloor { .. } => self.digest_place(number, 19),
             Input::Kept => self.digest_place(number, 35),
             Input::Fragments { .. } => self.digest_place(number, 36),
-            Input::Judge(_) | Input::FullSync(_) => self.digest_place(number, 28),
+            Input::LookUpUpload(_) | Input::FullSync(_) => self.digest_place(number, 28),
         }
     }
 
@@ -667,11 +667,11 @@ impl World {
             StoreEvent::Contents { token, .. } => (26, token.0),
             StoreEvent::Scrubbing { token, .. } => (28, token.0),
             StoreEvent::Records { token, .. } => (29, token.0),
-            StoreEvent::Refilled { token, .. } => (30, token.0),
-            StoreEvent::Refilling { run } => (31, run.0),
+            StoreEvent::Rebuilt { token, .. } => (30, token.0),
+            StoreEvent::Rebuilding { run } => (31, run.0),
             StoreEvent::Tombstones { token, .. } => (32, token.0),
             StoreEvent::HintTargets { token, .. } => (33, token.0),
-            StoreEvent::Reclaiming { token, .. } => (34, token.0),
+            StoreEvent::Collecting { token, .. } => (34, token.0),
             StoreEvent::Refused { token, .. } => (14, token.0),
             StoreEvent::Poisoned { .. } | StoreEvent::Damage(_) | StoreEvent::Closed => (15, 0),
             StoreEvent::Hints { token, .. } => (17, token.0),

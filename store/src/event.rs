@@ -52,7 +52,7 @@ pub enum StoreEvent {
         /// Whether the record is on disk.
         synced: bool,
         /// The result may lack writes: the shard is being rebuilt, the record is in doubt, or this node also holds a hint for the key.
-        refilling: bool,
+        rebuilding: bool,
     },
     /// The answer to [`crate::StoreRequest::Digest`]: like [`StoreEvent::Read`], but with a digest instead of the set.
     Digest {
@@ -63,7 +63,7 @@ pub enum StoreEvent {
         /// As in [`StoreEvent::Read`].
         synced: bool,
         /// As in [`StoreEvent::Read`].
-        refilling: bool,
+        rebuilding: bool,
     },
     /// The answer to [`crate::StoreRequest::Inspect`].
     Inspected {
@@ -72,7 +72,7 @@ pub enum StoreEvent {
         /// The key's storage state. Boxed, because it is rare and large.
         inspection: Box<Inspection>,
         /// The shard is being rebuilt, so an absent key does not count towards a quorum.
-        refilling: bool,
+        rebuilding: bool,
     },
     /// The answer to [`crate::StoreRequest::Scan`].
     Scanned {
@@ -81,7 +81,7 @@ pub enum StoreEvent {
         /// The page.
         result: Result<ScanPage, ReadError>,
         /// The shard is being rebuilt, so the page may lack keys.
-        refilling: bool,
+        rebuilding: bool,
     },
     /// The answer to [`crate::StoreRequest::Recent`].
     Recent {
@@ -136,16 +136,16 @@ pub enum StoreEvent {
         /// The page.
         page: LogPage,
     },
-    /// The answer to [`crate::StoreRequest::EndRefilling`].
-    Refilled {
+    /// The answer to [`crate::StoreRequest::EndRebuilding`].
+    Rebuilt {
         /// The request's token.
         token: Token,
-        /// Whether the rebuild has ended. If not, more records were lost, as reported by [`StoreEvent::Refilling`].
+        /// Whether the rebuild has ended. If not, more records were lost, as reported by [`StoreEvent::Rebuilding`].
         is_over: bool,
     },
     /// An unknown set of records was lost. Absent keys do not count towards a quorum until the shard is rebuilt from all other replicas.
     /// The event is repeated after a restart.
-    Refilling {
+    Rebuilding {
         /// The run that begins with the loss.
         run: Run,
     },
@@ -164,7 +164,7 @@ pub enum StoreEvent {
         result: Result<TombstonePage, ReadError>,
     },
     /// A tombstone or vector clock entries are being removed. `Durable` follows.
-    Reclaiming {
+    Collecting {
         /// The request's token.
         token: Token,
         /// The removed vector clock. All versions that it covers were permanently deleted.
@@ -238,14 +238,14 @@ impl StoreEvent {
             | StoreEvent::Contents { token, .. }
             | StoreEvent::Records { token, .. }
             | StoreEvent::Log { token, .. }
-            | StoreEvent::Refilled { token, .. }
+            | StoreEvent::Rebuilt { token, .. }
             | StoreEvent::Scrubbing { token, .. }
             | StoreEvent::Tombstones { token, .. }
-            | StoreEvent::Reclaiming { token, .. }
+            | StoreEvent::Collecting { token, .. }
             | StoreEvent::HintTargets { token, .. }
             | StoreEvent::AllHints { token, .. }
             | StoreEvent::Refused { token, .. } => Some(*token),
-            StoreEvent::Refilling { .. }
+            StoreEvent::Rebuilding { .. }
             | StoreEvent::HintDropped { .. }
             | StoreEvent::HintReadable { .. }
             | StoreEvent::Poisoned { .. }

@@ -139,7 +139,7 @@ wire_struct! {
         /// Nothing was written after this manifest, and the index agrees with it.
         pub(crate) clean: bool,
         /// Records may be missing until the shard is rebuilt from all other replicas.
-        pub(crate) refilling: bool,
+        pub(crate) rebuilding: bool,
         /// The segments that exist, ascending by id.
         pub(crate) segments: Vec<SegmentRecord>,
         /// When the last scrub ended, in milliseconds since 1970; 0 for never.
@@ -375,7 +375,7 @@ mod tests {
             synced_batch: 12,
             synced_sequence: 99,
             clean: false,
-            refilling: true,
+            rebuilding: true,
             segments: vec![record],
             scrubbed_at_ms: 1_700_000_000_000,
             index_entries: 5,

@@ -160,7 +160,7 @@ pub struct RecoveryReport {
     /// Segments that should exist and do not.
     pub missing_segments: u64,
     /// Whether the shard must be rebuilt from the other replicas. Until then, absent keys do not count towards a quorum.
-    pub refilling: bool,
+    pub rebuilding: bool,
 }
 
 /// Opens the shard in a directory, or creates it. `seed` must never have been used before, because the run and the actors are drawn
@@ -222,14 +222,16 @@ fn try_to_open<F: Files, O: IndexOpener>(
         damaged_bytes: tail.damaged_bytes,
         damaged_batches: tail.damaged_batches,
         missing_segments: start.missing,
-        refilling: start.manifest.refilling || damaged || start.created && options.expects_existing,
+        rebuilding: start.manifest.rebuilding
+            || damaged
+            || start.created && options.expects_existing,
     };
     let mut log = start.log(&handles, &options, tail);
     log.count_live(&index);
     let relogged = log.write_again(&mut index, start.spares.clone())?;
     report.relogged = relogged;
     let trees = trees(&handles, &options, &start, &index, damaged)?;
-    let checkpoint_batch = log.save(&handles, &mut index, &start, &options, report.refilling)?;
+    let checkpoint_batch = log.save(&handles, &mut index, &start, &options, report.rebuilding)?;
     let hinted = hinted_keys(&index.index)?;
     let honours_markers = honours_markers(&options);
     let OpenedIndex { index, sentinel, waiting, tail, is_lacking, .. } = index;
@@ -243,7 +245,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
         last_batch: log.last_batch,
         manifest_version: start.manifest.version + 1,
         unindexed,
-        refilling: report.refilling,
+        rebuilding: report.rebuilding,
         clean: start.is_clean() && !start.created,
         scrubbed_at_ms: start.manifest.scrubbed_at_ms,
         sum: sentinel.sum,
@@ -370,7 +372,7 @@ impl Start {
     /// also rebuild from the other replicas and distrust the saved trees.
     fn note_loss<F: Files>(&mut self, files: &F, options: &ShardOptions) -> Result<(), FileError> {
         forget_saved_trees(files, options)?;
-        self.manifest.refilling = true;
+        self.manifest.rebuilding = true;
         self.manifest.version += 1;
         self.manifest.save(files)
     }
@@ -401,7 +403,7 @@ fn empty_manifest(store_id: u128, options: &ShardOptions) -> Manifest {
         synced_batch: 0,
         synced_sequence: 0,
         clean: false,
-        refilling: false,
+        rebuilding: false,
         segments: Vec::new(),
         scrubbed_at_ms: 0,
         index_entries: 0,
@@ -462,7 +464,7 @@ impl<F: Files> Log<F> {
         index: &mut OpenedIndex<I>,
         start: &Start,
         options: &ShardOptions,
-        refilling: bool,
+        rebuilding: bool,
     ) -> Result<u64, OpenError> {
         let mut segments: Vec<SegmentRecord> = self.segments.records(&BTreeSet::new());
         let mut batch = self.last_batch;
@@ -487,7 +489,7 @@ impl<F: Files> Log<F> {
             synced_batch: self.last_batch,
             synced_sequence: self.next_sequence - 1,
             clean: false,
-            refilling,
+            rebuilding,
             segments,
             shard: options.shard,
             shards: options.shards,

@@ -127,8 +127,8 @@ pub enum StoreRequest {
         range: LogRange,
     },
     /// End a rebuild: all records of the other replicas were merged since this run began. Absent keys count towards quorums again, unless
-    /// more records were lost meanwhile. Answered by `Refilled`.
-    EndRefilling {
+    /// more records were lost meanwhile. Answered by `Rebuilt`.
+    EndRebuilding {
         /// Echoed in the event.
         token: Token,
         /// The run that began with the loss.
@@ -158,7 +158,7 @@ pub enum StoreRequest {
     },
     /// Remove a tombstone or clock entries that no owner needs any more: answered by `Durable`, or by `Refused`. If the record has changed,
     /// the reason is [`Changed`](crate::StoreRefusal::Changed).
-    Reclaim {
+    Collect {
         /// Echoed in the event.
         token: Token,
         /// Which record.
@@ -208,8 +208,8 @@ pub enum StoreRequest {
         /// Echoed in the event.
         token: Token,
     },
-    /// Start a rebuild, as if records had been lost. Followed by `Refilling`, or answered by `Refused`.
-    BeginRefilling {
+    /// Start a rebuild, as if records had been lost. Followed by `Rebuilding`, or answered by `Refused`.
+    BeginRebuilding {
         /// Echoed in a refusal.
         token: Token,
     },
@@ -231,16 +231,16 @@ impl StoreRequest {
             | StoreRequest::Contents { token, .. }
             | StoreRequest::Records { token, .. }
             | StoreRequest::Log { token, .. }
-            | StoreRequest::EndRefilling { token, .. }
+            | StoreRequest::EndRebuilding { token, .. }
             | StoreRequest::Scrub { token }
             | StoreRequest::Remove { token, .. }
             | StoreRequest::Tombstones { token, .. }
-            | StoreRequest::Reclaim { token, .. }
+            | StoreRequest::Collect { token, .. }
             | StoreRequest::AllHints { token, .. }
             | StoreRequest::Release { token, .. }
             | StoreRequest::Sync { token }
             | StoreRequest::Recent { token, .. }
-            | StoreRequest::BeginRefilling { token }
+            | StoreRequest::BeginRebuilding { token }
             | StoreRequest::HintTargets { token, .. } => *token,
         }
     }
@@ -254,7 +254,7 @@ impl StoreRequest {
             | StoreRequest::Inspect { key, .. }
             | StoreRequest::Remove { key, .. }
             | StoreRequest::Release { key, .. }
-            | StoreRequest::Reclaim { key, .. } => Some(key),
+            | StoreRequest::Collect { key, .. } => Some(key),
             _ => None,
         }
     }

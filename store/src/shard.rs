@@ -47,7 +47,7 @@ use crate::request::{StoreRequest, Token};
 use backlog::Backlog;
 use commit::Commits;
 pub use damage::RebuildProgress;
-use damage::{Doubts, Ending, Rebuilding};
+use damage::{Doubts, Ending, Reindexing};
 use feed::{Checkpointing, Feed};
 use hints::Hints;
 pub use hints::{HintStats, TargetHints};
@@ -86,7 +86,7 @@ pub(crate) struct Recovered {
     pub(crate) last_batch: u64,
     pub(crate) manifest_version: u64,
     pub(crate) unindexed: Unindexed,
-    pub(crate) refilling: bool,
+    pub(crate) rebuilding: bool,
     /// The shard was closed properly: nothing was replayed or verified.
     pub(crate) clean: bool,
     pub(crate) scrubbed_at_ms: u64,
@@ -119,7 +119,7 @@ pub struct Shard {
     segments: Segments,
     compaction: Compaction,
     space: Space,
-    rebuilding: Rebuilding,
+    reindexing: Reindexing,
     doubts: Doubts,
     read_errors: ReadErrors,
     scrub: Scrub,
@@ -131,7 +131,7 @@ pub struct Shard {
     index_bytes: u64,
     purge: purge::Purge,
     recent: recent::Recent,
-    refilling: bool,
+    rebuilding: bool,
     /// The newest sequence when this run began.
     before_run: u64,
     /// A request to end the rebuild, waiting for a sync.
@@ -197,7 +197,7 @@ impl Shard {
             segments: recovered.segments,
             compaction: Compaction::default(),
             space: Space::new(recovered.spares),
-            rebuilding: Rebuilding::No,
+            reindexing: Reindexing::No,
             doubts: Doubts::default(),
             read_errors: ReadErrors::default(),
             scrub,
@@ -211,7 +211,7 @@ impl Shard {
                 Stream::new(seed, "recent").next_u64(),
                 options.recent_bytes,
             ),
-            refilling: recovered.refilling,
+            rebuilding: recovered.rebuilding,
             before_run: recovered.next_sequence - 1,
             ending: None,
             life: Life::Open,
@@ -226,8 +226,8 @@ impl Shard {
             shard.index_is_behind();
             shard.advance_rebuild();
         }
-        if shard.refilling {
-            shard.events.push_back(StoreEvent::Refilling { run: shard.run });
+        if shard.rebuilding {
+            shard.events.push_back(StoreEvent::Rebuilding { run: shard.run });
         }
         shard
     }
@@ -296,12 +296,14 @@ impl Shard {
                 let page = self.recent.page(&request, is_copying);
                 self.events.push_back(StoreEvent::Recent { token, page });
             }
-            StoreRequest::BeginRefilling { .. } => self.begin_new_run(),
+            StoreRequest::BeginRebuilding { .. } => self.begin_new_run(),
             StoreRequest::Read { token, key } => self.read(token, slot, key),
             StoreRequest::Digest { token, key } => self.digest(token, slot, key),
             StoreRequest::Inspect { token, key } => self.inspect(token, slot, &key, true),
             StoreRequest::Remove { token, key } => self.remove(Some(token), slot, &key),
-            StoreRequest::Reclaim { token, key, what } => self.reclaim(token, slot, &key, &what),
+            StoreRequest::Collect { token, key, what } => {
+                self.collect_garbage(token, slot, &key, &what)
+            }
             StoreRequest::Tombstones { token, range } => self.list_tombstones(token, range),
             StoreRequest::Scan { token, range } => {
                 self.scans.push_back((token, Listing::Scan(range)));
@@ -313,7 +315,7 @@ impl Shard {
             StoreRequest::Records { token, range, fetch, ahead } => {
                 self.scans.push_back((token, Listing::Records(range, fetch, ahead)));
             }
-            StoreRequest::EndRefilling { token, run } => self.end_replica_rebuild(token, run),
+            StoreRequest::EndRebuilding { token, run } => self.end_replica_rebuild(token, run),
             StoreRequest::Roots { token, class, partitions } => {
                 self.answer_roots(token, class, partitions);
             }
@@ -344,8 +346,8 @@ impl Shard {
                 if result.is_err() {
                     self.index_is_damaged();
                 }
-                let refilling = self.refilling;
-                self.events.push_back(StoreEvent::Scanned { token, result, refilling });
+                let rebuilding = self.rebuilding;
+                self.events.push_back(StoreEvent::Scanned { token, result, rebuilding });
             }
             Finished::Contents { token, result } => {
                 self.scans_out -= 1;
@@ -461,7 +463,7 @@ impl Shard {
         if self.ending.is_some() {
             self.advance_replica_rebuild();
         }
-        if let Rebuilding::Wanted = self.rebuilding {
+        if let Reindexing::Wanted = self.reindexing {
             self.advance_rebuild();
         }
         if !self.hints.keys.is_empty() || self.hints.cursor.is_some() {
@@ -497,18 +499,18 @@ impl Shard {
     }
 
     /// Whether the index is being rebuilt, or about to be.
-    pub fn is_rebuilding(&self) -> bool {
-        !matches!(self.rebuilding, Rebuilding::No)
+    pub fn is_reindexing(&self) -> bool {
+        !matches!(self.reindexing, Reindexing::No)
     }
 
     /// Begins a new run after a loss: no earlier mark is trusted, and absent keys do not count towards a quorum.
     fn begin_new_run(&mut self) {
         self.recent.leave_out();
         (self.run, self.before_run) = (Run(self.runs.next_u64()), self.commits.newest);
-        if !std::mem::replace(&mut self.refilling, true) {
+        if !std::mem::replace(&mut self.rebuilding, true) {
             self.checkpoint.demand();
         }
-        self.events.push_back(StoreEvent::Refilling { run: self.run });
+        self.events.push_back(StoreEvent::Rebuilding { run: self.run });
     }
 }
 
@@ -609,7 +611,7 @@ pub struct ShardStats {
     /// Client writes are refused for lack of space.
     pub refuses_clients: bool,
     /// The shard is being rebuilt from the other replicas, so absent keys do not count towards a quorum.
-    pub refilling: bool,
+    pub rebuilding: bool,
     /// The index has no space: records that it lacks are kept in the table.
     pub index_full: bool,
     /// How often the index ran out of disk space.
@@ -627,7 +629,7 @@ pub struct ShardStats {
     /// The hints.
     pub hints: HintStats,
     /// The index is being rebuilt, or about to be.
-    pub rebuilding: bool,
+    pub reindexing: bool,
     /// Progress of the index rebuild.
     pub rebuild: RebuildProgress,
     /// A write or sync failed: the shard has stopped.
@@ -672,7 +674,7 @@ impl Shard {
             trees_digested: self.trees.questions.digested,
             disk_full: self.space.full,
             refuses_clients: self.refuses_clients(),
-            refilling: self.refilling,
+            rebuilding: self.rebuilding,
             index_full: self.feed.is_full(),
             index_refused: self.feed.refused,
             records_damaged: self.doubts.damaged,
@@ -681,7 +683,7 @@ impl Shard {
             records_unreadable: self.read_errors.keys.difference(&self.doubts.keys).count(),
             scrub: self.scrub_progress(),
             hints: self.hint_stats(),
-            rebuilding: self.is_rebuilding(),
+            reindexing: self.is_reindexing(),
             rebuild: self.rebuild_progress(),
             poisoned: self.life == Life::Poisoned,
             run: self.run,

@@ -373,18 +373,18 @@ impl Operator {
         Ok(Operator { client: connect(&consent.connection, output).await?, consent, output })
     }
 
-    /// Surveys the cluster and evaluates `judge` on the result. A pasted command can arrive before gossip has spread a join or a failure,
+    /// Surveys the cluster and evaluates `evaluate` on the result. A pasted command can arrive before gossip has spread a join or a failure,
     /// so a refusal that may be transient is retried for a while.
-    async fn judge<T>(
+    async fn evaluate<T>(
         &self,
-        judge: impl Fn(&Survey) -> Result<T, Refusal>,
+        evaluate: impl Fn(&Survey) -> Result<T, Refusal>,
     ) -> Outcome<(Survey, T)> {
         let (begun, mut last) = (Instant::now(), None);
         let timeout = self.consent.connection.timeout;
         loop {
             let survey = Survey::ask(&self.client).await?;
-            let refusal = match judge(&survey) {
-                Ok(judged) => return Ok((survey, judged)),
+            let refusal = match evaluate(&survey) {
+                Ok(evaluated) => return Ok((survey, evaluated)),
                 Err(refusal) => refusal,
             };
             let patience = timeout * refusal.timeouts_to_pass();

@@ -317,7 +317,7 @@ fn print_swarm(
     ))?;
     output.line(&format!(
         "{} garbage-collected; {} reappeared",
-        units::plural(report.reclaimed, "tombstone"),
+        units::plural(report.collected, "tombstone"),
         units::plural(report.resurrections(), "deleted value"),
     ))?;
     let columns =

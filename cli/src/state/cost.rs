@@ -182,7 +182,7 @@ impl Shares {
     fn flows(&self, survey: &Survey, metric: fn(&Load) -> u64) -> BTreeMap<NodeId, Flow> {
         let complete =
             self.0.iter().filter(|(_, share)| share.held > 0.0).filter_map(|(node, share)| {
-                let load = survey.loads.get(node).filter(|load| !load.is_refilling)?;
+                let load = survey.loads.get(node).filter(|load| !load.is_rebuilding)?;
                 Some((metric(load) as f64, share.held))
             });
         let (sum, held) = complete.fold((0.0, 0.0), |all, one| (all.0 + one.0, all.1 + one.1));
@@ -281,7 +281,7 @@ pub(crate) fn owned(layout: &Layout, node: NodeId) -> u64 {
 fn copies(survey: &Survey, target: &Layout, is_lost: impl Fn(NodeId) -> bool) -> Vec<Copies> {
     let layout = &survey.cluster.layout;
     let is_complete = |node: &NodeId| {
-        !is_lost(*node) && !survey.loads.get(node).is_some_and(|load| load.is_refilling)
+        !is_lost(*node) && !survey.loads.get(node).is_some_and(|load| load.is_rebuilding)
     };
     let of_class = |class: ReplicationClass| {
         let partitions = layout.partitions().partitions();

@@ -79,12 +79,12 @@ type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
     /// Classifies every partition by the connectivity of its owners, taking the worst of these replication classes.
-    fn judge(
+    fn evaluate(
         (layout, target): (&Layout, Option<&Layout>),
         classes: &[ReplicationClass],
         reachability: &Reachability,
     ) -> Partitions {
-        let mut judged = Partitions::default();
+        let mut evaluated = Partitions::default();
         for partition in layout.partitions().partitions() {
             let layouts = [layout].into_iter().chain(target);
             let rows = layouts.flat_map(|layout| {
@@ -96,17 +96,17 @@ impl Partitions {
             });
             let counts: Vec<(usize, usize)> = counts.collect();
             if counts.iter().all(|(reached, owners)| reached == owners) {
-                judged.healthy += 1;
+                evaluated.healthy += 1;
             } else if counts.iter().all(|(reached, owners)| *reached > owners / 2) {
-                judged.degraded += 1;
+                evaluated.degraded += 1;
             } else {
-                judged.below_quorum += 1;
-                if judged.first_below_quorum.len() < NAMED_PARTITIONS {
-                    judged.first_below_quorum.push(partition.0);
+                evaluated.below_quorum += 1;
+                if evaluated.first_below_quorum.len() < NAMED_PARTITIONS {
+                    evaluated.first_below_quorum.push(partition.0);
                 }
             }
         }
-        judged
+        evaluated
     }
 
     /// The exit code based only on the partitions, ignoring the problems of individual nodes.
@@ -190,10 +190,10 @@ impl Health {
                 answers.insert(id, status);
             }
         }
-        Health::judge(&topology, cluster, &lost, answers)
+        Health::evaluate(&topology, cluster, &lost, answers)
     }
 
-    fn judge(
+    fn evaluate(
         topology: &Topology,
         cluster: Option<Cluster>,
         lost: &[NodeId],
@@ -208,17 +208,17 @@ impl Health {
         let is_rebuilding =
             |node: &NodeId| matches!(answers.get(node), Some(Ok(it)) if it.node.refilling);
         let layouts = (layout, cluster.as_ref().and_then(Cluster::target));
-        let judge = |counts_rebuilding: bool| {
+        let evaluate = |counts_rebuilding: bool| {
             let mut reachability = Reachability::of(&answers);
             reachability
                 .taking
                 .retain(|node| !is_gone(node) && (counts_rebuilding || !is_rebuilding(node)));
-            Partitions::judge(layouts, &classes_in_use(layout, &topology.buckets), &reachability)
+            Partitions::evaluate(layouts, &classes_in_use(layout, &topology.buckets), &reachability)
         };
         // A node does not vote in `consensus` buckets until it is rebuilt.
         let mut partitions =
-            judge(!topology.buckets.keys().any(|bucket| topology.is_consensus(bucket)));
-        partitions.without_read_quorum = judge(false).below_quorum - partitions.below_quorum;
+            evaluate(!topology.buckets.keys().any(|bucket| topology.is_consensus(bucket)));
+        partitions.without_read_quorum = evaluate(false).below_quorum - partitions.below_quorum;
         let names = |nodes: Vec<NodeId>| {
             let mut names: Vec<String> = nodes.iter().map(|node| topology.name_of(*node)).collect();
             names.sort();
@@ -865,15 +865,15 @@ pub(crate) mod tests {
         for node in [1, 2] {
             status(&mut answers, node).peers.retain(|peer| peer.node != NodeId(3));
         }
-        let health = Health::judge(&topology, None, &[], answers);
+        let health = Health::evaluate(&topology, None, &[], answers);
         let owner = health.expected().find(|node| node.id == NodeId(3)).expect("it is listed");
         assert_eq!(owner.troubles, [Trouble::Down { seen_by: Vec::new() }]);
         assert_eq!(health.code(), ExitCode::Degraded);
     }
 
     /// The exit code, and the troubles of each node.
-    fn judged(answers: Answers) -> (ExitCode, Vec<Vec<&'static str>>) {
-        let health = Health::judge(&topology(), None, &[], answers);
+    fn evaluated(answers: Answers) -> (ExitCode, Vec<Vec<&'static str>>) {
+        let health = Health::evaluate(&topology(), None, &[], answers);
         let troubles = |node: &crate::state::health::NodeHealth| {
             node.troubles.iter().map(crate::state::health::Trouble::name).collect()
         };
@@ -882,16 +882,19 @@ pub(crate) mod tests {
 
     #[test]
     fn nodes_that_cannot_hear_each_other_are_below_quorum_although_we_reach_them_all() {
-        assert_eq!(judged(whole()), (ExitCode::Success, vec![vec![]; 3]));
+        assert_eq!(evaluated(whole()), (ExitCode::Success, vec![vec![]; 3]));
         let mut answers = whole();
         cut(&mut answers, 1, 2);
         // The third reaches both, so it can coordinate.
-        let one_cut = Health::judge(&topology(), None, &[], answers.clone());
+        let one_cut = Health::evaluate(&topology(), None, &[], answers.clone());
         assert_eq!((one_cut.code(), one_cut.partitions.healthy), (ExitCode::Degraded, 16));
         cut(&mut answers, 1, 3);
-        assert_eq!(Health::judge(&topology(), None, &[], answers.clone()).partitions.degraded, 16);
+        assert_eq!(
+            Health::evaluate(&topology(), None, &[], answers.clone()).partitions.degraded,
+            16
+        );
         cut(&mut answers, 2, 3);
-        assert_eq!(judged(answers), (ExitCode::BelowQuorum, vec![vec!["cut_off"]; 3]));
+        assert_eq!(evaluated(answers), (ExitCode::BelowQuorum, vec![vec!["cut_off"]; 3]));
     }
 
     #[test]
@@ -899,7 +902,7 @@ pub(crate) mod tests {
         let mut answers = whole();
         peer(&mut answers, 2, 1).is_ahead = true;
         assert_eq!(
-            judged(answers),
+            evaluated(answers),
             (ExitCode::Degraded, vec![vec![], vec!["catching_up"], vec![]])
         );
     }
@@ -909,12 +912,12 @@ pub(crate) mod tests {
         let mut answers = whole();
         silence(&mut answers, 2);
         silence(&mut answers, 3);
-        let health = Health::judge(&topology(), None, &[], answers.clone());
+        let health = Health::evaluate(&topology(), None, &[], answers.clone());
         assert_eq!((health.code(), health.partitions.healthy), (ExitCode::Degraded, 16));
-        assert_eq!(judged(answers.clone()).1, [vec![], vec!["no_answer"], vec!["no_answer"]]);
+        assert_eq!(evaluated(answers.clone()).1, [vec![], vec!["no_answer"], vec!["no_answer"]]);
         peer(&mut answers, 1, 2).up = false;
         peer(&mut answers, 1, 3).up = false;
-        let (code, troubles) = judged(answers);
+        let (code, troubles) = evaluated(answers);
         assert_eq!(
             (code, &troubles[1..]),
             (ExitCode::BelowQuorum, &[vec!["down"], vec!["down"]][..])
@@ -929,14 +932,18 @@ pub(crate) mod tests {
             peer(&mut answers, one, other).may_lack = true;
             peer(&mut answers, other, one).may_lack = true;
         }
-        assert_eq!(judged(answers.clone()).0, ExitCode::Success, "all were compared");
+        assert_eq!(evaluated(answers.clone()).0, ExitCode::Success, "all were compared");
         peer(&mut answers, 1, 2).uncompared = true;
         peer(&mut answers, 1, 3).uncompared = true;
         let behind = vec![vec!["catching_up"], vec![], vec![]];
-        assert_eq!(judged(answers.clone()), (ExitCode::Degraded, behind), "it was away from both");
+        assert_eq!(
+            evaluated(answers.clone()),
+            (ExitCode::Degraded, behind),
+            "it was away from both"
+        );
         peer(&mut answers, 1, 3).uncompared = false;
         status(&mut answers, 2).node.uptime_ms = 1_000;
-        assert_eq!(judged(answers).1, [vec![], vec!["catching_up"], vec![]], "it started last");
+        assert_eq!(evaluated(answers).1, [vec![], vec!["catching_up"], vec![]], "it started last");
     }
 
     #[test]
@@ -946,7 +953,7 @@ pub(crate) mod tests {
         let mut answers = whole();
         silence(&mut answers, 2);
         let health = |survey: &Survey| {
-            Health::judge(&topology(), Some(survey.cluster.clone()), &[], answers.clone())
+            Health::evaluate(&topology(), Some(survey.cluster.clone()), &[], answers.clone())
         };
         let lost = health(&survey);
         assert_eq!(
@@ -966,7 +973,7 @@ pub(crate) mod tests {
     fn a_voter_with_an_unlisted_store_is_named_and_takes_no_quorum_away() {
         let mut survey = survey(3, 0);
         member(&mut survey, 2).is_unlisted = true;
-        let health = Health::judge(&topology(), Some(survey.cluster), &[], whole());
+        let health = Health::evaluate(&topology(), Some(survey.cluster), &[], whole());
         assert_eq!(health.nodes[1].troubles, [Trouble::UnlistedVoter]);
         assert_eq!(health.code(), ExitCode::Success);
     }
@@ -975,9 +982,9 @@ pub(crate) mod tests {
     fn nodes_that_began_empty_have_nothing_to_catch_up_with() {
         let mut answers = whole();
         peer(&mut answers, 1, 3).uncompared = true;
-        assert_eq!(judged(answers.clone()).0, ExitCode::Success);
+        assert_eq!(evaluated(answers.clone()).0, ExitCode::Success);
         peer(&mut answers, 3, 1).may_lack = true;
-        assert_eq!(judged(answers).1, [vec!["catching_up"], vec![], vec![]]);
+        assert_eq!(evaluated(answers).1, [vec!["catching_up"], vec![], vec![]]);
     }
 
     #[test]
@@ -985,7 +992,7 @@ pub(crate) mod tests {
         let mut answers = whole();
         status(&mut answers, 2).node.refilling = true;
         let counts = |answers: &Answers| {
-            let partitions = Health::judge(&topology(), None, &[], answers.clone()).partitions;
+            let partitions = Health::evaluate(&topology(), None, &[], answers.clone()).partitions;
             (partitions.below_quorum, partitions.without_read_quorum)
         };
         assert_eq!(counts(&answers), (0, 0));
@@ -999,9 +1006,9 @@ pub(crate) mod tests {
         let mut answers = whole();
         let held = peer(&mut answers, 1, 3);
         (held.hinted_keys, held.hinted_ms) = (7, 900);
-        assert_eq!(judged(answers.clone()).0, ExitCode::Success);
+        assert_eq!(evaluated(answers.clone()).0, ExitCode::Success);
         peer(&mut answers, 1, 3).hinted_ms = 60_000;
-        assert_eq!(judged(answers).1, [vec![], vec![], vec!["not_handed_over"]]);
+        assert_eq!(evaluated(answers).1, [vec![], vec![], vec!["not_handed_over"]]);
     }
 
     #[test]
@@ -1012,7 +1019,7 @@ pub(crate) mod tests {
                 let figures = &mut status(&mut answers, node).node;
                 (figures.index_bytes, figures.index_limit_bytes) = (bytes, limit);
             }
-            let (code, troubles) = judged(answers);
+            let (code, troubles) = evaluated(answers);
             (code, troubles[0].clone())
         };
         assert_eq!(of(899, 1_000), (ExitCode::Success, vec![]));
@@ -1033,7 +1040,7 @@ pub(crate) mod tests {
             let mut answers = whole();
             let node = &mut status(&mut answers, 1).node;
             (node.disk, node.disk_fault) = (disk, Some(fault));
-            assert_eq!(judged(answers), (ExitCode::Degraded, vec![vec![kind], vec![], vec![]]));
+            assert_eq!(evaluated(answers), (ExitCode::Degraded, vec![vec![kind], vec![], vec![]]));
         }
     }
 
@@ -1042,17 +1049,17 @@ pub(crate) mod tests {
         let mut answers = whole();
         status(&mut answers, 2).node.clock_behind_ms = 3_600_000;
         let troubles = vec![vec![], vec!["clock_behind"], vec![]];
-        assert_eq!(judged(answers.clone()), (ExitCode::Success, troubles));
+        assert_eq!(evaluated(answers.clone()), (ExitCode::Success, troubles));
         status(&mut answers, 1).node.disk = DiskRoom::Low;
         let troubles = vec![vec!["disk_low"], vec!["clock_behind"], vec![]];
-        assert_eq!(judged(answers.clone()), (ExitCode::Degraded, troubles));
+        assert_eq!(evaluated(answers.clone()), (ExitCode::Degraded, troubles));
         status(&mut answers, 1).node.disk = DiskRoom::Full;
-        assert_eq!(judged(answers.clone()).0, ExitCode::Degraded);
+        assert_eq!(evaluated(answers.clone()).0, ExitCode::Degraded);
         status(&mut answers, 3).node.disk = DiskRoom::Full;
-        assert_eq!(judged(answers.clone()).0, ExitCode::BelowQuorum);
+        assert_eq!(evaluated(answers.clone()).0, ExitCode::BelowQuorum);
         status(&mut answers, 3).node.disk = DiskRoom::Enough;
         let (state, conflicts) = (CatalogState::Stalled, Vec::new());
         status(&mut answers, 3).catalog = Some(CatalogStatus { state, revision: 1, conflicts });
-        assert_eq!(judged(answers).0, ExitCode::BelowQuorum);
+        assert_eq!(evaluated(answers).0, ExitCode::BelowQuorum);
     }
 }

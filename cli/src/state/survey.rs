@@ -52,7 +52,7 @@ pub(crate) struct Load {
     /// The free space that fragments may not use; 0 if unknown.
     pub(crate) log_reserve_bytes: u64,
     /// Whether the node is being rebuilt after losing records.
-    pub(crate) is_refilling: bool,
+    pub(crate) is_rebuilding: bool,
     /// Its corrupt records that are not repaired yet.
     pub(crate) corrupt_records: u64,
     /// Whether its disk fails for another reason than a lack of room.
@@ -94,7 +94,7 @@ impl Load {
                 options.fit_to_disk(bytes as u64);
                 options.kept_free_bytes
             }),
-            is_refilling: status.refilling,
+            is_rebuilding: status.refilling,
             corrupt_records: done.corrupt_records,
             has_failing_disk: status
                 .disk_fault

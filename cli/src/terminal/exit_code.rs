@@ -15,7 +15,7 @@ pub(crate) enum ExitCode {
     Usage = 2,
     /// No node, or too few nodes, could be reached. Nothing was applied.
     Unavailable = 3,
-    /// The key has siblings but a single value was requested, or the context does not match.
+    /// The key has siblings but a single value was requested, the context does not match, or a condition has failed.
     Conflict = 4,
     /// The cluster rejected the request, or one side does not accept the other's certificate. Nothing was applied.
     Refused = 5,
@@ -121,7 +121,7 @@ impl ExitCode {
             ExitCode::NotFound => "not found",
             ExitCode::Usage => "wrong usage; nothing was sent",
             ExitCode::Unavailable => "unavailable; nothing was applied",
-            ExitCode::Conflict => "conflict: siblings, or a context that does not match",
+            ExitCode::Conflict => "conflict: siblings, a wrong context, or a failed condition",
             ExitCode::Refused => "refused; nothing was applied",
             ExitCode::Unknown => {
                 "outcome unknown, or applied on fewer nodes than asked (the operation id is printed)"

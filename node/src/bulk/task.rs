@@ -99,7 +99,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) to_engine: Option<Request>,
     /// A request for this machine itself.
     pub(crate) request: Option<Request>,
-    pub(crate) judge: Option<Question>,
+    pub(crate) look_up: Option<Question>,
     /// A child task to start and wait for.
     pub(crate) start: Option<Box<dyn Task>>,
     pub(crate) outcome: Option<Outcome>,
@@ -114,8 +114,8 @@ impl Turn<'_> {
     }
 
     /// Asks the engine for the state of an upload. A client is waiting, so the query is not rate-limited.
-    pub(crate) fn judge_now(&mut self, key: RecordKey, upload: Actor) -> Progress {
-        self.judge = Some(Question { key, upload, thoroughly: false, work: None });
+    pub(crate) fn look_up_upload(&mut self, key: RecordKey, upload: Actor) -> Progress {
+        self.look_up = Some(Question { key, upload, thoroughly: false, work: None });
         Progress::Waiting
     }
 

@@ -39,7 +39,7 @@ pub enum Effect {
     /// Submit a request to this shard's store. The store answers every request unless it is poisoned.
     Store(StoreRequest),
     /// Report the state of an upload.
-    Judged {
+    UploadVerdict {
         /// The number of the query.
         number: u64,
         /// The state of the upload.

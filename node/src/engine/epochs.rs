@@ -421,7 +421,8 @@ impl Engine {
         let is_whole = Planted::DoneSurvivesWipe.is_armed(self.options.planted);
         if lacks && !is_whole && !self.rebuild.will_rebuild() {
             // No machine waits for a reply: the store announces the rebuild with an event.
-            self.effects.push_back(Effect::Store(StoreRequest::BeginRefilling { token: Token(0) }));
+            self.effects
+                .push_back(Effect::Store(StoreRequest::BeginRebuilding { token: Token(0) }));
         }
     }
 
@@ -514,7 +515,7 @@ impl Engine {
         self.view = Arc::new(self.view.with_epoch(epoch.clone()));
         self.stats.epochs += 1;
         self.epochs.adopted_ns = Some(now.mono_ns);
-        if !Planted::ReclaimsAcross.is_armed(self.options.planted) {
+        if !Planted::GcAcrossEpochs.is_armed(self.options.planted) {
             self.tombstone_gc.promises.forget_watches();
         }
         self.rebuild_if_lacking();

@@ -7,7 +7,7 @@ use kvorum_ring::NodeId;
 use kvorum_store::StoreEvent;
 
 use crate::engine::cluster::view::ClusterView;
-use crate::engine::gc::upload_state::Judged;
+use crate::engine::gc::upload_state::UploadQuery;
 use crate::peer_message::PeerFrame;
 
 /// A client's connection, numbered by the runtime. Numbers are not reused within one run of the process.
@@ -76,8 +76,8 @@ pub enum Input {
     /// Sets the anti-entropy interval for replicas that are in sync, in milliseconds. 0 disables anti-entropy. Running exchanges still
     /// finish.
     ExchangeEvery(u64),
-    /// A query for the state of an upload. Answered by [`Effect::Judged`](crate::engine::Effect::Judged).
-    Judge(Judged),
+    /// A query for the state of an upload. Answered by [`Effect::UploadVerdict`](crate::engine::Effect::UploadVerdict).
+    LookUpUpload(UploadQuery),
     /// Delivers all hints, and then runs anti-entropy with all peers. Answered by
     /// [`Effect::FullySynced`](crate::engine::Effect::FullySynced) with this number, unless a later request replaces it.
     FullSync(u64),

@@ -16,13 +16,13 @@ pub struct EngineOptions {
     pub exchange_every_ms: u64,
     /// The memory for keys that other owners have missed. The default, 0, disables catch-up. A node uses [`limits::MISSED_KEYS_BYTES`].
     pub missed_keys_bytes: usize,
-    /// The interval between tombstone GC sweeps. The default, 0, disables them. A node uses [`limits::RECLAIM_EVERY_MS`].
-    pub reclaim_every_ms: u64,
-    /// The grace period after all owners hold a tombstone; [`limits::RECLAIM_REST_MS`] by default. It must cover a request and its retries,
+    /// The interval between tombstone GC sweeps. The default, 0, disables them. A node uses [`limits::GC_EVERY_MS`].
+    pub gc_every_ms: u64,
+    /// The grace period after all owners hold a tombstone; [`limits::GC_REST_MS`] by default. It must cover a request and its retries,
     /// so only a simulation with short requests may lower it.
-    pub reclaim_rest_ms: u64,
-    /// The maximum number of tombstones per GC round; [`limits::RECLAIM_PAGE`] by default.
-    pub reclaim_page: u32,
+    pub gc_rest_ms: u64,
+    /// The maximum number of tombstones per GC round; [`limits::GC_PAGE`] by default.
+    pub gc_page: u32,
     /// The maximum age of a forwarded write (`request/replay_guard.rs`); [`limits::STAMP_MS`] by default. Applies only with tombstone GC.
     pub stamp_ms: u64,
     /// The interval for polling a peer's clock. With the default, 0, only the local clock counts. A node uses
@@ -53,9 +53,9 @@ impl Default for EngineOptions {
             max_replica_tasks: limits::MAX_REPLICA_TASKS,
             exchange_every_ms: 0,
             missed_keys_bytes: 0,
-            reclaim_every_ms: 0,
-            reclaim_rest_ms: limits::RECLAIM_REST_MS,
-            reclaim_page: limits::RECLAIM_PAGE,
+            gc_every_ms: 0,
+            gc_rest_ms: limits::GC_REST_MS,
+            gc_page: limits::GC_PAGE,
             stamp_ms: limits::STAMP_MS,
             ask_clock_every_ms: 0,
             abandoned_every_ms: 0,

@@ -78,7 +78,7 @@ planted_bugs! {
     /// Bug 44: throttled background work loses the slot that it waits for, and starves.
     TurnLost = "44-turn-lost",
     /// Bug 45: a rebuild ends after reading only one of the other owners.
-    RefilledByOne = "45-refilled-by-one",
+    RebuiltByOne = "45-refilled-by-one",
     /// Bug 61: a retry whose first attempt was not found gets a new operation id. So an increment counts twice, and a put appears twice
     /// (bug 56).
     CountsTwice = "61-counts-twice",
@@ -91,7 +91,7 @@ planted_bugs! {
     /// Bug 80: fragments are removed when a single owner reports their value as replaced.
     OneWordDrops = "80-one-word-drops",
     /// Bug 81: an upload lookup trusts an owner that is being rebuilt.
-    RefillingCounts = "81-refilling-counts",
+    RebuildingCounts = "81-refilling-counts",
     /// Bug 82: an upload lookup does not read the owners again after the fallbacks, and misses a hint in transit.
     OwnersFirst = "82-owners-first",
     /// Bug 83: an upload lookup counts the reply of a node that has since disconnected.
@@ -133,7 +133,7 @@ planted_bugs! {
     /// Bug 105: a hint for a former owner is dropped instead of being sent to the current owners.
     DropsForeignHints = "105-drop-foreign-hints",
     /// Bug 106: tombstone GC ignores layout changes.
-    ReclaimsAcross = "106-reclaim-across",
+    GcAcrossEpochs = "106-reclaim-across",
     /// Bug 107: a voter counts although it has lost its disk.
     WipedVotes = "107-wiped-votes",
     /// Bug 108: a wiped node considers its data complete under a layout that it has not copied data for.
@@ -145,7 +145,7 @@ planted_bugs! {
     /// Bug 111: only new owners copy data, even if the replica set shrinks.
     GainersOnly = "111-gainers-only",
     /// Bug 112: a rebuild skips former owners that still have records to hand over.
-    RefillsOwnRow = "112-refill-own-row",
+    RebuildSkipsFormerOwners = "112-refill-own-row",
     /// Bug 113: a layout change starts before all nodes have finished the previous one.
     ChangesEarly = "113-change-early",
     /// Bug 114: the cluster switches to a layout that has too few owners left.
@@ -177,7 +177,7 @@ planted_bugs! {
     /// Bug 138: a node that lost its watch in a restart tells a tombstone GC round that the watch was undisturbed.
     MissingWatchIsQuiet = "138-missing-watch-is-quiet",
     /// Bug 139: a strict get counts the record of an owner that is being rebuilt.
-    StrictCountsRefilling = "139-strict-counts-refilling",
+    StrictCountsRebuilding = "139-strict-counts-refilling",
     /// Bug 140: hint delivery ends after one pass without failures, and misses hints that were stored meanwhile.
     SingleHintPass = "140-single-hint-pass",
     /// Bug 141: a get in a session treats a peer's unsynced record as durable.
@@ -197,7 +197,7 @@ planted_bugs! {
     /// Bug 148: a node keeps the first fence for each process, and later tombstone GC rounds do not advance it.
     FenceNotAdvanced = "148-fence-not-advanced",
     /// Bug 149: a copy or rebuild skips a record that its own store has refused for the moment.
-    RefillSkipsRefused = "149-refill-skips-refused",
+    RebuildSkipsRefused = "149-refill-skips-refused",
     /// Bug 150: a proposer counts a late promise as an acceptance of its proposal.
     PromiseCountsAsAccept = "150-promise-counts-as-accept",
     /// Bug 151: a former owner reports its handover as complete although some records have failed.
@@ -261,7 +261,7 @@ planted_bugs! {
     /// Bug 199: a get hides an expired value without deleting it by consensus.
     ExpiryUnwritten = "199-expiry-unwritten",
     /// Bug 200: fragments are removed when a majority holds a state without them, chosen or not.
-    JudgedByMajority = "200-judged-by-majority",
+    UploadStateByMajority = "200-judged-by-majority",
     /// Bug 201: finishing an upload ignores the bucket's versioning.
     UploadUnversioned = "201-upload-unversioned",
     /// Bug 202: fragment GC keeps only the current version of a key.
@@ -511,8 +511,8 @@ impl Edge {
 
     fn enter_store_event(&mut self, event: &mut StoreEvent) {
         match event {
-            StoreEvent::Refilling { .. } => self.is_rebuilding = true,
-            StoreEvent::Refilled { is_over: true, .. } => self.is_rebuilding = false,
+            StoreEvent::Rebuilding { .. } => self.is_rebuilding = true,
+            StoreEvent::Rebuilt { is_over: true, .. } => self.is_rebuilding = false,
             StoreEvent::Voted { abstains, .. } if self.has(Planted::CorruptOwnerVotes) => {
                 *abstains &= self.is_rebuilding;
             }

@@ -80,7 +80,7 @@ impl Reply {
         match self {
             Reply::Fetched { .. } => PeerMessage::Fetched {
                 outcome: FetchOutcome::Refused { reason },
-                refilling: false,
+                rebuilding: false,
                 handovers: 0,
                 synced: false,
                 transient: false,
@@ -403,7 +403,7 @@ impl Machine for Replica {
                 if (abstains || !turn.may_vote())
                     && !Planted::RebuildingVotes.is_armed(turn.planted) =>
             {
-                reply.refused(ReplicaRefusal::Refilling)
+                reply.refused(ReplicaRefusal::Rebuilding)
             }
             (Reply::Accepted { round }, StoreEvent::Voted { set, .. })
                 if Planted::PromiseBeforeSync.is_armed(turn.planted)
@@ -427,31 +427,31 @@ impl Machine for Replica {
                 turn.hinted(&self.targets);
                 reply.written(ReplicateOutcome::Durable)
             }
-            (Reply::Fetched { hinted }, StoreEvent::Read { result, refilling, synced, .. }) => {
+            (Reply::Fetched { hinted }, StoreEvent::Read { result, rebuilding, synced, .. }) => {
                 self.synced &= synced;
                 let transient = result.as_ref().is_err_and(|error| *error != ReadError::Damaged);
                 let Some(outcome) = self.gather(turn, result) else { return Progress::Waiting };
                 let handovers = if hinted { turn.peers.own_handovers() } else { 0 };
                 PeerMessage::Fetched {
                     outcome,
-                    refilling,
+                    rebuilding,
                     handovers,
                     synced: self.synced,
                     transient,
                 }
             }
-            (Reply::Fetched { .. }, StoreEvent::Digest { result, refilling, synced, .. }) => {
+            (Reply::Fetched { .. }, StoreEvent::Digest { result, rebuilding, synced, .. }) => {
                 let transient = result.is_err_and(|error| error != ReadError::Damaged);
                 let outcome = match result {
                     Ok(Some(digest)) => FetchOutcome::Digest { digest },
                     Ok(None) => FetchOutcome::Absent,
                     Err(_) => FetchOutcome::Damaged,
                 };
-                let refilling = refilling || self.fenced.is_some() && !turn.may_vote();
-                PeerMessage::Fetched { outcome, refilling, handovers: 0, synced, transient }
+                let rebuilding = rebuilding || self.fenced.is_some() && !turn.may_vote();
+                PeerMessage::Fetched { outcome, rebuilding, handovers: 0, synced, transient }
             }
-            (Reply::Scanned { scan }, StoreEvent::Scanned { result, refilling, .. }) => {
-                PeerMessage::Scanned { scan, outcome: scan_outcome(result, refilling) }
+            (Reply::Scanned { scan }, StoreEvent::Scanned { result, rebuilding, .. }) => {
+                PeerMessage::Scanned { scan, outcome: scan_outcome(result, rebuilding) }
             }
             (reply, StoreEvent::Refused { reason, .. }) => reply.refused(refusal_of(reason)),
             // The node is stopping. The coordinator learns that from the closed connection.
@@ -491,9 +491,9 @@ pub(crate) fn store_range(range: PeerScan) -> ScanRange {
 }
 
 /// Converts the store's scan result for the peer protocol.
-pub(crate) fn scan_outcome(result: Result<ScanPage, ReadError>, refilling: bool) -> ScanOutcome {
+pub(crate) fn scan_outcome(result: Result<ScanPage, ReadError>, rebuilding: bool) -> ScanOutcome {
     match result {
-        Ok(_) if refilling => ScanOutcome::Refused { reason: ReplicaRefusal::Refilling },
+        Ok(_) if rebuilding => ScanOutcome::Refused { reason: ReplicaRefusal::Rebuilding },
         Ok(page) => {
             let entry = |scanned: ScannedKey| PeerEntry {
                 key: scanned.key,
@@ -563,7 +563,7 @@ pub(crate) fn cause_of(refusal: ReplicaRefusal) -> OwnerCause {
         | ReplicaRefusal::Outdated => OwnerCause::WrongLayout,
         ReplicaRefusal::Late => OwnerCause::TimedOut,
         ReplicaRefusal::Stopping => OwnerCause::Stopping,
-        ReplicaRefusal::Refilling => OwnerCause::Refilling,
+        ReplicaRefusal::Rebuilding => OwnerCause::Refilling,
         ReplicaRefusal::Oversized => OwnerCause::Oversized,
         ReplicaRefusal::Other(reason) => OwnerCause::Other(reason),
     }

@@ -18,9 +18,9 @@ use kvorum_protocol::{
 use kvorum_ring::{ClassId, Layout, LayoutInput, Member, NodeId, PartitionCount, PartitionId};
 
 use super::{
-    FetchOutcome, OfferedPage, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage, PeerScan,
-    PositionReport, ReclaimAnswer, ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome,
-    Settled, Tombstone,
+    FetchOutcome, GcAnswer, GcStep, OfferedPage, PeerEntry, PeerFrame, PeerHold, PeerMessage,
+    PeerPage, PeerScan, PositionReport, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled,
+    Tombstone,
 };
 use crate::catalog::{self, Catalog, Edit, Position, TokenEntry, Update};
 use crate::epoch::{
@@ -48,7 +48,7 @@ fn set() -> EncodedSet {
     EncodedSet::new(&minted.unwrap().set)
 }
 
-fn testimony() -> Testimony {
+fn replica_report() -> Testimony {
     let minted = Happened::Minted {
         dot: Dot::new(Actor(7), 1),
         operation: OperationId(9),
@@ -87,13 +87,13 @@ fn explaining() -> Vec<PeerFrame> {
     let reason = ReplicaRefusal::Late;
     vec![
         frame(11, PeerMessage::Explain { key: record_key(), deadline_ms: 5 }),
-        frame(11, PeerMessage::Explained { testimony: Box::new(testimony()) }),
+        frame(11, PeerMessage::Explained { replica_report: Box::new(replica_report()) }),
         frame(11, PeerMessage::NotExplained { reason }),
     ]
 }
 
 /// The messages of a tombstone GC round.
-fn reclaiming() -> Vec<PeerFrame> {
+fn collecting() -> Vec<PeerFrame> {
     let (class, partition) = (ClassId(0), PartitionId(5));
     let settled = Settled { node: NodeId(7), first: 1 << 43, before: 99 };
     let tombstones = vec![Tombstone {
@@ -102,27 +102,27 @@ fn reclaiming() -> Vec<PeerFrame> {
         spent: vec![Dot::new(Actor(7), 3)],
     }];
     let steps = [
-        ReclaimStep::Watch { class, partition, others: vec![7, u64::MAX] },
-        ReclaimStep::Settle,
-        ReclaimStep::Fence {
+        GcStep::Watch { class, partition, others: vec![7, u64::MAX] },
+        GcStep::Settle,
+        GcStep::Fence {
             class,
             partition,
             settled: vec![settled.clone()],
             floor: Default::default(),
         },
-        ReclaimStep::Drop { class, partition, tombstones },
+        GcStep::Drop { class, partition, tombstones },
     ];
     let answers = [
-        ReclaimAnswer::Watching { wall_ms: 9 },
-        ReclaimAnswer::Holds { targets: vec![NodeId(7)] },
-        ReclaimAnswer::Settled(settled),
-        ReclaimAnswer::Fenced { is_quiet: true },
-        ReclaimAnswer::Dropped { count: 3 },
-        ReclaimAnswer::Refused { reason: ReplicaRefusal::Stopping },
+        GcAnswer::Watching { wall_ms: 9 },
+        GcAnswer::Holds { targets: vec![NodeId(7)] },
+        GcAnswer::Settled(settled),
+        GcAnswer::Fenced { is_quiet: true },
+        GcAnswer::Dropped { count: 3 },
+        GcAnswer::Refused { reason: ReplicaRefusal::Stopping },
     ];
-    let steps = steps.map(|step| frame(12, PeerMessage::Reclaim { step: Box::new(step) }));
+    let steps = steps.map(|step| frame(12, PeerMessage::Collect { step: Box::new(step) }));
     let answers =
-        answers.map(|answer| frame(12, PeerMessage::Reclaimed { answer: Box::new(answer) }));
+        answers.map(|answer| frame(12, PeerMessage::Collected { answer: Box::new(answer) }));
     steps.into_iter().chain(answers).collect()
 }
 
@@ -255,8 +255,11 @@ fn replicated(token: u64, outcome: ReplicateOutcome, held_for: u8) -> PeerFrame 
     frame(token, PeerMessage::Replicated { outcome, held_for })
 }
 
-fn fetched(outcome: FetchOutcome, refilling: bool, handovers: u64) -> PeerFrame {
-    frame(4, PeerMessage::Fetched { outcome, refilling, handovers, synced: true, transient: false })
+fn fetched(outcome: FetchOutcome, rebuilding: bool, handovers: u64) -> PeerFrame {
+    frame(
+        4,
+        PeerMessage::Fetched { outcome, rebuilding, handovers, synced: true, transient: false },
+    )
 }
 
 fn range() -> PeerScan {
@@ -345,7 +348,7 @@ fn every_kind() -> Vec<PeerFrame> {
         frame(9, PeerMessage::Clock { wall_ms: 1_800_000_000_000 }),
     ];
     kinds.extend(explaining());
-    kinds.extend(reclaiming());
+    kinds.extend(collecting());
     kinds.push(frame(9, PeerMessage::Prune { key: record_key() }));
     kinds.extend(changing());
     kinds.extend(voting());
@@ -392,7 +395,7 @@ fn messages_have_the_bytes_of_the_first_release() {
                 | PeerMessage::Scanned { outcome: ScanOutcome::Page(_), .. }
                 | PeerMessage::Epoch { catalog: None, .. }
                 | PeerMessage::Voted { has_taken: false, .. }
-        ) || matches!(&frame.message, PeerMessage::Reclaim { step } if matches!(**step, ReclaimStep::Fence { .. }));
+        ) || matches!(&frame.message, PeerMessage::Collect { step } if matches!(**step, GcStep::Fence { .. }));
         if let PeerMessage::Fetched { .. } = frame.message {
             // `transient` was appended: the array is longer by one `false`.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
@@ -462,10 +465,10 @@ fn fields_of_a_later_version_are_skipped() {
     let message = frame(9, PeerMessage::Replicated { outcome, held_for: 0 });
     assert_eq!(decode::<PeerFrame>(earlier), Ok(message));
     let earlier = Bytes::from_static(&[0x94, 4, 9, 0x91, 2, 0xc2]);
-    let (outcome, refilling) = (FetchOutcome::Absent, false);
+    let (outcome, rebuilding) = (FetchOutcome::Absent, false);
     let message = frame(
         9,
-        PeerMessage::Fetched { outcome, refilling, handovers: 0, synced: false, transient: false },
+        PeerMessage::Fetched { outcome, rebuilding, handovers: 0, synced: false, transient: false },
     );
     assert_eq!(decode::<PeerFrame>(earlier), Ok(message));
     let reason = Bytes::from_static(&[0x93, 2, 9, 0x92, 2, 0x92, 99, 1]);

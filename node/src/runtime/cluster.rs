@@ -62,7 +62,7 @@ pub(crate) enum ClusterOutput {
     /// The epoch passed to [`Cluster::note_kept`] is durable in both files.
     Kept,
     /// The result of [`Cluster::has_config_mismatch`] has changed for this peer.
-    Judged(NodeId),
+    UploadQuery(NodeId),
     /// Start accepting clients.
     Serves,
     /// Stop the node: the initial layout that it has just derived differs from the majority's.
@@ -201,7 +201,7 @@ impl Cluster {
 
     /// Handles a peer's message about cluster metadata.
     pub(crate) fn message(&mut self, from: NodeId, message: FactsMessage) {
-        self.judge(from, &message);
+        self.look_up(from, &message);
         if let Some(message) = self.filter(from, message) {
             let message = self.without_obsolete(message);
             self.facts.handle(from, message);

@@ -234,8 +234,8 @@ impl Driver {
             BulkEffect::Reply { client, request_id, response } => {
                 return self.clients.answer(now, ClientNumber(client.0), request_id, &response);
             }
-            BulkEffect::Judge(judged) => {
-                return self.parts.engine.handle(now, Input::Judge(judged));
+            BulkEffect::LookUpUpload(query) => {
+                return self.parts.engine.handle(now, Input::LookUpUpload(query));
             }
             BulkEffect::FullSync(number) => {
                 return self.parts.engine.handle(now, Input::FullSync(number));
@@ -463,7 +463,7 @@ impl Driver {
                 let store = self.parts.shard.stats();
                 self.peers.note_may_lack(
                     node,
-                    store.keys > 0 || store.index_backlog > 0 || store.rebuilding,
+                    store.keys > 0 || store.index_backlog > 0 || store.reindexing,
                 );
                 Input::PeerUp { node }
             }
@@ -605,8 +605,8 @@ impl Driver {
             Effect::Reply { client, request_id, response } => {
                 self.answer(now, (ClientNumber(client.0), request_id), response);
             }
-            Effect::Judged { number, verdict } => {
-                self.parts.bulk.reply(BulkInput::Judged { task: number, verdict });
+            Effect::UploadVerdict { number, verdict } => {
+                self.parts.bulk.reply(BulkInput::UploadVerdict { task: number, verdict });
             }
             Effect::FullySynced(number) => self.parts.bulk.reply(BulkInput::FullySynced(number)),
             Effect::Send { to, frame } => self.send(now, to, &frame),
@@ -645,14 +645,14 @@ impl Driver {
             }
             StoreEvent::Poisoned { reason } => self.fail(RunError::Poisoned(*reason)),
             StoreEvent::Damage(notice) => log_damage(notice),
-            StoreEvent::Refilling { .. } => {
+            StoreEvent::Rebuilding { .. } => {
                 tracing::info!(
                     "rebuild started: fetching this node's records from the other replicas"
                 );
                 self.parts.meters.fragments.note_lost_records();
                 self.parts.bulk.reply(BulkInput::RecordsLost);
             }
-            StoreEvent::Refilled { is_over: true, .. } => {
+            StoreEvent::Rebuilt { is_over: true, .. } => {
                 tracing::info!("rebuild finished: all other replicas have sent their records");
             }
             StoreEvent::Closed => self.store_closed(),
@@ -716,7 +716,7 @@ impl Driver {
             }
             ClusterOutput::Save(content) => self.parts.saver.save(content),
             ClusterOutput::Kept => self.parts.engine.handle(now, Input::Kept),
-            ClusterOutput::Judged(peer) => self.report_peer_state(now, peer),
+            ClusterOutput::UploadQuery(peer) => self.report_peer_state(now, peer),
             ClusterOutput::Serves if self.is_gone() => {}
             ClusterOutput::Serves => self.parts.serves.send_modify(|serves| *serves = true),
             ClusterOutput::Outvoted if self.failed.is_some() => {}

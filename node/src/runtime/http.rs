@@ -375,10 +375,10 @@ mod tests {
 
     #[test]
     fn a_node_is_ready_while_it_reaches_quorums_for_most_partitions() {
-        let told = |below_quorum: u32, refilling, is_stopping| {
+        let told = |below_quorum: u32, rebuilding, is_stopping| {
             let mut snapshot = Snapshot::sample();
             snapshot.quorums = Quorums { reached: 64 - below_quorum, partitions: 64 };
-            (snapshot.node.refilling, snapshot.is_stopping) = (refilling, is_stopping);
+            (snapshot.node.refilling, snapshot.is_stopping) = (rebuilding, is_stopping);
             readiness(&snapshot)
         };
         assert!(told(0, false, false).is_ok_and(|reason| reason.contains("64 of 64")));

@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(crate) use kvorum_protocol::exposition::{CONTENT_TYPE, Exposition, Kind};
 pub(crate) use large_values::{FragmentCounts, LargeValues};
 pub(crate) use render::expose;
-pub(crate) use requests::{Operation, RequestCounts};
+pub(crate) use requests::RequestCounts;
 pub(crate) use timed_files::{SyncTimes, TimedFiles};
 
 use kvorum_protocol::message::CertificateErrors;

@@ -28,8 +28,8 @@ use crate::config::{Config, StoreConfig};
 use crate::engine::{ClusterView, Engine, EngineOptions, PaceOptions};
 use crate::epoch::Kept;
 use crate::limits::{
-    ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, MISSED_KEYS_BYTES,
-    READ_ALL_EVERY_MS, RECLAIM_EVERY_MS, STEP_BYTES, STREAM_AFTER_RECORDS,
+    ABANDONED_EVERY_MS, ASK_CLOCK_EVERY_MS, EXCHANGE_EVERY_MS, GC_EVERY_MS, MISSED_KEYS_BYTES,
+    READ_ALL_EVERY_MS, STEP_BYTES, STREAM_AFTER_RECORDS,
 };
 use crate::runtime::bulk::{BulkParts, BulkReport, BulkThread};
 use crate::runtime::clock::Clock;
@@ -224,7 +224,7 @@ fn engine(directory: &Directory, config: &Config, cluster: &Cluster, kept: Kept)
     let options = EngineOptions {
         pace: PaceOptions { least_per_s, ..PaceOptions::default() },
         exchange_every_ms: EXCHANGE_EVERY_MS,
-        reclaim_every_ms: RECLAIM_EVERY_MS,
+        gc_every_ms: GC_EVERY_MS,
         abandoned_every_ms: ABANDONED_EVERY_MS,
         ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
         missed_keys_bytes: MISSED_KEYS_BYTES,
@@ -390,7 +390,7 @@ fn start_bulk(
 ) -> Result<(BulkThread, BulkHandle, Disks), RunError> {
     let [log, index] = [&config.paths.log, &config.paths.index].map(|path| directory.path(path));
     let path = log.join(set_aside::FRAGMENTS);
-    let new_disk = NewDiskMark::open(directory, &path, shard.is_refilling())?;
+    let new_disk = NewDiskMark::open(directory, &path, shard.is_rebuilding())?;
     let files = Arc::new(FaultInjected(DiskFiles::new(&path).map_err(OpenError::from)?));
     let held = open_fragments(&*files).map_err(OpenError::from)?;
     tracing::info!(fragments = held.len(), "opened the fragments of large values");

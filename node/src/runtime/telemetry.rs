@@ -23,7 +23,7 @@ pub(crate) fn request_span(
         "request",
         client = client.0,
         request_id,
-        kind = kind(request),
+        kind = request.name(),
         operation = Empty,
         bucket = Empty,
         partition = Empty,
@@ -40,7 +40,7 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
                 "forwarded",
                 %peer,
                 hops,
-                kind = kind(request),
+                kind = request.name(),
                 operation = Empty,
                 bucket = Empty,
                 partition = Empty
@@ -68,7 +68,7 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         PeerMessage::Explain { key, .. } => {
             tracing::trace_span!("explain", %peer, bucket = %key.bucket, partition = key.partition.0)
         }
-        PeerMessage::Reclaim { step, .. } => tracing::trace_span!("reclaim", %peer, ?step),
+        PeerMessage::Collect { step, .. } => tracing::trace_span!("reclaim", %peer, ?step),
         PeerMessage::Prune { key } => {
             tracing::trace_span!("prune", %peer, bucket = %key.bucket, partition = key.partition.0)
         }
@@ -95,7 +95,7 @@ pub(crate) fn peer_span(peer: NodeId, message: &PeerMessage, partitions: Partiti
         | PeerMessage::Delivered { .. }
         | PeerMessage::Fetched { .. }
         | PeerMessage::Explained { .. }
-        | PeerMessage::Reclaimed { .. }
+        | PeerMessage::Collected { .. }
         | PeerMessage::NotExplained { .. }
         | PeerMessage::Forwarded { .. }
         | PeerMessage::Stamped { .. }
@@ -123,63 +123,5 @@ fn describe(span: &Span, request: &Request, partitions: PartitionCount) {
         let hash = KeyHash::of(bucket.as_bytes(), key.as_bytes());
         span.record("bucket", display(bucket));
         span.record("partition", partitions.partition_of(hash).0);
-    }
-}
-
-fn kind(request: &Request) -> &'static str {
-    match request {
-        Request::InSession { request, .. } => kind(request),
-        Request::Put(_) => "put",
-        Request::Get(_) => "get",
-        Request::GetStored(_) => "get stored",
-        Request::Delete(_) => "delete",
-        Request::List(_) => "list",
-        Request::BatchPut(_) => "batch put",
-        Request::BatchGet(_) => "batch get",
-        Request::Update(_) => "update",
-        Request::Topology(_) => "topology",
-        Request::Status(_) => "status",
-        Request::Diag(_) => "diag",
-        Request::Repair(_) => "repair",
-        Request::Hints(_) => "hints",
-        Request::Tasks(_) | Request::TasksFloor { .. } => "tasks",
-        Request::Tombstones(_) => "tombstones",
-        Request::Why(_) => "why",
-        Request::Cluster(_) => "cluster",
-        Request::Change(_) => "change",
-        Request::Conflicts(_) => "conflicts",
-        Request::BeginUpload(_) => "begin upload",
-        Request::PlacePart(_) => "place part",
-        Request::PutPiece(_) => "put piece",
-        Request::SealPart(_) => "seal part",
-        Request::UploadedParts(_) => "uploaded parts",
-        Request::FinishUpload(_) => "finish upload",
-        Request::AbortUpload(_) => "abort upload",
-        Request::GetRange(_) => "get range",
-        Request::Uploads(_) => "uploads",
-        Request::TakeParts(_) => "take parts",
-        Request::PutFragment(_) => "put fragment",
-        Request::LocatePart(_) => "locate part",
-        Request::AtRisk(_) => "at risk",
-        Request::DiscardParts(_) => "discard parts",
-        Request::BucketCreate(_) => "bucket create",
-        Request::BucketSet(_) => "bucket set",
-        Request::GetVersions(_) => "get versions",
-        Request::ListVersions(_) => "list versions",
-        Request::ListDigests(_) => "list digests",
-        Request::GetState(_) => "get state",
-        Request::BatchGetState(_) => "batch get state",
-        Request::RecentKeys(_) => "recent keys",
-        Request::EditVersion(_) => "edit version",
-        Request::BucketDelete(_) => "bucket delete",
-        Request::BucketVacancy { .. } => "bucket vacancy",
-        Request::GatewayTokens(_) => "gateway tokens",
-        Request::BucketShow(_) => "bucket show",
-        Request::BucketList(_) => "bucket list",
-        Request::LocalList { .. } => "local list",
-        Request::TokenCreate(_) => "token create",
-        Request::TokenList(_) => "token list",
-        Request::TokenRevoke(_) => "token revoke",
-        Request::CertificateRevoke(_) => "certificate revoke",
     }
 }

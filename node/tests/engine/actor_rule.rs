@@ -88,7 +88,7 @@ struct Minting {
     victim: usize,
     /// The lost record may be a write's only copy, so durability is not checked.
     spares_copies: bool,
-    judged: BTreeMap<Situation, Option<String>>,
+    evaluated: BTreeMap<Situation, Option<String>>,
 }
 
 impl Minting {
@@ -135,7 +135,7 @@ impl Minting {
         }
     }
 
-    fn judge(&self, orders: &Orders, world: &World<Course>, acked: &[usize]) -> Option<String> {
+    fn evaluate(&self, orders: &Orders, world: &World<Course>, acked: &[usize]) -> Option<String> {
         let shadows = &world.notes.shadows;
         let mut durable = VersionSet::empty();
         for node in &self.nodes {
@@ -243,11 +243,11 @@ impl Scope for Minting {
         let is_acked = |request: &usize| world.answer(*request) == Some(Answer::Applied);
         let acked: Vec<usize> = (0..OLD).filter(is_acked).collect();
         let place = (orders.all_held(world), shadows.clone(), acked);
-        if !self.judged.contains_key(&place) {
-            let verdict = self.judge(orders, world, &place.2);
-            self.judged.insert(place.clone(), verdict);
+        if !self.evaluated.contains_key(&place) {
+            let verdict = self.evaluate(orders, world, &place.2);
+            self.evaluated.insert(place.clone(), verdict);
         }
-        self.judged[&place].clone()
+        self.evaluated[&place].clone()
     }
 }
 
@@ -312,8 +312,9 @@ fn explore_victim(
         }
     }
     let spares_copies = has_fallback && fault == Fault::Loss;
-    let judged = BTreeMap::new();
-    let mut minting = Minting { nodes: places, owners, operations, victim, spares_copies, judged };
+    let evaluated = BTreeMap::new();
+    let mut minting =
+        Minting { nodes: places, owners, operations, victim, spares_copies, evaluated };
     visit(&mut minting, &mut orders, world)
 }
 

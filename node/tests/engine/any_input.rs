@@ -11,8 +11,8 @@ use kvorum_antientropy::stream::{LogPosition, LogRange, PartitionSet};
 use kvorum_antientropy::{Answer, LEAVES, Question, Refusal, Sum};
 use kvorum_node::engine::{ClientId, Effect, Engine, EngineOptions, Input, Now};
 use kvorum_node::peer_message::{
-    FetchOutcome, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage, PeerScan, ReclaimAnswer,
-    ReclaimStep, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled, Tombstone,
+    FetchOutcome, GcAnswer, GcStep, PeerEntry, PeerFrame, PeerHold, PeerMessage, PeerPage,
+    PeerScan, ReplicaRefusal, ReplicateOutcome, ScanOutcome, Settled, Tombstone,
 };
 use kvorum_protocol::mergeable::{self, Operation};
 use kvorum_protocol::message::{
@@ -102,8 +102,8 @@ impl World {
             max_requests: 40,
             max_replica_tasks: 20,
             exchange_every_ms: 2_000,
-            reclaim_every_ms: 1_000,
-            reclaim_rest_ms: 500,
+            gc_every_ms: 1_000,
+            gc_rest_ms: 500,
             missed_keys_bytes: 1_000,
             stream_after_records: 1,
             read_all_every_ms: seed % 2 * 60_000,
@@ -143,7 +143,7 @@ impl World {
                     self.tokens.extend(is_question(&message).then_some(token));
                 }
                 Effect::Store(request) => self.store.push_back(request),
-                Effect::KeepUp(_) | Effect::FullySynced(_) | Effect::Judged { .. } => {}
+                Effect::KeepUp(_) | Effect::FullySynced(_) | Effect::UploadVerdict { .. } => {}
                 Effect::Keep(_) | Effect::Adopted(_) | Effect::Catalog(_) => {
                     unreachable!("nobody speaks of epochs")
                 }
@@ -382,7 +382,7 @@ impl World {
             ReplicaRefusal::Overloaded { retry_after_ms: 1 },
             ReplicaRefusal::DiskFull,
             ReplicaRefusal::NotAnOwner,
-            ReplicaRefusal::Refilling,
+            ReplicaRefusal::Rebuilding,
             ReplicaRefusal::Other(77),
         ])
     }
@@ -408,8 +408,14 @@ impl World {
         let refused = FetchOutcome::Refused { reason };
         let (absent, damaged) = (FetchOutcome::Absent, FetchOutcome::Damaged);
         let outcome = self.dice.pick(&[held, digest, refused, absent, damaged]);
-        let (refilling, handovers) = (self.dice.one_in(3), self.dice.below(3));
-        PeerMessage::Fetched { outcome, refilling, handovers, synced: refilling, transient: false }
+        let (rebuilding, handovers) = (self.dice.one_in(3), self.dice.below(3));
+        PeerMessage::Fetched {
+            outcome,
+            rebuilding,
+            handovers,
+            synced: rebuilding,
+            transient: false,
+        }
     }
 
     fn frame(&mut self) -> PeerFrame {
@@ -436,7 +442,7 @@ impl World {
             return self.aside();
         }
         match self.dice.below(24) {
-            20..=23 => self.reclaimed(token, reason),
+            20..=23 => self.collected(token, reason),
             18 => PeerMessage::Explain { key: self.record(), deadline_ms },
             19 => self.explained(reason),
             15..=17 => self.exchanged(),
@@ -510,7 +516,7 @@ impl World {
     }
 
     /// A message of a tombstone GC round, which may never have been started.
-    fn reclaimed(&mut self, token: u64, reason: ReplicaRefusal) -> PeerMessage {
+    fn collected(&mut self, token: u64, reason: ReplicaRefusal) -> PeerMessage {
         let (key, digest) = (self.record(), self.set().digest());
         let (class, partition) = (key.class, key.partition);
         let (first, before) = (self.dice.below(9), self.dice.below(9));
@@ -518,33 +524,33 @@ impl World {
         let spent = self.dice.pick(&[Vec::new(), vec![Dot::new(Actor(9), 1)]]);
         if self.dice.one_in(2) {
             let step = self.dice.pick(&[
-                ReclaimStep::Watch { class, partition, others: vec![token] },
-                ReclaimStep::Settle,
-                ReclaimStep::Fence {
+                GcStep::Watch { class, partition, others: vec![token] },
+                GcStep::Settle,
+                GcStep::Fence {
                     class,
                     partition,
                     settled: vec![settled],
                     floor: Default::default(),
                 },
-                ReclaimStep::Drop {
+                GcStep::Drop {
                     class,
                     partition,
                     tombstones: vec![Tombstone { key, digest, spent }],
                 },
             ]);
-            return PeerMessage::Reclaim { step: Box::new(step) };
+            return PeerMessage::Collect { step: Box::new(step) };
         }
         let answer = self.dice.pick(&[
-            ReclaimAnswer::Watching { wall_ms: 9 },
-            ReclaimAnswer::Watching { wall_ms: 9 },
-            ReclaimAnswer::Holds { targets: vec![settled.node] },
-            ReclaimAnswer::Settled(settled),
-            ReclaimAnswer::Fenced { is_quiet: true },
-            ReclaimAnswer::Fenced { is_quiet: false },
-            ReclaimAnswer::Dropped { count: 1 },
-            ReclaimAnswer::Refused { reason },
+            GcAnswer::Watching { wall_ms: 9 },
+            GcAnswer::Watching { wall_ms: 9 },
+            GcAnswer::Holds { targets: vec![settled.node] },
+            GcAnswer::Settled(settled),
+            GcAnswer::Fenced { is_quiet: true },
+            GcAnswer::Fenced { is_quiet: false },
+            GcAnswer::Dropped { count: 1 },
+            GcAnswer::Refused { reason },
         ]);
-        PeerMessage::Reclaimed { answer: Box::new(answer) }
+        PeerMessage::Collected { answer: Box::new(answer) }
     }
 
     /// A message of an anti-entropy exchange, which may never have been started.
@@ -671,7 +677,7 @@ impl World {
     }
 
     fn explained(&mut self, reason: ReplicaRefusal) -> PeerMessage {
-        let testimony = Box::new(Testimony {
+        let replica_report = Box::new(Testimony {
             node: node_id(self.dice.below(NODES) as usize),
             now_ms: self.now.wall_ms,
             up_ms: 9,
@@ -685,7 +691,7 @@ impl World {
             events: Vec::new(),
         });
         let refused = PeerMessage::NotExplained { reason };
-        self.dice.pick(&[PeerMessage::Explained { testimony }, refused])
+        self.dice.pick(&[PeerMessage::Explained { replica_report }, refused])
     }
 
     fn inspection(&mut self, space: Space) -> Inspection {
@@ -712,7 +718,7 @@ impl World {
         }
         if !self.is_ending && self.dice.one_in(30) {
             let run = Run(self.dice.below(9));
-            return self.handle(Input::Store(StoreEvent::Refilling { run }));
+            return self.handle(Input::Store(StoreEvent::Rebuilding { run }));
         }
         let Some(request) = self.store.pop_front() else { return };
         let token = request.token();
@@ -720,7 +726,7 @@ impl World {
             let reason = self.dice.pick(&[StoreRefusal::Closing, StoreRefusal::DiskFull]);
             return self.handle(Input::Store(StoreEvent::Refused { token, reason }));
         }
-        let refilling = self.dice.one_in(6);
+        let rebuilding = self.dice.one_in(6);
         let event = match request {
             StoreRequest::Write { write, .. } => {
                 self.unsynced.push_back(token);
@@ -728,17 +734,17 @@ impl World {
             }
             StoreRequest::Read { .. } => {
                 let result = self.read();
-                StoreEvent::Read { token, result, synced: self.dice.one_in(2), refilling }
+                StoreEvent::Read { token, result, synced: self.dice.one_in(2), rebuilding }
             }
             StoreRequest::Digest { .. } => {
                 let result = self.read().map(|set| set.map(|set| set.digest()));
-                StoreEvent::Digest { token, result, synced: self.dice.one_in(2), refilling }
+                StoreEvent::Digest { token, result, synced: self.dice.one_in(2), rebuilding }
             }
-            StoreRequest::Inspect { key, .. } => self.inspected(token, key.space, refilling),
+            StoreRequest::Inspect { key, .. } => self.inspected(token, key.space, rebuilding),
             StoreRequest::Scan { .. } => {
                 let result =
                     self.dice.pick(&[Ok(ScanPage::default()), Err(ReadError::IndexDamaged)]);
-                StoreEvent::Scanned { token, result, refilling }
+                StoreEvent::Scanned { token, result, rebuilding }
             }
             StoreRequest::Roots { partitions, .. } => {
                 let roots = partitions.iter().map(|_| self.sum()).collect();
@@ -757,17 +763,17 @@ impl World {
             StoreRequest::Hints { .. } => self.hints(token),
             StoreRequest::Records { .. } => StoreEvent::Records { token, result: self.records() },
             StoreRequest::Log { .. } => StoreEvent::Log { token, page: Default::default() },
-            StoreRequest::EndRefilling { .. } => {
-                StoreEvent::Refilled { token, is_over: self.dice.one_in(2) }
+            StoreRequest::EndRebuilding { .. } => {
+                StoreEvent::Rebuilt { token, is_over: self.dice.one_in(2) }
             }
-            StoreRequest::Reclaim { .. } => return self.unsynced.push_back(token),
+            StoreRequest::Collect { .. } => return self.unsynced.push_back(token),
             StoreRequest::Tombstones { .. } => self.tombstones(token),
             StoreRequest::HintTargets { .. } => self.held_for(token),
             StoreRequest::AllHints { .. }
             | StoreRequest::Release { .. }
             | StoreRequest::Sync { .. }
             | StoreRequest::Recent { .. }
-            | StoreRequest::BeginRefilling { .. } => {
+            | StoreRequest::BeginRebuilding { .. } => {
                 StoreEvent::Refused { token, reason: StoreRefusal::Closing }
             }
             StoreRequest::Scrub { .. } | StoreRequest::Remove { .. } => {
@@ -782,8 +788,8 @@ impl World {
         self.dice.pick(&[held, Ok(None), Err(ReadError::Damaged)])
     }
 
-    fn inspected(&mut self, token: Token, space: Space, refilling: bool) -> StoreEvent {
-        StoreEvent::Inspected { token, inspection: Box::new(self.inspection(space)), refilling }
+    fn inspected(&mut self, token: Token, space: Space, rebuilding: bool) -> StoreEvent {
+        StoreEvent::Inspected { token, inspection: Box::new(self.inspection(space)), rebuilding }
     }
 
     fn hints(&mut self, token: Token) -> StoreEvent {
@@ -915,7 +921,7 @@ fn is_question(message: &PeerMessage) -> bool {
             | PeerMessage::AskClock
             | PeerMessage::Explain { .. }
             | PeerMessage::Ask { .. }
-            | PeerMessage::Reclaim { .. }
+            | PeerMessage::Collect { .. }
             | PeerMessage::Scan { .. }
     )
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvorum_node::bulk::{Bulk, BulkEffect, BulkFrame, BulkInput, BulkOptions, FragmentCount};
-use kvorum_node::engine::{ClientId, ClusterView, Judged, Now, Verdict};
+use kvorum_node::engine::{ClientId, ClusterView, Now, UploadQuery, Verdict};
 use kvorum_protocol::message::{
     FinishUpload, GetDone, GetRange, GetValue, LocatePart, PlacePart, PutFragment, PutPiece,
     Repair, RepairDone, RepairTarget, RepairedValue, Request, RequestError, RequestOptions,
@@ -133,23 +133,25 @@ impl Nodes {
                 }
                 BulkEffect::FullSync(number) => self.tell(node, BulkInput::FullySynced(number)),
                 BulkEffect::Fragments(count) => self.nodes[node].count = Some(count),
-                BulkEffect::Judge(judged) if self.is_paused && is_for(&judged, TaskKind::Moves) => {
-                    self.postponed.push((node, judged.number));
+                BulkEffect::LookUpUpload(query)
+                    if self.is_paused && is_for(&query, TaskKind::Moves) =>
+                {
+                    self.postponed.push((node, query.number));
                 }
-                BulkEffect::Judge(judged) => {
-                    if is_for(&judged, TaskKind::Mendings) {
-                        self.reconstructed.push((node, judged.upload));
+                BulkEffect::LookUpUpload(query) => {
+                    if is_for(&query, TaskKind::Mendings) {
+                        self.reconstructed.push((node, query.upload));
                     }
-                    self.moved += usize::from(is_for(&judged, TaskKind::Moves));
-                    let held = self.held.iter().find(|value| value.dot.actor == judged.upload);
+                    self.moved += usize::from(is_for(&query, TaskKind::Moves));
+                    let held = self.held.iter().find(|value| value.dot.actor == query.upload);
                     let verdict = match held {
                         Some(GetValue { large: Some(manifest), .. }) => Verdict::Value {
                             manifest: manifest.clone(),
-                            is_agreed: judged.thoroughly,
+                            is_agreed: query.thoroughly,
                         },
                         _ => self.verdict.clone(),
                     };
-                    self.tell(node, BulkInput::Judged { task: judged.number, verdict });
+                    self.tell(node, BulkInput::UploadVerdict { task: query.number, verdict });
                 }
                 BulkEffect::Send { to, frame } => {
                     let to = (0..self.nodes.len()).find(|index| node_id(*index) == to).unwrap();
@@ -358,8 +360,8 @@ impl Nodes {
     }
 }
 
-fn is_for(judged: &Judged, kind: TaskKind) -> bool {
-    judged.work.is_some_and(|(work, _)| work == kind)
+fn is_for(query: &UploadQuery, kind: TaskKind) -> bool {
+    query.work.is_some_and(|(work, _)| work == kind)
 }
 
 fn pairs(count: usize) -> impl Iterator<Item = (usize, usize)> {

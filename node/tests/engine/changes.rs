@@ -305,7 +305,7 @@ fn bug_45_a_new_owner_that_is_wiped_when_it_has_copied_says_nothing_until_it_is_
     cluster.pass_until(|cluster| cluster.epoch(1).former().is_some());
     cluster.wipe(1);
     cluster.settle();
-    cluster.pass_until(|cluster| !cluster.nodes[1].disk.stats().refilling);
+    cluster.pass_until(|cluster| !cluster.nodes[1].disk.stats().rebuilding);
     assert_eq!(values(&cluster.strict_get(1, &key)), ["v"], "from the former owner");
 }
 
@@ -316,7 +316,7 @@ fn a_rebuild_finishes_while_copying_is_paused() {
     cluster.move_to(0, &[0, 1, 2, 3]);
     cluster.wipe(1);
     cluster.settle();
-    cluster.pass_until(|cluster| !cluster.nodes[1].disk.stats().refilling);
+    cluster.pass_until(|cluster| !cluster.nodes[1].disk.stats().rebuilding);
     pause_moves(&mut cluster, 3, false);
     cluster.pass_ms(10_000);
     assert!(keys.iter().all(|key| cluster.holders(key).contains(&1)));

@@ -281,7 +281,7 @@ impl Cluster {
                     }
                     Effect::Store(request) => node.disk.submit(node.engine.time(now), request),
                     Effect::FullySynced(_) => {}
-                    Effect::Judged { number, verdict } => {
+                    Effect::UploadVerdict { number, verdict } => {
                         self.verdicts.insert(number, verdict);
                     }
                     Effect::Keep(kept) => assert!(node.keeping.replace(kept).is_none()),

@@ -50,7 +50,7 @@ fn bug_38_a_damaged_record_is_repaired_from_the_others_though_nobody_reads_it() 
         pass(&mut cluster, 2_000);
         let stats = cluster.nodes[node].disk.stats();
         assert_eq!((stats.records_damaged, stats.records_healed), (1, 1));
-        assert_eq!((stats.records_in_doubt, stats.refilling), (0, false));
+        assert_eq!((stats.records_in_doubt, stats.rebuilding), (0, false));
         assert_eq!(cluster.nodes[node].engine.stats().healed, 1);
         for key in &keys {
             assert_eq!(held(&mut cluster, node, key).as_deref(), Some("value"));

@@ -34,7 +34,7 @@ pub(crate) struct Disk {
     synced: BTreeMap<RecordKey, Option<VersionSet>>,
     image: Option<(FilesMoment, IndexMoment)>,
     pub(crate) damaged: bool,
-    pub(crate) refilling: bool,
+    pub(crate) rebuilding: bool,
     pub(crate) refuses: Option<StoreRefusal>,
     /// Refuses merges, but still mints new versions.
     pub(crate) refuses_merges: Option<StoreRefusal>,
@@ -65,7 +65,7 @@ impl Disk {
             synced: BTreeMap::new(),
             image: None,
             damaged: false,
-            refilling: false,
+            rebuilding: false,
             refuses: None,
             refuses_merges: None,
             refuses_scans: false,
@@ -92,23 +92,23 @@ impl Disk {
                 Some(StoreEvent::Refused { token, reason })
             }
             (StoreRequest::Read { .. }, _) if self.damaged => {
-                let (result, refilling) = (Err(ReadError::Damaged), self.refilling);
-                Some(StoreEvent::Read { token, result, synced: true, refilling })
+                let (result, rebuilding) = (Err(ReadError::Damaged), self.rebuilding);
+                Some(StoreEvent::Read { token, result, synced: true, rebuilding })
             }
             (StoreRequest::Read { key, .. }, _) if self.unreadable.contains(key) => {
-                let (result, refilling) = (Err(ReadError::Unreadable), self.refilling);
-                Some(StoreEvent::Read { token, result, synced: true, refilling })
+                let (result, rebuilding) = (Err(ReadError::Unreadable), self.rebuilding);
+                Some(StoreEvent::Read { token, result, synced: true, rebuilding })
             }
             (StoreRequest::Digest { key, .. }, _)
                 if self.damaged || self.unreadable.contains(key) =>
             {
-                let (result, refilling) = (Err(ReadError::Damaged), self.refilling);
-                Some(StoreEvent::Digest { token, result, synced: true, refilling })
+                let (result, rebuilding) = (Err(ReadError::Damaged), self.rebuilding);
+                Some(StoreEvent::Digest { token, result, synced: true, rebuilding })
             }
             (StoreRequest::Scan { .. }, _) if self.refuses_scans => Some(StoreEvent::Scanned {
                 token,
                 result: Err(ReadError::IndexDamaged),
-                refilling: false,
+                rebuilding: false,
             }),
             _ => None,
         };
@@ -159,16 +159,16 @@ impl Disk {
                 continue;
             }
             self.events.push_back(match event {
-                StoreEvent::Read { token, result, synced, refilling } => {
-                    let refilling = refilling || self.refilling;
-                    StoreEvent::Read { token, result, synced, refilling }
+                StoreEvent::Read { token, result, synced, rebuilding } => {
+                    let rebuilding = rebuilding || self.rebuilding;
+                    StoreEvent::Read { token, result, synced, rebuilding }
                 }
-                StoreEvent::Digest { token, result, synced, refilling } => {
-                    let refilling = refilling || self.refilling;
-                    StoreEvent::Digest { token, result, synced, refilling }
+                StoreEvent::Digest { token, result, synced, rebuilding } => {
+                    let rebuilding = rebuilding || self.rebuilding;
+                    StoreEvent::Digest { token, result, synced, rebuilding }
                 }
-                StoreEvent::Scanned { token, result, refilling } => {
-                    StoreEvent::Scanned { token, result, refilling: refilling || self.refilling }
+                StoreEvent::Scanned { token, result, rebuilding } => {
+                    StoreEvent::Scanned { token, result, rebuilding: rebuilding || self.rebuilding }
                 }
                 event => event,
             });

@@ -149,7 +149,7 @@ fn a_damaged_or_rebuilding_owner_counts_for_no_r() {
     let key = key("k");
     let owners = cluster.owners(&key);
     cluster.kill(owners[2]);
-    cluster.nodes[owners[1]].disk.refilling = true;
+    cluster.nodes[owners[1]].disk.rebuilding = true;
     let get = cluster.get_request(&key);
     match error(cluster.call(owners[0], Request::Get(get))) {
         RequestError::Unavailable { needed: 2, got: 1, causes } => {
@@ -181,7 +181,7 @@ fn what_a_rebuilding_owner_holds_counts_for_no_strict_get() {
     let owners = cluster.owners(&key);
     cluster.put(owners[0], &key, "v", Replaces::Latest);
     cluster.kill(owners[2]);
-    cluster.nodes[owners[1]].disk.refilling = true;
+    cluster.nodes[owners[1]].disk.rebuilding = true;
     let mut get = cluster.get_request(&key);
     get.options.strict = true;
     // The rebuilding owner may have a write from after its data loss, and lack one that was acknowledged before.

@@ -73,7 +73,7 @@ fn an_owner_that_differs_is_damaged_or_rebuilds_makes_a_get_ask_all_at_once() {
     let faults: [fn(&mut Cluster, usize); 4] = [
         forget,
         |cluster, node| cluster.nodes[node].disk.damaged = true,
-        |cluster, node| cluster.nodes[node].disk.refilling = true,
+        |cluster, node| cluster.nodes[node].disk.rebuilding = true,
         |cluster, node| {
             cluster.cuts.push((2, node));
             cluster.put(2, &key("k"), "v", Replaces::Latest);

@@ -56,7 +56,7 @@ fn link(cluster: &mut Cluster, (one, other): (usize, usize), is_up: bool) {
 }
 
 fn is_rebuilt(cluster: &Cluster, node: usize) -> bool {
-    !cluster.nodes[node].disk.stats().refilling
+    !cluster.nodes[node].disk.stats().rebuilding
 }
 
 /// How a source loses its records.

@@ -141,7 +141,7 @@ fn an_owner_that_cannot_scan_is_replaced_by_another() {
 fn an_owner_that_is_being_rebuilt_lists_nothing() {
     let (mut cluster, all) = filled();
     for node in [3, 4] {
-        cluster.nodes[node].disk.refilling = true;
+        cluster.nodes[node].disk.rebuilding = true;
     }
     let request = list(&mut cluster, "", None, 1_000);
     assert_eq!(names(&listed(cluster.call(3, request))), all);

@@ -182,10 +182,10 @@ impl Course {
                 self.delay = delay.filter(|(_, ms)| *ms < DELAY_MS);
             }
         }
-        self.judge()
+        self.evaluate()
     }
 
-    fn judge(&mut self) -> Result<(), String> {
+    fn evaluate(&mut self) -> Result<(), String> {
         for (index, node) in self.cluster.nodes.iter().enumerate() {
             let epoch = node.engine.epoch();
             self.switched.extend((epoch.since > 1).then_some(index));
@@ -251,10 +251,10 @@ impl Course {
             }
             self.step()?;
         }
-        self.judge_end()
+        self.evaluate_end()
     }
 
-    fn judge_end(mut self) -> Result<(), String> {
+    fn evaluate_end(mut self) -> Result<(), String> {
         let gone = self.cluster.epoch(0).gone.clone();
         let mut owners = self.cluster.owners_at(0, &self.key);
         owners.retain(|node| !gone.contains(&self.cluster.nodes[*node].id));

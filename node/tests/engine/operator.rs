@@ -92,7 +92,7 @@ impl Cluster {
         let up = || (0..self.nodes.len()).filter(|node| self.nodes[*node].up);
         let newest = up().map(|node| self.epoch(node)).max_by_key(|epoch| epoch.number).unwrap();
         let agrees = |node: usize| {
-            let is_whole = !self.nodes[node].disk.stats().refilling;
+            let is_whole = !self.nodes[node].disk.stats().rebuilding;
             newest.gone.contains(&node_id(node)) || self.epoch(node) == newest && is_whole
         };
         newest.is_settled() && up().all(agrees)

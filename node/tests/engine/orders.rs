@@ -346,7 +346,7 @@ impl Orders {
                 _ => {}
             }
         }
-        let judge = |(request, response): (u64, Response)| {
+        let evaluate = |(request, response): (u64, Response)| {
             (
                 request as usize,
                 match response {
@@ -356,7 +356,7 @@ impl Orders {
                 },
             )
         };
-        let answers = self.bench.take_replies().into_iter().map(judge).collect();
+        let answers = self.bench.take_replies().into_iter().map(evaluate).collect();
         let next = self.keep(node, past, names);
         Turn { next, sent, answers }
     }

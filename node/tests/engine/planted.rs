@@ -61,7 +61,7 @@ fn bug_119_a_source_that_counts_although_it_was_incomplete_is_found() {
 
 #[test]
 fn bug_81_an_owner_that_is_believed_while_it_is_rebuilt_is_found() {
-    let found = rebuild::unknown_upload(Some(Planted::RefillingCounts));
+    let found = rebuild::unknown_upload(Some(Planted::RebuildingCounts));
     assert_eq!(found[0], Verdict::Unknown);
 }
 

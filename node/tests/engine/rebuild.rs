@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kvorum_node::engine::planted::Planted;
-use kvorum_node::engine::{Input, Judged, PaceOptions, TaskFigures, Verdict};
+use kvorum_node::engine::{Input, PaceOptions, TaskFigures, UploadQuery, Verdict};
 use kvorum_protocol::message::{TaskKind, TaskState};
 use kvorum_protocol::{Actor, ContextKeys, Key, Replaces};
 
@@ -50,8 +50,8 @@ fn slow() -> Settings {
     settings
 }
 
-fn is_refilling(cluster: &Cluster) -> bool {
-    cluster.nodes[0].disk.stats().refilling
+fn is_rebuilding(cluster: &Cluster) -> bool {
+    cluster.nodes[0].disk.stats().rebuilding
 }
 
 /// Whether node 0 has the same record as node 1 for every key.
@@ -63,7 +63,7 @@ fn has_everything(cluster: &mut Cluster, keys: &[Key]) -> bool {
     })
 }
 
-fn refills(cluster: &Cluster) -> Vec<TaskFigures> {
+fn rebuilds(cluster: &Cluster) -> Vec<TaskFigures> {
     let tasks = cluster.nodes[0].engine.tasks(cluster.now).into_iter();
     tasks.filter(|task| task.kind == TaskKind::Refills).collect()
 }
@@ -76,9 +76,9 @@ pub(crate) fn unknown_upload(planted: Option<Planted>) -> [Verdict; 2] {
     cluster.restart(0);
     [1, 2].map(|number| {
         let (key, work) = (cluster.record(&keys[1]), Some((TaskKind::Collections, 0)));
-        let judged = Judged { number, key, upload: Actor(9), thoroughly: false, work };
-        assert_eq!(is_refilling(&cluster), number == 1);
-        cluster.tell(1, Input::Judge(judged));
+        let query = UploadQuery { number, key, upload: Actor(9), thoroughly: false, work };
+        assert_eq!(is_rebuilding(&cluster), number == 1);
+        cluster.tell(1, Input::LookUpUpload(query));
         pass(&mut cluster, 12_000);
         cluster.verdicts.remove(&number).expect("it was found out")
     })
@@ -94,14 +94,14 @@ fn a_wiped_node_has_everything_again_before_it_is_believed() {
     let (mut cluster, keys) = wiped(Settings::default());
     cluster.restart(0);
     pass(&mut cluster, 2_000);
-    assert!(!is_refilling(&cluster) && has_everything(&mut cluster, &keys), "deletes, too");
+    assert!(!is_rebuilding(&cluster) && has_everything(&mut cluster, &keys), "deletes, too");
     let stats = cluster.nodes[0].engine.stats();
-    assert_eq!((stats.refills, stats.refilled, stats.refill_left), (1, KEYS as u64, 0));
+    assert_eq!((stats.rebuilds, stats.rebuilt, stats.rebuild_left), (1, KEYS as u64, 0));
     assert_eq!(cluster.nodes[1].engine.stats().exchange_given, 0, "nothing came twice");
     // The end of the rebuild is durable: a restart does not repeat it.
     cluster.kill(0);
     cluster.restart(0);
-    assert!(!is_refilling(&cluster));
+    assert!(!is_rebuilding(&cluster));
 }
 
 #[test]
@@ -110,11 +110,11 @@ fn an_owner_that_is_away_is_waited_for() {
     cluster.kill(2);
     cluster.restart(0);
     pass(&mut cluster, 20_000);
-    assert!(is_refilling(&cluster), "the third one may hold more");
+    assert!(is_rebuilding(&cluster), "the third one may hold more");
     assert!(has_everything(&mut cluster, &keys), "of the second one everything is here");
     let stats = cluster.nodes[0].engine.stats();
-    assert_eq!((stats.refill_left, stats.refills), (8, 0), "all partitions of one of them");
-    let waiting = refills(&cluster);
+    assert_eq!((stats.rebuild_left, stats.rebuilds), (8, 0), "all partitions of one of them");
+    let waiting = rebuilds(&cluster);
     assert_eq!(waiting.len(), 1);
     assert_eq!((waiting[0].peer, waiting[0].state), (Some(node_id(2)), TaskState::Waiting));
     // A restart loses the rebuild's position, but no record is transferred twice.
@@ -122,8 +122,8 @@ fn an_owner_that_is_away_is_waited_for() {
     cluster.restart(0);
     cluster.restart(2);
     pass(&mut cluster, 2_000);
-    assert!(!is_refilling(&cluster));
-    assert_eq!(cluster.nodes[0].engine.stats().refilled, 0);
+    assert!(!is_rebuilding(&cluster));
+    assert_eq!(cluster.nodes[0].engine.stats().rebuilt, 0);
     assert_eq!(values(&cluster.strict_get(0, &keys[1])), [value()]);
 }
 
@@ -134,7 +134,7 @@ fn a_store_that_takes_few_records_at_a_time_gets_them_all() {
     let (mut cluster, keys) = wiped(settings);
     cluster.restart(0);
     pass(&mut cluster, 20_000);
-    assert!(!is_refilling(&cluster) && has_everything(&mut cluster, &keys));
+    assert!(!is_rebuilding(&cluster) && has_everything(&mut cluster, &keys));
 }
 
 #[test]
@@ -143,19 +143,19 @@ fn rebuilding_keeps_to_the_pace_waits_when_told_to_and_says_how_far_it_is() {
     cluster.restart(0);
     pass(&mut cluster, 1_500);
     let stats = cluster.nodes[0].engine.stats();
-    assert!((10..=40).contains(&stats.refilled), "{} in a second and a half", stats.refilled);
-    assert_eq!(refills(&cluster).len(), 2, "from either of the others");
+    assert!((10..=40).contains(&stats.rebuilt), "{} in a second and a half", stats.rebuilt);
+    assert_eq!(rebuilds(&cluster).len(), 2, "from either of the others");
     let is_told = |task: &TaskFigures| task.reading.total == 8 && task.state == TaskState::Running;
-    assert!(refills(&cluster).iter().all(is_told), "{:?}", refills(&cluster));
+    assert!(rebuilds(&cluster).iter().all(is_told), "{:?}", rebuilds(&cluster));
     cluster.tell(0, Input::TaskPaused { kind: TaskKind::Refills, paused: true });
     pass(&mut cluster, 1_000);
-    let paused = cluster.nodes[0].engine.stats().refilled;
+    let paused = cluster.nodes[0].engine.stats().rebuilt;
     pass(&mut cluster, 5_000);
-    assert_eq!(cluster.nodes[0].engine.stats().refilled, paused);
-    assert!(refills(&cluster).iter().all(|task| task.state == TaskState::Paused));
+    assert_eq!(cluster.nodes[0].engine.stats().rebuilt, paused);
+    assert!(rebuilds(&cluster).iter().all(|task| task.state == TaskState::Paused));
     cluster.tell(0, Input::TaskPaused { kind: TaskKind::Refills, paused: false });
     pass(&mut cluster, 20_000);
-    assert!(!is_refilling(&cluster) && has_everything(&mut cluster, &keys));
+    assert!(!is_rebuilding(&cluster) && has_everything(&mut cluster, &keys));
 }
 
 #[test]
@@ -169,8 +169,8 @@ fn owners_that_come_and_go_are_gone_on_with_from_where_it_was() {
         cluster.restart(other);
     }
     pass(&mut cluster, 2_000);
-    assert!(!is_refilling(&cluster) && has_everything(&mut cluster, &keys));
-    assert!(cluster.nodes[0].engine.stats().refilled <= 2 * KEYS as u64);
+    assert!(!is_rebuilding(&cluster) && has_everything(&mut cluster, &keys));
+    assert!(cluster.nodes[0].engine.stats().rebuilt <= 2 * KEYS as u64);
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn two_nodes_that_lost_their_disks_fill_each_other() {
     cluster.restart(1);
     pass(&mut cluster, 5_000);
     for node in 0..3 {
-        assert!(!cluster.nodes[node].disk.stats().refilling, "{node}");
+        assert!(!cluster.nodes[node].disk.stats().rebuilding, "{node}");
     }
     assert!(keys.iter().all(|key| cluster.holdings(key).iter().all(Option::is_some)));
 }
@@ -198,11 +198,11 @@ fn where_partitions_are_shared_out_otherwise_it_begins_again() {
     // The new key changes the anti-entropy scope. The other nodes send no records until they have that key too.
     cluster.tell(0, Input::View(Arc::clone(&view)));
     pass(&mut cluster, 10_000);
-    assert!(is_refilling(&cluster));
+    assert!(is_rebuilding(&cluster));
     for node in [1, 2] {
         cluster.tell(node, Input::View(Arc::clone(&view)));
     }
     pass(&mut cluster, 20_000);
-    assert!(!is_refilling(&cluster) && has_everything(&mut cluster, &keys));
-    assert_eq!(refills(&cluster).iter().filter(|task| task.peer.is_some()).count(), 0, "over");
+    assert!(!is_rebuilding(&cluster) && has_everything(&mut cluster, &keys));
+    assert_eq!(rebuilds(&cluster).iter().filter(|task| task.peer.is_some()).count(), 0, "over");
 }

@@ -198,7 +198,7 @@ fn a_replica_refuses_a_key_under_a_partition_that_is_not_its_own() {
         answer,
         PeerMessage::Fetched {
             outcome,
-            refilling: false,
+            rebuilding: false,
             handovers: 0,
             synced: false,
             transient: false
@@ -277,7 +277,7 @@ fn clocks_of_a_misbehaving_peer_are_refused_when_they_do_not_fit_together() {
         let outcome = FetchOutcome::Held { set: largest_clock(odd) };
         let message = PeerMessage::Fetched {
             outcome,
-            refilling: false,
+            rebuilding: false,
             handovers: 0,
             synced: true,
             transient: false,
@@ -400,7 +400,7 @@ fn a_retry_outlives_answers_that_do_not_fit_together() {
         let outcome = FetchOutcome::Held { set };
         let message = PeerMessage::Fetched {
             outcome,
-            refilling: false,
+            rebuilding: false,
             handovers: 0,
             synced: true,
             transient: false,

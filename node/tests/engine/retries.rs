@@ -156,7 +156,7 @@ fn what_an_owner_that_lost_records_does_not_know_makes_no_retry_certain() {
     let mut cluster = Cluster::new(3);
     let owners = cluster.owners(&key("k"));
     cluster.put(owners[0], &key("k"), "v", Replaces::Nothing);
-    cluster.nodes[owners[2]].disk.refilling = true;
+    cluster.nodes[owners[2]].disk.rebuilding = true;
     let mut put = cluster.put_request(&key("k"), "w", Replaces::Nothing);
     put.options.retry = true;
     assert!(!put_done(cluster.call(owners[0], Request::Put(put))).retry_checked);

@@ -74,7 +74,7 @@ struct Retrying {
     /// The three owners in preference order. Steps refer to them by index.
     owners: Vec<usize>,
     operations: [OperationId; 2],
-    judged: BTreeMap<Situation, Option<String>>,
+    evaluated: BTreeMap<Situation, Option<String>>,
 }
 
 impl Retrying {
@@ -113,7 +113,7 @@ impl Retrying {
             .then(|| format!("bug 56: {count} values are shown of {knows:?}"))
     }
 
-    fn judge(&self, orders: &Orders, world: &World<Course>) -> Option<String> {
+    fn evaluate(&self, orders: &Orders, world: &World<Course>) -> Option<String> {
         let mut all = VersionSet::empty();
         for owner in &self.owners {
             let held = orders.held(world, *owner);
@@ -195,11 +195,11 @@ impl Scope for Retrying {
             return Some("bug 31: a write was called not applied, and is there".to_owned());
         }
         let place = (orders.all_held(world), world.notes.replaced);
-        if !self.judged.contains_key(&place) {
-            let verdict = self.judge(orders, world);
-            self.judged.insert(place.clone(), verdict);
+        if !self.evaluated.contains_key(&place) {
+            let verdict = self.evaluate(orders, world);
+            self.evaluated.insert(place.clone(), verdict);
         }
-        self.judged[&place].clone()
+        self.evaluated[&place].clone()
     }
 }
 
@@ -240,8 +240,8 @@ pub(crate) fn explore(
         may_fail,
     });
     orders.happen(&mut world, owners[0], Act::Ask(FIRST));
-    let judged = BTreeMap::new();
-    let mut retrying = Retrying { rule, has_other: !may_fail, owners, operations, judged };
+    let evaluated = BTreeMap::new();
+    let mut retrying = Retrying { rule, has_other: !may_fail, owners, operations, evaluated };
     visit(&mut retrying, &mut orders, world)
 }
 

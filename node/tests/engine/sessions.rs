@@ -200,12 +200,9 @@ fn what_nobody_has_although_all_answered_was_forgotten_and_is_asked_for_no_more(
 }
 
 /// A session that deleted a key while an owner was down, and the cluster after it has removed the tombstone.
-fn reclaimed() -> (Cluster, Vec<usize>, Client) {
-    let engine = EngineOptions {
-        reclaim_every_ms: 1_000,
-        reclaim_rest_ms: 10_000,
-        ..Settings::default().engine
-    };
+fn collected() -> (Cluster, Vec<usize>, Client) {
+    let engine =
+        EngineOptions { gc_every_ms: 1_000, gc_rest_ms: 10_000, ..Settings::default().engine };
     let mut cluster = Cluster::with(3, Settings { engine, ..Settings::default() });
     let owners = cluster.owners(&key("k"));
     let mut client = Client::default();
@@ -222,7 +219,7 @@ fn reclaimed() -> (Cluster, Vec<usize>, Client) {
 
 #[test]
 fn a_session_whose_tombstone_was_removed_reads_on() {
-    let (mut cluster, owners, mut client) = reclaimed();
+    let (mut cluster, owners, mut client) = collected();
     let mut other = Client { token: client.token.clone() };
     let read = client.read(&mut cluster, owners[1], &key("k"));
     assert!(read.values.is_empty() && read.complete);
@@ -234,7 +231,7 @@ fn a_session_whose_tombstone_was_removed_reads_on() {
 
 #[test]
 fn a_session_whose_tombstone_was_removed_reads_on_while_an_owner_is_away() {
-    let (mut cluster, owners, mut client) = reclaimed();
+    let (mut cluster, owners, mut client) = collected();
     let mut other = Client { token: client.token.clone() };
     cluster.kill(owners[2]);
     assert!(client.read(&mut cluster, owners[1], &key("k")).values.is_empty());

@@ -111,7 +111,7 @@ fn a_stream_resumes_after_its_source_restarts_and_progress_never_falls() {
             cluster.kill(1);
             cluster.restart(1);
         }
-        left.extend(has_restarted.then(|| cluster.nodes[0].engine.stats().refill_left));
+        left.extend(has_restarted.then(|| cluster.nodes[0].engine.stats().rebuild_left));
     });
     assert_held_by(&mut cluster, &keys, [0, 1, 2]);
     assert!((KEYS / 3..KEYS * 2 / 3).contains(&traffic.in_log_order[1]), "{traffic:?}");
@@ -142,7 +142,9 @@ fn a_node_that_lacks_few_records_streams_none() {
         cluster.nodes[0].disk.forget(&record);
     }
     let token = kvorum_store::Token(0);
-    cluster.nodes[0].disk.submit(cluster.now, kvorum_store::StoreRequest::BeginRefilling { token });
+    cluster.nodes[0]
+        .disk
+        .submit(cluster.now, kvorum_store::StoreRequest::BeginRebuilding { token });
     let traffic = finish(&mut cluster, |_, _| {});
     assert_held_by(&mut cluster, &keys, [0, 1, 2]);
     assert!(traffic.in_log_order == [0; 4] && traffic.in_key_order >= KEYS / 20, "{traffic:?}");

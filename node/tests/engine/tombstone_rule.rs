@@ -56,7 +56,7 @@ pub(crate) struct Seen {
     moments: usize,
     courses: usize,
     /// The runs that ended with no record of the key on any owner.
-    reclaimed: usize,
+    collected: usize,
 }
 
 #[derive(Clone)]
@@ -99,10 +99,10 @@ impl Course {
         }
     }
 
-    fn steps(&self, is_reclaimed: bool) -> Vec<Step> {
+    fn steps(&self, is_collected: bool) -> Vec<Step> {
         let is_moving = !self.cluster.in_flight.is_empty();
         let mut steps = Vec::new();
-        if is_moving || (self.ticks < TICKS && !is_reclaimed) {
+        if is_moving || (self.ticks < TICKS && !is_collected) {
             steps.push(Step::Proceed);
         }
         // The second and third owners are symmetric, so only messages to the second are delayed.
@@ -115,7 +115,7 @@ impl Course {
         if self.late.is_some() {
             steps.push(Step::Arrive);
         }
-        if self.delete.is_none() || (is_reclaimed && self.late.is_none()) {
+        if self.delete.is_none() || (is_collected && self.late.is_none()) {
             return steps;
         }
         match self.disturbance {
@@ -212,11 +212,11 @@ impl Course {
                 return Err(format!("{violation}, after {taken:?}"));
             }
             let is_quiet = self.delete.is_some() && self.cluster.in_flight.is_empty();
-            let is_reclaimed = is_quiet && held.iter().all(Option::is_none);
-            match self.steps(is_reclaimed)[..] {
+            let is_collected = is_quiet && held.iter().all(Option::is_none);
+            match self.steps(is_collected)[..] {
                 [] => {
                     seen.courses += 1;
-                    seen.reclaimed += usize::from(is_reclaimed);
+                    seen.collected += usize::from(is_collected);
                     return Ok(());
                 }
                 [step] => {
@@ -244,8 +244,8 @@ impl Course {
 /// Explores every run with this disturbance. Returns the search statistics, or the trace of the first violation.
 pub(crate) fn explore(disturbance: Disturbance, engine: EngineOptions) -> Result<Seen, String> {
     let engine = EngineOptions {
-        reclaim_every_ms: TICK_MS,
-        reclaim_rest_ms: REST_MS,
+        gc_every_ms: TICK_MS,
+        gc_rest_ms: REST_MS,
         pace: PaceOptions::unfelt(),
         ..engine
     };
@@ -259,7 +259,7 @@ pub(crate) fn explore(disturbance: Disturbance, engine: EngineOptions) -> Result
 fn check(disturbance: Disturbance, least: usize) {
     let seen = explore(disturbance, EngineOptions::default()).unwrap();
     println!("{disturbance:?}: {seen:?}");
-    assert!(seen.courses > least && seen.reclaimed > least / 4, "only {seen:?}");
+    assert!(seen.courses > least && seen.collected > least / 4, "only {seen:?}");
 }
 
 #[test]

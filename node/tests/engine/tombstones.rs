@@ -7,7 +7,7 @@ use kvorum_protocol::{Key, Replaces, VersionSet};
 use kvorum_store::ShardOptions;
 
 use crate::cluster::{Cluster, Flight, Settings, key, node_id, put_done, values};
-use crate::upload_state::judge;
+use crate::upload_state::look_up;
 use crate::uploads::{abort, begin, finish};
 
 const EVERY_MS: u64 = 1_000;
@@ -24,9 +24,9 @@ fn cluster(nodes: usize) -> Cluster {
 
 fn with_store(nodes: usize, store: ShardOptions) -> Cluster {
     let engine = EngineOptions {
-        reclaim_every_ms: EVERY_MS,
-        reclaim_rest_ms: REST_MS,
-        reclaim_page: PAGE,
+        gc_every_ms: EVERY_MS,
+        gc_rest_ms: REST_MS,
+        gc_page: PAGE,
         stamp_ms: 1_000,
         pace: PaceOptions::unfelt(),
         ..EngineOptions::default()
@@ -75,8 +75,8 @@ fn a_tombstone_rests_and_then_leaves_no_trace_on_any_owner() {
     pass(&mut cluster, ROUND_MS - REST_MS);
     assert_eq!(cluster.holdings(&key), [const { None::<VersionSet> }; 3]);
     assert_eq!(told(&cluster, owners[0]), None);
-    let reclaimed = owners.iter().map(|owner| cluster.nodes[*owner].engine.stats().reclaimed);
-    assert_eq!(reclaimed.collect::<Vec<u64>>(), [1, 1, 1]);
+    let collected = owners.iter().map(|owner| cluster.nodes[*owner].engine.stats().collected);
+    assert_eq!(collected.collect::<Vec<u64>>(), [1, 1, 1]);
     cluster.put(owners[1], &key, "new", Replaces::Latest);
     assert_eq!(values(&cluster.get(owners[2], &key)), ["new"]);
 }
@@ -112,9 +112,9 @@ fn an_aborted_upload_beside_a_value_is_forgotten_when_its_fragments_wait_for_tha
     let knows = |set: &VersionSet| set.clock().get(upload) == 1;
     assert!(cluster.holdings(&key).iter().flatten().all(knows), "nobody asks for its end");
     let holder = cluster.non_owner(&key);
-    assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Ending);
+    assert_eq!(look_up(&mut cluster, holder, &key, upload), Verdict::Ending);
     pass(&mut cluster, 2 * ROUND_MS);
-    assert_eq!(judge(&mut cluster, holder, &key, upload), Verdict::Unknown);
+    assert_eq!(look_up(&mut cluster, holder, &key, upload), Verdict::Unknown);
     assert_eq!(values(&cluster.get(owners[2], &key)), ["small"]);
 }
 
@@ -329,7 +329,7 @@ fn a_value_written_after_its_coordinators_clock_was_read_and_set_back_is_not_des
     for writer in 0..3 {
         let mut cluster = cluster(3);
         let (key, owners) = deleted(&mut cluster);
-        let is_reading = |flight: &Flight| matches!(flight.message, PeerMessage::Reclaimed { .. });
+        let is_reading = |flight: &Flight| matches!(flight.message, PeerMessage::Collected { .. });
         // Run until the other owners have read their clocks, and hold their answers back.
         while cluster.in_flight.iter().filter(|flight| is_reading(flight)).count() < 2 {
             match cluster.in_flight.iter().position(|flight| !is_reading(flight)) {

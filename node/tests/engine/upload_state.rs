@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kvorum_node::engine::planted::Planted;
-use kvorum_node::engine::{EngineOptions, Input, Judged, Verdict};
+use kvorum_node::engine::{EngineOptions, Input, UploadQuery, Verdict};
 use kvorum_node::epoch::{Epoch, Phase};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::message::{FinishUpload, Request, TaskKind};
@@ -13,7 +13,7 @@ use kvorum_ring::{Layout, LayoutInput, Member};
 use crate::cluster::{Cluster, Settings, key, node_id};
 use crate::uploads::{abort, begin, finish, finish_request};
 
-fn judge_with(
+fn look_up_with(
     cluster: &mut Cluster,
     at: usize,
     key: &Key,
@@ -22,14 +22,14 @@ fn judge_with(
 ) -> Verdict {
     let number = cluster.verdicts.len() as u64;
     let (key, work) = (cluster.record(key), Some((TaskKind::Collections, 0)));
-    cluster.tell(at, Input::Judge(Judged { number, key, upload, thoroughly, work }));
+    cluster.tell(at, Input::LookUpUpload(UploadQuery { number, key, upload, thoroughly, work }));
     cluster.settle();
     cluster.pass_ms(10_000);
     cluster.verdicts[&number].clone()
 }
 
-pub(crate) fn judge(cluster: &mut Cluster, at: usize, key: &Key, upload: Actor) -> Verdict {
-    judge_with(cluster, at, key, upload, false)
+pub(crate) fn look_up(cluster: &mut Cluster, at: usize, key: &Key, upload: Actor) -> Verdict {
+    look_up_with(cluster, at, key, upload, false)
 }
 
 #[test]
@@ -37,9 +37,9 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
     let (owners, at) = (cluster.owners(&key), cluster.non_owner(&key));
     let upload = begin(&mut cluster, owners[0], &key);
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Open);
+    assert_eq!(look_up(&mut cluster, at, &key, upload), Verdict::Open);
     finish(&mut cluster, owners[0], &key, upload);
-    let value = judge_with(&mut cluster, at, &key, upload, true);
+    let value = look_up_with(&mut cluster, at, &key, upload, true);
     assert!(matches!(value, Verdict::Value { is_agreed: true, .. }), "{value:?}");
 
     cluster.cuts.extend([(owners[0], owners[1]), (owners[0], owners[2])]);
@@ -47,18 +47,18 @@ fn a_value_is_replaced_once_a_majority_of_its_owners_hold_that_durably() {
     put.options.w = Some(1);
     cluster.call(owners[0], Request::Put(put));
     cluster.cuts.clear();
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure, "one word is not enough");
+    assert_eq!(look_up(&mut cluster, at, &key, upload), Verdict::Unsure, "one word is not enough");
     cluster.get(owners[1], &key);
     cluster.settle();
     for down in [owners[0], owners[1], at] {
         cluster.kill(down);
         let asker = (0..6).find(|node| *node != down).unwrap();
-        assert_eq!(judge(&mut cluster, asker, &key, upload), Verdict::Replaced);
+        assert_eq!(look_up(&mut cluster, asker, &key, upload), Verdict::Replaced);
         cluster.restart(down);
     }
     cluster.kill(owners[0]);
     cluster.kill(owners[1]);
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Unsure);
+    assert_eq!(look_up(&mut cluster, at, &key, upload), Verdict::Unsure);
 }
 
 #[test]
@@ -68,8 +68,8 @@ fn an_expired_value_is_needed_no_more_also_while_an_owner_is_down() {
     let finish = finish_request(&mut cluster, &key, upload, Replaces::Latest);
     cluster.call(0, Request::FinishUpload(FinishUpload { ttl_ms: Some(5_000), ..finish }));
     cluster.kill(2);
-    assert!(matches!(judge(&mut cluster, 1, &key, upload), Verdict::Value { .. }));
-    assert_eq!(judge(&mut cluster, 1, &key, upload), Verdict::Ending);
+    assert!(matches!(look_up(&mut cluster, 1, &key, upload), Verdict::Value { .. }));
+    assert_eq!(look_up(&mut cluster, 1, &key, upload), Verdict::Ending);
 }
 
 #[test]
@@ -79,11 +79,11 @@ fn an_owner_that_has_not_synced_a_write_does_not_count() {
     let upload = begin(&mut cluster, owners[0], &key);
     finish(&mut cluster, owners[0], &key, upload);
     let (_, _, held) = cluster.put_unsynced(&key, "small");
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Ending);
+    assert_eq!(look_up(&mut cluster, at, &key, upload), Verdict::Ending);
     held.into_iter().for_each(|owner| cluster.nodes[owner].holds_syncs = false);
     cluster.sync_all();
     cluster.settle();
-    assert_eq!(judge(&mut cluster, at, &key, upload), Verdict::Replaced);
+    assert_eq!(look_up(&mut cluster, at, &key, upload), Verdict::Replaced);
 }
 
 #[test]
@@ -91,19 +91,19 @@ fn an_upload_is_unknown_only_when_everybody_says_so() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
     let (owners, fallbacks) = (cluster.owners(&key), cluster.fallbacks(&key));
     let unknown = Actor(9);
-    assert_eq!(judge(&mut cluster, fallbacks[0], &key, unknown), Verdict::Unknown);
+    assert_eq!(look_up(&mut cluster, fallbacks[0], &key, unknown), Verdict::Unknown);
     owners.iter().for_each(|owner| cluster.kill(*owner));
     let upload = begin(&mut cluster, fallbacks[0], &key);
     cluster.kill(fallbacks[0]);
     owners.iter().for_each(|owner| cluster.restart(*owner));
     assert_eq!(
-        judge(&mut cluster, owners[0], &key, unknown),
+        look_up(&mut cluster, owners[0], &key, unknown),
         Verdict::Unsure,
         "a fallback is away"
     );
     cluster.restart(fallbacks[0]);
-    assert_ne!(judge(&mut cluster, owners[0], &key, upload), Verdict::Unknown);
-    assert_eq!(judge(&mut cluster, owners[0], &key, unknown), Verdict::Unknown);
+    assert_ne!(look_up(&mut cluster, owners[0], &key, upload), Verdict::Unknown);
+    assert_eq!(look_up(&mut cluster, owners[0], &key, unknown), Verdict::Unknown);
 }
 
 #[test]
@@ -112,19 +112,19 @@ fn an_aborted_upload_may_still_end_somewhere() {
     let owners = cluster.owners(&key);
     let upload = begin(&mut cluster, owners[0], &key);
     abort(&mut cluster, owners[1], &key, upload);
-    assert_eq!(judge(&mut cluster, owners[2], &key, upload), Verdict::Ending);
+    assert_eq!(look_up(&mut cluster, owners[2], &key, upload), Verdict::Ending);
 }
 
 #[test]
 fn an_owner_that_has_lost_its_disk_knows_nothing() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     let owners = cluster.owners(&key);
-    assert_eq!(judge(&mut cluster, owners[0], &key, Actor(9)), Verdict::Unknown);
+    assert_eq!(look_up(&mut cluster, owners[0], &key, Actor(9)), Verdict::Unknown);
     cluster.kill(owners[1]);
     cluster.nodes[owners[1]].disk.wipe();
     cluster.reboot(owners[1]);
     cluster.tell(owners[0], Input::PeerUp { node: cluster.nodes[owners[1]].id });
-    assert_eq!(judge(&mut cluster, owners[0], &key, Actor(9)), Verdict::Unsure);
+    assert_eq!(look_up(&mut cluster, owners[0], &key, Actor(9)), Verdict::Unsure);
 }
 
 /// Announces `epoch`, with the next number, to every running node as chosen.
@@ -173,10 +173,10 @@ pub(crate) fn replaced_while_copying(planted: Option<Planted>) -> [Verdict; 2] {
     let put = cluster.put_request(&key, "small", Replaces::Latest);
     cluster.ask(at, Request::Put(put));
     cluster.settle();
-    let before = judge(&mut cluster, at, &key, upload);
+    let before = look_up(&mut cluster, at, &key, upload);
     cluster.nodes[new[1]].holds_syncs = false;
     cluster.settle();
-    [before, judge(&mut cluster, at, &key, upload)]
+    [before, look_up(&mut cluster, at, &key, upload)]
 }
 
 #[test]
@@ -191,7 +191,7 @@ pub(crate) fn unknown_while_handing_over(planted: Option<Planted>) -> [Verdict; 
     let epoch = Epoch::clone(cluster.nodes[new[0]].engine.epoch());
     let former = Arc::clone(epoch.target().unwrap());
     choose(&mut cluster, Epoch { since: 2, phase: Phase::HandingOver { former }, ..epoch });
-    [Actor(9), upload].map(|upload| judge_with(&mut cluster, new[0], &key, upload, true))
+    [Actor(9), upload].map(|upload| look_up_with(&mut cluster, new[0], &key, upload, true))
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn nothing_rests_on_what_everybody_says_while_the_layout_changes() {
 fn a_later_epoch_voids_the_replies_that_have_come() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
     let (key, work) = (cluster.record(&key), Some((TaskKind::Collections, 0)));
-    let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };
-    cluster.tell(0, Input::Judge(judged));
+    let query = UploadQuery { number: 0, key, upload: Actor(9), thoroughly: false, work };
+    cluster.tell(0, Input::LookUpUpload(query));
     (0..4).for_each(|_| cluster.deliver(0));
     let epoch = Epoch::clone(&cluster.view.epoch);
     choose(&mut cluster, epoch);
@@ -225,14 +225,14 @@ fn owners_that_are_gone_are_not_waited_for() {
         finish(&mut cluster, at, &key, upload);
         cluster.put(at, &key, "small", Replaces::Latest);
         owners[..gone].iter().for_each(|owner| cluster.kill(*owner));
-        assert_eq!(judge(&mut cluster, other, &key, Actor(9)), Verdict::Unsure);
+        assert_eq!(look_up(&mut cluster, other, &key, Actor(9)), Verdict::Unsure);
         let gone = owners[..gone].iter().copied().map(node_id).collect();
         let epoch = Epoch { gone, ..Epoch::clone(&cluster.view.epoch) };
         choose(&mut cluster, epoch);
-        assert_eq!(judge(&mut cluster, other, &key, Actor(9)), Verdict::Unknown);
-        assert_eq!(judge(&mut cluster, other, &key, upload), Verdict::Replaced);
+        assert_eq!(look_up(&mut cluster, other, &key, Actor(9)), Verdict::Unknown);
+        assert_eq!(look_up(&mut cluster, other, &key, upload), Verdict::Replaced);
         cluster.kill(at);
-        assert_ne!(judge(&mut cluster, other, &key, upload), Verdict::Replaced, "{n}");
+        assert_ne!(look_up(&mut cluster, other, &key, upload), Verdict::Replaced, "{n}");
     }
 }
 
@@ -241,8 +241,8 @@ fn a_move_that_is_paused_is_told_so_after_a_while() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     cluster.tell(0, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
     let (key, work) = (cluster.record(&key), Some((TaskKind::Moves, 0)));
-    let judged = Judged { number: 0, key, upload: Actor(9), thoroughly: false, work };
-    cluster.tell(0, Input::Judge(judged));
+    let query = UploadQuery { number: 0, key, upload: Actor(9), thoroughly: false, work };
+    cluster.tell(0, Input::LookUpUpload(query));
     cluster.pass_ms(1_000);
     assert!(cluster.verdicts.is_empty());
     cluster.pass_ms(5_000);

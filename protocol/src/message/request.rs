@@ -1,12 +1,15 @@
 //! Client requests and bucket settings.
 
+mod table;
+
 use bytes::Bytes;
 use kvorum_ring::limits::DEFAULT_REPLICAS;
 use kvorum_ring::{ClassId, ReplicationClass};
 
+pub use self::table::RequestKind;
 use super::catalog::{BucketRevision, CatalogList};
 use super::change::{ChangeAsk, ChangeStep, ClusterAsk};
-use super::cluster::{HintsAsk, Repair, RepairTarget, TasksAsk};
+use super::cluster::{HintsAsk, Repair, TasksAsk};
 use super::error::RequestError;
 use super::hello::Features;
 use super::redundancy::ListAtRisk;
@@ -434,107 +437,6 @@ impl Request {
         }
     }
 
-    /// The request's options; `None` for administrative requests that have none.
-    pub fn options(&self) -> Option<&RequestOptions> {
-        match self {
-            Request::InSession { request, .. } => request.options(),
-            Request::Put(put) => Some(&put.options),
-            Request::Get(get) | Request::GetStored(get) => Some(&get.options),
-            Request::Delete(delete) => Some(&delete.options),
-            Request::List(list) | Request::ListDigests(list) => Some(&list.options),
-            Request::BatchPut(batch) => Some(&batch.options),
-            Request::BatchGet(batch) => Some(&batch.options),
-            Request::Update(update) => Some(&update.options),
-            Request::Repair(repair) => Some(&repair.options),
-            Request::Why(why) => Some(&why.options),
-            Request::Cluster(ask) => Some(&ask.options),
-            Request::Change(ask) => Some(&ask.options),
-            Request::Conflicts(list) | Request::Uploads(list) => Some(&list.options),
-            Request::BeginUpload(begin) => Some(&begin.options),
-            Request::PlacePart(place) => Some(&place.options),
-            Request::PutPiece(piece) => Some(&piece.options),
-            Request::SealPart(seal) => Some(&seal.options),
-            Request::UploadedParts(upload)
-            | Request::AbortUpload(upload)
-            | Request::DiscardParts(upload) => Some(&upload.options),
-            Request::FinishUpload(finish) => Some(&finish.options),
-            Request::GetRange(range) => Some(&range.options),
-            Request::TakeParts(take) => Some(&take.options),
-            Request::PutFragment(fragment) => Some(&fragment.options),
-            Request::LocatePart(locate) => Some(&locate.options),
-            Request::AtRisk(list) => Some(&list.options),
-            Request::GetVersions(get) => Some(&get.options),
-            Request::ListVersions(it) => Some(&it.list.options),
-            Request::EditVersion(edit) => Some(&edit.options),
-            Request::GetState(get) => Some(&get.options),
-            Request::BatchGetState(batch) => Some(&batch.options),
-            Request::RecentKeys(recent) => Some(&recent.options),
-            Request::BucketVacancy { options, .. } => Some(options),
-            Request::BucketDelete(_) | Request::GatewayTokens(_) => None,
-            Request::Topology(_) | Request::Status(_) | Request::Diag(_) => None,
-            Request::Hints(_) | Request::Tasks(_) | Request::TasksFloor { .. } => None,
-            Request::Tombstones(_) | Request::CertificateRevoke(_) => None,
-            Request::BucketCreate(_) | Request::BucketSet(_) => None,
-            Request::BucketShow(_) | Request::BucketList(_) | Request::LocalList { .. } => None,
-            Request::TokenCreate(_) | Request::TokenList(_) | Request::TokenRevoke(_) => None,
-        }
-    }
-
-    /// Mutable access to [`Request::options`], for example to set the remaining deadline before forwarding.
-    pub fn options_mut(&mut self) -> Option<&mut RequestOptions> {
-        match self {
-            Request::InSession { request, .. } => request.options_mut(),
-            Request::Put(put) => Some(&mut put.options),
-            Request::Get(get) | Request::GetStored(get) => Some(&mut get.options),
-            Request::Delete(delete) => Some(&mut delete.options),
-            Request::List(list) | Request::ListDigests(list) => Some(&mut list.options),
-            Request::BatchPut(batch) => Some(&mut batch.options),
-            Request::BatchGet(batch) => Some(&mut batch.options),
-            Request::Update(update) => Some(&mut update.options),
-            Request::Repair(repair) => Some(&mut repair.options),
-            Request::Why(why) => Some(&mut why.options),
-            Request::Cluster(ask) => Some(&mut ask.options),
-            Request::Change(ask) => Some(&mut ask.options),
-            Request::Conflicts(list) | Request::Uploads(list) => Some(&mut list.options),
-            Request::BeginUpload(begin) => Some(&mut begin.options),
-            Request::PlacePart(place) => Some(&mut place.options),
-            Request::PutPiece(piece) => Some(&mut piece.options),
-            Request::SealPart(seal) => Some(&mut seal.options),
-            Request::UploadedParts(upload)
-            | Request::AbortUpload(upload)
-            | Request::DiscardParts(upload) => Some(&mut upload.options),
-            Request::FinishUpload(finish) => Some(&mut finish.options),
-            Request::GetRange(range) => Some(&mut range.options),
-            Request::TakeParts(take) => Some(&mut take.options),
-            Request::PutFragment(fragment) => Some(&mut fragment.options),
-            Request::LocatePart(locate) => Some(&mut locate.options),
-            Request::AtRisk(list) => Some(&mut list.options),
-            Request::GetVersions(get) => Some(&mut get.options),
-            Request::ListVersions(it) => Some(&mut it.list.options),
-            Request::EditVersion(edit) => Some(&mut edit.options),
-            Request::GetState(get) => Some(&mut get.options),
-            Request::BatchGetState(batch) => Some(&mut batch.options),
-            Request::RecentKeys(recent) => Some(&mut recent.options),
-            Request::BucketVacancy { options, .. } => Some(options),
-            _ => None,
-        }
-    }
-
-    /// Whether the request may modify a key.
-    pub fn is_write(&self) -> bool {
-        matches!(
-            self.bare(),
-            Request::Put(_)
-                | Request::Delete(_)
-                | Request::BatchPut(_)
-                | Request::Update(_)
-                | Request::BeginUpload(_)
-                | Request::FinishUpload(_)
-                | Request::AbortUpload(_)
-                | Request::EditVersion(_)
-        )
-    }
-
     /// The features that a node needs for this request. An older node would silently ignore part of it, or fail without naming the cause.
     pub fn needs(&self) -> Features {
         let is_conditional = |replaces| matches!(replaces, &Replaces::Revision { .. });
@@ -602,91 +504,6 @@ impl Request {
         match self.retried() {
             Some(operation) => error.of_retry(operation),
             None => error,
-        }
-    }
-
-    /// The bucket of a request for one key, a batch or a listing.
-    pub fn bucket(&self) -> Option<&BucketName> {
-        match self.bare() {
-            Request::List(list)
-            | Request::Uploads(list)
-            | Request::Conflicts(list)
-            | Request::ListDigests(list)
-            | Request::ListVersions(ListVersions { list, .. }) => Some(&list.bucket),
-            Request::BatchGetState(batch) => Some(&batch.bucket),
-            Request::RecentKeys(recent) => Some(&recent.bucket),
-            Request::BatchPut(batch) => Some(&batch.bucket),
-            Request::BatchGet(batch) => Some(&batch.bucket),
-            other => other.key().map(|(bucket, _)| bucket),
-        }
-    }
-
-    /// Mutable access to [`Request::bucket`], to add the bucket's generation.
-    pub fn bucket_mut(&mut self) -> Option<&mut BucketName> {
-        match self {
-            Request::InSession { request, .. } => request.bucket_mut(),
-            Request::List(list)
-            | Request::Uploads(list)
-            | Request::Conflicts(list)
-            | Request::ListDigests(list)
-            | Request::ListVersions(ListVersions { list, .. }) => Some(&mut list.bucket),
-            Request::Put(Put { bucket, .. })
-            | Request::Get(Get { bucket, .. })
-            | Request::GetStored(Get { bucket, .. })
-            | Request::Delete(Delete { bucket, .. })
-            | Request::Update(Update { bucket, .. })
-            | Request::BatchPut(BatchPut { bucket, .. })
-            | Request::BatchGet(BatchGet { bucket, .. })
-            | Request::BatchGetState(BatchGetState { bucket, .. })
-            | Request::RecentKeys(RecentKeys { bucket, .. })
-            | Request::Repair(Repair { target: RepairTarget::Key { bucket, .. }, .. })
-            | Request::Why(Why { bucket, .. })
-            | Request::GetVersions(GetVersions { bucket, .. })
-            | Request::GetState(GetState { bucket, .. })
-            | Request::EditVersion(EditVersion { bucket, .. })
-            | Request::BeginUpload(BeginUpload { bucket, .. })
-            | Request::PlacePart(PlacePart { bucket, .. })
-            | Request::PutPiece(PutPiece { bucket, .. })
-            | Request::SealPart(SealPart { bucket, .. })
-            | Request::UploadedParts(UploadRequest { bucket, .. })
-            | Request::AbortUpload(UploadRequest { bucket, .. })
-            | Request::DiscardParts(UploadRequest { bucket, .. })
-            | Request::FinishUpload(FinishUpload { bucket, .. })
-            | Request::GetRange(GetRange { bucket, .. })
-            | Request::TakeParts(TakeParts { bucket, .. })
-            | Request::PutFragment(PutFragment { bucket, .. })
-            | Request::LocatePart(LocatePart { bucket, .. }) => Some(bucket),
-            _ => None,
-        }
-    }
-
-    /// The bucket and key by which a request for one key is routed.
-    pub fn key(&self) -> Option<(&BucketName, &Key)> {
-        match self.bare() {
-            Request::Put(put) => Some((&put.bucket, &put.key)),
-            Request::Get(get) | Request::GetStored(get) => Some((&get.bucket, &get.key)),
-            Request::Delete(delete) => Some((&delete.bucket, &delete.key)),
-            Request::Update(update) => Some((&update.bucket, &update.key)),
-            Request::Repair(Repair { target: RepairTarget::Key { bucket, key }, .. }) => {
-                Some((bucket, key))
-            }
-            Request::Why(why) => Some((&why.bucket, &why.key)),
-            Request::GetVersions(get) => Some((&get.bucket, &get.key)),
-            Request::GetState(get) => Some((&get.bucket, &get.key)),
-            Request::EditVersion(edit) => Some((&edit.bucket, &edit.key)),
-            Request::BeginUpload(begin) => Some((&begin.bucket, &begin.key)),
-            Request::PlacePart(place) => Some((&place.bucket, &place.key)),
-            Request::PutPiece(piece) => Some((&piece.bucket, &piece.key)),
-            Request::SealPart(seal) => Some((&seal.bucket, &seal.key)),
-            Request::UploadedParts(upload)
-            | Request::AbortUpload(upload)
-            | Request::DiscardParts(upload) => Some((&upload.bucket, &upload.key)),
-            Request::FinishUpload(finish) => Some((&finish.bucket, &finish.key)),
-            Request::GetRange(range) => Some((&range.bucket, &range.key)),
-            Request::TakeParts(take) => Some((&take.bucket, &take.key)),
-            Request::PutFragment(fragment) => Some((&fragment.bucket, &fragment.key)),
-            Request::LocatePart(locate) => Some((&locate.bucket, &locate.key)),
-            _ => None,
         }
     }
 }

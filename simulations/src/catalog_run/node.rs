@@ -156,8 +156,8 @@ fn engine_options(whole: &Plan, plan: &CatalogPlan) -> EngineOptions {
     EngineOptions {
         shrink: Shrink(plan.shrink),
         exchange_every_ms: every_ms,
-        reclaim_every_ms: every_ms,
-        reclaim_rest_ms: every_ms,
+        gc_every_ms: every_ms,
+        gc_rest_ms: every_ms,
         missed_keys_bytes: if every_ms > 0 { 1 << 20 } else { 0 },
         ask_clock_every_ms: plan.ask_clock_every_ms.into(),
         planted: whole.planted.as_deref().and_then(Planted::named),
@@ -457,7 +457,7 @@ impl CatalogRun<'_> {
             }
             Effect::Adopted(epoch) => self.adopt_epoch(number, &epoch),
             Effect::Catalog(catalog) => self.adopt_catalog(number, &catalog),
-            Effect::Judged { .. } | Effect::FullySynced(_) => {}
+            Effect::UploadVerdict { .. } | Effect::FullySynced(_) => {}
         }
     }
 

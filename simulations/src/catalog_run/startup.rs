@@ -87,10 +87,10 @@ impl CatalogRun<'_> {
             startup.lost_stores.on_metadata_change();
         }
         let finding =
-            startup.lost_stores.check(&mut startup.facts, shard.store_id(), shard.is_refilling());
+            startup.lost_stores.check(&mut startup.facts, shard.store_id(), shard.is_rebuilding());
         let must_rebuild = finding.is_some_and(|finding| finding.must_rebuild);
         if must_rebuild {
-            shard.begin_refilling(now);
+            shard.begin_rebuilding(now);
         }
         let facts = startup.facts.set();
         let own = OwnState { view: &view, facts, has_had_epoch, knows_all_members: false };

@@ -163,7 +163,7 @@ impl CatalogRun<'_> {
         if !self.epoch.people().contains(&node.id) {
             return true;
         }
-        let is_rebuilt = node.process.as_ref().is_some_and(|it| !it.store.shard.is_refilling());
+        let is_rebuilt = node.process.as_ref().is_some_and(|it| !it.store.shard.is_rebuilding());
         let is_named = |store| self.epoch.names_store(node.id, store);
         let lacks_nothing = |lacks: bool| !lacks || !self.epoch.has_owner(node.id);
         is_rebuilt

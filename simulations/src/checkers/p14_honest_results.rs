@@ -71,7 +71,7 @@ pub fn check_sync_reported(unsynced: Option<WriteId>) -> Result<(), Violation> {
 /// Checks a "not found" that claims to be certain. `held` lists the versions that each node held throughout the request.
 pub fn check_complete(oracle: &KeyOracle, held: &[(u16, Bits)]) -> Result<(), Violation> {
     let is_there =
-        |version: &usize| oracle.is_undeleted(*version) && !oracle.reclaimed().contains(*version);
+        |version: &usize| oracle.is_undeleted(*version) && !oracle.collected().contains(*version);
     for (node, versions) in held {
         if let Some(version) = versions.iter().find(is_there) {
             let write = oracle.versions()[version].write;

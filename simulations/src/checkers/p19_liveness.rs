@@ -61,8 +61,8 @@ pub fn check_waiting(ticks: u64, allowed: u64) -> Result<(), Violation> {
 }
 
 /// Checks that a node's rebuild has finished, once all other nodes have been up and connected for long enough.
-pub fn check_refilled(is_refilling: bool) -> Result<(), Violation> {
-    match is_refilling {
+pub fn check_rebuilt(is_rebuilding: bool) -> Result<(), Violation> {
+    match is_rebuilding {
         true => Err(Violation::new(Property::P19, "a rebuild does not finish".to_owned())),
         false => Ok(()),
     }
@@ -92,7 +92,7 @@ pub fn check_members(seen: &[u16], expected: &[u16], within_ms: u64) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::{
-        check_ended, check_members, check_refilled, check_rest, check_succeeded, check_turn,
+        check_ended, check_members, check_rebuilt, check_rest, check_succeeded, check_turn,
         check_waiting,
     };
     use crate::bits::Bits;
@@ -138,7 +138,7 @@ mod tests {
         assert!(check_waiting(11, 10).is_err());
         assert_eq!(check_turn(10, 10), Ok(()));
         assert!(check_turn(11, 10).is_err());
-        assert!(check_refilled(false).is_ok() && check_refilled(true).is_err());
+        assert!(check_rebuilt(false).is_ok() && check_rebuilt(true).is_err());
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::violation::{Property, Violation};
 
 /// Checks that the owners' final records together account for the acknowledged writes in `owed`.
 pub fn check_final(oracle: &KeyOracle, owed: &Bits, owners: &[Seen]) -> Result<(), Violation> {
-    let mut known = oracle.reclaimed().clone();
+    let mut known = oracle.collected().clone();
     for seen in owners {
         known.union_with(&oracle.recorded(seen));
     }
@@ -39,7 +39,7 @@ pub fn check_strict_read(oracle: &KeyOracle, owed: &Bits, seen: &Seen) -> Result
     let nothing_found = seen.clock.is_empty();
     let accounted = |write| {
         oracle.write_is_in(write, &known)
-            || oracle.write_is_in(write, oracle.reclaimed())
+            || oracle.write_is_in(write, oracle.collected())
             || (nothing_found && oracle.is_deleted(write))
     };
     let lost = owed.iter().map(|write| write as WriteId).find(|write| !accounted(*write));
@@ -110,7 +110,7 @@ pub fn check_listed(page: &Page<'_>, certain: &[&[u8]]) -> Result<(), Violation>
 
 /// Checks one key at a rebuilt owner. Its versions (`here`) must include `held`: those that another owner held when the loss was noticed,
 /// and still holds.
-pub fn check_refilled(held: &Bits, here: &Bits) -> Result<(), Violation> {
+pub fn check_rebuilt(held: &Bits, here: &Bits) -> Result<(), Violation> {
     match held.first_missing_from(here) {
         None => Ok(()),
         Some(version) => {
@@ -138,7 +138,7 @@ pub fn check_read_again(source: u16, later: Option<u16>) -> Result<(), Violation
 
 #[cfg(test)]
 mod tests {
-    use super::{Page, check_final, check_listed, check_page, check_refilled, check_strict_read};
+    use super::{Page, check_final, check_listed, check_page, check_rebuilt, check_strict_read};
     use crate::bits::Bits;
     use crate::oracle::{KeyOracle, Seen, ShadowDot};
 
@@ -213,8 +213,8 @@ mod tests {
     fn a_rebuild_that_finishes_too_early_is_caught() {
         let [held, more]: [Bits; 2] =
             [[1, 4].into_iter().collect(), [0, 1, 4].into_iter().collect()];
-        assert_eq!(check_refilled(&held, &more), Ok(()));
-        assert!(check_refilled(&more, &held).is_err());
-        assert!(check_refilled(&held, &Bits::new()).is_err());
+        assert_eq!(check_rebuilt(&held, &more), Ok(()));
+        assert!(check_rebuilt(&more, &held).is_err());
+        assert!(check_rebuilt(&held, &Bits::new()).is_err());
     }
 }

@@ -55,7 +55,7 @@ pub fn check_repeated(
     let is_earlier = |other: &usize| {
         *other != version
             && oracle.versions()[*other].write == write
-            && !oracle.reclaimed().contains(*other)
+            && !oracle.collected().contains(*other)
     };
     match held.iter().find(|(_, versions)| versions.iter().any(|other| is_earlier(&other))) {
         None => Ok(()),
@@ -124,7 +124,7 @@ mod tests {
         let at_one = |version: usize| [(1, [version, again].into_iter().collect())];
         assert_eq!(check_repeated(&key, again, &at_one(other)), Ok(()));
         assert!(check_repeated(&key, again, &at_one(first)).unwrap_err().what.contains("write 2"));
-        key.reclaim(&[first].into_iter().collect());
+        key.note_collected(&[first].into_iter().collect());
         assert_eq!(check_repeated(&key, again, &at_one(first)), Ok(()));
     }
 

@@ -30,9 +30,9 @@ pub enum Claim {
     /// The owner cannot read its record.
     Damaged,
     /// The owner lost records and is being rebuilt.
-    Refilling,
+    Rebuilding,
     /// A tombstone GC round removed the owner's record.
-    Reclaimed,
+    Collected,
     /// The coordinator is one of these nodes, but it is not known which.
     OneOf(Vec<Suspect>),
     /// The records contradict each other, or the difference is unexplained.
@@ -81,9 +81,9 @@ pub struct Truth {
     /// Whether the owner's store found a damaged record.
     pub damaged: bool,
     /// Whether the owner's store is rebuilding, or was.
-    pub refilling: bool,
+    pub rebuilding: bool,
     /// Whether a tombstone GC round told the owner to remove its record.
-    pub reclaimed: bool,
+    pub collected: bool,
 }
 
 /// Checks one reason. The request was sent at `asked_ns`, the response at `told_ns`.
@@ -108,18 +108,18 @@ pub fn check(
                 Cause::Late => true,
                 Cause::Refused => truth.refused,
             };
-            judge(*by == truth.minter && is_told && is_caused, claim, truth)
+            evaluate(*by == truth.minter && is_told && is_caused, claim, truth)
         }
         Claim::UnderWay { by } => {
             // A paused node starts the write late, and then has the full timeout.
             let timeout_ns = truth.deadline_ns.saturating_sub(truth.invoked_ns);
             let may_be = asked_ns <= truth.deadline_ns.max(truth.minted_ns) + 2_000 * MS
                 || asked_ns <= truth.minted_ns + timeout_ns;
-            judge(*by == truth.minter && may_be, claim, truth)
+            evaluate(*by == truth.minter && may_be, claim, truth)
         }
-        Claim::Damaged => judge(truth.damaged, claim, truth),
-        Claim::Refilling => judge(truth.refilling, claim, truth),
-        Claim::Reclaimed => judge(truth.reclaimed, claim, truth),
+        Claim::Damaged => evaluate(truth.damaged, claim, truth),
+        Claim::Rebuilding => evaluate(truth.rebuilding, claim, truth),
+        Claim::Collected => evaluate(truth.collected, claim, truth),
         Claim::OneOf(suspects) => {
             let is_it = |suspect: &Suspect| {
                 let forgot = suspect.remembers_ns.is_none_or(|remembers_ns| {
@@ -130,13 +130,13 @@ pub fn check(
                 let was_given_up = truth.minted_ns > truth.deadline_ns;
                 suspect.node == truth.minter && (forgot || was_given_up)
             };
-            judge(suspects.iter().any(is_it), claim, truth)
+            evaluate(suspects.iter().any(is_it), claim, truth)
         }
-        Claim::Nothing => judge(false, claim, truth),
+        Claim::Nothing => evaluate(false, claim, truth),
     }
 }
 
-fn judge(is_true: bool, claim: &Claim, truth: &Truth) -> Result<(), Violation> {
+fn evaluate(is_true: bool, claim: &Claim, truth: &Truth) -> Result<(), Violation> {
     match is_true {
         true => Ok(()),
         false => {

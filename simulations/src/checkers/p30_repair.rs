@@ -17,7 +17,7 @@ pub fn check(
     let is_replaced_in = |version: usize, versions: &Bits| {
         versions.iter().any(|later| oracle.versions()[later].past.contains(version))
     };
-    for version in known.iter().filter(|version| !oracle.reclaimed().contains(*version)) {
+    for version in known.iter().filter(|version| !oracle.collected().contains(*version)) {
         let write = oracle.versions()[version].write;
         let is_live = oracle.is_undeleted(version) && !oracle.is_replaced(version);
         Property::P30.check(!is_live || after.contains(version), || {

@@ -10,7 +10,7 @@ use crate::violation::{Property, Violation};
 /// Checks one stored set.
 pub fn check(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     // Tombstone GC may have pruned the clock entry of the write that superseded a version.
-    let known = oracle.with_reclaimed(oracle.recorded(seen));
+    let known = oracle.with_collected(oracle.recorded(seen));
     match oracle.covered(&seen.clock).first_missing_from(&known) {
         None => Ok(()),
         Some(version) => {

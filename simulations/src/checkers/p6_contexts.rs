@@ -17,7 +17,7 @@ pub fn check_reply(oracle: &KeyOracle, reply: &Seen) -> Result<(), Violation> {
     }
     let covered = oracle.covered(&reply.clock);
     let shown = oracle.known(reply);
-    if let Some(version) = covered.first_missing_from(&oracle.with_reclaimed(shown.clone())) {
+    if let Some(version) = covered.first_missing_from(&oracle.with_collected(shown.clone())) {
         let version = &oracle.versions()[version];
         return Err(Violation::new(
             Property::P6,
@@ -27,7 +27,7 @@ pub fn check_reply(oracle: &KeyOracle, reply: &Seen) -> Result<(), Violation> {
             ),
         ));
     }
-    let mut accounted = oracle.with_reclaimed(covered);
+    let mut accounted = oracle.with_collected(covered);
     accounted.union_with(oracle.doubted());
     match shown.first_missing_from(&accounted) {
         None => Ok(()),
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(check_reply(&key, &Seen { clock: vec![(1, 2)], live: vec![X, Y] }), Ok(()));
         let claims = check_reply(&key, &Seen { clock: vec![(1, 2)], live: vec![Y] });
         assert!(claims.unwrap_err().what.contains("covers write 1"));
-        key.reclaim(&[0].into_iter().collect());
+        key.note_collected(&[0].into_iter().collect());
         let claims = check_reply(&key, &Seen { clock: vec![(1, 2)], live: vec![Y] });
         assert_eq!(claims, Ok(()), "nothing of it is left");
     }
@@ -108,7 +108,7 @@ mod tests {
         key.register(3, z, false, past);
         let shown = Seen { clock: vec![(5, 3)], live: vec![z] };
         assert!(check_reply(&key, &shown).is_err());
-        key.reclaim(&[0, 1].into_iter().collect());
+        key.note_collected(&[0, 1].into_iter().collect());
         assert_eq!(check_reply(&key, &shown), Ok(()), "nobody holds them any more");
     }
 

@@ -39,7 +39,7 @@ pub fn unaccounted(oracle: &KeyOracle, owed: &Bits, clock: &[(u64, u64)]) -> Opt
     let is_forgotten = |write| clock.is_empty() && oracle.is_deleted(write);
     let accounted = |write| {
         oracle.write_is_in(write, &known)
-            || oracle.write_is_in(write, oracle.reclaimed())
+            || oracle.write_is_in(write, oracle.collected())
             || is_forgotten(write)
     };
     owed.iter().map(|write| write as WriteId).find(|write| !accounted(*write))
@@ -82,7 +82,7 @@ pub fn check_lasting(write: WriteId, copies: usize, needed: usize) -> Result<(),
 /// Checks a version that a session's read returns. It must be among the `synced` ones, which have reached some node's disk: otherwise a
 /// power cut could lose it, and the session's next read would go back.
 pub fn check_synced(oracle: &KeyOracle, version: usize, synced: &Bits) -> Result<(), Violation> {
-    if synced.contains(version) || oracle.reclaimed().contains(version) {
+    if synced.contains(version) || oracle.collected().contains(version) {
         return Ok(());
     }
     let write = oracle.versions()[version].write;
@@ -131,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reclaimed_is_owed_no_more_and_what_came_after_it_is() {
+    fn what_was_collected_is_owed_no_more_and_what_came_after_it_is() {
         let mut key = two_writes(true);
         key.register(3, ShadowDot { actor: 30, counter: 1 }, false, Bits::new());
         let owed: Bits = [1, 2, 3].into_iter().collect();
         assert!(check_read(&key, &owed, &[(30, 1)]).is_err());
-        key.reclaim(&[0, 1].into_iter().collect());
+        key.note_collected(&[0, 1].into_iter().collect());
         assert_eq!(check_read(&key, &owed, &[(30, 1)]), Ok(()));
         assert!(check_read(&key, &owed, &[]).unwrap_err().what.contains("write 3"));
     }

@@ -24,7 +24,7 @@ pub fn check_removed(node: u16, seen: &Seen) -> Result<(), Violation> {
 /// Checks a record: it must not contain a version that tombstone GC removed on any node.
 pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation> {
     let live = seen.live.iter().filter_map(|dot| oracle.version_of(*dot));
-    match live.into_iter().find(|version| oracle.reclaimed().contains(*version)) {
+    match live.into_iter().find(|version| oracle.collected().contains(*version)) {
         None => Ok(()),
         Some(version) => {
             let write = oracle.versions()[version].write;
@@ -36,7 +36,7 @@ pub fn check_stays_away(oracle: &KeyOracle, seen: &Seen) -> Result<(), Violation
 
 /// Checks a mint: a late attempt of an operation whose version was garbage-collected must not be applied again.
 pub fn check_mint(oracle: &KeyOracle, write: WriteId) -> Result<(), Violation> {
-    if !oracle.write_is_in(write, oracle.reclaimed()) {
+    if !oracle.write_is_in(write, oracle.collected()) {
         return Ok(());
     }
     let what = format!("write {write} is minted again, though it was deleted and reclaimed");
@@ -58,9 +58,9 @@ pub fn check_spent(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation>
 
 /// Checks the removal of a record that accounted for these versions: all of them must have been deleted. Those whose clock entries were
 /// removed earlier were checked then.
-pub fn check_reclaimed(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation> {
+pub fn check_collected(oracle: &KeyOracle, versions: &Bits) -> Result<(), Violation> {
     let is_left =
-        |version: &usize| oracle.is_undeleted(*version) && !oracle.reclaimed().contains(*version);
+        |version: &usize| oracle.is_undeleted(*version) && !oracle.collected().contains(*version);
     match versions.iter().find(is_left) {
         None => Ok(()),
         Some(version) => {
@@ -113,7 +113,7 @@ pub fn check_rested(deleted_ms: u64, rest_ms: u64) -> Result<(), Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{check_mint, check_reclaimed, check_removed, check_spent, check_stays_away};
+    use super::{check_collected, check_mint, check_removed, check_spent, check_stays_away};
     use crate::bits::Bits;
     use crate::oracle::{KeyOracle, Seen, ShadowDot};
 
@@ -127,24 +127,24 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_returns_after_its_reclaim_is_caught_and_so_is_a_removal_of_what_lives() {
+    fn a_version_that_returns_after_its_gc_is_caught_and_so_is_a_removal_of_what_lives() {
         let [first, delete, later] = [1, 2, 3].map(|counter| ShadowDot { actor: 7, counter });
         let mut key = KeyOracle::default();
         let old = key.register(1, first, false, Bits::new());
         let past = key.closure([old]);
         let tombstone = key.register(2, delete, true, past);
         let covered: Bits = [old, tombstone].into_iter().collect();
-        assert_eq!(check_reclaimed(&key, &covered), Ok(()));
+        assert_eq!(check_collected(&key, &covered), Ok(()));
         let back = Seen { clock: vec![(7, 1)], live: vec![first] };
         assert_eq!(check_stays_away(&key, &back), Ok(()), "nothing was reclaimed yet");
         assert_eq!(check_mint(&key, 1), Ok(()));
-        key.reclaim(&covered);
+        key.note_collected(&covered);
         assert!(check_mint(&key, 1).is_err() && check_mint(&key, 3).is_ok());
         assert!(check_stays_away(&key, &back).unwrap_err().what.contains("write 1"));
         let new = key.register(3, later, false, Bits::new());
         let seen = Seen { clock: vec![(7, 3)], live: vec![later] };
         assert_eq!(check_stays_away(&key, &seen), Ok(()));
-        assert!(check_reclaimed(&key, &[new].into_iter().collect()).is_err());
+        assert!(check_collected(&key, &[new].into_iter().collect()).is_err());
     }
 
     #[test]
@@ -155,8 +155,8 @@ mod tests {
         assert!(check_spent(&key, &counted).unwrap_err().what.contains("write 1"));
         key.register(2, ShadowDot { actor: 8, counter: 1 }, false, counted.clone());
         assert_eq!(check_spent(&key, &counted), Ok(()));
-        assert!(check_reclaimed(&key, &counted).is_err(), "it is replaced, and not deleted");
-        key.reclaim(&counted);
-        assert_eq!(check_reclaimed(&key, &counted), Ok(()));
+        assert!(check_collected(&key, &counted).is_err(), "it is replaced, and not deleted");
+        key.note_collected(&counted);
+        assert_eq!(check_collected(&key, &counted), Ok(()));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Switch, add_fault, changes, large, tombstone_gc_amid_faults};
 use crate::plan::{
-    Action, ContextChoice, Fault, Operation, OperationKind, Plan, PlanEvent, ReclaimPlan, Rule,
+    Action, ContextChoice, Fault, GcPlan, Operation, OperationKind, Plan, PlanEvent, Rule,
     UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
@@ -30,8 +30,8 @@ pub(super) fn convert(plan: &mut Plan) {
         plan.network.loss_ppm = plan.network.loss_ppm.min(20_000);
         plan.disk.commit_us = plan.disk.commit_us.min(10_000);
     }
-    if plan.reclaim.is_none() && own.below(4) == 0 {
-        let pace = *plan.reclaim.insert(ReclaimPlan { every_ms: 20, rest_ms: 20 });
+    if plan.gc.is_none() && own.below(4) == 0 {
+        let pace = *plan.gc.insert(GcPlan { every_ms: 20, rest_ms: 20 });
         tombstone_gc_amid_faults(plan.seed, pace, &mut plan.events);
         plan.heal_at_us = plan.events.last().map_or(0, |event| event.at_us) + 200_000;
     }

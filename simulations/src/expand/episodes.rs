@@ -4,8 +4,8 @@
 //! sequences, with small variations, in a cluster without other faults.
 
 use crate::plan::{
-    Action, ContextChoice, DetectorPlan, DiskPlan, Fault, IndexDamage, NetworkPlan, Operation,
-    OperationKind, Plan, PlanEvent, ReclaimPlan, Rule, Topology,
+    Action, ContextChoice, DetectorPlan, DiskPlan, Fault, GcPlan, IndexDamage, NetworkPlan,
+    Operation, OperationKind, Plan, PlanEvent, Rule, Topology,
 };
 use crate::streams::{Purpose, Stream};
 
@@ -32,13 +32,13 @@ pub(super) fn replace_plan(plan: &mut Plan) -> bool {
         }
         4 | 5 => {
             plan.topology.nodes = 7;
-            plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
+            plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 1_500 });
             plan.patience_us = 50_000;
             script.passes_on_a_write_too_late();
         }
         6..9 => {
             plan.topology.nodes = 4;
-            plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+            plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 100 });
             script.deletes_what_is_still_on_its_way();
         }
         _ => {
@@ -61,7 +61,7 @@ fn rare_episode(plan: &mut Plan, own: Stream, rare: u64) {
         plan.disk.commit_us = 500;
         script.holds_hundreds_of_keys();
     } else {
-        plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+        plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 100 });
         match rare {
             1 | 2 => script.deletes_what_a_fallback_cannot_read(),
             _ => script.deletes_what_a_fallback_is_still_given(),
@@ -111,7 +111,7 @@ pub(super) fn calm(plan: &mut Plan) {
         index_loss: false,
         exchange_every_ms: 0,
         ask_clock_every_ms: 0,
-        reclaim: None,
+        gc: None,
         explain_at_us: Vec::new(),
         patience_us: 0,
         sessions: None,

@@ -6,8 +6,8 @@
 mod episodes;
 
 use crate::plan::{
-    Action, Fault, Inspection, InspectionKind, LargePlan, Operation, OperationKind, Plan,
-    PlanEvent, ReclaimPlan, Rule, UploadEnd,
+    Action, Fault, GcPlan, Inspection, InspectionKind, LargePlan, Operation, OperationKind, Plan,
+    PlanEvent, Rule, UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
 
@@ -30,7 +30,7 @@ pub(super) fn store(plan: &mut Plan) -> bool {
     plan.large = Some(large);
     plan.rule = Rule::Siblings;
     plan.topology.keys = own.pick(&[1, 1, 2]);
-    plan.reclaim.get_or_insert(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+    plan.gc.get_or_insert(GcPlan { every_ms: 50, rest_ms: 100 });
     (plan.sessions, plan.over_budget, plan.index_loss) = (None, false, false);
     (plan.explain_at_us, plan.patience_us) = (Vec::new(), 0);
     let (keys, mut left) = (plan.topology.keys, MOST);

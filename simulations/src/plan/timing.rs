@@ -4,10 +4,10 @@
 //! plan measures how long things take. Its nodes use production settings, work costs CPU time, links have a bandwidth and retransmit lost
 //! packets, and clients choose nodes as the client libraries do. The same checkers apply to both.
 
-use kvorum_node::limits::{RECLAIM_EVERY_MS, RECLAIM_REST_MS};
+use kvorum_node::limits::{GC_EVERY_MS, GC_REST_MS};
 use serde::{Deserialize, Serialize};
 
-use super::{DetectorPlan, DiskPlan, NetworkPlan, PLAN_FORMAT, Plan, ReclaimPlan, Rule, Topology};
+use super::{DetectorPlan, DiskPlan, GcPlan, NetworkPlan, PLAN_FORMAT, Plan, Rule, Topology};
 
 /// The settings that make a plan model real timings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,10 +45,10 @@ pub struct Probe {
     pub delays_us: Vec<u64>,
 }
 
-impl ReclaimPlan {
+impl GcPlan {
     /// The production settings.
     pub const fn of_production() -> Self {
-        Self { every_ms: RECLAIM_EVERY_MS, rest_ms: RECLAIM_REST_MS }
+        Self { every_ms: GC_EVERY_MS, rest_ms: GC_REST_MS }
     }
 }
 
@@ -95,7 +95,7 @@ impl Plan {
             index_loss: false,
             exchange_every_ms: 0,
             ask_clock_every_ms: 0,
-            reclaim: None,
+            gc: None,
             explain_at_us: Vec::new(),
             sessions: None,
             over_budget: false,

@@ -54,7 +54,7 @@ impl Node {
         let (me, address) = (bootstrap.seeds[node].node, bootstrap.seeds[node].address);
         let options = EngineOptions {
             exchange_every_ms: limits::EXCHANGE_EVERY_MS,
-            reclaim_every_ms: limits::RECLAIM_EVERY_MS,
+            gc_every_ms: limits::GC_EVERY_MS,
             abandoned_every_ms: limits::ABANDONED_EVERY_MS,
             ask_clock_every_ms: limits::ASK_CLOCK_EVERY_MS,
             ..EngineOptions::default()
@@ -196,7 +196,7 @@ impl Node {
             Effect::Adopted(_)
             | Effect::Catalog(_)
             | Effect::FullySynced(_)
-            | Effect::Judged { .. } => {}
+            | Effect::UploadVerdict { .. } => {}
         }
         None
     }

@@ -35,7 +35,7 @@ pub(super) const RESERVED: [&str; 4] = ["any", "each", "all", "others"];
 
 /// The action that a step applies to its nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum StepAction {
     /// They crash and restart.
     Kill,
     /// They stop gracefully and restart.
@@ -99,7 +99,7 @@ pub struct Change {
     pub zone: Option<(u16, String)>,
 }
 
-impl Deed {
+impl StepAction {
     /// Whether the process is stopped during the action.
     pub const fn ends_process(&self) -> bool {
         matches!(self, Self::Kill | Self::Restart | Self::Upgrade | Self::Wipe)
@@ -127,7 +127,7 @@ pub(super) enum Selector {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Step {
     pub(super) words: String,
-    pub(super) deed: Deed,
+    pub(super) step_action: StepAction,
     pub(super) who: Selector,
     /// The other end of a cut.
     pub(super) whom: Selector,
@@ -156,14 +156,14 @@ impl Roster {
         let text = text.split(',').map(str::trim).collect::<Vec<_>>().join(",");
         let words: Vec<&str> = text.split_whitespace().collect();
         let nobody = || Selector::Those(Vec::new());
-        let (deed, who, whom) = match words[..] {
-            ["cut", nodes] => (Deed::Cut { both: true }, self.who(nodes)?, Selector::Others),
+        let (step_action, who, whom) = match words[..] {
+            ["cut", nodes] => (StepAction::Cut { both: true }, self.who(nodes)?, Selector::Others),
             ["cut", nodes, way @ ("from" | "to"), others] => {
-                (Deed::Cut { both: way == "from" }, self.who(nodes)?, self.who(others)?)
+                (StepAction::Cut { both: way == "from" }, self.who(nodes)?, self.who(others)?)
             }
-            ["load", rate] => (Deed::Load { rate: parse_rate(rate)? }, nobody(), nobody()),
+            ["load", rate] => (StepAction::Load { rate: parse_rate(rate)? }, nobody(), nobody()),
             ["join" | "leave" | "replace" | "weight" | "zone", ..] => {
-                (Deed::Change(self.change(&words)?), nobody(), nobody())
+                (StepAction::Change(self.change(&words)?), nobody(), nobody())
             }
             [verb, nodes, ref amount @ ..] => (fault(verb, amount)?, self.who(nodes)?, nobody()),
             _ => return Err(form(words.first().unwrap_or(&""))),
@@ -178,7 +178,7 @@ impl Roster {
         if matches!(whom, Selector::Any | Selector::Each) && !matches!(who, Selector::Others) {
             return Err("put `any` or `each` first in a cut, or pair it with `others`".to_owned());
         }
-        Ok(Step { words: words.join(" "), deed, who, whom, at_us: Vec::new(), for_us: None })
+        Ok(Step { words: words.join(" "), step_action, who, whom, at_us: Vec::new(), for_us: None })
     }
 
     fn who(&self, word: &str) -> Result<Selector, String> {
@@ -318,32 +318,32 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     })
 }
 
-fn fault(verb: &str, amount: &[&str]) -> Result<Deed, String> {
+fn fault(verb: &str, amount: &[&str]) -> Result<StepAction, String> {
     let short = |text: &str| match parse_time(text)? {
         us @ 1..=limits::MAX_DELAY_US => Ok(us),
         _ => Err("a delay must be from 1us to 10s".to_owned()),
     };
     Ok(match (verb, amount) {
-        ("kill", []) => Deed::Kill,
-        ("restart", []) => Deed::Restart,
-        ("upgrade", []) => Deed::Upgrade,
-        ("pause", []) => Deed::Pause,
-        ("wipe", []) => Deed::Wipe,
-        ("replace-disks", []) => Deed::ReplaceDisks,
-        ("fill-disk", []) => Deed::FillDisk,
-        ("delay", [time]) => Deed::Delay { us: short(time)? },
-        ("slow-disk", [time]) => Deed::SlowDisk { us: short(time)? },
+        ("kill", []) => StepAction::Kill,
+        ("restart", []) => StepAction::Restart,
+        ("upgrade", []) => StepAction::Upgrade,
+        ("pause", []) => StepAction::Pause,
+        ("wipe", []) => StepAction::Wipe,
+        ("replace-disks", []) => StepAction::ReplaceDisks,
+        ("fill-disk", []) => StepAction::FillDisk,
+        ("delay", [time]) => StepAction::Delay { us: short(time)? },
+        ("slow-disk", [time]) => StepAction::SlowDisk { us: short(time)? },
         ("drop", [share]) => {
             let percent = share.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
             let most = limits::MAX_LOSS_PERCENT;
             let percent = percent.filter(|percent| *percent > 0.0 && *percent <= most.into());
             let percent = percent
                 .ok_or(format!("loss must be above 0% and at most {most}%; for more, use `cut`"))?;
-            Deed::Drop { ppm: (percent * 1e4) as u32 }
+            StepAction::Drop { ppm: (percent * 1e4) as u32 }
         }
         ("clock", [time]) if time.starts_with(['+', '-']) => {
             let ms = (parse_time(&time[1..])? / 1_000) as i64;
-            Deed::Clock { ms: if time.starts_with('-') { -ms } else { ms } }
+            StepAction::Clock { ms: if time.starts_with('-') { -ms } else { ms } }
         }
         _ => return Err(form(verb)),
     })

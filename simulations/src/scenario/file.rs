@@ -8,7 +8,7 @@ use kvorum_ring::{PartitionCount, Weight, Zone};
 use serde::Deserialize;
 use toml::Spanned;
 
-use super::action::{Deed, Roster, Selector, Step, check_name, zones};
+use super::action::{Roster, Selector, Step, StepAction, check_name, zones};
 use super::{Expect, Kind, Machines, Node, Scenario, Workload};
 use crate::limits;
 
@@ -263,8 +263,8 @@ impl Scenario {
     /// Limits the size of a run, because the simulator keeps every request and value in memory.
     fn check_size(&self) -> Result<(), ScenarioError> {
         let Workload { kind, rate, read_percent, keys, value_bytes, .. } = self.workload;
-        let extra = self.steps.iter().map(|step| match step.deed {
-            Deed::Load { rate } => {
+        let extra = self.steps.iter().map(|step| match step.step_action {
+            StepAction::Load { rate } => {
                 let lasts = |at_us: &u64| step.for_us.unwrap_or(u64::MAX).min(self.time_us - at_us);
                 u64::from(rate) * step.at_us.iter().map(lasts).sum::<u64>()
             }
@@ -387,12 +387,16 @@ impl StepText {
     fn read(&self, roster: &mut Roster, time_us: u64) -> Result<Step, String> {
         let step = roster.read(self.words.get_ref())?;
         let (every_us, seconds) = (us(self.every), |us: u64| us as f64 / 1e6);
-        if matches!(step.deed, Deed::Change(_)) && self.lasts.or(self.every).is_some() {
+        if matches!(step.step_action, StepAction::Change(_)) && self.lasts.or(self.every).is_some()
+        {
             return Err(
                 "a layout change runs once, until done: remove `for` and `every`".to_owned()
             );
         }
-        let is_brief = matches!(step.deed, Deed::Restart | Deed::Upgrade | Deed::Wipe);
+        let is_brief = matches!(
+            step.step_action,
+            StepAction::Restart | StepAction::Upgrade | StepAction::Wipe
+        );
         let for_us = us(self.lasts).or(is_brief.then_some(SECOND_US));
         let is_each = step.who == Selector::Each || step.whom == Selector::Each;
         let founders = roster.nodes.iter().filter(|node| !node.door).count() as u64;

@@ -8,12 +8,11 @@ use kvorum_node::runtime::limits::IDLE_TIMEOUT;
 use kvorum_protocol::limits::{PART_BYTES, PIECE_BYTES};
 
 use super::action::zones;
-use super::{Change, Deed, Incident, Kind, Machines, Request, Scenario, Script};
+use super::{Change, Incident, Kind, Machines, Request, Scenario, Script, StepAction};
 use crate::limits;
 use crate::plan::{
-    Action, ContextChoice, Fault, GossipPlan, IndexDamage, LargePlan, Move, Operation,
-    OperationKind, Operator, Placement, Plan, PlanEvent, ReclaimPlan, Rule, Step, Timing, Topology,
-    UploadEnd,
+    Action, ContextChoice, Fault, GcPlan, GossipPlan, IndexDamage, LargePlan, Move, Operation,
+    OperationKind, Operator, Placement, Plan, PlanEvent, Rule, Step, Timing, Topology, UploadEnd,
 };
 
 /// The pause before loading the keys, for node discovery, and again after it, for the last writes to finish.
@@ -92,7 +91,7 @@ impl Scenario {
             missed_keys_bytes: MISSED_KEYS_BYTES as u64,
             stream_after_records: STREAM_AFTER_RECORDS as u64,
             // Interrupted uploads are aborted at the end, and holders learn of that only after tombstone GC.
-            reclaim: large.map(|_| ReclaimPlan::of_production()),
+            gc: large.map(|_| GcPlan::of_production()),
             over_budget: true,
             patience_us: limits::CLIENT_PATIENCE_US,
             large,
@@ -134,8 +133,8 @@ impl Scenario {
 
     /// All zones, including those that steps assign later. A plan refers to a zone by its index here.
     fn zones<'a>(&'a self, script: &'a Script) -> Vec<&'a str> {
-        let later = script.incidents.iter().filter_map(|incident| match &incident.deed {
-            Deed::Change(Change { zone: Some((_, zone)), .. }) => Some(zone.as_str()),
+        let later = script.incidents.iter().filter_map(|incident| match &incident.step_action {
+            StepAction::Change(Change { zone: Some((_, zone)), .. }) => Some(zone.as_str()),
             _ => None,
         });
         zones(&self.nodes).into_iter().chain(later).collect()
@@ -169,25 +168,33 @@ impl Scenario {
             links.map(|(from, to)| fault(from, to)).collect()
         };
         let stop = |node, index| Fault::Stop { node, down_us: for_us, index };
-        let faults = match incident.deed {
-            Deed::Kill => of_nodes(&|node| Fault::restart(node, for_us)),
-            Deed::Restart => of_nodes(&|node| stop(node, IndexDamage::Unflushed)),
-            Deed::Upgrade => of_nodes(&|node| stop(node, IndexDamage::Refuses)),
-            Deed::Pause => of_nodes(&|node| Fault::Pause { node, for_us }),
-            Deed::Wipe => of_nodes(&|node| Fault::Wipe { node, down_us: for_us }),
-            Deed::ReplaceDisks => {
+        let faults = match incident.step_action {
+            StepAction::Kill => of_nodes(&|node| Fault::restart(node, for_us)),
+            StepAction::Restart => of_nodes(&|node| stop(node, IndexDamage::Unflushed)),
+            StepAction::Upgrade => of_nodes(&|node| stop(node, IndexDamage::Refuses)),
+            StepAction::Pause => of_nodes(&|node| Fault::Pause { node, for_us }),
+            StepAction::Wipe => of_nodes(&|node| Fault::Wipe { node, down_us: for_us }),
+            StepAction::ReplaceDisks => {
                 vec![Fault::ReplaceDisks { nodes: incident.nodes.clone(), down_us: 0, for_us }]
             }
             // A connection survives a short cut and retransmits the lost packets.
-            Deed::Cut { .. } if u128::from(for_us) < IDLE_TIMEOUT.as_micros() => {
+            StepAction::Cut { .. } if u128::from(for_us) < IDLE_TIMEOUT.as_micros() => {
                 of_links(&|from, to| Fault::Clog { from, to, for_us })
             }
-            Deed::Cut { .. } => of_links(&|from, to| Fault::Cut { from, to, both: false, for_us }),
-            Deed::Drop { ppm } => of_links(&|from, to| Fault::Lossy { from, to, ppm, for_us }),
-            Deed::Delay { us } => of_links(&|from, to| Fault::Far { from, to, by_us: us, for_us }),
-            Deed::SlowDisk { us } => of_nodes(&|node| Fault::SlowSync { node, by_us: us, for_us }),
-            Deed::FillDisk => of_nodes(&|node| Fault::NoRoom { node, for_us }),
-            Deed::Clock { ms } => {
+            StepAction::Cut { .. } => {
+                of_links(&|from, to| Fault::Cut { from, to, both: false, for_us })
+            }
+            StepAction::Drop { ppm } => {
+                of_links(&|from, to| Fault::Lossy { from, to, ppm, for_us })
+            }
+            StepAction::Delay { us } => {
+                of_links(&|from, to| Fault::Far { from, to, by_us: us, for_us })
+            }
+            StepAction::SlowDisk { us } => {
+                of_nodes(&|node| Fault::SlowSync { node, by_us: us, for_us })
+            }
+            StepAction::FillDisk => of_nodes(&|node| Fault::NoRoom { node, for_us }),
+            StepAction::Clock { ms } => {
                 let jumps =
                     [(at_us, ms), (until_us, -ms)].into_iter().flat_map(|(at_us, by_ms)| {
                         let faults = of_nodes(&|node| Fault::ClockJump { node, by_ms });
@@ -195,8 +202,8 @@ impl Scenario {
                     });
                 return jumps.collect();
             }
-            Deed::Load { .. } => Vec::new(),
-            Deed::Change(ref change) => return self.orders(change, at_us, zones),
+            StepAction::Load { .. } => Vec::new(),
+            StepAction::Change(ref change) => return self.orders(change, at_us, zones),
         };
         faults.into_iter().map(|fault| (at_us, Action::Fault(fault))).collect()
     }

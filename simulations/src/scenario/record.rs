@@ -78,7 +78,8 @@ pub struct Work {
     /// Repaired by anti-entropy.
     pub exchanged: u64,
     /// Restored by rebuilds after a lost disk.
-    pub refilled: u64,
+    #[serde(rename = "refilled")]
+    pub rebuilt: u64,
     /// Copied to new owners.
     pub copied: u64,
     /// Bytes that nodes sent each other, for whatever reason.
@@ -88,7 +89,7 @@ pub struct Work {
 impl Work {
     /// The records of all kinds.
     pub const fn records(&self) -> u64 {
-        self.hints_delivered + self.read_repairs + self.exchanged + self.refilled + self.copied
+        self.hints_delivered + self.read_repairs + self.exchanged + self.rebuilt + self.copied
     }
 
     /// Combines each pair of counters with `both`.
@@ -98,7 +99,7 @@ impl Work {
             hints_delivered: both(self.hints_delivered, other.hints_delivered),
             read_repairs: both(self.read_repairs, other.read_repairs),
             exchanged: both(self.exchanged, other.exchanged),
-            refilled: both(self.refilled, other.refilled),
+            rebuilt: both(self.rebuilt, other.rebuilt),
             copied: both(self.copied, other.copied),
             peer_bytes: both(self.peer_bytes, other.peer_bytes),
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{Deed, Look, Record, Scenario, Script, Sighting, Work};
+use super::{Look, Record, Scenario, Script, Sighting, StepAction, Work};
 use crate::history::Outcome;
 use crate::limits::{LOOK_EVERY_US, MOMENTS};
 
@@ -93,7 +93,8 @@ impl Figures {
         let last_us = script.incidents.iter().map(|incident| incident.until_us).max().unwrap_or(0);
         let complete = looks.iter().rev().take_while(|look| look.is_complete).last();
         let complete = complete.filter(|_| record.violation.is_none());
-        let changes = script.incidents.iter().any(|it| matches!(it.deed, Deed::Change(_)));
+        let changes =
+            script.incidents.iter().any(|it| matches!(it.step_action, StepAction::Change(_)));
         let has_failed = |one: &Sighting| one.outcome != Outcome::Ok;
         let is_unknown = |one: &Sighting| one.is_write && one.outcome == Outcome::Indeterminate;
         Self {

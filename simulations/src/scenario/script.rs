@@ -1,6 +1,6 @@
 //! The script of a scenario and a seed: every request and every incident with its time, for the simulator and for real processes alike.
 
-use super::action::{Deed, Selector, Step};
+use super::action::{Selector, Step, StepAction};
 use super::{Kind, Scenario};
 use crate::oracle::WriteId;
 use crate::streams::{Purpose, Stream};
@@ -43,7 +43,7 @@ pub struct Incident {
     /// The step's text, with `any` and `each` replaced by node names.
     pub words: String,
     /// The action.
-    pub deed: Deed,
+    pub step_action: StepAction,
     /// The affected nodes.
     pub nodes: Vec<u16>,
     /// The other end of a cut.
@@ -60,9 +60,9 @@ impl Incident {
     pub fn links(&self, nodes: u16) -> Vec<(u16, u16)> {
         let is_hit = |(from, to): &(u16, u16)| {
             let leads = |from, to| self.nodes.contains(from) && self.others.contains(to);
-            match self.deed {
-                Deed::Cut { both } => leads(from, to) || both && leads(to, from),
-                Deed::Drop { .. } | Deed::Delay { .. } => {
+            match self.step_action {
+                StepAction::Cut { both } => leads(from, to) || both && leads(to, from),
+                StepAction::Drop { .. } | StepAction::Delay { .. } => {
                     self.nodes.contains(from) || self.nodes.contains(to)
                 }
                 _ => false,
@@ -87,9 +87,9 @@ impl Script {
 
     /// The number of disks that `wipe` and `replace --lost` steps destroy.
     pub fn lost_disks(&self) -> usize {
-        let disks = |incident: &Incident| match &incident.deed {
-            Deed::Wipe => incident.nodes.len(),
-            Deed::Change(change) if change.lost => change.leave.len(),
+        let disks = |incident: &Incident| match &incident.step_action {
+            StepAction::Wipe => incident.nodes.len(),
+            StepAction::Change(change) if change.lost => change.leave.len(),
             _ => 0,
         };
         self.incidents.iter().map(disks).sum()
@@ -123,38 +123,41 @@ fn incidents(scenario: &Scenario, seed: u64) -> Vec<Incident> {
         // If no other nodes remain, all are cut off from each other.
         let others =
             if others.is_empty() && step.whom == Selector::Others { nodes.clone() } else { others };
-        nodes.retain(|node| !step.deed.halts() || is_there(node));
-        let is_vain = step.deed.halts() && nodes.is_empty();
+        nodes.retain(|node| !step.step_action.halts() || is_there(node));
+        let is_vain = step.step_action.halts() && nodes.is_empty();
         let words = step.words.split(' ').map(|word| match word {
             "any" => &scenario.nodes[usize::from(any)].name,
             "each" => &scenario.nodes[usize::from(turn % founders)].name,
             word => word,
         });
-        let until_us = match step.deed {
-            Deed::Change(_) => at_us,
+        let until_us = match step.step_action {
+            StepAction::Change(_) => at_us,
             _ if is_vain => at_us,
             _ => at_us.saturating_add(step.for_us.unwrap_or(u64::MAX)).min(scenario.time_us),
         };
         let words = words.chain(is_vain.then_some("(skipped: already down)"));
-        let (words, deed) = (words.collect::<Vec<&str>>().join(" "), step.deed.clone());
-        incidents.push(Incident { at_us, until_us, words, deed, nodes, others });
+        let (words, step_action) =
+            (words.collect::<Vec<&str>>().join(" "), step.step_action.clone());
+        incidents.push(Incident { at_us, until_us, words, step_action, nodes, others });
     }
     incidents
 }
 
 /// Whether an incident has already halted a node or failed it permanently, so that another cannot halt it.
 fn keeps(incident: &Incident, node: u16, at_us: u64) -> bool {
-    match &incident.deed {
-        Deed::Change(change) => change.lost && change.leave.contains(&node),
-        deed => deed.halts() && incident.nodes.contains(&node) && at_us <= incident.until_us,
+    match &incident.step_action {
+        StepAction::Change(change) => change.lost && change.leave.contains(&node),
+        step_action => {
+            step_action.halts() && incident.nodes.contains(&node) && at_us <= incident.until_us
+        }
     }
 }
 
 /// Divides the time into equal slots, and places one request at a random point in each.
 fn requests(scenario: &Scenario, seed: u64, incidents: &[Incident]) -> Vec<Request> {
     let workload = scenario.workload;
-    let loads = incidents.iter().filter_map(|incident| match incident.deed {
-        Deed::Load { rate } => Some((incident, rate)),
+    let loads = incidents.iter().filter_map(|incident| match incident.step_action {
+        StepAction::Load { rate } => Some((incident, rate)),
         _ => None,
     });
     let loads: Vec<(&Incident, u32)> = loads.collect();

@@ -4,8 +4,8 @@
 //! partition, so in a layout of three members or fewer, every member is an owner.
 
 use kvorum_simulations::plan::{
-    Action, ContextChoice, DiskPlan, Fault, IndexDamage, Moment, Move, Operation, OperationKind,
-    Operator, Plan, PlanEvent, ReclaimPlan, Rule, Step, Topology, Trigger,
+    Action, ContextChoice, DiskPlan, Fault, GcPlan, IndexDamage, Moment, Move, Operation,
+    OperationKind, Operator, Plan, PlanEvent, Rule, Step, Topology, Trigger,
 };
 use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
@@ -37,8 +37,8 @@ fn script(members: u16, spares: u16, events: impl IntoIterator<Item = (u64, Acti
     }
 }
 
-fn reclaiming(plan: Plan) -> Plan {
-    Plan { reclaim: Some(ReclaimPlan { every_ms: 50, rest_ms: 100 }), ..plan }
+fn collecting(plan: Plan) -> Plan {
+    Plan { gc: Some(GcPlan { every_ms: 50, rest_ms: 100 }), ..plan }
 }
 
 /// Plays a script, which must pass and reach `states`. With the feature `planted`, each of `bugs` must then violate its property.
@@ -246,7 +246,7 @@ fn bug_33_a_coordinator_that_wakes_in_an_old_epoch_begins_again() {
 fn bug_42_clocks_are_pruned_under_puts_while_a_key_moves_twice() {
     let moves = [(200, change(0, &[3, 4], &[0, 1])), (1_500, change(2, &[5, 6], &[2, 3]))];
     let events = traffic(10, 5).chain(traffic(1_300, 7)).chain(traffic(2_600, 7)).chain(moves);
-    let report = check(&reclaiming(script(3, 4, events)), &["clock pruned"], &[]);
+    let report = check(&collecting(script(3, 4, events)), &["clock pruned"], &[]);
     assert_eq!(times(&report, "switched"), 2);
 }
 
@@ -343,7 +343,7 @@ fn hint_on_a_node_that_leaves(for_ms: u64) -> Plan {
         (1_000, delete(0)),
         (for_ms + 2_000, strict_get(0)),
     ];
-    reclaiming(script(4, 1, events))
+    collecting(script(4, 1, events))
 }
 
 #[test]
@@ -381,7 +381,7 @@ fn bug_58_tombstones_move_like_values() {
         (500, change(0, &[4, 5], &[0, 1, FALLBACK])),
         (5_000, strict_get(4)),
     ];
-    check(&reclaiming(script(4, 2, events)), &["hint held", "reclaimed after change"], &[]);
+    check(&collecting(script(4, 2, events)), &["hint held", "reclaimed after change"], &[]);
 }
 
 #[test]
@@ -429,7 +429,7 @@ fn changes_and_tombstone_gc_wait_for_a_former_owner_that_is_down() {
         (3_000, delete(2)),
         (7_000, strict_get(2)),
     ];
-    let plan = reclaiming(script(1, 2, events));
+    let plan = collecting(script(1, 2, events));
     check(
         &plan,
         &["change refused", "node left"],

@@ -4,8 +4,8 @@
 //! the same number as its test.
 
 use kvorum_simulations::plan::{
-    Action, ClockPlan, ContextChoice, DiskErrorKind, Fault, GossipPlan, IndexDamage, Operation,
-    OperationKind, Plan, PlanEvent, ReclaimPlan, Rule, Topology,
+    Action, ClockPlan, ContextChoice, DiskErrorKind, Fault, GcPlan, GossipPlan, IndexDamage,
+    Operation, OperationKind, Plan, PlanEvent, Rule, Topology,
 };
 use kvorum_simulations::run::RunReport;
 use kvorum_simulations::violation::Property;
@@ -124,8 +124,8 @@ fn bug_03_a_node_that_is_given_back_its_own_older_write_does_not_continue_from_t
 }
 
 /// Enables tombstone GC with a grace period of `rest_ms`.
-fn reclaiming(rest_ms: u64, plan: Plan) -> Plan {
-    Plan { reclaim: Some(ReclaimPlan { every_ms: 50, rest_ms }), ..plan }
+fn collecting(rest_ms: u64, plan: Plan) -> Plan {
+    Plan { gc: Some(GcPlan { every_ms: 50, rest_ms }), ..plan }
 }
 
 fn delete(id: u32, node: u16) -> Action {
@@ -133,7 +133,7 @@ fn delete(id: u32, node: u16) -> Action {
 }
 
 #[test]
-fn bug_04_what_a_fallback_holds_does_not_undo_a_delete_that_was_reclaimed() {
+fn bug_04_what_a_fallback_holds_does_not_undo_a_delete_that_was_collected() {
     // The fallback is cut off with its hint for the first owner until GC could remove the tombstone.
     let topology = Topology { nodes: 4, replicas: 3, partitions: 1, keys: 1, clients: 1 };
     let isolate =
@@ -147,7 +147,7 @@ fn bug_04_what_a_fallback_holds_does_not_undo_a_delete_that_was_reclaimed() {
         (900, Action::Operation(Operation { retries: 5, ..delete })),
         (3_500, get(3, 0, 0)),
     ];
-    let plan = reclaiming(100, Plan { topology, ..quiet(1, 1) });
+    let plan = collecting(100, Plan { topology, ..quiet(1, 1) });
     let report = check(&script(plan, events), &[("4-fallbacks-unasked", Property::P8)]);
     for state in ["hint held", "hint delivered", "reclaim broken off", "reclaimed amid faults"] {
         assert!(reached(&report, state), "{state}");
@@ -162,7 +162,7 @@ fn deleted_without_the_last(fault: Fault) -> Plan {
         (400, delete(2, 0)),
         (2_800, get(3, 0, 0)),
     ];
-    script(reclaiming(100, quiet(1, 1)), events)
+    script(collecting(100, quiet(1, 1)), events)
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn bug_10_what_was_written_while_a_tombstone_rested_is_not_removed_with_it() {
         (700, put(3, 0, 0, ContextChoice::Latest)),
         (1_500, get(4, 0, 1)),
     ];
-    let plan = script(reclaiming(400, quiet(1, 1)), events);
+    let plan = script(collecting(400, quiet(1, 1)), events);
     check(&plan, &[("10-reaps-blindly", Property::P8)]);
 }
 
@@ -203,7 +203,7 @@ fn bug_11_values_expire_by_skewed_clocks_and_anti_entropy_brings_none_back() {
         (10 + 50 * u64::from(key), operation(u32::from(key) + 1, 0, key % 3, kind))
     });
     let events = puts.chain([(4_000, get(9, 0, 0))]);
-    let plan = Plan { clocks, exchange_every_ms: 100, ..reclaiming(100, quiet(8, 1)) };
+    let plan = Plan { clocks, exchange_every_ms: 100, ..collecting(100, quiet(8, 1)) };
     assert!(reached(&check(&script(plan, events), &[]), "reclaimed amid faults"));
 }
 
@@ -218,7 +218,7 @@ fn bug_51_an_older_value_does_not_return_when_the_one_that_replaced_it_has_expir
         (400, operation(2, 0, 0, kind)),
         (3_000, get(3, 0, 2)),
     ];
-    let plan = script(reclaiming(100, quiet(1, 1)), events);
+    let plan = script(collecting(100, quiet(1, 1)), events);
     assert!(reached(&check(&plan, &[]), "reclaimed amid faults"));
 }
 
@@ -241,7 +241,7 @@ fn bug_52_a_write_that_was_on_its_way_all_the_time_is_refused_after_the_round() 
         (700, delete(2, 0)),
         (9_000, get(3, 0, 0)),
     ];
-    let plan = script(reclaiming(100, quiet(1, 1)), events);
+    let plan = script(collecting(100, quiet(1, 1)), events);
     let report = check(&plan, &[("52-late-writes-taken", Property::P8)]);
     assert!(reached(&report, "reclaimed amid faults"));
 }
@@ -261,7 +261,7 @@ fn bug_52_a_write_that_was_passed_on_long_ago_is_not_carried_out_after_the_round
         (12_000, get(3, 0, OUTSIDER ^ 1)),
     ];
     let plan = Plan { topology, patience_us: 50_000, ..quiet(1, 1) };
-    let plan = script(reclaiming(1_500, plan), events);
+    let plan = script(collecting(1_500, plan), events);
     let report = check(&plan, &[("52-old-stamps-taken", Property::P8)]);
     assert!(reached(&report, "reclaimed amid faults"));
 }
@@ -695,7 +695,7 @@ fn bug_59_an_actor_whose_clock_entry_was_dropped_is_not_continued() {
         (2_000, put(4, 0, 0, ContextChoice::Latest)),
         (2_500, get(5, 0, 2)),
     ];
-    let plan = script(reclaiming(100, quiet(1, 1)), events);
+    let plan = script(collecting(100, quiet(1, 1)), events);
     let report = check(&plan, &[("59-spent-mark-kept", Property::P5)]);
     assert!(reached(&report, "clock pruned"));
 }

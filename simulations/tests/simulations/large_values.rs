@@ -1,8 +1,8 @@
 //! Scripted tests of large values: every piece and part boundary, the direct path and its fallback, and layout changes.
 
 use kvorum_simulations::plan::{
-    Action, ContextChoice, Fault, LargePlan, Move, OperationKind, Operator, Plan, PlanEvent,
-    ReclaimPlan, Step, Topology, UploadEnd,
+    Action, ContextChoice, Fault, GcPlan, LargePlan, Move, OperationKind, Operator, Plan,
+    PlanEvent, Step, Topology, UploadEnd,
 };
 use kvorum_simulations::run::RunReport;
 
@@ -21,7 +21,7 @@ fn script(nodes: u16, kinds: impl IntoIterator<Item = OperationKind>) -> Plan {
         topology: Topology { nodes, replicas: 3, partitions: 4, keys: 1, clients: 1 },
         heal_at_us: events.last().map_or(0, |event| event.at_us) + 1_000_000,
         large: Some(LARGE),
-        reclaim: Some(ReclaimPlan { every_ms: 50, rest_ms: 100 }),
+        gc: Some(GcPlan { every_ms: 50, rest_ms: 100 }),
         events,
         ..quiet(1, 1)
     }

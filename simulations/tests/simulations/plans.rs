@@ -44,7 +44,7 @@ pub(crate) fn quiet(keys: u16, clients: u16) -> Plan {
         exchange_every_ms: 0,
         patience_us: 0,
         ask_clock_every_ms: 0,
-        reclaim: None,
+        gc: None,
         explain_at_us: Vec::new(),
         sessions: None,
         over_budget: false,

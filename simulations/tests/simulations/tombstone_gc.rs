@@ -1,9 +1,9 @@
 //! How long tombstone GC takes in a healthy cluster with production settings, in virtual time.
 
 use kvorum_node::engine::EngineOptions;
-use kvorum_node::limits::RECLAIM_EVERY_MS;
+use kvorum_node::limits::GC_EVERY_MS;
 use kvorum_simulations::plan::{
-    ContextChoice, DiskPlan, OperationKind, Plan, PlanEvent, ReclaimPlan, Topology,
+    ContextChoice, DiskPlan, GcPlan, OperationKind, Plan, PlanEvent, Topology,
 };
 
 use crate::plans::{self, play, quiet};
@@ -30,10 +30,7 @@ fn healthy() -> Plan {
         disk: DiskPlan { commit_us: 1_000, load_us: 500, index_us: 2_000, compact_us: 2_000 },
         heal_at_us: 12 * MINUTE_US,
         exchange_every_ms: 10_000,
-        reclaim: Some(ReclaimPlan {
-            every_ms: RECLAIM_EVERY_MS,
-            rest_ms: EngineOptions::default().reclaim_rest_ms,
-        }),
+        gc: Some(GcPlan { every_ms: GC_EVERY_MS, rest_ms: EngineOptions::default().gc_rest_ms }),
         events: puts.chain(deletes).collect(),
         ..quiet(KEYS, 1)
     }
@@ -43,18 +40,18 @@ fn healthy() -> Plan {
 fn a_delete_leaves_no_trace_after_some_minutes() {
     let report = play(&healthy(), None, false);
     assert_eq!(report.violation, None, "{}", report.last_events.join("\n"));
-    let mut reclaimed_ms = report.reclaimed_ms;
-    reclaimed_ms.sort_unstable();
+    let mut collected_ms = report.collected_ms;
+    collected_ms.sort_unstable();
     assert_eq!(
-        reclaimed_ms.len(),
+        collected_ms.len(),
         3 * usize::from(KEYS),
         "every owner removes each tombstone once"
     );
-    let median_ms = reclaimed_ms[reclaimed_ms.len() / 2];
+    let median_ms = collected_ms[collected_ms.len() / 2];
     println!(
         "{} tombstones reclaimed, median {median_ms} ms, longest {} ms, none came back",
-        reclaimed_ms.len(),
-        reclaimed_ms[reclaimed_ms.len() - 1],
+        collected_ms.len(),
+        collected_ms[collected_ms.len() - 1],
     );
     assert!(median_ms < MEDIAN_MS, "{median_ms} ms");
 }

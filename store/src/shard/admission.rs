@@ -13,8 +13,8 @@ impl Shard {
             return Err(StoreRefusal::Closing);
         }
         if let StoreRequest::Scrub { .. }
-        | StoreRequest::BeginRefilling { .. }
-        | StoreRequest::EndRefilling { .. } = request
+        | StoreRequest::BeginRebuilding { .. }
+        | StoreRequest::EndRebuilding { .. } = request
         {
             // These requests take no space in a queue.
             return Ok(());
@@ -22,13 +22,13 @@ impl Shard {
         let most = self.options.queued_operations;
         let is_full = self.scans.len() >= most;
         let is_overloaded = match request {
-            _ if self.is_rebuilding() || self.loads.queued >= most => true,
+            _ if self.is_reindexing() || self.loads.queued >= most => true,
             StoreRequest::Write { hint, write, .. } => {
                 return self.admit_write(hint.as_ref(), write);
             }
             StoreRequest::Remove { .. }
             | StoreRequest::Release { .. }
-            | StoreRequest::Reclaim { .. }
+            | StoreRequest::Collect { .. }
             | StoreRequest::EndHint { .. } => self.lacks_credit(0),
             StoreRequest::Leaves { .. } => !self.takes_questions(),
             StoreRequest::Roots { partitions, .. } => {
@@ -45,7 +45,7 @@ impl Shard {
                     || is_full
             }
             StoreRequest::Scrub { .. }
-            | StoreRequest::EndRefilling { .. }
+            | StoreRequest::EndRebuilding { .. }
             | StoreRequest::Read { .. }
             | StoreRequest::Digest { .. }
             | StoreRequest::Inspect { .. }
@@ -53,7 +53,7 @@ impl Shard {
             | StoreRequest::AllHints { .. }
             | StoreRequest::Sync { .. }
             | StoreRequest::Recent { .. }
-            | StoreRequest::BeginRefilling { .. }
+            | StoreRequest::BeginRebuilding { .. }
             | StoreRequest::HintTargets { .. } => false,
         };
         if is_overloaded { Err(OVERLOADED) } else { Ok(()) }

@@ -133,15 +133,15 @@ pub(super) struct Ending {
 
 impl Shard {
     /// Starts a rebuild from the other replicas, because the caller found that records were lost.
-    pub fn begin_refilling(&mut self, now: Now) {
+    pub fn begin_rebuilding(&mut self, now: Now) {
         self.now = now;
         self.begin_new_run();
         self.advance();
     }
 
     /// Whether records may be missing, so that absent keys do not count towards a quorum.
-    pub fn is_refilling(&self) -> bool {
-        self.refilling
+    pub fn is_rebuilding(&self) -> bool {
+        self.rebuilding
     }
 
     /// Ends the rebuild once all applied writes are synced, unless more records were lost since `run` began. A crash could still lose
@@ -150,7 +150,7 @@ impl Shard {
         let ending = Ending { token, run, sequence: self.commits.newest };
         if let Some(Ending { token, .. }) = self.ending.replace(ending) {
             // A second request follows a second loss.
-            self.events.push_back(StoreEvent::Refilled { token, is_over: false });
+            self.events.push_back(StoreEvent::Rebuilt { token, is_over: false });
         }
         self.advance();
     }
@@ -164,10 +164,10 @@ impl Shard {
         };
         let is_over = run == self.run;
         if is_over {
-            self.refilling = false;
+            self.rebuilding = false;
             self.checkpoint.demand();
         }
-        self.events.push_back(StoreEvent::Refilled { token, is_over });
+        self.events.push_back(StoreEvent::Rebuilt { token, is_over });
     }
 }
 
@@ -183,7 +183,7 @@ pub struct RebuildProgress {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Rebuilding {
+pub(super) enum Reindexing {
     No,
     /// It waits until all writes are synced and all jobs have returned.
     Wanted,
@@ -208,7 +208,7 @@ pub(super) struct Rebuild {
 impl Shard {
     /// The index failed, or lacks a record that the log holds: a rebuild and a new run begin.
     pub(super) fn index_is_damaged(&mut self) {
-        if self.is_rebuilding() {
+        if self.is_reindexing() {
             return;
         }
         self.begin_new_run();
@@ -217,10 +217,10 @@ impl Shard {
 
     /// The index lacks its last changes and has answered nothing since. The log holds them, so the rebuild needs no new run.
     pub(super) fn index_is_behind(&mut self) {
-        if self.is_rebuilding() {
+        if self.is_reindexing() {
             return;
         }
-        self.rebuilding = Rebuilding::Wanted;
+        self.reindexing = Reindexing::Wanted;
         self.events.push_back(StoreEvent::Damage(DamageNotice::IndexRebuildStarted));
         self.refuse_queued();
         self.compaction.victim = None;
@@ -229,11 +229,11 @@ impl Shard {
 
     pub(super) fn advance_rebuild(&mut self) {
         let still = self.is_quiet() && !self.feed.busy && !self.compaction.busy;
-        if self.rebuilding != Rebuilding::Wanted || !still {
+        if self.reindexing != Reindexing::Wanted || !still {
             return;
         }
         let left: VecDeque<_> = self.segments.main_first().into();
-        self.rebuilding = Rebuilding::Running(Rebuild {
+        self.reindexing = Reindexing::Running(Rebuild {
             existing: Arc::new(left.iter().map(|(id, ..)| *id).collect()),
             began_ns: self.now.mono_ns,
             done_bytes: 0,
@@ -245,7 +245,7 @@ impl Shard {
     }
 
     pub(super) fn rebuild_progress(&self) -> RebuildProgress {
-        let Rebuilding::Running(rebuild) = &self.rebuilding else {
+        let Reindexing::Running(rebuild) = &self.reindexing else {
             return RebuildProgress::default();
         };
         RebuildProgress {
@@ -257,7 +257,7 @@ impl Shard {
 
     /// The next step of a running rebuild.
     pub(super) fn rebuild_job(&mut self) -> Option<Indexing> {
-        let Rebuilding::Running(rebuild) = &mut self.rebuilding else { return None };
+        let Reindexing::Running(rebuild) = &mut self.reindexing else { return None };
         let existing = Arc::clone(&rebuild.existing);
         let segment = rebuild.left.pop_front();
         let end = Indexing::Recount { newest: self.commits.newest };
@@ -267,10 +267,10 @@ impl Shard {
     /// Handles the result of reindexing one segment.
     pub(super) fn reindexed(&mut self, result: Result<Reindexed, RebuildError>) {
         self.feed.busy = false;
-        match (result, &mut self.rebuilding) {
+        match (result, &mut self.reindexing) {
             (Err(RebuildError::Index(error)), _) => self.poison(PoisonReason::Index(error)),
             (Err(RebuildError::File(error)), _) => self.poison(PoisonReason::Segment(error)),
-            (Ok(reindexed), Rebuilding::Running(rebuild)) => {
+            (Ok(reindexed), Reindexing::Running(rebuild)) => {
                 rebuild.repaired += reindexed.repaired;
                 rebuild.damaged = rebuild.damaged.saturating_add(reindexed.damaged);
                 let left: u64 = rebuild.left.iter().map(|(_, _, end)| u64::from(*end)).sum();
@@ -287,8 +287,8 @@ impl Shard {
             Ok(recounted) => recounted,
             Err(error) => return self.poison(PoisonReason::Index(error)),
         };
-        let (repaired, damaged) = match &self.rebuilding {
-            Rebuilding::Running(rebuild) => (rebuild.repaired, rebuild.damaged),
+        let (repaired, damaged) = match &self.reindexing {
+            Reindexing::Running(rebuild) => (rebuild.repaired, rebuild.damaged),
             _ => (0, 0),
         };
         // Everything is synced and indexed, so the table can begin empty.
@@ -300,7 +300,7 @@ impl Shard {
         self.segments.set_live(&recounted.live);
         self.find_hints(recounted.hinted);
         self.feed.full_until = None;
-        self.rebuilding = Rebuilding::No;
+        self.reindexing = Reindexing::No;
         self.checkpoint.demand();
         if damaged > 0 {
             // Damaged frames may have held newer versions, which the old index or the table knew.
@@ -371,7 +371,7 @@ mod tests {
         let last = seen.last().unwrap();
         assert_eq!(last.done_bytes, last.total_bytes);
         let stats = store.shard.stats();
-        assert_eq!((stats.rebuilding, stats.rebuild), (false, RebuildProgress::default()));
+        assert_eq!((stats.reindexing, stats.rebuild), (false, RebuildProgress::default()));
         assert_eq!(stats.keys, 100);
     }
 }

@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::backlog::Region;
-use super::damage::Rebuilding;
+use super::damage::Reindexing;
 use super::space::State;
 use super::table::{Body, Entry, Placed, Slot, Synced};
 use super::{Life, Shard};
@@ -134,13 +134,13 @@ impl Shard {
         if self.feed.busy {
             return None;
         }
-        let job = match self.rebuilding {
-            Rebuilding::Wanted | Rebuilding::Running(_) => self.rebuild_job()?,
-            Rebuilding::No if self.feed.is_backing_off(self.now) => {
+        let job = match self.reindexing {
+            Reindexing::Wanted | Reindexing::Running(_) => self.rebuild_job()?,
+            Reindexing::No if self.feed.is_backing_off(self.now) => {
                 self.count_job().or_else(|| self.scrub_index_job())?
             }
             // A checkpoint goes first, because a busy shard never runs out of index updates.
-            Rebuilding::No => self
+            Reindexing::No => self
                 .checkpoint_job()
                 .or_else(|| if self.counts_next() { self.count_job() } else { None })
                 .or_else(|| self.feed_job())
@@ -421,7 +421,7 @@ impl Checkpointing {
 impl Shard {
     /// When the next timed checkpoint, retry or sweep step is due.
     pub(super) fn checkpoint_deadline(&self) -> Option<u64> {
-        if self.feed.busy || self.feed.is_backing_off(self.now) || self.is_rebuilding() {
+        if self.feed.busy || self.feed.is_backing_off(self.now) || self.is_reindexing() {
             return None;
         }
         if self.life != Life::Open {
@@ -474,7 +474,7 @@ impl Shard {
             synced_batch: batch,
             synced_sequence: synced,
             clean,
-            refilling: self.refilling,
+            rebuilding: self.rebuilding,
             segments: self.segments.records(&gone),
             scrubbed_at_ms: self.scrub.ended_at_ms(),
             index_entries: self.sum.entries,

@@ -239,7 +239,7 @@ impl Shard {
 
     /// Reads unread hints, retries unreadable ones, and drops expired best-effort hints.
     pub(super) fn advance_hints(&mut self) {
-        if self.life != Life::Open || self.is_rebuilding() {
+        if self.life != Life::Open || self.is_reindexing() {
             return;
         }
         while let Some(key) = self.hints.next_to_read(self.now.mono_ns) {
@@ -252,7 +252,7 @@ impl Shard {
 
     /// When the next hint is to be read or dropped.
     pub(super) fn hints_deadline(&self) -> Option<u64> {
-        let is_at_work = self.life == Life::Open && !self.is_rebuilding();
+        let is_at_work = self.life == Life::Open && !self.is_reindexing();
         is_at_work.then(|| self.hints.deadline(self.now.mono_ns, self.options.spare_ms)).flatten()
     }
 

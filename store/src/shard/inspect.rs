@@ -80,7 +80,7 @@ impl Shard {
                 held_ms,
             },
         };
-        let (inspection, refilling) = (Box::new(inspection), self.refilling);
-        self.events.push_back(StoreEvent::Inspected { token, inspection, refilling });
+        let (inspection, rebuilding) = (Box::new(inspection), self.rebuilding);
+        self.events.push_back(StoreEvent::Inspected { token, inspection, rebuilding });
     }
 }

@@ -52,7 +52,7 @@ impl Shard {
         match fetch {
             Fetch::Verified => u64::MAX,
             Fetch::Digests if doubted.any(|of| of == (range.class, range.partition)) => u64::MAX,
-            Fetch::Digests if self.refilling => self.before_run,
+            Fetch::Digests if self.rebuilding => self.before_run,
             Fetch::Digests | Fetch::Lacking(_) => 0,
         }
     }

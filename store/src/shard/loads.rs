@@ -268,7 +268,7 @@ impl Shard {
             }
             match loaded {
                 _ if operations.is_empty() => {}
-                Loaded::Digest { .. } if self.is_rebuilding() => self.refuse_all(operations),
+                Loaded::Digest { .. } if self.is_reindexing() => self.refuse_all(operations),
                 // Operations that were queued meanwhile need the whole record.
                 Loaded::Digest { .. } => {
                     operations.into_iter().for_each(|more| self.loads.queue(key.clone(), more));
@@ -285,16 +285,17 @@ impl Shard {
     fn answer_uncached(&mut self, request: &StoreRequest, loaded: &Loaded) -> bool {
         let event = match (request, loaded) {
             (StoreRequest::Digest { token, key }, Loaded::Digest { digest, .. }) => {
-                let (result, refilling) = (Ok(Some(*digest)), self.may_lack_writes(key));
-                StoreEvent::Digest { token: *token, result, synced: true, refilling }
+                let (result, rebuilding) = (Ok(Some(*digest)), self.may_lack_writes(key));
+                StoreEvent::Digest { token: *token, result, synced: true, rebuilding }
             }
             (StoreRequest::Read { token, key }, Loaded::Found { logged, .. }) => {
                 let Logged::Record(record) = &**logged else { return false };
                 if record.in_doubt || key.space != Space::Owned || self.table.admits_one_off_key() {
                     return false;
                 }
-                let (result, refilling) = (Ok(Some(record.set.clone())), self.may_lack_writes(key));
-                StoreEvent::Read { token: *token, result, synced: true, refilling }
+                let (result, rebuilding) =
+                    (Ok(Some(record.set.clone())), self.may_lack_writes(key));
+                StoreEvent::Read { token: *token, result, synced: true, rebuilding }
             }
             _ => return false,
         };
@@ -400,7 +401,7 @@ impl Shard {
 
     /// Answers operations on a record that cannot be read now. Writes are refused, because they build on it.
     fn answer_unreadable(&mut self, operations: VecDeque<Operation>) {
-        let (error, synced, refilling) = (ReadError::Unreadable, false, self.refilling);
+        let (error, synced, rebuilding) = (ReadError::Unreadable, false, self.rebuilding);
         let mut others = VecDeque::new();
         for operation in operations {
             match operation {
@@ -409,7 +410,7 @@ impl Shard {
                         token,
                         result: Err(error),
                         synced,
-                        refilling,
+                        rebuilding,
                     });
                 }
                 Operation::Serve(StoreRequest::Digest { token, .. }) => {
@@ -417,7 +418,7 @@ impl Shard {
                         token,
                         result: Err(error),
                         synced,
-                        refilling,
+                        rebuilding,
                     });
                 }
                 other => others.push_back(other),
@@ -470,21 +471,21 @@ impl Shard {
 
     /// Answers a read with the newest version, synced or not.
     pub(super) fn read(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
-        let (synced, refilling) = self.standing(slot, key);
+        let (synced, rebuilding) = self.standing(slot, key);
         let result = self.newest(slot).map(Option::<&EncodedSet>::cloned);
-        self.events.push_back(StoreEvent::Read { token, result, synced, refilling });
+        self.events.push_back(StoreEvent::Read { token, result, synced, rebuilding });
     }
 
     /// Answers with the digest of the newest version, synced or not.
     pub(super) fn digest(&mut self, token: Token, slot: Option<Slot>, key: RecordKey) {
-        let (result, (synced, refilling)) = if let Some(slot) = slot
+        let (result, (synced, rebuilding)) = if let Some(slot) = slot
             && let Some(digest) = self.table.trusted_digest(slot)
         {
             (Ok(Some(digest)), (self.table.entry(slot).is_synced(), self.may_lack_writes(&key)))
         } else {
             (self.newest(slot).map(|set| set.map(EncodedSet::digest)), self.standing(slot, key))
         };
-        self.events.push_back(StoreEvent::Digest { token, result, synced, refilling });
+        self.events.push_back(StoreEvent::Digest { token, result, synced, rebuilding });
     }
 
     fn newest(&self, slot: Option<Slot>) -> Result<Option<&EncodedSet>, ReadError> {
@@ -508,6 +509,6 @@ impl Shard {
     fn may_lack_writes(&self, key: &RecordKey) -> bool {
         // A fallback that has become an owner may not have merged its own hints yet.
         let may_be_hinted = key.space == Space::Owned && !self.hints.keys.is_empty();
-        self.refilling || may_be_hinted && self.holds_hint(&key.clone().in_space(Space::Hinted))
+        self.rebuilding || may_be_hinted && self.holds_hint(&key.clone().in_space(Space::Hinted))
     }
 }

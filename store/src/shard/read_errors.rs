@@ -37,7 +37,7 @@ impl Shard {
     /// When the records are to be read again.
     pub(super) fn read_errors_deadline(&self) -> Option<u64> {
         let is_due =
-            !self.read_errors.keys.is_empty() && self.life == Life::Open && !self.is_rebuilding();
+            !self.read_errors.keys.is_empty() && self.life == Life::Open && !self.is_reindexing();
         is_due.then_some(self.read_errors.due_ns)
     }
 

@@ -517,7 +517,7 @@ impl Shard {
     /// The next job for the compactor.
     pub(super) fn compact_job(&mut self) -> Option<CompactJob> {
         // An index rebuild reads the segments, so none may be freed.
-        if self.compaction.busy || self.is_rebuilding() {
+        if self.compaction.busy || self.is_reindexing() {
             return None;
         }
         let job = self.retire_job().or_else(|| self.prepare_job()).or_else(|| self.step_job())?;
@@ -644,7 +644,7 @@ impl Shard {
         if let Logged::Removal { covers_through, .. } = candidate.logged {
             return self.consider_marker(victim, &key, covers_through, &candidate);
         }
-        match self.judge(&key, &candidate) {
+        match self.evaluate(&key, &candidate) {
             Verdict::Dead => true,
             Verdict::Lost => self.lost(),
             Verdict::Alive(slot) => {
@@ -688,7 +688,7 @@ impl Shard {
             || Planted::RebuildResurrects.is_armed(self.options.planted)
     }
 
-    pub(super) fn judge(&self, key: &RecordKey, candidate: &Candidate) -> Verdict {
+    pub(super) fn evaluate(&self, key: &RecordKey, candidate: &Candidate) -> Verdict {
         let here = Placed { sequence: candidate.sequence, location: candidate.placed };
         let (sequence, placed, slot) = match self.table.find(key) {
             Some(slot) => {
@@ -764,7 +764,7 @@ impl Shard {
         covers_through: SegmentId,
         candidate: &Candidate,
     ) -> bool {
-        let verdict = self.judge(key, candidate);
+        let verdict = self.evaluate(key, candidate);
         let newest = match self.table.find(key) {
             Some(slot) => Some(self.table.entry(slot).sequence),
             None => candidate.index.map(|index| index.sequence),

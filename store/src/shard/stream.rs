@@ -85,7 +85,7 @@ impl Shard {
             return true;
         }
         matches!(
-            self.judge(candidate.logged.key(), candidate),
+            self.evaluate(candidate.logged.key(), candidate),
             Verdict::Alive(_) | Verdict::Unknown
         )
     }

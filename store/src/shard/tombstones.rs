@@ -116,7 +116,7 @@ impl Shard {
     }
 
     /// Removes a tombstone, or entries of a clock, if the record has not changed.
-    pub(super) fn reclaim(
+    pub(super) fn collect_garbage(
         &mut self,
         token: Token,
         slot: Option<Slot>,
@@ -132,7 +132,7 @@ impl Shard {
                     return self.refuse(token, StoreRefusal::DiskFull);
                 }
                 let clock = record.set.clock().clone();
-                self.events.push_back(StoreEvent::Reclaiming { token, clock });
+                self.events.push_back(StoreEvent::Collecting { token, clock });
                 self.remove(Some(token), slot, key);
             }
             (Some(record), Obsolete::Entries(spent)) => self.prune(token, slot, &record, spent),
@@ -154,7 +154,7 @@ impl Shard {
         let mark = record.mark.filter(|mark| set.clock().get(mark.actor) > 0 || keeps_spent);
         let gone = spent.iter().filter(|event| set.clock().get(event.actor) == 0);
         let clock = Clock::of(gone.map(|event| (event.actor, event.counter)));
-        self.events.push_back(StoreEvent::Reclaiming { token, clock });
+        self.events.push_back(StoreEvent::Collecting { token, clock });
         let record = Record { set: EncodedSet::new(&set), mark, ..record.clone() };
         let slot = self.append(slot, EntryBody::Record(record.into()));
         self.await_sync(token, Some(slot));

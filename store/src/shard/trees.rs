@@ -291,7 +291,7 @@ impl Shard {
     /// The trees that are saved with the checkpoint of a batch. Partitions with keys in the backlog are left out: those may not be
     /// in their trees yet, or may be lost in a crash.
     pub(super) fn trees_to_save(&mut self, batch: u64) -> Box<SavedTrees> {
-        debug_assert!(!self.is_rebuilding(), "a rebuild comes before a checkpoint");
+        debug_assert!(!self.is_reindexing(), "a rebuild comes before a checkpoint");
         let waiting = self.unindexed.region_heads().map(|slot| &self.table.entry(slot).key);
         let waiting: BTreeSet<Partition> = waiting.filter_map(tree_of).collect();
         let mut unknown = waiting.clone();

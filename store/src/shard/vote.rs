@@ -32,7 +32,7 @@ impl Shard {
             Some(incoming) => Cow::Owned(before.merge(incoming)),
         };
         let in_doubt = self.table.is_in_doubt(slot);
-        let abstains = in_doubt || self.refilling;
+        let abstains = in_doubt || self.rebuilding;
         let proposal = proposal.filter(|_| !abstains);
         let decision = proposal.and_then(|it| self.propose(next.to_mut(), &mut mark, *it));
 

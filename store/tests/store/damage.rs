@@ -46,7 +46,7 @@ fn every_flipped_byte_below_the_synced_mark_is_noticed_at_the_next_start() {
         let report = store.opened.report;
         if offset < end - last_batch {
             let noticed = report.damaged_batches + report.damaged_bytes > 0;
-            assert!(noticed && report.refilling, "offset {offset}: {report:?}");
+            assert!(noticed && report.rebuilding, "offset {offset}: {report:?}");
         }
         let missing = (0..keys).filter(|number| {
             let found = store.get(&format!("k{number}"));
@@ -74,7 +74,7 @@ fn a_damaged_record_reads_as_damaged_and_is_in_doubt_until_all_other_owners_were
     store.settle();
     assert_eq!(store.outcome(read).read, Some(Err(ReadError::Damaged)));
     assert!(matches!(store.damage[..], [DamageNotice::Record { .. }, ..]), "{:?}", store.damage);
-    assert!(!store.opened.shard.is_refilling(), "it is known whose record it is");
+    assert!(!store.opened.shard.is_rebuilding(), "it is known whose record it is");
     assert_eq!(store.opened.shard.run(), run, "and its mark is gone with it");
     let merge = store.apply("k0", StoreWrite::Merge { set: set.clone() });
     store.settle();
@@ -83,7 +83,7 @@ fn a_damaged_record_reads_as_damaged_and_is_in_doubt_until_all_other_owners_were
     let doubted = |store: &mut Store| {
         let read = store.submit(|token| StoreRequest::Read { token, key: key("k0") });
         store.settle();
-        store.outcome(read).refilling
+        store.outcome(read).rebuilding
     };
     assert!(doubted(&mut store), "there may have been more");
     store.put("k0", "newer");
@@ -137,7 +137,7 @@ fn recovery_reports_a_record_in_doubt_and_an_unanswered_report_is_repeated() {
 }
 
 #[test]
-fn more_doubts_than_can_be_remembered_make_the_store_refilling() {
+fn more_doubts_than_can_be_remembered_make_the_store_rebuilding() {
     let keys = kvorum_store::limits::DOUBTED_RECORDS + 1;
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let large = ShardOptions { segment_bytes: 1 << 20, ..ShardOptions::small() };
@@ -154,34 +154,34 @@ fn more_doubts_than_can_be_remembered_make_the_store_refilling() {
     }
     let mut store = Store::open(&files, &disk, large, 2).unwrap();
     for number in 0..keys {
-        assert!(!store.opened.shard.is_refilling(), "at {number}");
+        assert!(!store.opened.shard.is_rebuilding(), "at {number}");
         let key = key(&format!("k{number}"));
         store.submit(|token| StoreRequest::Read { token, key });
         store.settle();
     }
-    assert!(store.opened.shard.is_refilling());
+    assert!(store.opened.shard.is_rebuilding());
 }
 
 #[test]
-fn refilling_ends_when_the_engine_says_so_and_stays_ended() {
+fn rebuilding_ends_when_the_engine_says_so_and_stays_ended() {
     let (files, disk) = (SimFiles::new(), MemoryDisk::new());
     let expecting = ShardOptions { expects_existing: true, ..options() };
     let mut store = Store::open(&files, &disk, expecting.clone(), 1).unwrap();
-    assert!(store.opened.report.created && store.opened.shard.is_refilling(), "the log is gone");
+    assert!(store.opened.report.created && store.opened.shard.is_rebuilding(), "the log is gone");
     let run = store.opened.shard.run();
     store.settle();
-    assert_eq!(store.refilling, Some(run), "whoever drives it is told");
+    assert_eq!(store.rebuilding, Some(run), "whoever drives it is told");
     let end = |store: &mut Store, run| {
-        let end = store.submit(|token| StoreRequest::EndRefilling { token, run });
+        let end = store.submit(|token| StoreRequest::EndRebuilding { token, run });
         store.pass_ms(1);
-        store.outcome(end).refilled
+        store.outcome(end).rebuilt
     };
     assert_eq!(end(&mut store, Run(run.0 ^ 1)), Some(false), "more was lost since");
-    assert!(store.opened.shard.is_refilling());
+    assert!(store.opened.shard.is_rebuilding());
     assert_eq!(end(&mut store, run), Some(true));
     drop(store);
     let store = Store::open(&files.kill(), &disk, expecting, 2).unwrap();
-    assert!(!store.opened.shard.is_refilling());
+    assert!(!store.opened.shard.is_rebuilding());
 }
 
 #[test]
@@ -191,13 +191,13 @@ fn a_rebuild_ends_only_when_the_received_records_are_durable() {
     store.put("k", "old");
     store.settle();
     let (came, run) = (store.put("k", "new"), store.opened.shard.run());
-    let early = store.submit(|token| StoreRequest::EndRefilling { token, run });
-    assert!(!store.outcome(came).durable && store.outcome(early).refilled.is_none());
-    let end = store.submit(|token| StoreRequest::EndRefilling { token, run });
-    assert_eq!(store.outcome(early).refilled, Some(false), "everybody is answered");
-    assert!(store.opened.shard.is_refilling(), "a crash would take it");
+    let early = store.submit(|token| StoreRequest::EndRebuilding { token, run });
+    assert!(!store.outcome(came).durable && store.outcome(early).rebuilt.is_none());
+    let end = store.submit(|token| StoreRequest::EndRebuilding { token, run });
+    assert_eq!(store.outcome(early).rebuilt, Some(false), "everybody is answered");
+    assert!(store.opened.shard.is_rebuilding(), "a crash would take it");
     store.settle();
-    assert_eq!((store.outcome(came).durable, store.outcome(end).refilled), (true, Some(true)));
+    assert_eq!((store.outcome(came).durable, store.outcome(end).rebuilt), (true, Some(true)));
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn whatever_is_wrong_with_the_index_it_is_rebuilt() {
         disk.crash(damage, 9);
         let mut store = Store::open(&files.kill(), &disk, ShardOptions::small(), 2).unwrap();
         let report = store.opened.report;
-        assert_eq!((report.index, report.refilling, report.keys), (fate, false, 80), "{damage:?}");
+        assert_eq!((report.index, report.rebuilding, report.keys), (fate, false, 80), "{damage:?}");
         for number in 0..80 {
             assert_eq!(store.get(&format!("k{number}")), [format!("value {number}")], "{damage:?}");
         }
@@ -294,7 +294,7 @@ fn a_lost_segment_is_missed() {
         (report.missing_segments, report.index),
         (1, IndexFate::Rebuilt(IndexFault::LogDamaged))
     );
-    assert!(report.refilling && report.keys > 0 && report.keys < 120, "{report:?}");
+    assert!(report.rebuilding && report.keys > 0 && report.keys < 120, "{report:?}");
     let found = (0..120).filter(|number| !store.get(&format!("k{number}")).is_empty()).count();
     assert_eq!(found as u64, report.keys, "what is left is served, what is gone is gone");
 }
@@ -309,7 +309,7 @@ fn a_lost_manifest_costs_the_marks_and_nothing_else() {
     }
     let mut store = Store::open(&files, &disk, options(), 2).unwrap();
     let report = store.opened.report;
-    assert_eq!((report.keys, report.refilling), (20, true), "{report:?}");
+    assert_eq!((report.keys, report.rebuilding), (20, true), "{report:?}");
     for number in 0..20 {
         assert_eq!(store.get(&format!("k{number}")), [format!("value {number}")]);
     }
@@ -332,7 +332,7 @@ fn a_log_without_a_store_id_is_neither_opened_nor_changed() {
     // A single readable header is enough to read everything again.
     assert!(files.flip(&names[0], 12, 1));
     let store = Store::open(&files, &disk, options(), 2).unwrap();
-    assert!(store.opened.report.refilling && store.opened.report.keys > 0);
+    assert!(store.opened.report.rebuilding && store.opened.report.keys > 0);
 }
 
 #[test]

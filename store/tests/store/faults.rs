@@ -220,13 +220,13 @@ fn a_start_that_is_broken_off_hides_no_loss_from_the_next_one() {
             files.fail_nth(n, fault);
             let opened = Store::open(&files, &disk, ShardOptions::small(), SEED);
             let is_over = files.counts().operations <= n;
-            let is_refilling = opened.as_ref().map(|store| store.opened.report.refilling);
-            assert!(is_refilling.unwrap_or(true), "{fault:?} at operation {n}");
+            let is_rebuilding = opened.as_ref().map(|store| store.opened.report.rebuilding);
+            assert!(is_rebuilding.unwrap_or(true), "{fault:?} at operation {n}");
             broken_off += u32::from(opened.is_err());
             drop(opened);
             disk.crash(IndexDamage::None, n);
             let next = Store::open(&files.crash(n), &disk, ShardOptions::small(), SEED).unwrap();
-            assert!(next.opened.report.refilling, "after {fault:?} at operation {n}");
+            assert!(next.opened.report.rebuilding, "after {fault:?} at operation {n}");
             if is_over {
                 break;
             }

@@ -55,7 +55,7 @@ fn a_full_index_stops_nothing_and_is_caught_up_when_there_is_space_again() {
     }
     let stats = store.opened.shard.stats();
     assert!(!stats.index_full && stats.index_backlog == 0, "{stats:?}");
-    assert!(!stats.refilling && stats.run == run, "nothing was ever in doubt");
+    assert!(!stats.rebuilding && stats.run == run, "nothing was ever in doubt");
     let rebuilt = |notice: &DamageNotice| matches!(notice, DamageNotice::IndexRebuilt { .. });
     assert!(store.damage.iter().any(rebuilt), "what it had lost is from the log");
     check(&mut store, 40, 2);
@@ -105,6 +105,6 @@ fn a_record_that_rotted_before_the_index_caught_up_is_not_taken_for_absent() {
     let read = store.submit(|token| StoreRequest::Read { token, key: key("k3") });
     store.settle();
     assert_eq!(store.outcome(read).read, Some(Ok(None)), "it is gone");
-    assert!(store.outcome(read).refilling, "and that says nothing");
+    assert!(store.outcome(read).rebuilding, "and that says nothing");
     assert_ne!(store.opened.shard.run(), run, "its mark is gone, too");
 }

@@ -369,7 +369,7 @@ fn a_hint_missing_from_the_log_is_unlisted_after_an_index_rebuild() {
     store.settle();
     assert_eq!(listed(&mut store, A), ["good"], "or its delivery would never end");
     assert_eq!((hint_stats(&store).damaged, hint_stats(&store).keys), (1, 1));
-    assert!(store.opened.shard.is_refilling());
+    assert!(store.opened.shard.is_rebuilding());
 }
 
 #[test]
@@ -553,5 +553,5 @@ fn all_hints_are_listed_with_their_owners_and_so_is_what_is_about_to_be_written(
     assert_eq!(store.outcome(token).all_hints, Some(all));
     let token = store.submit(|token| StoreRequest::Read { token, key: key("a") });
     store.settle();
-    assert!(store.outcome(token).refilling, "that no record is owned says nothing beside a hint");
+    assert!(store.outcome(token).rebuilding, "that no record is owned says nothing beside a hint");
 }

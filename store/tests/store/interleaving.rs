@@ -159,7 +159,7 @@ fn no_interleaving_of_the_workers_brings_an_overwritten_record_back() {
         drop(scattered);
         disk.crash(IndexDamage::ALL[seed as usize % IndexDamage::ALL.len()], seed);
         let mut store = Store::open(&files.crash(seed), &disk, options, 1_000 + seed).unwrap();
-        assert!(!store.opened.report.refilling, "seed {seed}: {:?}", store.opened.report);
+        assert!(!store.opened.report.rebuilding, "seed {seed}: {:?}", store.opened.report);
         for (name, read) in last {
             assert_eq!(store.get(&name), read, "seed {seed}: {name} after the crash");
         }

@@ -161,7 +161,7 @@ fn a_corrupt_record_is_found_among_adjacent_ones_that_are_read_at_once() {
 #[test]
 fn the_index_is_not_trusted_during_a_rebuild_or_after_damage_was_found() {
     let suspicions: [fn(_) -> _; 2] = [
-        |token| StoreRequest::BeginRefilling { token },
+        |token| StoreRequest::BeginRebuilding { token },
         |token| StoreRequest::Read { token, key: key("k0") },
     ];
     for suspicion in suspicions {

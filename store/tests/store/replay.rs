@@ -188,7 +188,7 @@ fn a_kill_at_any_moment_of_the_feeding_loses_nothing() {
 /// Forces an immediate checkpoint.
 fn checkpoint(store: &mut Store) {
     let run = store.opened.shard.run();
-    store.submit(|token| StoreRequest::EndRefilling { token, run });
+    store.submit(|token| StoreRequest::EndRebuilding { token, run });
     store.settle();
     let stats = store.opened.shard.stats();
     assert_eq!(stats.checkpoint_batch, stats.last_batch);
@@ -238,7 +238,7 @@ fn a_corrupt_listed_frame_forces_a_full_replay() {
     let mut store = Store::open(&files, &disk, patient(), 2).unwrap();
     let report = store.opened.report;
     assert_eq!(report.index, IndexFate::Rebuilt(IndexFault::LogDamaged), "{report:?}");
-    assert!(report.refilling && report.damaged_bytes > 0, "{report:?}");
+    assert!(report.rebuilding && report.damaged_bytes > 0, "{report:?}");
     assert_eq!(store.get("k40"), ["new"]);
     assert_eq!(store.get("k18"), [""; 0]);
 }
@@ -281,7 +281,7 @@ fn a_history_of_kills_in_the_middle_of_everything_keeps_everything() {
         for life in 0..15 {
             let mut store = Store::open(&files, &disk, options.clone(), seed * 100 + life).unwrap();
             let report = store.opened.report;
-            assert!(!report.refilling, "seed {seed}, life {life}: {report:?}");
+            assert!(!report.rebuilding, "seed {seed}, life {life}: {report:?}");
             waited += report.waiting;
             history
                 .check(&mut store, usize::MAX)

@@ -65,7 +65,7 @@ fn a_flipped_byte_is_found_and_its_key_is_reported() {
     assert_eq!(said, [&key("k7")]);
     let stats = store.opened.shard.stats();
     assert_eq!((stats.records_damaged, stats.records_in_doubt), (1, 1));
-    assert!(!stats.refilling && stats.run == run, "nothing else is in doubt");
+    assert!(!stats.rebuilding && stats.run == run, "nothing else is in doubt");
     let read = store.submit(|token| StoreRequest::Read { token, key: key("k7") });
     store.settle();
     assert_eq!(store.outcome(read).read, Some(Err(ReadError::Damaged)));
@@ -165,13 +165,13 @@ fn a_wrong_index_entry_is_found_and_repaired() {
 }
 
 #[test]
-fn a_damaged_frame_that_the_index_lost_as_well_makes_the_store_refilling() {
+fn a_damaged_frame_that_the_index_lost_as_well_makes_the_store_rebuilding() {
     let (files, disk, mut store) = reopened(40);
     let damaged = place(&disk, &key("k7"));
     assert!(disk.lose_entry(&key("k7").to_index_bytes()));
     flip(&files, damaged, "main");
     scrub(&mut store);
-    assert!(store.opened.shard.is_refilling(), "nobody can say whose record it was");
+    assert!(store.opened.shard.is_rebuilding(), "nobody can say whose record it was");
 }
 
 #[test]

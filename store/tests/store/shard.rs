@@ -356,7 +356,7 @@ fn a_checkpoint_waits_for_no_feeding_and_a_close_for_all_of_it() {
     let mut store = spreading();
     store.settle();
     let run = store.opened.shard.run();
-    store.submit(|token| StoreRequest::EndRefilling { token, run });
+    store.submit(|token| StoreRequest::EndRebuilding { token, run });
     store.settle();
     let stats = store.opened.shard.stats();
     assert_eq!((stats.indexed, stats.checkpoint_batch), (4, stats.last_batch));

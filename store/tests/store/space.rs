@@ -157,7 +157,7 @@ fn what_was_removed_stays_removed_and_its_marker_goes_in_the_end() {
         disk.crash(IndexDamage::Empty, round);
         let mut rebuilt =
             Store::open(&files.crash(round), &disk, ShardOptions::small(), 2 + round).unwrap();
-        assert!(!rebuilt.opened.report.refilling);
+        assert!(!rebuilt.opened.report.rebuilding);
         for number in 0..15 {
             assert_eq!(
                 rebuilt.get(&format!("gone{number}")),
@@ -413,7 +413,7 @@ fn a_long_life_of_crashes_keeps_everything() {
             let mut store =
                 Store::open(&files, &disk, ShardOptions::small(), seed * 100 + life).unwrap();
             let report = store.opened.report;
-            assert!(!report.refilling, "seed {seed}, life {life}: {report:?}");
+            assert!(!report.rebuilding, "seed {seed}, life {life}: {report:?}");
             rebuilt += u64::from(matches!(report.index, kvorum_store::IndexFate::Rebuilt(_)));
             let checked = history.check(&mut store, usize::MAX);
             checked.unwrap_or_else(|problem| panic!("seed {seed}, life {life}: {problem}"));

@@ -31,13 +31,13 @@ pub(crate) struct Outcome {
     pub(crate) applied: Option<EncodedSet>,
     pub(crate) minted: Option<MintedDot>,
     pub(crate) changed: bool,
-    pub(crate) reclaiming: bool,
+    pub(crate) collecting: bool,
     pub(crate) durable: bool,
     pub(crate) read: Option<Result<Option<EncodedSet>, ReadError>>,
     pub(crate) digest: Option<Result<Option<SetDigest>, ReadError>>,
     pub(crate) inspection: Option<kvorum_store::Inspection>,
     /// Whether the result may lack writes.
-    pub(crate) refilling: bool,
+    pub(crate) rebuilding: bool,
     pub(crate) scanned: Option<Result<kvorum_store::ScanPage, ReadError>>,
     pub(crate) roots: Option<Option<Vec<Sum>>>,
     pub(crate) leaves: Option<Option<Box<[Sum; LEAVES]>>>,
@@ -45,7 +45,7 @@ pub(crate) struct Outcome {
     pub(crate) records: Option<Result<RecordsPage, ReadError>>,
     pub(crate) log: Option<kvorum_store::LogPage>,
     /// Whether the rebuild has ended.
-    pub(crate) refilled: Option<bool>,
+    pub(crate) rebuilt: Option<bool>,
     pub(crate) all_hints: Option<AllHints>,
     pub(crate) scrubbing: Option<ScrubProgress>,
     pub(crate) refused: Option<StoreRefusal>,
@@ -68,7 +68,7 @@ pub(crate) struct Store {
     /// The target owners of hints that became readable again.
     pub(crate) readable: Vec<NodeId>,
     /// The run that began with the last loss.
-    pub(crate) refilling: Option<Run>,
+    pub(crate) rebuilding: Option<Run>,
     pub(crate) now: Now,
     /// Whether cache misses are first tried inline, as in a real node.
     pub(crate) at_once: bool,
@@ -127,7 +127,7 @@ impl Store {
             closed: false,
             dropped: Vec::new(),
             readable: Vec::new(),
-            refilling: None,
+            rebuilding: None,
             now: Now { mono_ns: 1, wall_ms: 1 },
             at_once: false,
             next_token: 0,
@@ -183,13 +183,13 @@ impl Store {
                         (Some(set), minted, changed);
                 }
                 StoreEvent::Durable { token } => self.of(token).durable = true,
-                StoreEvent::Read { token, result, refilling, .. } => {
+                StoreEvent::Read { token, result, rebuilding, .. } => {
                     let outcome = self.of(token);
-                    (outcome.read, outcome.refilling) = (Some(result), refilling);
+                    (outcome.read, outcome.rebuilding) = (Some(result), rebuilding);
                 }
-                StoreEvent::Digest { token, result, refilling, .. } => {
+                StoreEvent::Digest { token, result, rebuilding, .. } => {
                     let outcome = self.of(token);
-                    (outcome.digest, outcome.refilling) = (Some(result), refilling);
+                    (outcome.digest, outcome.rebuilding) = (Some(result), rebuilding);
                 }
                 StoreEvent::Inspected { token, inspection, .. } => {
                     self.of(token).inspection = Some(*inspection);
@@ -204,13 +204,13 @@ impl Store {
                 StoreEvent::Contents { token, result } => self.of(token).held = Some(result),
                 StoreEvent::Records { token, result } => self.of(token).records = Some(result),
                 StoreEvent::Log { token, page } => self.of(token).log = Some(page),
-                StoreEvent::Refilled { token, is_over } => {
-                    self.of(token).refilled = Some(is_over);
+                StoreEvent::Rebuilt { token, is_over } => {
+                    self.of(token).rebuilt = Some(is_over);
                 }
                 StoreEvent::AllHints { token, hints, more, awaited, .. } => {
                     self.of(token).all_hints = Some((hints, more, awaited));
                 }
-                StoreEvent::Refilling { run } => self.refilling = Some(run),
+                StoreEvent::Rebuilding { run } => self.rebuilding = Some(run),
                 StoreEvent::Scrubbing { token, progress } => {
                     self.of(token).scrubbing = Some(progress);
                 }
@@ -227,7 +227,7 @@ impl Store {
                 StoreEvent::HintTargets { token, holds, targets } => {
                     self.of(token).hint_targets = Some((holds, targets));
                 }
-                StoreEvent::Reclaiming { token, .. } => self.of(token).reclaiming = true,
+                StoreEvent::Collecting { token, .. } => self.of(token).collecting = true,
                 StoreEvent::HintDropped { key } => self.dropped.push(key),
                 StoreEvent::HintReadable { targets } => self.readable.extend(targets),
                 StoreEvent::Poisoned { reason } => self.poisoned = Some(reason),
@@ -299,7 +299,7 @@ impl Store {
         let token = self.submit(|token| StoreRequest::Digest { token, key: key(name) });
         self.settle();
         let outcome = self.outcome(token);
-        (outcome.digest.unwrap_or_else(|| panic!("{name}: {outcome:?}")), outcome.refilling)
+        (outcome.digest.unwrap_or_else(|| panic!("{name}: {outcome:?}")), outcome.rebuilding)
     }
 
     /// Whether the digest of a key is that of its record.

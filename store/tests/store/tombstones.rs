@@ -100,24 +100,24 @@ fn a_tombstone_is_removed_only_if_unchanged_and_never_returns() {
     let tombstone = store.get_set("k").unwrap();
     store.put("k", "new");
     store.settle();
-    let reclaim = |store: &mut Store, digest| {
+    let gc = |store: &mut Store, digest| {
         let (key, what) = (key("k"), Obsolete::Tombstone(digest));
-        let token = store.submit(|token| StoreRequest::Reclaim { token, key, what });
+        let token = store.submit(|token| StoreRequest::Collect { token, key, what });
         store.settle();
         store.outcome(token)
     };
-    let refused = reclaim(&mut store, tombstone.digest()).refused;
+    let refused = gc(&mut store, tombstone.digest()).refused;
     assert_eq!(refused, Some(StoreRefusal::Changed), "a later write");
     let live = store.get_set("k").unwrap();
-    let refused = reclaim(&mut store, live.digest()).refused;
+    let refused = gc(&mut store, live.digest()).refused;
     assert_eq!(refused, Some(StoreRefusal::Changed), "what is live is no tombstone");
     assert_eq!(store.get("k"), ["new"]);
 
     delete(&mut store, "k");
     let tombstone = store.get_set("k").unwrap();
-    assert!(reclaim(&mut store, tombstone.digest()).durable);
+    assert!(gc(&mut store, tombstone.digest()).durable);
     assert_eq!(store.get_set("k"), None);
-    assert_eq!(reclaim(&mut store, tombstone.digest()).refused, Some(StoreRefusal::Changed));
+    assert_eq!(gc(&mut store, tombstone.digest()).refused, Some(StoreRefusal::Changed));
     // The old values are still in the log, and the index is lost.
     let files = files.crash(7);
     disk.crash(IndexDamage::Empty, 7);
@@ -141,17 +141,17 @@ fn a_spent_entry_of_a_clock_goes_with_the_mark_on_its_actor() {
     let spent = store.get_set("k").unwrap().spent();
     assert_eq!(spent, [mine]);
     assert_eq!(tombstones(&mut store), BTreeSet::from(["k".to_owned()]), "it is worth a round");
-    let reclaim = |store: &mut Store| {
+    let gc = |store: &mut Store| {
         let (key, what) = (key("k"), Obsolete::Entries(spent.clone()));
-        let token = store.submit(|token| StoreRequest::Reclaim { token, key, what });
+        let token = store.submit(|token| StoreRequest::Collect { token, key, what });
         store.settle();
         store.outcome(token)
     };
-    assert!(reclaim(&mut store).durable);
+    assert!(gc(&mut store).durable);
     assert_eq!(store.get_set("k").unwrap().clock().get(mine.actor), 0);
     assert_eq!(store.get("k"), ["theirs"]);
     assert!(tombstones(&mut store).is_empty());
-    assert_eq!(reclaim(&mut store).refused, Some(StoreRefusal::Changed));
+    assert_eq!(gc(&mut store).refused, Some(StoreRefusal::Changed));
     let next = store.put("k", "next");
     store.settle();
     assert_ne!(store.outcome(next).minted.unwrap().dot.actor, mine.actor, "it would begin again");
@@ -186,10 +186,10 @@ fn a_removal_that_a_full_disk_refuses_is_not_announced() {
     files.set_capacity(Some(files.used()));
     let is_refused = |name: &String| {
         let (key, what) = (key(name), Obsolete::Tombstone(tombstone.digest()));
-        let token = store.submit(|token| StoreRequest::Reclaim { token, key, what });
+        let token = store.submit(|token| StoreRequest::Collect { token, key, what });
         store.settle();
         let outcome = store.outcome(token);
-        assert_eq!(outcome.reclaiming, outcome.refused.is_none(), "{outcome:?}");
+        assert_eq!(outcome.collecting, outcome.refused.is_none(), "{outcome:?}");
         outcome.refused == Some(StoreRefusal::DiskFull)
     };
     assert!(names(0..1_200).iter().step_by(3).any(is_refused));

@@ -22,7 +22,7 @@ use crate::terminal::output::{Align, Style, Table, units};
 /// Prints a plan.
 pub(super) async fn show(operator: &Operator, changes: &Changes) -> Outcome<ExitCode> {
     let (survey, planned) =
-        operator.judge(|survey| plan(survey, changes, &BTreeSet::new())).await?;
+        operator.evaluate(|survey| plan(survey, changes, &BTreeSet::new())).await?;
     let Some(planned) = planned else { return nothing_to_change(operator, &survey).await };
     operator.say(lines(&survey, &planned, operator.output.style()))?;
     let command =
@@ -32,18 +32,18 @@ pub(super) async fn show(operator: &Operator, changes: &Changes) -> Outcome<Exit
 }
 
 /// The action that a command requires.
-enum Judged {
+enum Assessment {
     Gateways(BTreeSet<NodeId>),
     Change(Option<Loss>, Option<Box<Plan>>),
 }
 
-fn judge(survey: &Survey, changes: &Changes, lost: &[String]) -> Result<Judged, Refusal> {
+fn evaluate(survey: &Survey, changes: &Changes, lost: &[String]) -> Result<Assessment, Refusal> {
     if let Some(gateways) = leaving_gateways(survey, changes) {
-        return Ok(Judged::Gateways(gateways));
+        return Ok(Assessment::Gateways(gateways));
     }
     let loss = Some(Loss::of(survey, lost, false)?).filter(|loss| !loss.nodes.is_empty());
     let nodes = loss.as_ref().map(|loss| loss.nodes.clone()).unwrap_or_default();
-    Ok(Judged::Change(loss, plan(survey, changes, &nodes)?.map(Box::new)))
+    Ok(Assessment::Change(loss, plan(survey, changes, &nodes)?.map(Box::new)))
 }
 
 /// Plans, confirms and commits. The `lost` nodes are declared lost first. `id` identifies a plan that the operator has already approved.
@@ -54,11 +54,11 @@ pub(super) async fn run(
     id: Option<&str>,
 ) -> Outcome<ExitCode> {
     let (survey, loss, planned) =
-        match operator.judge(|survey| judge(survey, changes, lost)).await? {
-            (survey, Judged::Gateways(gateways)) => {
+        match operator.evaluate(|survey| evaluate(survey, changes, lost)).await? {
+            (survey, Assessment::Gateways(gateways)) => {
                 return remove_gateways(operator, &survey, gateways).await;
             }
-            (survey, Judged::Change(loss, planned)) => (survey, loss, planned),
+            (survey, Assessment::Change(loss, planned)) => (survey, loss, planned),
         };
     let cluster = &survey.cluster;
     let target = planned.as_ref().map_or(cluster.course().1, |planned| &planned.target);

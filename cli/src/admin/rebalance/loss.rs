@@ -67,9 +67,9 @@ impl Loss {
             check_voters(survey, &nodes, anew)?;
         }
         // A node that is being rebuilt may lack writes that it acknowledged.
-        let is_refilling = |node| survey.loads.get(&node).is_some_and(|load| load.is_refilling);
+        let is_rebuilding = |node| survey.loads.get(&node).is_some_and(|load| load.is_rebuilding);
         let is_gone = |node: NodeId| nodes.contains(&node) || survey.is_gone(node);
-        let is_lost = |node: NodeId| is_gone(node) || (is_refilling(node) && !nodes.is_empty());
+        let is_lost = |node: NodeId| is_gone(node) || (is_rebuilding(node) && !nodes.is_empty());
         let layout = &survey.cluster.layout;
         let buckets = survey.buckets.iter();
         let buckets = buckets
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn a_node_being_rebuilt_does_not_count_as_a_surviving_replica() {
         let mut survey = without(3, &[2]);
-        survey.loads.get_mut(&NodeId(3)).expect("a load").is_refilling = true;
+        survey.loads.get_mut(&NodeId(3)).expect("a load").is_rebuilding = true;
         let found = loss(&survey, &["n2"], false).expect("a majority");
         assert_eq!((found.buckets[0].in_doubt, found.buckets[0].gone), (64, 0));
     }

@@ -12,7 +12,7 @@ use crate::terminal::failure::Outcome;
 use crate::terminal::output::{Style, units};
 
 pub(super) async fn run(operator: &Operator, names: &[String], anew: bool) -> Outcome<ExitCode> {
-    let (survey, loss) = operator.judge(|survey| Loss::of(survey, names, anew)).await?;
+    let (survey, loss) = operator.evaluate(|survey| Loss::of(survey, names, anew)).await?;
     let mut document = document(&survey, &loss);
     (document["anew"], document["committed"]) = (anew.into(), false.into());
     if loss.nodes.is_empty() {

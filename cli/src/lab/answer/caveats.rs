@@ -1,12 +1,13 @@
 //! The limitations that a report lists: what the run does not model, and how its results carry over to other machines.
 
-use kvorum_simulations::scenario::{Deed, Kind, Scenario, Script};
+use kvorum_simulations::scenario::{Kind, Scenario, Script, StepAction};
 
 use crate::lab::answer::grids::FACTOR;
 use crate::lab::answer::run::{Stage, time};
 
 pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<String> {
-    let has = |is_one: fn(&Deed) -> bool| script.incidents.iter().any(|it| is_one(&it.deed));
+    let has =
+        |is_one: fn(&StepAction) -> bool| script.incidents.iter().any(|it| is_one(&it.step_action));
     let is_large = scenario.workload.kind == Kind::Large;
     let [network, disk, cpu] = scenario.machines.simulated().map(time);
     let (always, sometimes) = match stage {
@@ -16,10 +17,10 @@ pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<Stri
                 "The nodes run the real engine, store and membership. QUIC, threads, sled and the client library are models.".to_owned(),
             ],
             vec![
-                (has(Deed::ends_process), "Simulated nodes start instantly. A real node first reads its index, which takes longer with more keys."),
-                (has(|deed| *deed == Deed::Upgrade), "Only this release is simulated. `kv chaos run --from OLD_KV` mixes two releases."),
-                (has(|deed| matches!(deed, Deed::Load { .. })), "A node's capacity depends only on the `cpu` setting, and admission control is a model. `kv bench overload` measures both."),
-                (has(|deed| matches!(deed, Deed::Drop { .. })), "A formula gives the delay and bandwidth that a lost packet costs. Congestion control is not simulated."),
+                (has(StepAction::ends_process), "Simulated nodes start instantly. A real node first reads its index, which takes longer with more keys."),
+                (has(|step_action| *step_action == StepAction::Upgrade), "Only this release is simulated. `kv chaos run --from OLD_KV` mixes two releases."),
+                (has(|step_action| matches!(step_action, StepAction::Load { .. })), "A node's capacity depends only on the `cpu` setting, and admission control is a model. `kv bench overload` measures both."),
+                (has(|step_action| matches!(step_action, StepAction::Drop { .. })), "A formula gives the delay and bandwidth that a lost packet costs. Congestion control is not simulated."),
             ],
         ),
         Stage::Processes => (
@@ -28,18 +29,23 @@ pub(super) fn of(scenario: &Scenario, stage: Stage, script: &Script) -> Vec<Stri
                 "The checks see only what clients and operators can see, whereas the simulator inspects every store. Copies are counted on a sample of keys until that sample has recovered. These queries count towards the traffic between nodes.".to_owned(),
             ],
             vec![
-                (has(|deed| matches!(deed, Deed::Kill | Deed::Wipe | Deed::ReplaceDisks)), "Killing a process is milder than a power cut: its connections are closed, and its unsynced writes survive."),
-                (has(|deed| matches!(deed, Deed::SlowDisk { .. } | Deed::FillDisk | Deed::Clock { .. })), "Slow disks, full disks and wrong clocks are injected inside the node's process. They affect its log, its fragments and its wall clock."),
+                (has(|step_action| matches!(step_action, StepAction::Kill | StepAction::Wipe | StepAction::ReplaceDisks)), "Killing a process is milder than a power cut: its connections are closed, and its unsynced writes survive."),
+                (has(|step_action| matches!(step_action, StepAction::SlowDisk { .. } | StepAction::FillDisk | StepAction::Clock { .. })), "Slow disks, full disks and wrong clocks are injected inside the node's process. They affect its log, its fragments and its wall clock."),
             ],
         ),
     };
     let both = [
         (
-            has(|deed| matches!(deed, Deed::Wipe | Deed::ReplaceDisks | Deed::Change(_))),
+            has(|step_action| {
+                matches!(
+                    step_action,
+                    StepAction::Wipe | StepAction::ReplaceDisks | StepAction::Change(_)
+                )
+            }),
             "Rebuilds and layout changes take longer with more keys.",
         ),
         (
-            has(|deed| *deed == Deed::FillDisk),
+            has(|step_action| *step_action == StepAction::FillDisk),
             "A node notices a full disk only after using up its preallocated space: about 2 MiB here, and 128 MiB with the default segment size.",
         ),
         (

@@ -98,7 +98,7 @@ pub(super) fn agreements(simulated: &Figures, real: &Figures) -> Vec<Agreement> 
 }
 
 pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Grid {
-    let unjudged = [FAILED, LATE, STALE, LOST].map(|shown| {
+    let unevaluated = [FAILED, LATE, STALE, LOST].map(|shown| {
         let [simulated, real] = both.map(|figures| shown.cell((shown.of)(figures)));
         vec![shown.name.to_owned(), simulated, real, String::new(), String::new()]
     });
@@ -112,7 +112,7 @@ pub(super) fn side_by_side(agreements: &[Agreement], both: [&Figures; 2]) -> Gri
     Grid {
         title: "Comparison with the simulation".to_owned(),
         columns: vec!["", "simulated", "real", "factor", "agrees"],
-        rows: COMPARED.iter().zip(agreements).map(row).chain(unjudged).collect(),
+        rows: COMPARED.iter().zip(agreements).map(row).chain(unevaluated).collect(),
         is_of_words: false,
         notes: [what_agrees(), vec!["* marks a factor of rounded values.".to_owned()]].concat(),
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kvorum_simulations::run::{RunError, watch};
-use kvorum_simulations::scenario::{Change, Deed, Figures, Record, Scenario, Script};
+use kvorum_simulations::scenario::{Change, Figures, Record, Scenario, Script, StepAction};
 use serde::Serialize;
 
 use crate::terminal::output::units;
@@ -63,14 +63,17 @@ pub(super) fn spans(run: &Run) -> Vec<Span> {
     let ended_us = run.record.violation.as_ref().map_or(u64::MAX, |it| it.at_ns / 1_000);
     let spans = run.script.incidents.iter().filter(|it| it.at_us <= ended_us).map(|incident| {
         let rest = looks.iter().find(|look| look.at_us > incident.at_us && !look.is_changing);
-        let until_us = match incident.deed {
-            Deed::Change(_) => {
+        let until_us = match incident.step_action {
+            StepAction::Change(_) => {
                 rest.or(looks.last()).map_or(0, |look| look.at_us).max(incident.at_us)
             }
             _ => incident.until_us,
         };
         let is_left_out = run.record.left_out.iter().any(|(at_us, _)| *at_us == incident.at_us);
-        let loses = matches!(incident.deed, Deed::Wipe | Deed::Change(Change { lost: true, .. }));
+        let loses = matches!(
+            incident.step_action,
+            StepAction::Wipe | StepAction::Change(Change { lost: true, .. })
+        );
         let remark = if is_left_out && loses { " (partly skipped)" } else { "" };
         Span { words: format!("{}{remark}", incident.words), at_us: incident.at_us, until_us }
     });

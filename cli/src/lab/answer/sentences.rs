@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_simulations::scenario::{Deed, Expect, Figures, Incident, Kind, Scenario, Work};
+use kvorum_simulations::scenario::{Expect, Figures, Incident, Kind, Scenario, StepAction, Work};
 
 use crate::lab::answer::run::{Run, Span, moment, time};
 use crate::state::machines::label;
@@ -134,7 +134,7 @@ pub(super) fn cluster(scenario: &Scenario, run: &Run) -> Vec<String> {
     }
     let last = run.script.incidents.iter().max_by_key(|incident| incident.until_us);
     let since = match last {
-        Some(last) if matches!(last.deed, Deed::Change(_)) => {
+        Some(last) if matches!(last.step_action, StepAction::Change(_)) => {
             format!("`{}` was requested", last.words)
         }
         Some(_) => "the last step ended".to_owned(),
@@ -157,7 +157,7 @@ fn work(scenario: &Scenario, work: Work) -> String {
         (work.hints_delivered, "by hinted handoff"),
         (work.read_repairs, "by read repair"),
         (work.exchanged, "by anti-entropy"),
-        (work.refilled, "to rebuild wiped nodes"),
+        (work.rebuilt, "to rebuild wiped nodes"),
         (work.copied, "streamed to new owners"),
     ];
     let kinds = kinds.iter().filter(|(records, _)| *records > 0);
@@ -191,7 +191,7 @@ pub(super) fn unmet(scenario: &Scenario, run: &Run) -> Vec<String> {
     };
     let left_out = run.record.left_out.iter().map(|(at_us, node)| {
         let (name, at) = (&scenario.nodes[usize::from(*node)].name, moment(*at_us));
-        let replaces = |it: &Incident| it.deed == Deed::ReplaceDisks && it.nodes.contains(node);
+        let replaces = |it: &Incident| it.step_action == StepAction::ReplaceDisks && it.nodes.contains(node);
         if run.script.incidents.iter().any(|it| replaces(it) && it.until_us <= *at_us) {
             return format!("the disk of {name} was not replaced: the cluster was still not healthy at {at}");
         }

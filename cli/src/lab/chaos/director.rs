@@ -11,7 +11,7 @@ use std::time::Duration;
 use kvorum_client::{Client, Config};
 use kvorum_node::runtime::handicap::Handicap;
 use kvorum_ring::NodeId;
-use kvorum_simulations::scenario::{Change, Deed, Incident};
+use kvorum_simulations::scenario::{Change, Incident, StepAction};
 use kvorum_simulations::violation::{Property, Violation};
 use rustix::process::Signal;
 use tokio::task::{JoinHandle, spawn_local};
@@ -81,7 +81,7 @@ impl Director {
         for other in all {
             self.cluster.kill(other).await?;
         }
-        self.start_again(node, &Deed::Kill).await?;
+        self.start_again(node, &StepAction::Kill).await?;
         self.cluster.client_config(&[node], None)
     }
 
@@ -131,7 +131,7 @@ impl Director {
             && self.node_state(node) == NodeState::Running
         {
             self.wipe(node);
-            self.start_again(node, &Deed::Wipe).await?;
+            self.start_again(node, &StepAction::Wipe).await?;
             self.set_conditions(active).await;
         }
         let _ =
@@ -185,16 +185,18 @@ impl Director {
 
     async fn begin(&mut self, incident: &Incident) -> Outcome<()> {
         for node in self.nodes_of(incident) {
-            match incident.deed {
-                Deed::Kill => self.signal(node, Signal::KILL, NodeState::Down),
-                Deed::Restart | Deed::Upgrade => self.signal(node, Signal::TERM, NodeState::Down),
-                Deed::Pause => self.signal(node, Signal::STOP, NodeState::Paused),
-                Deed::Wipe => self.wipe(node),
-                Deed::ReplaceDisks => self.disks.push_back(node),
+            match incident.step_action {
+                StepAction::Kill => self.signal(node, Signal::KILL, NodeState::Down),
+                StepAction::Restart | StepAction::Upgrade => {
+                    self.signal(node, Signal::TERM, NodeState::Down)
+                }
+                StepAction::Pause => self.signal(node, Signal::STOP, NodeState::Paused),
+                StepAction::Wipe => self.wipe(node),
+                StepAction::ReplaceDisks => self.disks.push_back(node),
                 _ => {}
             }
         }
-        if let Deed::Change(change) = &incident.deed {
+        if let StepAction::Change(change) = &incident.step_action {
             self.order(change, &incident.words).await?;
         }
         Ok(())
@@ -221,19 +223,20 @@ impl Director {
 
     async fn end(&mut self, incident: &Incident) -> Outcome<()> {
         for node in self.nodes_of(incident) {
-            if incident.deed == Deed::Pause {
+            if incident.step_action == StepAction::Pause {
                 self.signal(node, Signal::CONT, NodeState::Running);
-            } else if incident.deed == Deed::ReplaceDisks && self.disks.contains(&node) {
+            } else if incident.step_action == StepAction::ReplaceDisks && self.disks.contains(&node)
+            {
                 self.disks.retain(|other| *other != node);
                 self.left_out.push((incident.until_us, node as u16));
-            } else if incident.deed.ends_process() {
-                self.start_again(node, &incident.deed).await?;
+            } else if incident.step_action.ends_process() {
+                self.start_again(node, &incident.step_action).await?;
             }
         }
         Ok(())
     }
 
-    async fn start_again(&mut self, node: usize, deed: &Deed) -> Outcome<()> {
+    async fn start_again(&mut self, node: usize, step_action: &StepAction) -> Outcome<()> {
         if let Some(process) = self.cluster.process(node)
             && timeout(STOP_TIMEOUT, process.ended()).await.is_err()
         {
@@ -242,11 +245,12 @@ impl Director {
             self.state.report(Violation { node: Some(node as u16), ..violation });
             return Ok(());
         }
-        let is_new = *deed == Deed::Upgrade && self.launches[node].program.take().is_some();
-        let removed: &[&str] = match deed {
-            Deed::Wipe => &["log", "index"],
+        let is_new =
+            *step_action == StepAction::Upgrade && self.launches[node].program.take().is_some();
+        let removed: &[&str] = match step_action {
+            StepAction::Wipe => &["log", "index"],
             // Without `--from`, imitate an upgrade by forcing an index rebuild.
-            Deed::Upgrade if !is_new => &["index"],
+            StepAction::Upgrade if !is_new => &["index"],
             _ => &[],
         };
         for part in removed {
@@ -270,18 +274,18 @@ impl Director {
         for incident in active {
             for (from, to) in incident.links(nodes as u16) {
                 let link = &mut links[usize::from(from)][usize::from(to)];
-                match incident.deed {
-                    Deed::Drop { ppm } => link.loss = link.loss.max(f64::from(ppm) / 1e6),
-                    Deed::Delay { us } => link.delay = Duration::from_micros(usual_us + us),
+                match incident.step_action {
+                    StepAction::Drop { ppm } => link.loss = link.loss.max(f64::from(ppm) / 1e6),
+                    StepAction::Delay { us } => link.delay = Duration::from_micros(usual_us + us),
                     _ => *link = Link::CUT,
                 }
             }
             for node in &incident.nodes {
                 let fault = &mut faults[usize::from(*node)];
-                match incident.deed {
-                    Deed::SlowDisk { us } => fault.sync_us = sync_us + us,
-                    Deed::FillDisk => fault.is_full = true,
-                    Deed::Clock { ms } => fault.clock_ms += ms,
+                match incident.step_action {
+                    StepAction::SlowDisk { us } => fault.sync_us = sync_us + us,
+                    StepAction::FillDisk => fault.is_full = true,
+                    StepAction::Clock { ms } => fault.clock_ms += ms,
                     _ => {}
                 }
             }

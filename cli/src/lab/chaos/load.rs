@@ -230,9 +230,9 @@ async fn send(
         Err(error) => (None, Ended::Failed { is_certain: error.is_not_applied() }, Some(error)),
     };
     let node = state.scenario.nodes.iter().position(|it| Some(&it.name) == node.as_ref());
-    let judged =
+    let evaluated =
         state.ledger.borrow_mut().end(request, now_us(), node.map(|node| node as u16), ended);
-    judged.unwrap_or_else(|violation| state.report(violation.on_key(request.key)));
+    evaluated.unwrap_or_else(|violation| state.report(violation.on_key(request.key)));
     let Some(error) = error else { return Ok(()) };
     let mut errors = state.errors.borrow_mut();
     if errors.len() < ERRORS_SHOWN {
@@ -297,14 +297,14 @@ pub(super) async fn read_all(client: &Client, state: &Rc<RunState>) {
         for number in keys.iter().copied() {
             let (bucket, state) = (client.bucket_named(state.bucket.clone()), Rc::clone(state));
             reading.spawn_local(async move {
-                let judged = match read(&bucket, &state, number, options).await {
+                let evaluated = match read(&bucket, &state, number, options).await {
                     Ok((_, found)) => state.ledger.borrow_mut().check_final(number, &found),
                     Err(error) => Err(Violation::new(
                         Property::P19,
                         format!("the final read failed: {error}"),
                     )),
                 };
-                judged.unwrap_or_else(|violation| state.report(violation.on_key(number)));
+                evaluated.unwrap_or_else(|violation| state.report(violation.on_key(number)));
             });
         }
         reading.join_all().await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kvorum_node::engine::planted::Planted;
 use kvorum_protocol::{BucketName, Key};
-use kvorum_simulations::scenario::{Deed, Kind, Scenario, Script};
+use kvorum_simulations::scenario::{Kind, Scenario, Script, StepAction};
 use kvorum_simulations::violation::Violation;
 use tokio::time::Instant;
 
@@ -44,7 +44,9 @@ impl Setup {
             )));
         }
         let script = Script::of(scenario, self.seed);
-        if self.from.is_some() && !script.incidents.iter().any(|it| it.deed == Deed::Upgrade) {
+        if self.from.is_some()
+            && !script.incidents.iter().any(|it| it.step_action == StepAction::Upgrade)
+        {
             return Err(Failure::usage(format!("--from: no step of {name} upgrades a node")));
         }
         Ok(())

@@ -128,7 +128,7 @@ fn work_of(metrics: &Metrics) -> Work {
         hints_delivered: sum("hints_delivered"),
         read_repairs: sum("read_repairs"),
         exchanged: sum("exchange_given") + sum("exchange_taken"),
-        refilled: sum("refilled_records"),
+        rebuilt: sum("refilled_records"),
         copied: sum("copied_records"),
         peer_bytes: sum("peer_sent_bytes"),
     }

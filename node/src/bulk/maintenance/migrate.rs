@@ -51,7 +51,7 @@ pub(crate) struct Spares {
 
 #[derive(Clone, Copy)]
 enum Step {
-    Judging,
+    LookingUp,
     Reading(Move, u32),
     Writing(Move, u32),
     Sealing,
@@ -77,7 +77,7 @@ impl Migrate {
         copies: Vec<Move>,
         spares: Spares,
     ) -> Migrate {
-        let step = Step::Judging;
+        let step = Step::LookingUp;
         Migrate { key, upload, part, copies, spares, step, asked: 0, has_changed: false }
     }
 
@@ -145,7 +145,7 @@ impl Migrate {
     fn skip_step(&mut self, turn: &mut Turn<'_>) -> Progress {
         turn.open.clear();
         match self.step {
-            Step::Judging => return Progress::Done,
+            Step::LookingUp => return Progress::Done,
             // The part may need its spares until every copy is made.
             Step::Reading(..) | Step::Writing(..) | Step::Sealing => self.spares.keepers.clear(),
             Step::Vouching(_) if Planted::OfferNotWithdrawn.is_armed(turn.options.planted) => {}
@@ -163,7 +163,7 @@ impl Task for Migrate {
         let work =
             Some((TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1))));
         let (key, upload) = (self.key.clone(), self.upload.upload);
-        turn.judge = Some(Question { key, upload, thoroughly: false, work });
+        turn.look_up = Some(Question { key, upload, thoroughly: false, work });
         turn.wait_long();
         Progress::Waiting
     }

@@ -42,7 +42,7 @@ enum Phase {
     /// This node has lost its last fragment, and tells the other members.
     Reporting,
     /// Waiting for the upload's state. A thorough query checks whether all owners agree.
-    Judging {
+    LookingUp {
         thoroughly: bool,
     },
     /// Asking all members for their fragments.
@@ -158,7 +158,7 @@ impl VisitUpload {
                 self.need_all(Need::Yes);
                 return self.find(turn);
             }
-            Some(_) => return self.judge(turn, false),
+            Some(_) => return self.look_up(turn, false),
         }
         Progress::Done
     }
@@ -169,7 +169,7 @@ impl VisitUpload {
         for (number, node) in (1..).zip(turn.reachable()) {
             turn.ask(node, number, BulkMessage::Find(self.visit.upload));
         }
-        *turn.alarm_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
+        *turn.alarm_ns = turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into());
         Progress::Waiting
     }
 
@@ -194,13 +194,13 @@ impl VisitUpload {
         Progress::Done
     }
 
-    fn judge(&mut self, turn: &mut Turn<'_>, thoroughly: bool) -> Progress {
+    fn look_up(&mut self, turn: &mut Turn<'_>, thoroughly: bool) -> Progress {
         let Some(key) = self.key.clone() else { return Progress::Done };
-        self.phase = Phase::Judging { thoroughly };
+        self.phase = Phase::LookingUp { thoroughly };
         // Readiness waits for checks, so they are neither paced nor paused. A node makes one at a time.
         let is_check = turn.holder.unsettled().is_unchecked(self.visit.upload);
         let work = (!is_check).then_some((TaskKind::Collections, 0));
-        turn.judge = Some(Question { key, upload: self.visit.upload.upload, thoroughly, work });
+        turn.look_up = Some(Question { key, upload: self.visit.upload.upload, thoroughly, work });
         turn.wait_long();
         Progress::Waiting
     }
@@ -219,7 +219,7 @@ impl VisitUpload {
                 if self.waiting.remove(&node) { BulkMessage::Tend } else { BulkMessage::Find };
             turn.ask(node, number, ask(self.visit.upload));
         }
-        *turn.alarm_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
+        *turn.alarm_ns = turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into());
         Progress::Waiting
     }
 
@@ -252,7 +252,7 @@ impl VisitUpload {
             // Survey again: the value may have been replaced since its owners were asked, or its fragments may be migrating.
             let is_same = self.unreadable.as_ref() == Some(&found);
             if !is_same && self.unreadable.replace(found).is_none() {
-                return self.judge(turn, false);
+                return self.look_up(turn, false);
             }
             risk = if is_same { Risk::Lost } else { Risk::Repairing };
         } else if stays_lost {
@@ -393,7 +393,7 @@ impl VisitUpload {
                 Progress::Waiting
             }
             None if Planted::MendedUnasked.is_armed(turn.options.planted) => {
-                self.judge(turn, false)
+                self.look_up(turn, false)
             }
             None if self.has_changed && self.looks < limits::TEND_LOOKS => self.find(turn),
             None => Progress::Done,
@@ -446,7 +446,7 @@ impl Task for VisitUpload {
     }
 
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
-        let Phase::Judging { thoroughly } = self.phase else { return Progress::Waiting };
+        let Phase::LookingUp { thoroughly } = self.phase else { return Progress::Waiting };
         self.is_value = matches!(verdict, Verdict::Value { .. });
         self.is_ending = matches!(verdict, Verdict::Ending);
         match verdict {
@@ -468,7 +468,7 @@ impl Task for VisitUpload {
                         |id| self.held.get(&id).is_none_or(|held| held.need == Need::Yes);
                     turn.drop_fragments(self.visit.upload, |name| !is_needed(name.part));
                 } else if has_more && !thoroughly {
-                    return self.judge(turn, true);
+                    return self.look_up(turn, true);
                 }
             }
         }

@@ -19,7 +19,7 @@ pub(crate) struct Discard {
 
 impl Task for Discard {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.judge_now(self.key.clone(), self.upload)
+        turn.look_up_upload(self.key.clone(), self.upload)
     }
 
     fn on_verdict(&mut self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {

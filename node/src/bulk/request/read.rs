@@ -402,7 +402,7 @@ impl Task for ReadRange {
                 let is_everybody_here = turn.reaches_all();
                 match holds {
                     // The value was replaced, or this majority has not received it yet.
-                    false => return turn.judge_now(self.key.clone(), self.range.upload),
+                    false => return turn.look_up_upload(self.key.clone(), self.range.upload),
                     true if self.findings[0] != self.findings[1] => return self.find(turn),
                     true if self.awaits_failing_disk() => self.unavailable(turn),
                     true if is_everybody_here && !self.lacks_replies => RequestError::Damaged,

@@ -117,7 +117,7 @@ impl StorePiece {
         StorePiece { key, piece, share, hash }
     }
 
-    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn evaluate(&mut self, turn: &mut Turn<'_>) -> Progress {
         match self.share.is_safe(&self.share.took) {
             _ if !turn.open.is_empty() => Progress::Waiting,
             true => turn.answer(Response::Piece(PieceDone { hash: self.hash })),
@@ -134,7 +134,7 @@ impl Task for StorePiece {
             let fragment = fragments[usize::from(index)].clone();
             BulkMessage::Write(FragmentWrite::of(self.key.clone(), fragment))
         });
-        self.judge(turn)
+        self.evaluate(turn)
     }
 
     fn on_answer(
@@ -149,12 +149,12 @@ impl Task for StorePiece {
             other => Some(other.refusal()),
         };
         self.share.note(turn, from, number, refusal);
-        self.judge(turn)
+        self.evaluate(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.share.give_up(turn);
-        self.judge(turn)
+        self.evaluate(turn)
     }
 }
 
@@ -173,7 +173,7 @@ impl SealAll {
         SealAll { seal, share, contents: BTreeMap::new() }
     }
 
-    fn judge(&mut self, turn: &mut Turn<'_>) -> Progress {
+    fn evaluate(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !turn.open.is_empty() {
             return Progress::Waiting;
         }
@@ -201,7 +201,7 @@ impl Task for SealAll {
             name: FragmentName { key, upload, part, index },
             length,
         });
-        self.judge(turn)
+        self.evaluate(turn)
     }
 
     fn on_answer(
@@ -219,11 +219,11 @@ impl Task for SealAll {
             other => Some(other.refusal()),
         };
         self.share.note(turn, from, number, refusal);
-        self.judge(turn)
+        self.evaluate(turn)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.share.give_up(turn);
-        self.judge(turn)
+        self.evaluate(turn)
     }
 }

@@ -71,7 +71,7 @@ impl Engine {
         let refusal = if is_outdated && !Planted::NoAcceptorCheck.is_armed(planted) {
             Some(ReplicaRefusal::Outdated)
         } else if !self.epochs.may_vote(self.me, &self.view.epoch, planted) {
-            Some(ReplicaRefusal::Refilling)
+            Some(ReplicaRefusal::Rebuilding)
         } else {
             None
         };

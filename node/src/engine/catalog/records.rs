@@ -230,9 +230,9 @@ impl Machine for Walk {
             (_, StoreEvent::Poisoned { .. }) => return Progress::Done,
             (
                 Purpose::Floor { .. },
-                StoreEvent::Scanned { refilling: true, .. }
+                StoreEvent::Scanned { rebuilding: true, .. }
                 | StoreEvent::Scanned { result: Err(_), .. }
-                | StoreEvent::Read { refilling: true, .. }
+                | StoreEvent::Read { rebuilding: true, .. }
                 | StoreEvent::Read { result: Err(_), .. },
             ) => return self.report(turn, None),
             (Purpose::Floor { count, .. }, StoreEvent::Read { result: Ok(set), .. }) => {

@@ -59,16 +59,16 @@ use crate::engine::planted::Planted;
 use crate::engine::sync::read_repair::Expiry;
 use crate::engine::sync::repair::RepairKey;
 use crate::limits;
-use crate::peer_message::{PeerMessage, ReclaimAnswer, ReclaimStep, Settled, Tombstone};
+use crate::peer_message::{GcAnswer, GcStep, PeerMessage, Settled, Tombstone};
 
 impl Engine {
     /// The tombstones on this node, and what blocks their removal.
     pub fn tombstones(&self, now: Now) -> TombstonesDone {
         TombstonesDone {
             paused: self.tombstone_gc.is_paused(),
-            reclaimed: self.stats.reclaimed,
-            rounds: self.stats.reclaim_rounds,
-            broken_off: self.stats.reclaim_rounds_broken,
+            reclaimed: self.stats.collected,
+            rounds: self.stats.gc_rounds,
+            broken_off: self.stats.gc_rounds_broken,
             partitions: self.tombstone_gc.waiting(now),
         }
     }
@@ -76,13 +76,13 @@ impl Engine {
     /// Starts the rounds that are due, and answers those that waited for this node to settle.
     pub(crate) fn start_tombstone_gc(&mut self, now: Now) {
         let may_begin =
-            self.view.epoch.is_resting() || Planted::ReclaimsAcross.is_armed(self.options.planted);
+            self.view.epoch.is_resting() || Planted::GcAcrossEpochs.is_armed(self.options.planted);
         let due = self.tombstone_gc.take_due(now, self.me, &self.view);
         for (partition, from) in due.into_iter().filter(|_| may_begin) {
             self.start(now, Box::new(GcRound::new(partition, from)), None, Kind::Background);
         }
         while let Some((round, settled)) = self.settle_queue.take_settled(&self.machines, self.me) {
-            self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
+            self.answer_leader(now, round, GcAnswer::Settled(settled));
         }
     }
 }
@@ -129,7 +129,7 @@ pub(crate) struct FoundPage {
 #[derive(Clone, Debug)]
 pub(crate) struct TombstoneGc {
     pub(crate) promises: Promises,
-    pub(crate) reclaimed: RemovedClocks,
+    pub(crate) collected: RemovedClocks,
     /// The interval between sweeps. 0 disables them.
     every_ms: u64,
     rest_ms: u64,
@@ -153,13 +153,13 @@ pub(crate) struct TombstoneGc {
 
 impl TombstoneGc {
     pub(crate) fn new(options: &EngineOptions) -> TombstoneGc {
-        let every_ms = options.reclaim_every_ms;
+        let every_ms = options.gc_every_ms;
         TombstoneGc {
             promises: Promises::default(),
-            reclaimed: RemovedClocks::default(),
+            collected: RemovedClocks::default(),
             every_ms,
-            rest_ms: options.reclaim_rest_ms,
-            page: options.shrink.size(options.reclaim_page as usize) as u32,
+            rest_ms: options.gc_rest_ms,
+            page: options.shrink.size(options.gc_page as usize) as u32,
             shrink: options.shrink,
             lag_ms: 0,
             is_paused: false,
@@ -247,14 +247,14 @@ impl TombstoneGc {
             owned_by(me, view)
         });
         // The number of steps per sweep keeps each step short, yet rarely wakes an idle node.
-        let steps = owned.len().clamp(1, self.shrink.size(limits::RECLAIM_STEPS));
+        let steps = owned.len().clamp(1, self.shrink.size(limits::GC_STEPS));
         let share = owned.len().div_ceil(steps);
         if self.queue.is_empty() {
             self.lag_ms -= self.lag_ms.div_ceil(16);
             self.queue.extend(owned.iter());
         }
         self.next_ns = Some(now.mono_ns + self.every_ms * 1_000_000 / steps as u64);
-        let room = if self.is_full() { 0 } else { limits::RECLAIM_ROUNDS - self.rounds.len() };
+        let room = if self.is_full() { 0 } else { limits::GC_ROUNDS - self.rounds.len() };
         let count = share.min(room).min(self.queue.len());
         let due: Vec<ClassPartition> = self.queue.drain(..count).collect();
         // A round scans the whole partition, which is wasted while this node defers to another owner.
@@ -269,9 +269,9 @@ impl TombstoneGc {
     fn is_full(&self) -> bool {
         let bytes: usize = self.rounds.values().map(|taken| taken.bytes).sum();
         let confirming = self.rounds.values().filter(|taken| taken.unconfirmed > 0).count();
-        bytes >= self.shrink.size(limits::RECLAIM_BYTES)
-            || confirming >= self.shrink.size(limits::RECLAIM_CONFIRMING)
-            || self.rounds.len() >= limits::RECLAIM_ROUNDS
+        bytes >= self.shrink.size(limits::GC_BYTES)
+            || confirming >= self.shrink.size(limits::GC_CONFIRMING)
+            || self.rounds.len() >= limits::GC_ROUNDS
     }
 
     /// The hash at which a partition's next round begins. `None` while running rounds cover the rest of the partition.
@@ -346,7 +346,7 @@ impl TombstoneGc {
         let turn_ms = self.turn_ms();
         if let Some(found) = self.found.get_mut(&partition) {
             // The delay is capped, because that owner may lack the tombstones that were found here.
-            let latest_ns = found.since_ns + limits::RECLAIM_LEFT * turn_ms * 1_000_000;
+            let latest_ns = found.since_ns + limits::GC_LEFT * turn_ms * 1_000_000;
             found.turn_ns = found.turn_ns.max(now.after_ms(turn_ms).min(latest_ns));
         }
     }
@@ -519,7 +519,7 @@ impl GcRound {
         let others = turn.tombstone_gc.rounds_of(self.partition);
         self.ask(turn, RoundPhase::Watching, |_| {
             let others = others.clone();
-            ReclaimStep::Watch { class, partition, others }
+            GcStep::Watch { class, partition, others }
         })
     }
 
@@ -528,7 +528,7 @@ impl GcRound {
         &mut self,
         turn: &mut Turn<'_>,
         phase: RoundPhase,
-        step: impl Fn(&GcRound) -> ReclaimStep,
+        step: impl Fn(&GcRound) -> GcStep,
     ) -> Progress {
         if turn.tombstone_gc.is_paused() {
             return self.pause(turn);
@@ -544,19 +544,19 @@ impl GcRound {
         self.phase = phase;
         for node in &self.awaited {
             let step = Box::new(step(self));
-            turn.send_to_any(*node, turn.token.0, PeerMessage::Reclaim { step });
+            turn.send_to_any(*node, turn.token.0, PeerMessage::Collect { step });
         }
         let patience_ms = match phase {
             // Settling waits for running machines, which may take as long as the longest request deadline.
-            RoundPhase::Settling => u64::from(bounds::DEADLINE_MAX_MS) + limits::RECLAIM_SILENCE_MS,
-            _ => limits::RECLAIM_SILENCE_MS,
+            RoundPhase::Settling => u64::from(bounds::DEADLINE_MAX_MS) + limits::GC_SILENCE_MS,
+            _ => limits::GC_SILENCE_MS,
         };
         turn.wake_at(turn.now.after_ms(patience_ms));
         Progress::Waiting
     }
 
     fn break_off(&self, turn: &mut Turn<'_>, state: ReclaimState) -> Progress {
-        turn.stats.reclaim_rounds_broken += 1;
+        turn.stats.gc_rounds_broken += 1;
         turn.tombstone_gc.write(self).note(self.partition, state, 0);
         self.leave(turn)
     }
@@ -572,23 +572,23 @@ impl GcRound {
         Progress::Done
     }
 
-    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: ReclaimAnswer) -> Progress {
+    fn receive(&mut self, turn: &mut Turn<'_>, node: NodeId, answer: GcAnswer) -> Progress {
         let state = match (self.phase, answer) {
-            (RoundPhase::Watching, ReclaimAnswer::Watching { wall_ms }) => {
+            (RoundPhase::Watching, GcAnswer::Watching { wall_ms }) => {
                 self.agreed_ms = self.agreed_ms.min(wall_ms);
                 None
             }
-            (RoundPhase::Fencing, ReclaimAnswer::Fenced { is_quiet: true }) => None,
-            (RoundPhase::Settling, ReclaimAnswer::Settled(settled)) => {
+            (RoundPhase::Fencing, GcAnswer::Fenced { is_quiet: true }) => None,
+            (RoundPhase::Settling, GcAnswer::Settled(settled)) => {
                 self.settled.push(settled);
                 None
             }
-            (RoundPhase::Dropping, ReclaimAnswer::Dropped { .. }) => None,
-            (RoundPhase::Watching, ReclaimAnswer::Holds { targets }) => {
+            (RoundPhase::Dropping, GcAnswer::Dropped { .. }) => None,
+            (RoundPhase::Watching, GcAnswer::Holds { targets }) => {
                 Some(ReclaimState::Hinted { node, targets })
             }
-            (RoundPhase::Fencing, ReclaimAnswer::Fenced { is_quiet: false })
-            | (_, ReclaimAnswer::Refused { .. }) => Some(ReclaimState::Disturbed { node }),
+            (RoundPhase::Fencing, GcAnswer::Fenced { is_quiet: false })
+            | (_, GcAnswer::Refused { .. }) => Some(ReclaimState::Disturbed { node }),
             // A reply to an earlier step.
             _ => return Progress::Waiting,
         };
@@ -610,21 +610,21 @@ impl GcRound {
             }
             RoundPhase::Resting => {
                 turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Settling, 0);
-                self.ask(turn, RoundPhase::Settling, |_| ReclaimStep::Settle)
+                self.ask(turn, RoundPhase::Settling, |_| GcStep::Settle)
             }
             RoundPhase::Settling => self.ask(turn, RoundPhase::Fencing, |round| {
                 let settled = round.settled.clone();
-                ReclaimStep::Fence { class, partition, settled, floor: round.floor }
+                GcStep::Fence { class, partition, settled, floor: round.floor }
             }),
             RoundPhase::Fencing => {
                 turn.tombstone_gc.write(self).note(self.partition, ReclaimState::Dropping, 0);
                 self.ask(turn, RoundPhase::Dropping, |round| {
                     let tombstones = round.confirmed.clone();
-                    ReclaimStep::Drop { class, partition, tombstones }
+                    GcStep::Drop { class, partition, tombstones }
                 })
             }
             RoundPhase::Dropping => {
-                turn.stats.reclaim_rounds += 1;
+                turn.stats.gc_rounds += 1;
                 turn.tombstone_gc.write(self).end(self.partition, turn.token, true);
                 Progress::Done
             }
@@ -637,7 +637,7 @@ impl GcRound {
         if turn.tombstone_gc.is_paused() {
             return self.pause(turn);
         }
-        while self.in_flight.len() < turn.shrink.size(limits::RECLAIM_CONFIRMS)
+        while self.in_flight.len() < turn.shrink.size(limits::GC_CONFIRMS)
             && !self.to_confirm.is_empty()
         {
             if let Err(at_ns) = turn.begin_step(TaskKind::Reclaims, None) {
@@ -772,7 +772,7 @@ impl Machine for GcRound {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Reclaimed { answer, .. } if self.awaited.contains(&from) => {
+            PeerMessage::Collected { answer, .. } if self.awaited.contains(&from) => {
                 self.receive(turn, from, *answer)
             }
             _ => Progress::Waiting,
@@ -791,7 +791,7 @@ impl Machine for GcRound {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        match Planted::ReclaimsAcross.is_armed(turn.planted) {
+        match Planted::GcAcrossEpochs.is_armed(turn.planted) {
             true => turn.enter_current_epoch(),
             false => self.pause(turn),
         }

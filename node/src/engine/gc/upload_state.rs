@@ -50,7 +50,7 @@ use crate::peer_message::{FetchOutcome, PeerMessage};
 
 /// A query for the state of an upload.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Judged {
+pub struct UploadQuery {
     /// Identifies the query in the result.
     pub number: u64,
     /// The upload's key, in the owners' key space.
@@ -72,7 +72,7 @@ pub enum Verdict {
     Value {
         /// The parts of the value.
         manifest: Manifest,
-        /// All owners hold this manifest, and no fallback holds another state. Checked only with [`Judged::thoroughly`].
+        /// All owners hold this manifest, and no fallback holds another state. Checked only with [`UploadQuery::thoroughly`].
         is_agreed: bool,
     },
     /// Its value was replaced or deleted. Its fragments can be removed.
@@ -153,7 +153,7 @@ enum Phase {
 /// One lookup.
 #[derive(Clone)]
 struct UploadLookup {
-    judged: Judged,
+    query: UploadQuery,
     phase: Phase,
     awaited: BTreeSet<NodeId>,
     states: BTreeMap<NodeId, ReplicaState>,
@@ -166,10 +166,10 @@ struct UploadLookup {
 }
 
 impl Engine {
-    /// Looks up the state of an upload. The result is an [`Effect::Judged`](crate::engine::Effect::Judged).
-    pub(crate) fn look_up_upload(&mut self, now: Now, judged: Judged) {
-        let judge = UploadLookup {
-            judged,
+    /// Looks up the state of an upload. The result is an [`Effect::UploadVerdict`](crate::engine::Effect::UploadVerdict).
+    pub(crate) fn look_up_upload(&mut self, now: Now, query: UploadQuery) {
+        let look_up = UploadLookup {
+            query,
             phase: Phase::Waiting,
             awaited: BTreeSet::new(),
             states: BTreeMap::new(),
@@ -177,13 +177,13 @@ impl Engine {
             has_expired: false,
             asked_ns: now.mono_ns,
         };
-        self.start(now, Box::new(judge), None, Kind::Background);
+        self.start(now, Box::new(look_up), None, Kind::Background);
     }
 }
 
 impl UploadLookup {
     fn end(&self, turn: &mut Turn<'_>, verdict: Verdict) -> Progress {
-        let RecordKey { class, partition, .. } = self.judged.key;
+        let RecordKey { class, partition, .. } = self.query.key;
         let is_undecided = matches!(verdict, Verdict::Unsure | Verdict::Ending);
         if is_undecided && self.states.values().any(|state| *state == ReplicaState::Ended) {
             self.request_pruning(turn);
@@ -196,19 +196,19 @@ impl UploadLookup {
             away.extend(turn.view.fallbacks(class, partition));
         }
         away.retain(|node| !turn.reaches(*node));
-        turn.undecided.write(self).note(self.judged.upload, &away);
-        turn.report_verdict(self.judged.number, verdict);
+        turn.undecided.write(self).note(self.query.upload, &away);
+        turn.report_verdict(self.query.number, verdict);
         Progress::Done
     }
 
     fn postpone(&self, turn: &mut Turn<'_>) -> Progress {
-        turn.report_verdict(self.judged.number, Verdict::Postponed);
+        turn.report_verdict(self.query.number, Verdict::Postponed);
         Progress::Done
     }
 
     /// Asks the owners to prune an aborted upload from the vector clock. Until then it may still complete somewhere.
     fn request_pruning(&self, turn: &mut Turn<'_>) {
-        let key = &self.judged.key;
+        let key = &self.query.key;
         for node in turn.view.owners(key.class, key.partition) {
             if node == turn.me {
                 turn.tombstone_gc.write(self).prune(key.clone());
@@ -219,11 +219,11 @@ impl UploadLookup {
     }
 
     fn begin(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if let Some((kind, bytes)) = self.judged.work {
+        if let Some((kind, bytes)) = self.query.work {
             if let Err(at_ns) = turn.begin_step(kind, None) {
                 // The caller runs one job at a time, so paused work must not block more urgent work.
                 let waited_ms = (turn.now.mono_ns - self.asked_ns) / NS_PER_MS;
-                if turn.scheduler.is_paused(kind) && waited_ms >= limits::JUDGE_DEADLINE_MS.into() {
+                if turn.scheduler.is_paused(kind) && waited_ms >= limits::UPLOAD_LOOKUP_MS.into() {
                     return self.postpone(turn);
                 }
                 turn.wake_at(at_ns);
@@ -231,12 +231,12 @@ impl UploadLookup {
             }
             turn.charge(kind, bytes);
         }
-        if turn.view.is_removed(&self.judged.key.bucket) {
+        if turn.view.is_removed(&self.query.key.bucket) {
             return self.end(turn, Verdict::Replaced);
         }
-        turn.wake_at(turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into()));
-        match turn.view.is_consensus(&self.judged.key.bucket)
-            && !Planted::JudgedByMajority.is_armed(turn.planted)
+        turn.wake_at(turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into()));
+        match turn.view.is_consensus(&self.query.key.bucket)
+            && !Planted::UploadStateByMajority.is_armed(turn.planted)
         {
             true => self.read_chosen(turn),
             false => self.ask(turn, Phase::Owners),
@@ -245,25 +245,25 @@ impl UploadLookup {
 
     fn read_chosen(&mut self, turn: &mut Turn<'_>) -> Progress {
         self.phase = Phase::Reading;
-        let RecordKey { bucket, key, .. } = self.judged.key.clone();
+        let RecordKey { bucket, key, .. } = self.query.key.clone();
         let options = RequestOptions::new(OperationId(0));
         let request = Request::GetStored(Get { bucket, key, options, about_only: true });
-        let deadline_ns = turn.now.after_ms(limits::JUDGE_DEADLINE_MS.into());
+        let deadline_ns = turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into());
         turn.begin(SubRequest { index: 0, request, deadline_ns });
         Progress::Waiting
     }
 
     fn ask(&mut self, turn: &mut Turn<'_>, phase: Phase) -> Progress {
-        let RecordKey { class, partition, .. } = self.judged.key;
+        let RecordKey { class, partition, .. } = self.query.key;
         let (nodes, space) = match phase {
             Phase::Fallbacks => (turn.view.fallbacks(class, partition), Space::Hinted),
             _ => (turn.view.owners(class, partition), Space::Owned),
         };
         self.phase = phase;
         self.states.clear();
-        let deadline_ms = limits::JUDGE_DEADLINE_MS;
+        let deadline_ms = limits::UPLOAD_LOOKUP_MS;
         for node in nodes {
-            let (token, key) = (turn.token, self.judged.key.clone().in_space(space));
+            let (token, key) = (turn.token, self.query.key.clone().in_space(space));
             if node == turn.me {
                 turn.store(StoreRequest::Read { token, key });
             } else if turn.reaches(node) {
@@ -282,27 +282,27 @@ impl UploadLookup {
         turn: &Turn<'_>,
         node: NodeId,
         outcome: &FetchOutcome,
-        (refilling, synced): (bool, bool),
+        (rebuilding, synced): (bool, bool),
     ) {
         if !self.awaited.remove(&node) {
             return;
         }
-        let refilling = refilling && !Planted::RefillingCounts.is_armed(turn.planted);
+        let rebuilding = rebuilding && !Planted::RebuildingCounts.is_armed(turn.planted);
         let synced = synced || Planted::MemoryCounts.is_armed(turn.planted);
         if let FetchOutcome::Held { set } = outcome {
-            let live = set.versions().iter().find(|(dot, _)| dot.actor == self.judged.upload);
+            let live = set.versions().iter().find(|(dot, _)| dot.actor == self.query.upload);
             let expires_at_ms = live.and_then(|(_, version)| version.expires_at_ms);
             self.has_expired |= expires_at_ms.is_some_and(|at_ms| at_ms <= turn.now.wall_ms);
         }
         let state = match outcome {
-            _ if refilling => None,
+            _ if rebuilding => None,
             // The bucket's rule has not reached this node yet.
             FetchOutcome::Held { set } if set.agreement().is_some() => {
-                let is_gone = synced && set.clock().get(self.judged.upload) == 0;
-                (is_gone && Planted::JudgedByMajority.is_armed(turn.planted))
+                let is_gone = synced && set.clock().get(self.query.upload) == 0;
+                (is_gone && Planted::UploadStateByMajority.is_armed(turn.planted))
                     .then_some(ReplicaState::Replaced)
             }
-            FetchOutcome::Held { set } => match ReplicaState::of(set, self.judged.upload, synced) {
+            FetchOutcome::Held { set } => match ReplicaState::of(set, self.query.upload, synced) {
                 ReplicaState::Ended
                     if synced && Planted::AbortedCountsAsReplaced.is_armed(turn.planted) =>
                 {
@@ -337,7 +337,7 @@ impl UploadLookup {
         let verdict = match self.phase {
             Phase::Owners => self.verdict(turn),
             Phase::Fallbacks => match self.all_say(|state| *state == ReplicaState::Nothing) {
-                true if Planted::OwnersFirst.is_armed(turn.planted) && !self.judged.thoroughly => {
+                true if Planted::OwnersFirst.is_armed(turn.planted) && !self.query.thoroughly => {
                     Some(Verdict::Unknown)
                 }
                 true => return self.ask(turn, Phase::OwnersAgain),
@@ -381,7 +381,7 @@ impl UploadLookup {
             _ => None,
         });
         if let Some(manifest) = value {
-            let may_agree = is_resting && self.judged.thoroughly && self.agree_on(&manifest);
+            let may_agree = is_resting && self.query.thoroughly && self.agree_on(&manifest);
             return (!may_agree).then_some(Verdict::Value { manifest, is_agreed: false });
         }
         if self.states.values().any(|state| *state == ReplicaState::Open) {
@@ -393,7 +393,7 @@ impl UploadLookup {
 
     /// Whether a majority of each replica set has durably replaced the value.
     fn is_replaced(&self, turn: &Turn<'_>) -> bool {
-        let replicas = turn.view.replica_sets(self.judged.key.class, self.judged.key.partition);
+        let replicas = turn.view.replica_sets(self.query.key.class, self.query.key.partition);
         let agrees = |list: &Owners| {
             let say =
                 list.iter().filter(|node| self.states.get(node) == Some(&ReplicaState::Replaced));
@@ -436,9 +436,9 @@ impl Machine for UploadLookup {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Read { result, refilling, synced, .. } => {
+            StoreEvent::Read { result, rebuilding, synced, .. } => {
                 let me = turn.me;
-                self.receive(turn, me, &fetch_outcome(result), (refilling, synced));
+                self.receive(turn, me, &fetch_outcome(result), (rebuilding, synced));
                 self.conclude(turn)
             }
             StoreEvent::Refused { .. } => {
@@ -452,17 +452,17 @@ impl Machine for UploadLookup {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
-        if let PeerMessage::Fetched { outcome, refilling, synced, .. } = message {
-            self.receive(turn, from, &outcome, (refilling, synced));
+        if let PeerMessage::Fetched { outcome, rebuilding, synced, .. } = message {
+            self.receive(turn, from, &outcome, (rebuilding, synced));
         }
         self.conclude(turn)
     }
 
     fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
         let Response::Stored(done) = response else { return self.end(turn, Verdict::Unsure) };
-        let version = done.values.into_iter().find(|it| it.dot.actor == self.judged.upload);
+        let version = done.values.into_iter().find(|it| it.dot.actor == self.query.upload);
         let verdict = match version.map(|version| version.large) {
-            Some(Some(manifest)) => Verdict::Value { manifest, is_agreed: self.judged.thoroughly },
+            Some(Some(manifest)) => Verdict::Value { manifest, is_agreed: self.query.thoroughly },
             Some(None) => Verdict::Open,
             None => Verdict::Replaced,
         };

@@ -436,7 +436,7 @@ impl Turn<'_> {
 
     /// Answers a query for the state of an upload.
     pub(crate) fn report_verdict(&mut self, number: u64, verdict: Verdict) {
-        self.effects.0.push_back(Effect::Judged { number, verdict });
+        self.effects.0.push_back(Effect::UploadVerdict { number, verdict });
     }
 
     /// Reports new hints for these owners, which starts hinted handoff to them.

@@ -392,7 +392,7 @@ pub(crate) struct Pace {
     /// The latency above which a request counts as late, per kind. `None` until there are enough baseline samples.
     longest_us: [Option<u64>; 3],
     /// Requests since the last adjustment: those with a baseline, the late ones among them, and those without a baseline.
-    judged: u32,
+    evaluated: u32,
     late: u32,
     unknown: u32,
     adjusted_ns: u64,
@@ -415,7 +415,7 @@ impl Pace {
             yielded_ns: None,
             baseline: Default::default(),
             longest_us: [None; 3],
-            judged: 0,
+            evaluated: 0,
             late: 0,
             unknown: 0,
             adjusted_ns: 0,
@@ -503,7 +503,7 @@ impl Pace {
         }
         match self.longest_us[what as usize] {
             Some(longest_us) => {
-                self.judged += 1;
+                self.evaluated += 1;
                 self.late += u32::from(took_ns / 1_000 > longest_us);
             }
             None => self.unknown += 1,
@@ -514,11 +514,11 @@ impl Pace {
     /// Adjusts the rate if an adjustment is due.
     fn adjust(&mut self, now: Now) {
         let passed_ms = now.mono_ns.saturating_sub(self.adjusted_ns) / NS_PER_MS;
-        let is_few = (1..self.options.samples / 2).contains(&self.judged);
+        let is_few = (1..self.options.samples / 2).contains(&self.evaluated);
         if passed_ms < self.options.look_ms || is_few && passed_ms < 10 * self.options.look_ms {
             return;
         }
-        if self.late * 20 > self.judged {
+        if self.late * 20 > self.evaluated {
             let floor = self.options.least_per_s;
             self.yields += u64::from(self.per_s > floor);
             self.yielded_ns = Some(now.mono_ns);
@@ -533,7 +533,7 @@ impl Pace {
             *longest_us =
                 baseline_us.map(|baseline_us| baseline_us + baseline_us / 4 + limits::UNFELT_US);
         }
-        (self.judged, self.late, self.unknown, self.is_short) = (0, 0, 0, false);
+        (self.evaluated, self.late, self.unknown, self.is_short) = (0, 0, 0, false);
         self.adjusted_ns = now.mono_ns;
     }
 }

@@ -73,11 +73,11 @@ pub struct EngineStats {
     /// Gauge: records that are damaged or in doubt, and await corruption repair.
     pub healing: usize,
     /// Gauge: partitions that a rebuild has yet to read, counted once per source.
-    pub refill_left: usize,
+    pub rebuild_left: usize,
     /// Records that rebuilds have restored.
-    pub refilled: u64,
+    pub rebuilt: u64,
     /// Completed rebuilds.
-    pub refills: u64,
+    pub rebuilds: u64,
     /// Completed anti-entropy exchanges that this node initiated.
     pub exchanges: u64,
     /// Records sent in exchanges that this node initiated.
@@ -96,13 +96,13 @@ pub struct EngineStats {
     /// Gauge: tombstones in running GC rounds that are not yet confirmed on all owners.
     pub unconfirmed: usize,
     /// Gauge: tombstone GC is paused.
-    pub reclaim_paused: bool,
+    pub gc_paused: bool,
     /// Tombstones that were removed here, because no owner needs them any more.
-    pub reclaimed: u64,
+    pub collected: u64,
     /// Completed tombstone GC rounds that this node led.
-    pub reclaim_rounds: u64,
+    pub gc_rounds: u64,
     /// Aborted tombstone GC rounds that this node led.
-    pub reclaim_rounds_broken: u64,
+    pub gc_rounds_broken: u64,
     /// Epochs that were adopted.
     pub epochs: u64,
     /// Requests that were restarted because the epoch changed.
@@ -146,7 +146,7 @@ impl Engine {
             replica_tasks: self.machines.replica_tasks(),
             deliveries: self.machines.deliveries(),
             healing: self.damaged.len(),
-            refill_left: self.rebuild.left(),
+            rebuild_left: self.rebuild.left(),
             hints_paused: self.scheduler.is_paused(TaskKind::Hints),
             pace_per_s: self.scheduler.pace.per_s(),
             floor_bytes_per_s: self.scheduler.pace.floor_bytes_per_s(),
@@ -155,7 +155,7 @@ impl Engine {
             clock_off_ms: self.clocks.off_ms(),
             tombstones: self.tombstone_gc.count(),
             unconfirmed: self.tombstone_gc.unconfirmed(),
-            reclaim_paused: self.tombstone_gc.is_paused(),
+            gc_paused: self.tombstone_gc.is_paused(),
             ..self.stats
         }
     }

@@ -130,7 +130,7 @@ enum Asked {
 struct EarlyDigest {
     node: NodeId,
     digest: SetDigest,
-    refilling: bool,
+    rebuilding: bool,
 }
 
 /// Coordinates one get.
@@ -218,10 +218,10 @@ impl Get {
         turn: &mut Turn<'_>,
         node: NodeId,
         outcome: FetchOutcome,
-        refilling: bool,
+        rebuilding: bool,
     ) {
         if !self.owners.awaits(node) {
-            return self.handle_fallback(turn, node, outcome, refilling);
+            return self.handle_fallback(turn, node, outcome, rebuilding);
         }
         let is_absent = matches!(outcome, FetchOutcome::Absent);
         match outcome {
@@ -231,7 +231,7 @@ impl Get {
                 }
             }
             FetchOutcome::Digest { digest } => {
-                return self.compare(turn, EarlyDigest { node, digest, refilling });
+                return self.compare(turn, EarlyDigest { node, digest, rebuilding });
             }
             FetchOutcome::Absent => self.holdings.holds_nothing(node),
             FetchOutcome::Damaged => {
@@ -240,12 +240,12 @@ impl Get {
             }
             FetchOutcome::Refused { reason } => return self.owners.fail(node, cause_of(reason)),
         }
-        let is_strict = self.read.strict && !Planted::StrictCountsRefilling.is_armed(turn.planted);
-        match refilling && (is_absent || is_strict || self.read.session.is_some()) {
+        let is_strict = self.read.strict && !Planted::StrictCountsRebuilding.is_armed(turn.planted);
+        match rebuilding && (is_absent || is_strict || self.read.session.is_some()) {
             true => self.owners.fail(node, OwnerCause::Refilling),
             false => self.owners.count(node),
         }
-        if refilling && self.handover == Handover::None {
+        if rebuilding && self.handover == Handover::None {
             self.handover = Handover::Unknown;
         }
     }
@@ -334,15 +334,15 @@ impl Machine for Get {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Read { result, refilling, synced, .. } => {
+            StoreEvent::Read { result, rebuilding, synced, .. } => {
                 self.is_volatile |= !synced;
-                self.note_proof(turn.me, synced && !refilling);
+                self.note_proof(turn.me, synced && !rebuilding);
                 let outcome = fetch_outcome(result);
                 let own = match &outcome {
                     FetchOutcome::Held { set } => Own::Holds(set.clone()),
                     _ => Own::Nothing,
                 };
-                self.receive(turn, turn.me, outcome, refilling);
+                self.receive(turn, turn.me, outcome, rebuilding);
                 self.compare_with(turn, own);
             }
             StoreEvent::Applied { set, changed: true, .. } => {
@@ -371,15 +371,15 @@ impl Machine for Get {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Fetched { outcome, refilling, synced, .. } => {
+            PeerMessage::Fetched { outcome, rebuilding, synced, .. } => {
                 self.is_volatile |=
                     !synced && !Planted::PeerReadAssumedSynced.is_armed(turn.planted);
-                self.note_proof(from, synced && !refilling);
+                self.note_proof(from, synced && !rebuilding);
                 // Only a peer's first reply is a valid latency sample.
                 if self.owners.awaits(from) && !self.asked_whole.contains(&from) {
                     self.note_time(turn, from);
                 }
-                self.receive(turn, from, outcome, refilling);
+                self.receive(turn, from, outcome, rebuilding);
             }
             PeerMessage::Replicated { outcome: ReplicateOutcome::Durable, .. } => {
                 self.confirmed_at(turn, from);

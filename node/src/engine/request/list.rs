@@ -454,8 +454,8 @@ impl Machine for List {
             return Progress::Waiting;
         };
         match event {
-            StoreEvent::Scanned { result, refilling, .. } => {
-                self.receive(turn, scan, scan_outcome(result, refilling))
+            StoreEvent::Scanned { result, rebuilding, .. } => {
+                self.receive(turn, scan, scan_outcome(result, rebuilding))
             }
             StoreEvent::Refused { .. } | StoreEvent::Poisoned { .. } => {
                 self.receive(turn, scan, ScanOutcome::Damaged)

@@ -461,9 +461,9 @@ impl Machine for Put {
                 check.receive(from, wall_ms, turn.now.mono_ns);
                 self.check_clocks(turn)
             }
-            (Phase::LookingUp(lookup), PeerMessage::Fetched { outcome, refilling, .. }) => {
+            (Phase::LookingUp(lookup), PeerMessage::Fetched { outcome, rebuilding, .. }) => {
                 lookup.note_handovers(turn, from);
-                let result = lookup.receive(from, outcome, refilling);
+                let result = lookup.receive(from, outcome, rebuilding);
                 self.follow(turn, result)
             }
             (Phase::Replicating(_), PeerMessage::Replicated { outcome, held_for }) => {

@@ -63,7 +63,7 @@ impl Stamps {
     pub(crate) fn new(seed: u64, options: &EngineOptions) -> Stamps {
         let first = random_number(seed, "stamps");
         let is_asked_for =
-            options.reclaim_every_ms > 0 && !Planted::OldStampsTaken.is_armed(options.planted);
+            options.gc_every_ms > 0 && !Planted::OldStampsTaken.is_armed(options.planted);
         let valid_ms = if is_asked_for { options.stamp_ms } else { u64::MAX };
         Stamps { first, latest: first, valid_ms }
     }
@@ -109,8 +109,7 @@ mod tests {
     #[test]
     fn a_write_needs_a_stamp_of_lately_and_of_this_process() {
         let at = |ms: u64| Now { mono_ns: ms * 1_000_000, wall_ms: 0 };
-        let options =
-            EngineOptions { reclaim_every_ms: 1, stamp_ms: 100, ..EngineOptions::default() };
+        let options = EngineOptions { gc_every_ms: 1, stamp_ms: 100, ..EngineOptions::default() };
         let (bucket, key) = ("b".parse().unwrap(), Key::new("k").unwrap());
         let replaces = Replaces::Latest;
         let settings = RequestOptions::new(OperationId(1));

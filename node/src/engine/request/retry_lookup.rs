@@ -136,11 +136,11 @@ impl RetryLookup {
         if std::mem::replace(&mut self.is_own_read, true) {
             return LookupResult::Searching;
         }
-        let (outcome, refilling) = match event {
-            StoreEvent::Read { result, refilling, .. } => (fetch_outcome(result), refilling),
+        let (outcome, rebuilding) = match event {
+            StoreEvent::Read { result, rebuilding, .. } => (fetch_outcome(result), rebuilding),
             _ => (FetchOutcome::Damaged, false),
         };
-        let result = self.receive(turn.me, outcome, refilling);
+        let result = self.receive(turn.me, outcome, rebuilding);
         if !matches!(result, LookupResult::Searching) {
             return result;
         }
@@ -176,7 +176,7 @@ impl RetryLookup {
         &mut self,
         node: NodeId,
         outcome: FetchOutcome,
-        refilling: bool,
+        rebuilding: bool,
     ) -> LookupResult {
         match outcome {
             FetchOutcome::Held { set } => {
@@ -188,7 +188,7 @@ impl RetryLookup {
                 }
                 let is_operation = matches!(self.sought, LookupTarget::Operation(..));
                 self.has_full_list |= is_operation && set.operation_ids_full();
-                match refilling {
+                match rebuilding {
                     // The node may have lost an earlier record that contained the operation.
                     true => self.answers.fail(node, OwnerCause::Refilling),
                     false => self.answers.count(node),
@@ -196,7 +196,7 @@ impl RetryLookup {
             }
             // No digest was requested.
             FetchOutcome::Digest { .. } => self.answers.fail(node, OwnerCause::Damaged),
-            FetchOutcome::Absent if refilling => self.answers.fail(node, OwnerCause::Refilling),
+            FetchOutcome::Absent if rebuilding => self.answers.fail(node, OwnerCause::Refilling),
             FetchOutcome::Absent => self.answers.count(node),
             FetchOutcome::Damaged => self.answers.fail(node, OwnerCause::Damaged),
             FetchOutcome::Refused { reason } => self.answers.fail(node, cause_of(reason)),

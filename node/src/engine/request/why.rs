@@ -76,7 +76,7 @@ impl Why {
         let took_ns = self.reported_ns.saturating_sub(self.asked_ns);
         let order = self.all();
         let place = |node: NodeId| order.iter().position(|other| *other == node);
-        self.testimonies.sort_by_key(|testimony| place(testimony.node));
+        self.testimonies.sort_by_key(|replica_report| place(replica_report.node));
         self.silent.sort_by_key(|failure| place(failure.node));
         turn.answer(Response::Why(WhyDone {
             partition: self.key.partition,
@@ -117,8 +117,8 @@ impl Machine for Why {
             return Progress::Done;
         }
         if self.own.receive(event) {
-            let testimony = self.own.testimony(turn, &self.all());
-            self.testimonies.push(testimony);
+            let replica_report = self.own.replica_report(turn, &self.all());
+            self.testimonies.push(replica_report);
             self.reported_ns = turn.now.mono_ns;
             self.awaited.retain(|node| *node != turn.me);
         }
@@ -127,10 +127,10 @@ impl Machine for Why {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         match message {
-            PeerMessage::Explained { testimony, .. } if self.awaited.contains(&from) => {
+            PeerMessage::Explained { replica_report, .. } if self.awaited.contains(&from) => {
                 self.awaited.retain(|node| *node != from);
                 // A node may report only on itself.
-                self.testimonies.push(Testimony { node: from, ..*testimony });
+                self.testimonies.push(Testimony { node: from, ..*replica_report });
                 self.reported_ns = turn.now.mono_ns;
             }
             PeerMessage::NotExplained { reason, .. } => self.fail(from, cause_of(reason)),
@@ -200,8 +200,8 @@ impl Machine for Explain {
         }
         let mut others = turn.view.owners(self.key.class, self.key.partition);
         others.extend(turn.view.holders(self.key.class, self.key.partition));
-        let testimony = Box::new(self.report.testimony(turn, &others));
-        turn.reply(self.from, self.token, PeerMessage::Explained { testimony });
+        let replica_report = Box::new(self.report.replica_report(turn, &others));
+        turn.reply(self.from, self.token, PeerMessage::Explained { replica_report });
         Progress::Done
     }
 
@@ -219,7 +219,7 @@ struct LocalReport {
     owned: KeptCopy,
     hinted: KeptCopy,
     leaf: Option<LeafSum>,
-    refilling: bool,
+    rebuilding: bool,
     /// The number of pending store requests.
     awaited: u8,
 }
@@ -228,7 +228,7 @@ impl LocalReport {
     fn new(key: RecordKey, hash: KeyHash) -> LocalReport {
         let unread = KeptCopy::Unread { cause: OwnerCause::Stopping };
         let (owned, hinted) = (unread.clone(), unread);
-        LocalReport { key, hash, owned, hinted, leaf: None, refilling: false, awaited: 0 }
+        LocalReport { key, hash, owned, hinted, leaf: None, rebuilding: false, awaited: 0 }
     }
 
     fn start(&mut self, turn: &mut Turn<'_>) {
@@ -247,8 +247,8 @@ impl LocalReport {
     /// Handles a store event. Returns whether the report is complete.
     fn receive(&mut self, event: StoreEvent) -> bool {
         match event {
-            StoreEvent::Inspected { inspection, refilling, .. } => {
-                self.refilling = refilling;
+            StoreEvent::Inspected { inspection, rebuilding, .. } => {
+                self.rebuilding = rebuilding;
                 match inspection.space {
                     Space::Owned => self.owned = kept(*inspection),
                     Space::Hinted => self.hinted = kept(*inspection),
@@ -272,7 +272,7 @@ impl LocalReport {
     }
 
     /// The finished report, including the recent history of the peers in `others`.
-    fn testimony(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
+    fn replica_report(&self, turn: &Turn<'_>, others: &[NodeId]) -> Testimony {
         let KeyHistory { events, remembers_ms, up_ms } =
             turn.remembered(EventKey::with_hash(&self.key, self.hash));
         let others = others.iter().filter(|node| **node != turn.me);
@@ -288,7 +288,7 @@ impl LocalReport {
                 hash: LayoutHash(name.hash),
             },
             // A wiped node may not know yet that it is an owner.
-            refilling: self.refilling || turn.epochs.kept().lacks,
+            refilling: self.rebuilding || turn.epochs.kept().lacks,
             owned: self.owned.clone(),
             hinted: self.hinted.clone(),
             leaf: self.leaf,

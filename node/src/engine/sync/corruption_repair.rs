@@ -208,11 +208,11 @@ impl Machine for CorruptionRepair {
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         if let (
             AttemptPhase::Asking { nodes, holdings, .. },
-            PeerMessage::Fetched { outcome, transient, refilling, .. },
+            PeerMessage::Fetched { outcome, transient, rebuilding, .. },
         ) = (&mut self.phase, message)
             && nodes.awaits(from)
         {
-            self.has_second_loss |= refilling || matches!(outcome, FetchOutcome::Damaged);
+            self.has_second_loss |= rebuilding || matches!(outcome, FetchOutcome::Damaged);
             match holdings.take(from, outcome) {
                 Ok(()) if transient => nodes.fail(from, OwnerCause::Damaged),
                 Ok(()) => nodes.count(from),

@@ -88,7 +88,7 @@ impl Engine {
             }
             return self.rebuild.others.retain(|node, _| !epoch.gone.contains(node));
         }
-        let skips_former = Planted::RefillsOwnRow.is_armed(self.options.planted);
+        let skips_former = Planted::RebuildSkipsFormerOwners.is_armed(self.options.planted);
         let reason = purpose.map(|_| match run {
             None => Reason::Copying,
             Some(_) if epoch.former().is_some() && !skips_former => Reason::LostFromFormer,
@@ -497,7 +497,7 @@ impl Rebuild {
 
     /// Schedules an interrupted walk to resume after a pause, or when its source is up again.
     fn break_off(&mut self, now: Now, id: WalkId, is_up: bool) {
-        let at_ns = now.after_ms(self.shrink.interval_ms(limits::REFILL_REST_MS));
+        let at_ns = now.after_ms(self.shrink.interval_ms(limits::REBUILD_REST_MS));
         if let Some(walk) = self.walk(id) {
             walk.state = if is_up { WalkState::Due(at_ns) } else { WalkState::Away };
         }
@@ -509,7 +509,7 @@ impl Rebuild {
             return false;
         }
         let are_done = || self.others.values().map(SourceProgress::is_done);
-        let ends_early = Planted::RefilledByOne.is_armed(planted) && are_done().any(|it| it);
+        let ends_early = Planted::RebuiltByOne.is_armed(planted) && are_done().any(|it| it);
         self.is_ending = are_done().all(|it| it) || ends_early;
         self.is_ending
     }
@@ -614,7 +614,7 @@ mod tests {
         rebuild.save((ONE, 0), &walk);
         rebuild.break_off(now, (ONE, 0), true);
         assert_eq!(rebuild.take_due(now).map(|due| due.id), None, "it rests");
-        now.mono_ns = now.after_ms(limits::REFILL_REST_MS);
+        now.mono_ns = now.after_ms(limits::REBUILD_REST_MS);
         assert_eq!(rebuild.take_due(now).unwrap().walk.done(), 1);
         rebuild.break_off(now, (ONE, 0), false);
         assert_eq!(rebuild.next_ns(), None, "it is away");

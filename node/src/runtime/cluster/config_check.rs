@@ -73,7 +73,7 @@ impl Cluster {
     }
 
     /// Records whether the sender has the same layout 1, if the message reveals that.
-    pub(super) fn judge(&mut self, peer: NodeId, message: &FactsMessage) {
+    pub(super) fn look_up(&mut self, peer: NodeId, message: &FactsMessage) {
         let (set, key) = (self.facts.set(), current_layout_key());
         let agrees = match message {
             FactsMessage::Digest { digest } if *digest == set.digest() => true,
@@ -92,7 +92,7 @@ impl Cluster {
                 "treating this peer as down: its kvorum.toml has other initial members, zones, weights or partitions than this node's"
             );
         }
-        self.outputs.push_back(ClusterOutput::Judged(peer));
+        self.outputs.push_back(ClusterOutput::UploadQuery(peer));
     }
 
     /// Starts serving or stops the node, once enough peers have reported.

@@ -105,15 +105,15 @@ impl Driver {
     pub(super) fn check_lost_stores(&mut self, now: Now) -> bool {
         let (cluster, shard) = (&mut self.parts.cluster, &mut self.parts.shard);
         let checked =
-            cluster.check_store(&mut self.lost_stores, shard.store_id(), shard.is_refilling());
+            cluster.check_store(&mut self.lost_stores, shard.store_id(), shard.is_rebuilding());
         let Some(finding) = checked else { return false };
         if finding.must_rebuild {
             tracing::warn!(
                 "this node's store has replaced an earlier one; rebuilding its records from the other replicas"
             );
-            shard.begin_refilling(self.parts.engine.time(now));
+            shard.begin_rebuilding(self.parts.engine.time(now));
         }
-        cluster.note_rebuilding(shard.is_refilling());
+        cluster.note_rebuilding(shard.is_rebuilding());
         true
     }
 }

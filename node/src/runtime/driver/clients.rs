@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use kvorum_protocol::message::{
-    ChangeRefusal, Features, GetDone, GetOutcome, MergeRule, UpdateDone,
+    ChangeRefusal, Features, GetDone, GetOutcome, MergeRule, RequestKind, UpdateDone,
 };
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::PartitionCount;
@@ -17,7 +17,7 @@ use crate::access::{AccessTokens, Caller};
 use crate::engine::Now;
 use crate::runtime::admission::{Pace, Ticket};
 use crate::runtime::listener::{Account, ClientNumber, push_answer};
-use crate::runtime::metrics::{Meters, Operation};
+use crate::runtime::metrics::Meters;
 use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::telemetry;
 
@@ -74,7 +74,7 @@ impl<T> ByRequest<T> {
 }
 
 struct ActiveRequest {
-    operation: Operation,
+    operation: RequestKind,
     arrival: Arrival,
     /// The response must omit the counter's value.
     hides_value: bool,
@@ -175,7 +175,7 @@ impl Clients {
             let hides_value = access.hides_value(connected.caller, request);
             connected.has_asked_topology |= matches!(request, Request::Topology(_))
                 && !connected.account.knows(Features::CATALOG);
-            let operation = Operation::of(request);
+            let operation = request.kind();
             connected.active.insert(id, ActiveRequest { operation, arrival, hides_value });
         }
         if !tracing::enabled!(tracing::Level::DEBUG) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kvorum_ring::NodeId;
 
 use crate::engine::{Now, PeerStats};
-use crate::limits::REFILL_SILENCE_MS;
+use crate::limits::REBUILD_SILENCE_MS;
 use crate::peer_message::{PeerFrame, PeerMessage};
 use crate::runtime::cluster::{PeerState, Traffic};
 use crate::runtime::peers::{CloseCode, Link, LinkId, Purpose};
@@ -54,7 +54,7 @@ impl Peers {
         // Releases without epochs read no heavy message on the bulk connection.
         let is_heavy = frame.epoch > 0 && frame.message.is_heavy();
         if is_heavy && !matches!(frame.message, PeerMessage::Answered { .. }) {
-            peer.heavy_until_ns = now.after_ms(REFILL_SILENCE_MS);
+            peer.heavy_until_ns = now.after_ms(REBUILD_SILENCE_MS);
         }
         let is_usable = |link: &&Link| is_heavy && link.connection.close_reason().is_none();
         let bulk = peer.links.get(&Purpose::Bulk).filter(is_usable);
@@ -158,7 +158,7 @@ mod tests {
 
     use super::{Change, Peers};
     use crate::engine::Now;
-    use crate::limits::REFILL_SILENCE_MS;
+    use crate::limits::REBUILD_SILENCE_MS;
     use crate::peer_message::{OfferedPage, PeerFrame, PeerMessage};
     use crate::runtime::peers::tests::{HIGH, links_to, run};
     use crate::runtime::peers::{Link, Purpose};
@@ -195,7 +195,7 @@ mod tests {
             assert_eq!(peers.route(now, HIGH, &heavy()).unwrap().id, links[1].id);
             assert!(peers.take_heavy_wait(now, HIGH) && !peers.take_heavy_wait(now, HIGH));
             peers.route(now, HIGH, &heavy());
-            let later = Now { mono_ns: now.after_ms(REFILL_SILENCE_MS), ..now };
+            let later = Now { mono_ns: now.after_ms(REBUILD_SILENCE_MS), ..now };
             assert!(!peers.take_heavy_wait(later, HIGH));
         });
     }

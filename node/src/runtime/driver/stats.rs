@@ -109,7 +109,7 @@ pub(super) fn with_upkeep(
             ),
             TaskKind::Rebuilds => (
                 false,
-                store.rebuilding,
+                store.reindexing,
                 reading(rebuild.done_bytes, rebuild.total_bytes, rebuild.took_ms),
             ),
             _ => continue,
@@ -175,7 +175,7 @@ mod upkeep_tests {
         let compaction = CompactionProgress { done_bytes: 10, total_bytes: 20, took_ms: 0 };
         let rebuild = RebuildProgress { done_bytes: 30, total_bytes: 120, took_ms: 100 };
         let store =
-            ShardStats { scrub, compaction, rebuilding: true, rebuild, ..ShardStats::default() };
+            ShardStats { scrub, compaction, reindexing: true, rebuild, ..ShardStats::default() };
         let shown = with_upkeep(tasks, slow, &store);
         assert_eq!((shown[0].state, shown[1].state), (TaskState::Yielding, TaskState::Running));
         let reading = shown[0].reading;

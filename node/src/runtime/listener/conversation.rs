@@ -36,7 +36,6 @@ use crate::runtime::admission::{Tenant, weight};
 use crate::runtime::clock::Clock;
 use crate::runtime::limits;
 use crate::runtime::listener::shared::{ClientEvent, ClientNumber, ClientPort};
-use crate::runtime::metrics::Operation;
 use crate::runtime::net::handshakes::{HandshakeSlot, Late};
 use crate::runtime::net::outgoing::Outgoing;
 use crate::runtime::net::quota::Source;
@@ -247,7 +246,7 @@ impl Conversation<'_> {
             Err(Refused { retry_after_ms }) => {
                 let error = request.refused(RequestError::Overloaded { retry_after_ms });
                 let answer = Response::Error { error };
-                self.port.meters.requests.count_result(Operation::of(&request), &answer);
+                self.port.meters.requests.count_result(request.kind(), &answer);
                 self.refuse(request_id, answer).await;
                 Ok(())
             }

@@ -116,14 +116,14 @@ fn engine(out: &mut Exposition, snapshot: &Snapshot) {
 
 fn exchanges(out: &mut Exposition, engine: &EngineStats) {
     let help = "Partitions left to rebuild, counted once for each source replica.";
-    out.single("kvorum_refill_partitions_left", Gauge, help, number(engine.refill_left));
+    out.single("kvorum_refill_partitions_left", Gauge, help, number(engine.rebuild_left));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
     let help = "Records rebuilt from other replicas after data loss on this node.";
-    counter("kvorum_refilled_records_total", help, number(engine.refilled));
+    counter("kvorum_refilled_records_total", help, number(engine.rebuilt));
     let help = "Records that were copied here because a new layout makes this node their owner.";
     counter("kvorum_copied_records_total", help, number(engine.copied));
     let help = "Completed rebuilds from other replicas.";
-    counter("kvorum_refills_total", help, number(engine.refills));
+    counter("kvorum_refills_total", help, number(engine.rebuilds));
     let help = "Completed anti-entropy exchanges that this node started.";
     counter("kvorum_exchanges_total", help, number(engine.exchanges));
     let help = "Records sent in anti-entropy exchanges that this node started.";
@@ -189,7 +189,7 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     let help = "1 while the disk has no room for another segment.";
     gauge("kvorum_store_disk_full", help, number(store.disk_full));
     let help = "1 while lost records are rebuilt and a key missing here counts for no quorum.";
-    gauge("kvorum_store_refilling", help, number(store.refilling));
+    gauge("kvorum_store_refilling", help, number(store.rebuilding));
     let help = "1 while the disk has no room for the index to grow.";
     gauge("kvorum_store_index_full", help, number(store.index_full));
     let help = "Records that are damaged, or that replaced a damaged one and may be incomplete.";
@@ -199,7 +199,7 @@ fn store(out: &mut Exposition, store: &ShardStats) {
     let help = "Estimated total bytes of the current or the last scrub.";
     gauge("kvorum_scrub_total_bytes", help, number(store.scrub.total_bytes));
     let help = "1 while the index is being rebuilt.";
-    gauge("kvorum_store_rebuilding", help, number(store.rebuilding));
+    gauge("kvorum_store_rebuilding", help, number(store.reindexing));
     let help = "Non-empty partitions whose Merkle trees have not been computed.";
     gauge("kvorum_store_trees_unknown", help, number(store.trees_unknown));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
@@ -296,11 +296,11 @@ fn tombstones(out: &mut Exposition, snapshot: &Snapshot) {
     out.single("kvorum_tombstones", Gauge, help, number(engine.tombstones));
     let mut counter = |name, help, value| out.single(name, Counter, help, value);
     let help = "Tombstones that this node removed, because no owner needs them any more.";
-    counter("kvorum_tombstones_reclaimed_total", help, number(engine.reclaimed));
+    counter("kvorum_tombstones_reclaimed_total", help, number(engine.collected));
     let help = "Completed tombstone GC rounds that this node coordinated.";
-    counter("kvorum_reclaim_rounds_total", help, number(engine.reclaim_rounds));
+    counter("kvorum_reclaim_rounds_total", help, number(engine.gc_rounds));
     let help = "Tombstone GC rounds aborted because a node was unreachable or held hints.";
-    counter("kvorum_reclaim_rounds_broken_total", help, number(engine.reclaim_rounds_broken));
+    counter("kvorum_reclaim_rounds_broken_total", help, number(engine.gc_rounds_broken));
 }
 
 fn disk(out: &mut Exposition, snapshot: &Snapshot) {
@@ -456,6 +456,8 @@ mod tests {
             let words = file.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
             let named = words
                 .filter(|word| ["kvorum_", "process_"].iter().any(|own| word.starts_with(own)));
+            // `tests/backup/test_metrics.py` checks those of the mirror.
+            let named = named.filter(|name| !name.starts_with("kvorum_mirror_"));
             let named: BTreeSet<&str> =
                 named.map(|name| name.strip_suffix("_bucket").unwrap_or(name)).collect();
             let unknown: Vec<&&str> = named.difference(&told).collect();

@@ -4,60 +4,11 @@
 
 use std::cell::Cell;
 
-use kvorum_protocol::message::{ErrorClass, RequestError};
-use kvorum_protocol::{Request, Response};
+use kvorum_protocol::Response;
+use kvorum_protocol::message::{ErrorClass, RequestError, RequestKind};
 
 use crate::runtime::metrics::histogram::Histogram;
 use crate::runtime::metrics::{Exposition, Kind};
-
-/// The values of the label `operation`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Operation {
-    Put,
-    Get,
-    Delete,
-    List,
-    BatchPut,
-    BatchGet,
-    /// An operation on a counter, set, map or register.
-    Update,
-    /// All other requests: topology, status, diagnosis and buckets, but also transfers of parts.
-    Admin,
-}
-
-impl Operation {
-    const ALL: [(Operation, &'static str); 8] = [
-        (Operation::Put, "put"),
-        (Operation::Get, "get"),
-        (Operation::Delete, "delete"),
-        (Operation::List, "list"),
-        (Operation::BatchPut, "batch_put"),
-        (Operation::BatchGet, "batch_get"),
-        (Operation::Update, "update"),
-        (Operation::Admin, "admin"),
-    ];
-
-    /// The operation that a request asks for.
-    pub(crate) fn of(request: &Request) -> Operation {
-        match request.bare() {
-            Request::Put(_) | Request::BeginUpload(_) | Request::FinishUpload(_) => Operation::Put,
-            Request::Get(_)
-            | Request::GetStored(_)
-            | Request::GetVersions(_)
-            | Request::GetState(_) => Operation::Get,
-            Request::Delete(_) | Request::AbortUpload(_) => Operation::Delete,
-            Request::List(_)
-            | Request::Conflicts(_)
-            | Request::Uploads(_)
-            | Request::ListDigests(_)
-            | Request::ListVersions(_) => Operation::List,
-            Request::BatchPut(_) => Operation::BatchPut,
-            Request::BatchGet(_) | Request::BatchGetState(_) => Operation::BatchGet,
-            Request::Update(_) | Request::EditVersion(_) => Operation::Update,
-            _ => Operation::Admin,
-        }
-    }
-}
 
 /// The values of the label `result`.
 const RESULTS: [&str; 9] = [
@@ -93,8 +44,8 @@ const OUTCOMES: [&str; 4] = ["met", "incomplete", "short", "unknown"];
 /// Counters of one node's client requests.
 #[derive(Default)]
 pub(crate) struct RequestCounts {
-    results: [[Cell<u64>; RESULTS.len()]; Operation::ALL.len()],
-    times: [Histogram; Operation::ALL.len()],
+    results: [[Cell<u64>; RESULTS.len()]; RequestKind::LABELS.len()],
+    times: [Histogram; RequestKind::LABELS.len()],
     outcomes: [[Cell<u64>; OUTCOMES.len()]; 2],
     owners: [Cell<u64>; 2],
     fallbacks: [Cell<u64>; 2],
@@ -111,7 +62,7 @@ const READS: usize = 1;
 
 impl RequestCounts {
     /// Counts an answer that took `ns` nanoseconds.
-    pub(crate) fn answered(&self, operation: Operation, ns: u64, response: &Response) {
+    pub(crate) fn answered(&self, operation: RequestKind, ns: u64, response: &Response) {
         self.count_result(operation, response);
         self.times[operation as usize].record_ns(ns);
         match response.bare() {
@@ -125,7 +76,7 @@ impl RequestCounts {
     }
 
     /// Counts a result without a latency. Used alone for requests that were not admitted.
-    pub(crate) fn count_result(&self, operation: Operation, response: &Response) {
+    pub(crate) fn count_result(&self, operation: RequestKind, response: &Response) {
         add(&self.results[operation as usize][result_of(response)], 1);
     }
 
@@ -141,10 +92,10 @@ impl RequestCounts {
         add(&self.fallbacks[READS], fallbacks.into());
     }
 
-    fn failed(&self, operation: Operation, error: &RequestError) {
+    fn failed(&self, operation: RequestKind, error: &RequestError) {
         let row = match operation {
-            Operation::Put | Operation::Delete | Operation::Update => WRITES,
-            Operation::Get => READS,
+            RequestKind::Put | RequestKind::Delete | RequestKind::Update => WRITES,
+            RequestKind::Get => READS,
             _ => return,
         };
         match error {
@@ -160,7 +111,7 @@ impl RequestCounts {
     pub(crate) fn expose(&self, out: &mut Exposition) {
         let help = "Client requests answered, by operation and result.";
         out.family("kvorum_requests_total", Kind::Counter, help);
-        for (operation, name) in Operation::ALL {
+        for (operation, name) in RequestKind::LABELS {
             for (result, count) in RESULTS.iter().zip(&self.results[operation as usize]) {
                 if count.get() > 0 {
                     out.sample(&[("operation", name), ("result", result)], count.get() as f64);
@@ -169,7 +120,7 @@ impl RequestCounts {
         }
         let help = "Time from receiving a client's request to answering it, whatever the result.";
         out.family("kvorum_request_seconds", Kind::Histogram, help);
-        for (operation, name) in Operation::ALL {
+        for (operation, name) in RequestKind::LABELS {
             let times = &self.times[operation as usize];
             if times.counts().iter().any(|count| *count > 0) {
                 times.expose(out, &[("operation", name)]);
@@ -198,7 +149,7 @@ mod tests {
     use kvorum_protocol::Response;
     use kvorum_protocol::message::{GetDone, RequestError};
 
-    use super::{Operation, RequestCounts};
+    use super::{RequestCounts, RequestKind};
     use crate::runtime::metrics::Exposition;
 
     #[test]
@@ -212,13 +163,13 @@ mod tests {
             fallbacks: 1,
             needed: 2,
         };
-        counts.answered(Operation::Get, 30_000, &Response::Get(done));
+        counts.answered(RequestKind::Get, 30_000, &Response::Get(done));
         let error = RequestError::Overloaded { retry_after_ms: 5 };
-        counts.answered(Operation::Put, 10, &Response::Error { error });
+        counts.answered(RequestKind::Put, 10, &Response::Error { error });
         let error = RequestError::Overloaded { retry_after_ms: 5 };
-        counts.count_result(Operation::Put, &Response::Error { error });
+        counts.count_result(RequestKind::Put, &Response::Error { error });
         let error = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
-        counts.answered(Operation::Delete, 10, &Response::Error { error });
+        counts.answered(RequestKind::Delete, 10, &Response::Error { error });
         let mut out = Exposition::default();
         counts.expose(&mut out);
         let text = out.finish();

@@ -446,7 +446,7 @@ fn paused_migration_does_not_block_reconstruction() {
     let give_up = |nodes: &mut Nodes| {
         nodes.pass(SOON, None);
         for (node, task) in std::mem::take(&mut nodes.postponed) {
-            nodes.tell(node, BulkInput::Judged { task, verdict: Verdict::Postponed });
+            nodes.tell(node, BulkInput::UploadVerdict { task, verdict: Verdict::Postponed });
         }
     };
     nodes.is_paused = true;

@@ -182,7 +182,7 @@ fn a_node_that_was_down_during_a_put_is_not_ready_without_its_share() {
     assert!(!nodes.nodes[5].machine.is_ready() && nodes.bears(&part) == 1);
     nodes.is_paused = false;
     for (node, task) in std::mem::take(&mut nodes.postponed) {
-        nodes.tell(node, BulkInput::Judged { task, verdict: Verdict::Postponed });
+        nodes.tell(node, BulkInput::UploadVerdict { task, verdict: Verdict::Postponed });
     }
     nodes.pass(SOON, None);
     assert!(nodes.nodes[5].machine.is_ready() && nodes.is_safe() && nodes.bears(&part) == 2);

@@ -4,8 +4,8 @@
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, ContextChoice, Fault, Moment, Move, Operation, OperationKind, Operator, Plan,
-    PlanEvent, ReclaimPlan, Step, Trigger,
+    Action, ContextChoice, Fault, GcPlan, Moment, Move, Operation, OperationKind, Operator, Plan,
+    PlanEvent, Step, Trigger,
 };
 use crate::streams::Stream;
 
@@ -23,7 +23,7 @@ pub(super) fn replace_plan(own: Stream, plan: &mut Plan) {
         4 => script.misses_a_write_after_it_has_copied(),
         5 => script.loses_most_new_owners(),
         _ => {
-            plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+            plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 100 });
             script.is_away_with_what_is_deleted();
         }
     }

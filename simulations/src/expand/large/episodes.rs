@@ -2,8 +2,8 @@
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, ContextChoice, Fault, Inspection, InspectionKind, LargePlan, Move, Operation,
-    OperationKind, Operator, Plan, PlanEvent, ReclaimPlan, Step, UploadEnd,
+    Action, ContextChoice, Fault, GcPlan, Inspection, InspectionKind, LargePlan, Move, Operation,
+    OperationKind, Operator, Plan, PlanEvent, Step, UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
 use crate::world::nodes_by_preference;
@@ -40,7 +40,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     }
     calm(plan);
     (plan.disk.commit_us, plan.large) = (500, Some(LARGE));
-    plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+    plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 100 });
     plan.events.clear();
     let mut script = Episode { own, plan, at_us: 0, timeout_us: 500_000 };
     match (episode > 0).then(|| script.own.below(5)) {
@@ -97,7 +97,7 @@ impl Episode<'_> {
     /// A node that missed an overwrite asks the other two owners whether its value was replaced. One confirms it, and loses its disk before
     /// the other's answer arrives over a slow link.
     fn loses_an_owner_that_has_answered(&mut self) {
-        self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
+        self.plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 1_500 });
         let [misses, lost, slow] = self.cast();
         for _ in 0..3 {
             self.ask(200, misses, upload(UploadEnd::Finished, false));
@@ -289,7 +289,7 @@ impl Episode<'_> {
             self.ask(1, waits, upload(UploadEnd::Contested, false));
         } else {
             // The record must still cover the first finish when the second arrives.
-            self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 1_500 });
+            self.plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 1_500 });
             self.ask(1, waits, upload(UploadEnd::Finished, true));
             self.ask(100, other, PUT);
         }

@@ -8,8 +8,8 @@ use kvorum_protocol::limits::REMEMBERED_EVENTS;
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, ContextChoice, Fault, IndexDamage, Moment, Move, Operation, OperationKind, Operator,
-    Plan, PlanEvent, ReclaimPlan, Rule, Step, Trigger,
+    Action, ContextChoice, Fault, GcPlan, IndexDamage, Moment, Move, Operation, OperationKind,
+    Operator, Plan, PlanEvent, Rule, Step, Trigger,
 };
 use crate::streams::Stream;
 use crate::world::nodes_by_preference;
@@ -166,9 +166,9 @@ impl Episode<'_> {
         use Rule::{Consensus, LossyLww, Map, Register, Siblings};
         let rules = [Consensus, Consensus, Consensus, Siblings, Siblings, LossyLww, Map, Register];
         let members = self.own.pick(&[3, 3, 5]);
-        let reclaim = ReclaimPlan { every_ms: 50, rest_ms: self.own.pick(&[100, 700]) };
+        let gc = GcPlan { every_ms: 50, rest_ms: self.own.pick(&[100, 700]) };
         self.plan.rule = self.own.pick(&rules);
-        self.plan.reclaim = (self.own.below(2) == 0).then_some(reclaim);
+        self.plan.gc = (self.own.below(2) == 0).then_some(gc);
         self.plan.stream_after_records = self.own.below(2);
         (self.plan.topology.nodes, self.plan.spares) = (members + 2, 2);
         (self.plan.topology.keys, self.plan.topology.partitions) = self.own.pick(&[(1, 1), (3, 4)]);
@@ -266,7 +266,7 @@ impl Episode<'_> {
     fn retries_after_tombstone_gc(&mut self) {
         let [writer, reader, _] = self.members;
         self.plan.rule = Rule::Consensus;
-        self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: 100 });
+        self.plan.gc = Some(GcPlan { every_ms: 50, rest_ms: 100 });
         self.plan.patience_us = 20_000;
         self.after(10, Action::Fault(Fault::Pause { node: SPARE, for_us: 2_000_000 }));
         self.after(
@@ -365,7 +365,7 @@ impl Episode<'_> {
     fn corrupts_the_last_tombstone(&mut self) {
         let [last, writer, _] = self.members;
         self.plan.rule = self.own.pick(&[Rule::Siblings, Rule::LossyLww, Rule::Consensus]);
-        self.plan.reclaim = Some(ReclaimPlan { every_ms: 50, rest_ms: CHECKPOINT_MS });
+        self.plan.gc = Some(GcPlan { every_ms: 50, rest_ms: CHECKPOINT_MS });
         self.after(10, put(writer, 0));
         self.after(100, delete(writer, 0));
         let rot = self.rot(last, 0);

@@ -451,12 +451,11 @@ impl World {
     /// plan that shortens the grace period must also cut retries short.
     fn outlives_its_id(&self, attempt: Attempt) -> bool {
         let id = self.running[attempt.slot as usize].operation.id;
-        let pace =
-            self.plan.reclaim.filter(|_| matches!(self.plan.rule, Rule::Counter | Rule::Map));
+        let pace = self.plan.gc.filter(|_| matches!(self.plan.rule, Rule::Counter | Rule::Map));
         pace.zip(self.history.row(id)).is_some_and(|(pace, row)| {
             let oracle = &self.oracle[usize::from(row.key)];
             self.schedule.now_ns() - row.invoked_ns > pace.rest_ms * 1_000_000
-                && oracle.write_is_in(id, oracle.reclaimed())
+                && oracle.write_is_in(id, oracle.collected())
         })
     }
 

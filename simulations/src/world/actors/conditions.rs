@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_node::engine::{Input, Judged};
-use kvorum_node::limits::JUDGE_DEADLINE_MS;
+use kvorum_node::engine::{Input, UploadQuery};
+use kvorum_node::limits::UPLOAD_LOOKUP_MS;
 use kvorum_protocol::message::{
     BeginUpload, EditVersion, FinishUpload, GetDone, GetOutcome, GetVersions, ListDone, PutOutcome,
     Request, RequestError, Response,
@@ -221,10 +221,16 @@ impl World {
         for (number, upload) in Vec::from_iter(uploads.map(|(id, it)| ((*id).into(), it.1.actor))) {
             let key = self.record_of(self.keys[usize::from(key)].clone());
             self.registers.lookup_deadline_ns =
-                self.schedule.now_ns() + u64::from(JUDGE_DEADLINE_MS) * 1_000_000;
+                self.schedule.now_ns() + u64::from(UPLOAD_LOOKUP_MS) * 1_000_000;
             self.feed(
                 node,
-                Input::Judge(Judged { number, key, upload, thoroughly: false, work: None }),
+                Input::LookUpUpload(UploadQuery {
+                    number,
+                    key,
+                    upload,
+                    thoroughly: false,
+                    work: None,
+                }),
             );
         }
     }

@@ -222,7 +222,7 @@ impl World {
                 && !told.values().any(|writes| writes.contains(write as usize))
         };
         let held = self.holders.now(victim, key);
-        held.iter().filter(|version| !oracle.reclaimed().contains(*version)).all(|version| {
+        held.iter().filter(|version| !oracle.collected().contains(*version)).all(|version| {
             let write = oracle.versions()[version].write;
             oracle.write_is_in(write, &on_owners)
                 || is_sloppy(write) && oracle.write_is_in(write, &in_hints)

@@ -280,7 +280,7 @@ impl World {
         self.recovered.retain(|(holder, _), _| *holder != node);
         self.excuse_lost(node);
         self.reached.mark(Rare::Wiped);
-        if self.oracle.iter().any(|oracle| !oracle.reclaimed().is_empty()) {
+        if self.oracle.iter().any(|oracle| !oracle.collected().is_empty()) {
             self.reached.mark(Rare::WipedAfterReclaim);
         }
         true

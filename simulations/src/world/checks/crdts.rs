@@ -135,7 +135,7 @@ impl World {
         }
         let oracle = &self.oracle[usize::from(key)];
         let covered = oracle.covered(clock);
-        let known = oracle.with_reclaimed(oracle.closure(covered.iter()));
+        let known = oracle.with_collected(oracle.closure(covered.iter()));
         let lost = must.iter().find(|write| !oracle.write_is_in(**write, &known));
         Property::P1.check(lost.is_none(), || {
             format!("write {lost:?} was acknowledged, but a strict read of a register misses it")

@@ -19,7 +19,7 @@ impl World {
             return Ok(());
         }
         let is_gone = |write: WriteId| {
-            oracle.write_is_in(write, oracle.reclaimed())
+            oracle.write_is_in(write, oracle.collected())
                 || oracle.versions_of(write).iter().any(|version| !oracle.is_undeleted(*version))
         };
         let owed = self.holders.left(row.key, &self.owed(delete, r as u8));

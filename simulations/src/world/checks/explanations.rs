@@ -68,8 +68,8 @@ pub(crate) struct Explanations {
     down: BTreeMap<(u16, u16), Spans>,
     damaged: BTreeSet<u16>,
     /// Owners that a tombstone GC round told to remove their record of a key.
-    reclaiming: BTreeSet<(u16, u16)>,
-    refilling: BTreeSet<u16>,
+    collecting: BTreeSet<(u16, u16)>,
+    rebuilding: BTreeSet<u16>,
     questions: Vec<Question>,
     /// Differences that were explained correctly.
     pub(crate) explained: u64,
@@ -87,8 +87,8 @@ impl Explanations {
     }
 
     /// Records that a node is about to remove its record of a key, or prune its clock.
-    pub(crate) fn note_reclaiming(&mut self, number: u16, key: u16) {
-        self.reclaiming.insert((number, key));
+    pub(crate) fn note_collecting(&mut self, number: u16, key: u16) {
+        self.collecting.insert((number, key));
     }
 
     /// Whether a `why` request has this number.
@@ -103,7 +103,7 @@ impl Explanations {
 
     /// Records that a node's store reported lost records.
     pub(crate) fn note_rebuilding(&mut self, number: u16) {
-        self.refilling.insert(number);
+        self.rebuilding.insert(number);
     }
 }
 
@@ -267,7 +267,7 @@ impl World {
             // Across a layout change, replica reports cannot distinguish these cases from a coordinator that did not know the owner.
             if lack.reason == Reason::OwnersChanged
                 && self.epochs.may_change
-                && (is_true(Claim::Reclaimed) || is_true(Claim::UnderWay { by: mint.node }))
+                && (is_true(Claim::Collected) || is_true(Claim::UnderWay { by: mint.node }))
             {
                 continue;
             }
@@ -309,8 +309,8 @@ impl World {
             // A peer that was never reported up counts as down.
             down: seen.down.get(&(mint.node, owner)).cloned().unwrap_or(vec![(0, None)]),
             damaged: seen.damaged.contains(&owner),
-            refilling: seen.refilling.contains(&owner),
-            reclaimed: seen.reclaiming.contains(&(owner, key)),
+            rebuilding: seen.rebuilding.contains(&owner),
+            collected: seen.collecting.contains(&(owner, key)),
         }
     }
 
@@ -327,7 +327,7 @@ impl World {
             },
             Reason::UnderWay { by, .. } => Claim::UnderWay { by: self.number_of(*by) },
             Reason::Damaged => Claim::Damaged,
-            Reason::Refilling => Claim::Refilling,
+            Reason::Refilling => Claim::Rebuilding,
             Reason::WriterUnknown { suspects } => {
                 let suspect = |one: &kvorum_protocol::explain::Suspect| {
                     let (remembers_ns, lacks) = match one.why {
@@ -341,7 +341,7 @@ impl World {
                 };
                 Claim::OneOf(suspects.iter().map(suspect).collect())
             }
-            Reason::Reclaimed { .. } => Claim::Reclaimed,
+            Reason::Reclaimed { .. } => Claim::Collected,
             Reason::OwnersChanged | Reason::Unexplained | Reason::NotVoted => Claim::Nothing,
         }
     }

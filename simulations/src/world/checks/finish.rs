@@ -26,7 +26,7 @@ use super::sources::OWED_TOKENS;
 use super::store::{operation_of, seen};
 use crate::checkers::{
     p1_acknowledged_writes, p2_convergence, p3_siblings, p4_domination, p8_resurrection, p9_hints,
-    p10_epochs, p12_trees, p13_integrity, p14_honest_results, p18_reclaim, p19_liveness,
+    p10_epochs, p12_trees, p13_integrity, p14_honest_results, p18_garbage_collection, p19_liveness,
 };
 use crate::holders::Shelf;
 use crate::limits;
@@ -101,7 +101,7 @@ pub(crate) enum Phase {
         left: Vec<u16>,
     },
     /// Tombstone GC rounds remove the remaining tombstones.
-    Reclaiming(Reclaiming),
+    Collecting(Collecting),
     /// Fragment maintenance runs until only live values remain, at full redundancy.
     Maintenance(Maintenance),
     /// The simulator removes tombstones from the stores.
@@ -170,12 +170,12 @@ pub(crate) enum Comparison {
 
 /// The progress of tombstone GC rounds after healing.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Reclaiming {
+pub(crate) struct Collecting {
     intervals: u32,
     /// Consecutive intervals that removed nothing and ended with no known tombstone.
     quiet: u32,
     /// The total of removed tombstones at the end of the last interval.
-    reclaimed: u64,
+    collected: u64,
 }
 
 impl World {
@@ -246,7 +246,7 @@ impl World {
             Phase::Reading(reading) => self.read_next(reading),
             Phase::Watching(round) => self.look_at_records(Look::AfterReads(round)),
             Phase::Looking { found, look, left } => self.look_at_next(found, look, left),
-            Phase::Reclaiming(_) => self.look_at_records(Look::AfterTombstoneGc),
+            Phase::Collecting(_) => self.look_at_records(Look::AfterTombstoneGc),
             Phase::Maintenance(Maintenance { found, .. }) => self.begin_last_cut(&found),
             Phase::Removing => self.lose_index_entries(),
             Phase::Churning { left: 0 } => self.cut_all_power(),
@@ -318,7 +318,7 @@ impl World {
     /// Checks that all stores that lost records are rebuilt.
     pub(crate) fn check_rebuilds_finished(&mut self) {
         for number in 0..self.plan.topology.nodes {
-            let checked = p19_liveness::check_refilled(self.is_rebuilding(number));
+            let checked = p19_liveness::check_rebuilt(self.is_rebuilding(number));
             self.report(checked, Some(number), None);
         }
     }
@@ -636,13 +636,13 @@ impl World {
         self.nodes[usize::from(number)]
             .process
             .as_ref()
-            .is_some_and(|process| process.shard.is_refilling())
+            .is_some_and(|process| process.shard.is_rebuilding())
     }
 
     /// Pauses or resumes the tombstone GC rounds of all engines.
     pub(crate) fn pause_tombstone_gc(&mut self, is_paused: bool) {
         self.tombstone_gc_paused = is_paused;
-        if self.plan.reclaim.is_none() {
+        if self.plan.gc.is_none() {
             return;
         }
         for number in 0..self.plan.topology.nodes {
@@ -655,19 +655,19 @@ impl World {
 
     /// Begins the phase of tombstone GC rounds. False if the plan has none.
     fn begin_tombstone_gc(&mut self) -> bool {
-        if self.plan.reclaim.is_none() {
+        if self.plan.gc.is_none() {
             return false;
         }
-        let reclaimed = self.sum_of(|stats| stats.reclaimed);
-        self.phase = Phase::Reclaiming(Reclaiming { reclaimed, ..Reclaiming::default() });
+        let collected = self.sum_of(|stats| stats.collected);
+        self.phase = Phase::Collecting(Collecting { collected, ..Collecting::default() });
         self.pause_tombstone_gc(false);
-        self.after(self.gc_interval_ns(), Event::Reclaimed);
+        self.after(self.gc_interval_ns(), Event::Collected);
         true
     }
 
     /// The time between two progress checks: enough to scan every partition for tombstones and run one GC round.
     fn gc_interval_ns(&self) -> u64 {
-        let pace = self.plan.reclaim.unwrap_or_default();
+        let pace = self.plan.gc.unwrap_or_default();
         (2 * pace.every_ms + pace.rest_ms + 500) * 1_000_000
     }
 
@@ -675,26 +675,26 @@ impl World {
     pub(crate) fn continue_tombstone_gc(&mut self) {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         let waiting: usize = processes.map(|process| process.engine.stats().tombstones).sum();
-        let reclaimed = self.sum_of(|stats| stats.reclaimed);
-        let Phase::Reclaiming(state) = &mut self.phase else { return };
+        let collected = self.sum_of(|stats| stats.collected);
+        let Phase::Collecting(state) = &mut self.phase else { return };
         state.intervals += 1;
         // A concurrent round can write back a tombstone that another has just dropped. Only the next scan finds it.
-        let is_quiet = waiting == 0 && reclaimed == state.reclaimed;
+        let is_quiet = waiting == 0 && collected == state.collected;
         state.quiet = if is_quiet { state.quiet + 1 } else { 0 };
-        state.reclaimed = reclaimed;
+        state.collected = collected;
         if state.quiet >= 2 || state.intervals >= MAX_INTERVALS {
             return self.pause_tombstone_gc(true);
         }
-        self.after(self.gc_interval_ns(), Event::Reclaimed);
+        self.after(self.gc_interval_ns(), Event::Collected);
     }
 
     /// Checks the owners' records after the tombstone GC rounds, and records removed ones, which must not come back.
     fn check_tombstone_gc(&mut self, key: u16, held: &[(u16, Seen)]) {
         for (owner, seen) in held {
-            self.report(p18_reclaim::check(*owner, seen), Some(*owner), Some(key));
+            self.report(p18_garbage_collection::check(*owner, seen), Some(*owner), Some(key));
         }
         let is_gone = held.iter().all(|(_, seen)| seen.clock.is_empty());
-        if is_gone && !self.oracle[usize::from(key)].reclaimed().is_empty() {
+        if is_gone && !self.oracle[usize::from(key)].collected().is_empty() {
             self.removed.extend(held.iter().map(|(owner, _)| (*owner, key)));
         }
     }

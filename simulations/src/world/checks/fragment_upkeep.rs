@@ -8,7 +8,7 @@ use kvorum_protocol::{Actor, Manifest, Part, PartId, VersionSet};
 
 use super::finish::{Phase, Records};
 use crate::checkers::p16_reconstruction::{self, Spread};
-use crate::checkers::p18_reclaim;
+use crate::checkers::p18_garbage_collection;
 use crate::fragments::Fragment;
 use crate::violation::Violation;
 use crate::world::machines::bulk::HEALED_ROUND_MS;
@@ -36,7 +36,7 @@ impl Phase {
     /// Whether tombstone GC runs in this phase after healing.
     pub(crate) fn collects_tombstones(&self) -> bool {
         match self {
-            Phase::Reclaiming(_) => true,
+            Phase::Collecting(_) => true,
             Phase::Maintenance(state) => state.collects,
             _ => false,
         }
@@ -104,7 +104,7 @@ impl World {
             let is_live =
                 |one: &Fragment| self.live.contains_key(&(Actor(one.upload), PartId(one.part)));
             let left = self.fragments.of(node).find(|fragment| !is_live(fragment));
-            p18_reclaim::check_left(node, left)?;
+            p18_garbage_collection::check_left(node, left)?;
             let process = self.nodes[usize::from(node)].process.as_ref();
             let status = process.and_then(|process| Some(process.bulk.as_ref()?.machine.status()));
             p16_reconstruction::check_status(node, status.unwrap_or_default())?;

@@ -146,7 +146,7 @@ impl World {
             return Need::Nobody;
         }
         let oracle = &self.oracle[usize::from(key)];
-        if oracle.reclaimed().contains(version) {
+        if oracle.collected().contains(version) {
             return Need::Nobody;
         }
         let write = oracle.versions()[version].write;
@@ -167,7 +167,7 @@ impl World {
         let Some((key, version)) = self.value_of_upload(upload) else {
             return self.report(p17_fragment_gc::check_was_value(upload), Some(number), None);
         };
-        if self.oracle[usize::from(key)].reclaimed().contains(version) {
+        if self.oracle[usize::from(key)].collected().contains(version) {
             return;
         }
         let epoch = self.epoch_of(number).clone();
@@ -188,7 +188,7 @@ impl World {
         let unable = |other: u16| {
             let node = &self.nodes[usize::from(other)];
             let shard = node.process.as_ref().map(|process| &process.shard);
-            shard.is_none_or(Shard::is_refilling).then(|| (other, node.run, shard.map(Shard::run)))
+            shard.is_none_or(Shard::is_rebuilding).then(|| (other, node.run, shard.map(Shard::run)))
         };
         known.flat_map(|known| self.known_by(number, known.key)).filter_map(unable).collect()
     }

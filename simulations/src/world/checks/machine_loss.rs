@@ -58,7 +58,7 @@ impl World {
             nodes.clone().map(|node| self.holders.without_faults(node, key)).collect();
         let writes = oracle.acknowledged().iter().map(|write| write as WriteId);
         let checked = writes
-            .filter(|write| !oracle.write_is_in(*write, oracle.reclaimed()))
+            .filter(|write| !oracle.write_is_in(*write, oracle.collected()))
             .try_for_each(|write| {
                 let holders = nodes
                     .clone()

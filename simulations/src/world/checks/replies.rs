@@ -21,8 +21,8 @@ pub(crate) enum Reply {
 impl World {
     /// Records a replica's reply to a fetch.
     pub(crate) fn note_reply(&mut self, number: u16, from: NodeId, frame: &PeerFrame) {
-        let PeerMessage::Fetched { outcome, refilling, .. } = &frame.message else { return };
-        let reply = match (outcome, refilling) {
+        let PeerMessage::Fetched { outcome, rebuilding, .. } = &frame.message else { return };
+        let reply = match (outcome, rebuilding) {
             (FetchOutcome::Refused { .. }, _) => return,
             (FetchOutcome::Damaged, _) | (FetchOutcome::Absent, true) => Reply::Given,
             (_, true) => Reply::Usable,
@@ -57,12 +57,12 @@ impl World {
 
     /// Checks an outgoing fetch reply.
     pub(crate) fn check_fetched(&mut self, number: u16, frame: &PeerFrame) {
-        let PeerMessage::Fetched { outcome, refilling, synced, .. } = &frame.message else {
+        let PeerMessage::Fetched { outcome, rebuilding, synced, .. } = &frame.message else {
             return;
         };
         let Some(process) = &self.nodes[usize::from(number)].process else { return };
         let denies_rebuild = process.rebuild.is_some()
-            && !refilling
+            && !rebuilding
             && !matches!(outcome, FetchOutcome::Refused { .. });
         let mut checked = p14_honest_results::check_rebuild_reported(denies_rebuild);
         if let (FetchOutcome::Held { set }, true) = (outcome, synced) {

@@ -153,10 +153,10 @@ impl World {
             self.reached.mark(Rare::FallbackCounted);
         }
         // A late retry may be answered after the clock entry of its write was pruned.
-        let is_reclaimed = oracle.write_is_in(write, oracle.reclaimed());
+        let is_collected = oracle.write_is_in(write, oracle.collected());
         let checked = if bad_context {
             p6_contexts::check_bad_context(false, false)
-        } else if is_reclaimed {
+        } else if is_collected {
             return;
         } else {
             let copies = self.holders.ever_copies(key, oracle, write, nodes);
@@ -321,7 +321,7 @@ impl World {
         let mut allowed = row.shown.clone().unwrap_or_default();
         allowed.union_with(&oracle.known(&Seen { clock: clock.clone(), live: vec![dot] }));
         let covered = oracle.covered(&clock);
-        if let Some(version) = covered.first_missing_from(&oracle.with_reclaimed(allowed.clone())) {
+        if let Some(version) = covered.first_missing_from(&oracle.with_collected(allowed.clone())) {
             let other = oracle.versions()[version].write;
             let what = format!(
                 "the context after write {write} covers write {other}, which its client was not shown"
@@ -329,7 +329,7 @@ impl World {
             return Err(Violation::new(Property::P6, what));
         }
         let mut shown = allowed;
-        shown.intersect_with(&oracle.with_reclaimed(covered));
+        shown.intersect_with(&oracle.with_collected(covered));
         Ok(Some(Held { context: context.clone(), shown, clock }))
     }
 
@@ -766,7 +766,7 @@ impl World {
     fn is_certain(&self, key: usize, held: &Bits) -> bool {
         let oracle = &self.oracle[key];
         let is_live =
-            |version| oracle.is_undeleted(version) && !oracle.reclaimed().contains(version);
+            |version| oracle.is_undeleted(version) && !oracle.collected().contains(version);
         !oracle.has_expiries() && held.iter().any(is_live)
     }
 

@@ -114,7 +114,7 @@ impl World {
                 continue;
             }
             let oracle = &self.oracle[usize::from(key)];
-            let here = oracle.with_reclaimed(here);
+            let here = oracle.with_collected(here);
             let checked =
                 p11_transitions::check_copied(oracle, source, &owed, &here, kept.is_done());
             self.report(checked, Some(number), Some(key));
@@ -149,7 +149,7 @@ impl World {
     /// Records the other owners' versions when a store starts rebuilding, and checks that it holds them all when it finishes.
     pub(crate) fn check_rebuild(&mut self, number: u16, event: &StoreEvent) {
         match event {
-            StoreEvent::Refilling { .. } => {
+            StoreEvent::Rebuilding { .. } => {
                 self.log(Some(number), None, || "its store starts rebuilding".to_owned());
                 self.explanations.note_rebuilding(number);
                 self.disturb_watches(number, None);
@@ -163,14 +163,14 @@ impl World {
                 }
                 self.losses.insert(number, owed);
             }
-            StoreEvent::Refilled { is_over: true, .. } => {
+            StoreEvent::Rebuilt { is_over: true, .. } => {
                 self.log(Some(number), None, || "its store is rebuilt".to_owned());
                 self.reached.mark(Rare::Refilled);
                 self.end_rebuild(number);
                 let mut owed = self.losses.remove(&number).unwrap_or_default();
                 owed.retain(|owed| {
                     let oracle = &self.oracle[usize::from(owed.key)];
-                    let here = oracle.with_reclaimed(self.holders.now(number, owed.key));
+                    let here = oracle.with_collected(self.holders.now(number, owed.key));
                     // A node that has missed a layout change rebuilds again when it learns of it.
                     let epoch = self.epoch_of(number);
                     let serves =
@@ -192,7 +192,7 @@ impl World {
                     let held = held.as_ref().map(|set| seen(set)).unwrap_or_default();
                     // Garbage-collected versions need not come back.
                     let oracle = &self.oracle[usize::from(key)];
-                    let here = oracle.with_reclaimed(oracle.recorded(&held));
+                    let here = oracle.with_collected(oracle.recorded(&held));
                     self.check_owed(number, key, &here);
                 }
             }
@@ -215,7 +215,7 @@ impl World {
     fn check_owed(&mut self, number: u16, key: u16, here: &Bits) {
         let owed = self.losses.get(&number).into_iter().flatten().filter(|owed| owed.key == key);
         let checks: Vec<_> = owed
-            .map(|owed| p1_acknowledged_writes::check_refilled(&owed.versions(), here))
+            .map(|owed| p1_acknowledged_writes::check_rebuilt(&owed.versions(), here))
             .collect();
         for checked in checks {
             self.report(checked, Some(number), Some(key));

@@ -45,7 +45,7 @@ impl World {
         let (token, key, change) = match request {
             StoreRequest::Write { token, key, write, .. } => (token, key, Some(write)),
             StoreRequest::EndHint { token, key, .. }
-            | StoreRequest::Reclaim { token, key, .. }
+            | StoreRequest::Collect { token, key, .. }
             | StoreRequest::Release { token, key, .. }
             | StoreRequest::Remove { token, key } => (token, key, None),
             StoreRequest::Log { range, .. } if range.partitions.is_empty() => {
@@ -59,7 +59,7 @@ impl World {
         }
         let record = key;
         let spent = match request {
-            StoreRequest::Reclaim { what: Obsolete::Entries(spent), .. } => Some(spent),
+            StoreRequest::Collect { what: Obsolete::Entries(spent), .. } => Some(spent),
             _ => None,
         };
         let key = match Self::number_of_key(&record.key) {
@@ -67,14 +67,14 @@ impl World {
             Err(violation) => return self.report(Err(violation), Some(number), None),
         };
         self.check_request(number, key, request);
-        if matches!(request, StoreRequest::Reclaim { .. }) && spent.is_none() {
+        if matches!(request, StoreRequest::Collect { .. }) && spent.is_none() {
             self.fire_triggers(Moment::Collecting, number);
         }
         if self.plan.rule == Rule::Consensus {
             return self.note_step(number, key, request);
         }
         if record.space == Space::Owned && change.is_none() {
-            self.explanations.note_reclaiming(number, key);
+            self.explanations.note_collecting(number, key);
         }
         let is_of_upload = change.is_some_and(begins_or_aborts);
         let write =
@@ -161,7 +161,7 @@ impl World {
                 if let Some(record) = released {
                     match handed_to {
                         Some(owners) => self.check_handover((number, key, shelf), &owners),
-                        None if shelf == Shelf::Owned => self.note_reclaimed(number, key),
+                        None if shelf == Shelf::Owned => self.note_collected(number, key),
                         None => {}
                     }
                     if shelf == Shelf::Owned {
@@ -341,7 +341,7 @@ impl World {
             ));
         };
         // With a shorter grace period, a late attempt may outlive the tombstone.
-        if self.plan.reclaim.is_some_and(|pace| pace.rest_ms >= LONG_REST_MS) {
+        if self.plan.gc.is_some_and(|pace| pace.rest_ms >= LONG_REST_MS) {
             p8_resurrection::check_mint(oracle, write)?;
         }
         p14_honest_results::check_mint(oracle, write)?;
@@ -437,7 +437,7 @@ impl World {
             let perhaps = self.holders.perhaps(number, *key);
             self.recovered.entry((number, *key)).or_default().union_with(&perhaps);
         }
-        if opened.report.refilling || node.files.fault_is_pending() || keys.is_empty() {
+        if opened.report.rebuilding || node.files.fault_is_pending() || keys.is_empty() {
             return;
         }
         let now = node.now(self.schedule.now_ns());
@@ -505,7 +505,7 @@ impl World {
         }
         for released in pending.iter().filter(|one| one.released.is_some()) {
             if released.shelf == Shelf::Owned && released.handed_to.is_none() {
-                self.note_perhaps_reclaimed(number, released.key);
+                self.note_perhaps_collected(number, released.key);
                 continue;
             }
             let owned = self.holders.now_on(number, released.key, Shelf::Owned);
@@ -572,7 +572,7 @@ impl World {
     /// Checks that a node still lists its durable hints. Runs only when the number of hinted keys has decreased.
     pub(crate) fn look_for_hints(&mut self, number: u16) {
         let Some(process) = &mut self.nodes[usize::from(number)].process else { return };
-        if process.shard.is_rebuilding() {
+        if process.shard.is_reindexing() {
             // Hints are not listed during an index rebuild. Check all of them afterwards.
             process.hinted = usize::MAX;
             return;
@@ -608,34 +608,34 @@ impl World {
     }
 
     /// Checks and records a node's durable removal of a tombstone.
-    fn note_reclaimed(&mut self, number: u16, key: u16) {
+    fn note_collected(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
         let covered = self.holders.now_on(number, key, Shelf::Owned);
         if self.epoch_of(number).since > 0 {
             self.reached.mark(Rare::ReclaimedAfterChange);
         }
-        let checked = p8_resurrection::check_reclaimed(&self.oracle[usize::from(key)], &covered);
+        let checked = p8_resurrection::check_collected(&self.oracle[usize::from(key)], &covered);
         self.report(checked, Some(number), Some(key));
         if let Some(deleted_ms) = self.deleted_ms_ago(key, &covered) {
-            let rest_ms = self.plan.reclaim.unwrap_or_default().rest_ms;
+            let rest_ms = self.plan.gc.unwrap_or_default().rest_ms;
             self.report(
                 p8_resurrection::check_rested(deleted_ms, rest_ms),
                 Some(number),
                 Some(key),
             );
-            self.reclaimed_ms.push(deleted_ms);
+            self.collected_ms.push(deleted_ms);
         }
         self.reached.mark(if self.healed { Rare::Reclaimed } else { Rare::ReclaimedAmidFaults });
-        self.oracle[usize::from(key)].reclaim(&covered);
+        self.oracle[usize::from(key)].note_collected(&covered);
     }
 
     /// Handles a crash during a tombstone removal, which may be durable. Treats it as done, unless a value was written in the meantime.
-    fn note_perhaps_reclaimed(&mut self, number: u16, key: u16) {
+    fn note_perhaps_collected(&mut self, number: u16, key: u16) {
         self.note_lapses(key);
         let covered = self.holders.now_on(number, key, Shelf::Owned);
         let oracle = &mut self.oracle[usize::from(key)];
         if !covered.iter().any(|version| oracle.is_undeleted(version)) {
-            oracle.reclaim(&covered);
+            oracle.note_collected(&covered);
             self.holders.let_go(number, key, Shelf::Owned);
         }
     }
@@ -650,7 +650,7 @@ impl World {
         let checked = p8_resurrection::check_spent(oracle, &covered);
         // Without these entries, the record no longer accounts for the versions that the pruned writes had replaced.
         let replaced = oracle.closure(covered.iter());
-        oracle.reclaim(&replaced);
+        oracle.note_collected(&replaced);
         self.report(checked, None, Some(key));
         self.reached.mark(Rare::ClockPruned);
     }

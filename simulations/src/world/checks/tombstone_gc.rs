@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kvorum_node::peer_message::{PeerFrame, PeerMessage, ReclaimAnswer, ReclaimStep};
+use kvorum_node::peer_message::{GcAnswer, GcStep, PeerFrame, PeerMessage};
 use kvorum_protocol::version::Floor;
 use kvorum_ring::{ClassId, PartitionId};
 
@@ -30,11 +30,11 @@ impl World {
         let (now_ns, epoch) = (self.schedule.now_ns(), self.epoch_of(number).number);
         let Some(rounds) = self.process(number).map(|process| &mut process.rounds) else { return };
         match &frame.message {
-            PeerMessage::Reclaim { step } => {
-                if let ReclaimStep::Fence { floor, .. } = **step {
+            PeerMessage::Collect { step } => {
+                if let GcStep::Fence { floor, .. } = **step {
                     rounds.floors.entry((from, frame.token)).or_insert(floor);
                 }
-                if let ReclaimStep::Watch { class, partition, .. } = **step {
+                if let GcStep::Watch { class, partition, .. } = **step {
                     // A message from a later epoch is deferred until the node adopts it. Other classes have no keys.
                     let begins = frame.epoch == epoch && class == ClassId::default();
                     rounds
@@ -42,12 +42,12 @@ impl World {
                         .insert((from, frame.token), (begins.then_some(partition), false));
                 }
             }
-            PeerMessage::Reclaimed { answer } => {
+            PeerMessage::Collected { answer } => {
                 let answers = rounds.answers.entry((frame.token, from)).or_default();
                 match **answer {
-                    ReclaimAnswer::Watching { .. } => _ = answers.watching_ns.get_or_insert(now_ns),
-                    ReclaimAnswer::Settled(_) => answers.is_settled = true,
-                    ReclaimAnswer::Fenced { is_quiet } => answers.is_quiet |= is_quiet,
+                    GcAnswer::Watching { .. } => _ = answers.watching_ns.get_or_insert(now_ns),
+                    GcAnswer::Settled(_) => answers.is_settled = true,
+                    GcAnswer::Fenced { is_quiet } => answers.is_quiet |= is_quiet,
                     _ => {}
                 }
             }
@@ -67,21 +67,21 @@ impl World {
     /// Checks an outgoing message that confirms a fence, or begins the fence or drop step.
     pub(crate) fn check_round(&mut self, number: u16, to: u16, frame: &PeerFrame) {
         match &frame.message {
-            PeerMessage::Reclaimed { answer } => {
-                let ReclaimAnswer::Fenced { is_quiet } = **answer else { return };
+            PeerMessage::Collected { answer } => {
+                let GcAnswer::Fenced { is_quiet } = **answer else { return };
                 self.check_floor(number, (to, frame.token));
                 if is_quiet {
                     self.check_quiet(number, (to, frame.token));
                 }
             }
-            PeerMessage::Reclaim { step } => match **step {
-                ReclaimStep::Fence { class, partition, .. } => {
+            PeerMessage::Collect { step } => match **step {
+                GcStep::Fence { class, partition, .. } => {
                     self.check_step((number, frame.token), (class, partition), false);
                 }
-                ReclaimStep::Drop { class, partition, .. } => {
+                GcStep::Drop { class, partition, .. } => {
                     self.check_step((number, frame.token), (class, partition), true);
                 }
-                ReclaimStep::Watch { .. } | ReclaimStep::Settle => {}
+                GcStep::Watch { .. } | GcStep::Settle => {}
             },
             _ => {}
         }
@@ -115,7 +115,7 @@ impl World {
     fn check_step(&mut self, (leader, token): (u16, u64), of: (ClassId, PartitionId), drops: bool) {
         let (epoch, now_ns) = (self.epoch_of(leader).clone(), self.schedule.now_ns());
         let Some(row) = epoch.layout.preference(of.0, of.1) else { return };
-        let rest_ns = self.plan.reclaim.unwrap_or_default().rest_ms * 1_000_000;
+        let rest_ns = self.plan.gc.unwrap_or_default().rest_ms * 1_000_000;
         for id in row.nodes().filter(|id| !epoch.gone.contains(id)) {
             let node = self.number_of(id);
             let Some(process) = self.process(leader).filter(|_| node != leader) else { continue };

@@ -175,7 +175,7 @@ impl World {
         }
         let oracle = &self.oracle[usize::from(key)];
         let owners = self.preference_list(self.view.layout(), key).0;
-        let held = |node: &u16| Some((*node, oracle.with_reclaimed(self.vouched_by(*node, key)?)));
+        let held = |node: &u16| Some((*node, oracle.with_collected(self.vouched_by(*node, key)?)));
         let whole: Vec<(u16, Bits)> =
             self.owners[usize::from(key)].iter().filter_map(held).collect();
         let is_of_majority = |write: &WriteId| {
@@ -198,7 +198,7 @@ impl World {
         let process = self.nodes[usize::from(number)].process.as_ref()?;
         let hint = self.record_of(self.keys[usize::from(key)].clone()).in_space(Space::Hinted);
         let counts = self.epoch_of(number).number == self.view.epoch.number
-            && !process.shard.is_refilling()
+            && !process.shard.is_rebuilding()
             && !process.shard.holds_hint(&hint)
             && !process.shard.doubts(&hint.in_space(Space::Owned))
             && !self.holders.is_in_doubt(number, key);
@@ -216,7 +216,7 @@ impl World {
     ) {
         let (oracle, held) =
             (&self.oracle[usize::from(key)], self.holders.now_on(number, key, shelf));
-        let given = |owner: &u16| (*owner, oracle.with_reclaimed(self.holders.given(*owner, key)));
+        let given = |owner: &u16| (*owner, oracle.with_collected(self.holders.given(*owner, key)));
         let checked = match shelf {
             Shelf::Owned => {
                 self.reached.mark(Rare::StrayHandedOver);

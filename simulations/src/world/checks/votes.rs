@@ -164,7 +164,7 @@ impl World {
     }
 
     pub(crate) fn check_acceptor(&mut self, node: u16, event: &StoreEvent) {
-        if let StoreEvent::Refilled { is_over: true, .. } = event {
+        if let StoreEvent::Rebuilt { is_over: true, .. } = event {
             self.ballots.note_rebuilt(node);
             if self.epoch_of(node).number == self.epochs.highest().number {
                 self.acceptors.losses.remove(&(node, None));
@@ -192,7 +192,7 @@ impl World {
                     self.count_mint(node);
                 }
             }
-            StoreEvent::Reclaiming { .. } => self.check_collected(node, step.key),
+            StoreEvent::Collecting { .. } => self.check_collected(node, step.key),
             StoreEvent::Refused { .. } => drop(steps.remove(place)),
             StoreEvent::Durable { .. } => {
                 steps.remove(place);

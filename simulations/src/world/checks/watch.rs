@@ -63,7 +63,7 @@ const fn work_of(stats: &EngineStats) -> Work {
         hints_delivered: stats.hints_delivered,
         read_repairs: stats.repairs,
         exchanged: stats.exchange_given + stats.exchange_taken,
-        refilled: stats.refilled,
+        rebuilt: stats.rebuilt,
         copied: stats.copied,
         peer_bytes: 0,
     }
@@ -119,7 +119,7 @@ impl World {
             return;
         };
         let oracle = &self.oracle[usize::from(row.key)];
-        let covered = oracle.with_reclaimed(oracle.covered(&seen.clock));
+        let covered = oracle.with_collected(oracle.covered(&seen.clock));
         let versions = seen.live.iter().filter_map(|dot| oracle.version_of(*dot));
         let shown = versions.map(|version| oracle.versions()[version].write).collect();
         let owed = self.watch.before(row.key, row.invoked_ns).take(WRITES_COMPARED);
@@ -206,7 +206,7 @@ impl World {
         let is_lost = |key: &u16| {
             let oracle = &self.oracle[usize::from(*key)];
             self.watch.before(*key, u64::MAX).any(|write| {
-                !oracle.write_is_in(write, oracle.reclaimed())
+                !oracle.write_is_in(write, oracle.collected())
                     && self.holders_of(*key, write).is_empty()
             })
         };

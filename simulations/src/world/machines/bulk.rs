@@ -335,7 +335,7 @@ impl World {
         let before = bulk.machine.status();
         let damaged_before = bulk.machine.damaged_fragments();
         let is_inconclusive =
-            matches!(&input, BulkInput::Judged { verdict, .. } if !is_conclusive(verdict));
+            matches!(&input, BulkInput::UploadVerdict { verdict, .. } if !is_conclusive(verdict));
         let has_failed = matches!(&input, BulkInput::Disk { done, .. } if is_failure(done));
         bulk.machine.handle(now, input);
         let status = bulk.machine.status();
@@ -410,7 +410,7 @@ impl World {
             }
             _ => {}
         }
-        self.give_bulk_input(number, BulkInput::Judged { task, verdict });
+        self.give_bulk_input(number, BulkInput::UploadVerdict { task, verdict });
     }
 
     /// Routes a client request to the bulk machine or the engine, as the runtime does.
@@ -449,15 +449,15 @@ impl World {
                 self.give_input(number, Input::Client { client, request_id, request });
             }
             BulkEffect::FullSync(sync) => self.give_input(number, Input::FullSync(sync)),
-            BulkEffect::Judge(judged) => {
-                let (upload, task) = (judged.upload, judged.number);
+            BulkEffect::LookUpUpload(query) => {
+                let (upload, task) = (query.upload, query.number);
                 let unable = self.unable(number, upload);
                 if let Some(bulk) = self.bulk(number) {
                     bulk.asked.insert(task, (upload, unable));
                     bulk.seen.entry(upload).or_insert_with(|| bulk.up.clone());
                 }
                 self.log(Some(number), None, || format!("task {task:x} asks about {upload}"));
-                self.give_input(number, Input::Judge(judged));
+                self.give_input(number, Input::LookUpUpload(query));
             }
             BulkEffect::Fragments(count) => self.give_input(number, count.into()),
             BulkEffect::Send { to, frame } => {

@@ -339,7 +339,7 @@ impl World {
         let opened =
             kvorum_store::open(Arc::new(node.files.clone()), node.index.clone(), options, seed);
         let opened = opened.map_err(|error| error.to_string()).and_then(|opened| {
-            if opened.shard.is_refilling() {
+            if opened.shard.is_rebuilding() {
                 self.fragments.note_new_disk(number);
             }
             let bulk = self.open_bulk(number).map_err(|error| error.to_string())?;
@@ -509,7 +509,7 @@ impl World {
             (stats.healed, Rare::RecordHealed),
             (stats.digests_agreed, Rare::DigestAgreed),
             (stats.digests_differed, Rare::DigestDiffered),
-            (stats.reclaim_rounds_broken, Rare::ReclaimBrokenOff),
+            (stats.gc_rounds_broken, Rare::ReclaimBrokenOff),
             (stats.clock_off_ms.unsigned_abs(), Rare::WrongClockKnown),
             (stats.clocks_refused, Rare::ClockRefused),
             (stats.begun_again, Rare::BegunAgain),
@@ -604,10 +604,12 @@ impl World {
             }
             // Without fragments, the simulator has made the lookup itself.
             Effect::FullySynced(sync) => self.give_bulk_input(number, BulkInput::FullySynced(sync)),
-            Effect::Judged { number: task, verdict } if self.plan.large.is_none() => {
+            Effect::UploadVerdict { number: task, verdict } if self.plan.large.is_none() => {
                 self.check_lookup(task, &verdict)
             }
-            Effect::Judged { number: task, verdict } => self.handle_verdict(number, task, verdict),
+            Effect::UploadVerdict { number: task, verdict } => {
+                self.handle_verdict(number, task, verdict)
+            }
             Effect::Store(request) => {
                 self.note_request(number, &request);
                 if matches!(request, StoreRequest::Write { .. }) {
@@ -644,7 +646,7 @@ impl World {
             self.receive_own(number, asked, &event);
             return true;
         }
-        if matches!(event, StoreEvent::Refilling { .. }) {
+        if matches!(event, StoreEvent::Rebuilding { .. }) {
             self.report_lost_records(number);
         }
         let poisoned = matches!(event, StoreEvent::Poisoned { .. });
@@ -928,10 +930,10 @@ fn engine_options(plan: &Plan) -> EngineOptions {
     if plan.buggify > 0 {
         options.pace = PaceOptions::small();
     }
-    if let Some(pace) = plan.reclaim {
-        (options.reclaim_every_ms, options.reclaim_rest_ms) = (pace.every_ms, pace.rest_ms);
+    if let Some(pace) = plan.gc {
+        (options.gc_every_ms, options.gc_rest_ms) = (pace.every_ms, pace.rest_ms);
         // With few keys, two tombstone GC rounds of one partition overlap only if pages are small.
-        options.reclaim_page = if plan.buggify > 0 { 1 } else { options.reclaim_page };
+        options.gc_page = if plan.buggify > 0 { 1 } else { options.gc_page };
         if plan.lifelike.is_none() {
             options.stamp_ms = options.stamp_ms.min(pace.rest_ms.clamp(100, 400));
         }

@@ -271,13 +271,13 @@ pub(crate) fn check_reopened(
     let opened = Store::open(files, disk, options.clone(), seed);
     let mut store = opened.map_err(|error| format!("does not open: {error}"))?;
     let report = store.opened.report;
-    if report.refilling
+    if report.rebuilding
         || report.damaged_batches + report.damaged_bytes + report.missing_segments > 0
     {
         return Err(format!("a crash was taken for damage: {report:?}"));
     }
     store.at_once = n.is_multiple_of(2);
-    if store.opened.shard.stats().rebuilding {
+    if store.opened.shard.stats().reindexing {
         store.settle();
     }
     history.names().iter().try_for_each(|name| store.check_digest(name))?;

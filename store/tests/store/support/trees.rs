@@ -140,7 +140,7 @@ pub(crate) fn lose_the_log(options: &ShardOptions) -> Result<(), String> {
         files.remove(segment).map_err(|error| error.to_string())?;
     }
     let poorer = open(&files, 2)?;
-    assert!(poorer.opened.report.refilling && poorer.opened.report.missing_segments > 0);
+    assert!(poorer.opened.report.rebuilding && poorer.opened.report.missing_segments > 0);
     // It is killed before its first checkpoint.
     drop(poorer);
     disk.crash(IndexDamage::None, 2);

@@ -16,56 +16,54 @@ use crate::engine::kernel::registry::{Kind, Machines, number_of, since};
 use crate::engine::planted::Planted;
 use crate::engine::replica::{refusal_of, wrong_place};
 use crate::limits;
-use crate::peer_message::{
-    PeerMessage, ReclaimAnswer, ReclaimStep, ReplicaRefusal, Settled, Tombstone,
-};
+use crate::peer_message::{GcAnswer, GcStep, PeerMessage, ReplicaRefusal, Settled, Tombstone};
 
 /// Identifies a round by its leader and the token of the leader's machine.
 pub(crate) type RoundId = (NodeId, u64);
 
 impl Engine {
     /// Executes one step of a round as a participant.
-    pub(crate) fn handle_gc_step(&mut self, now: Now, round: RoundId, step: ReclaimStep) {
+    pub(crate) fn handle_gc_step(&mut self, now: Now, round: RoundId, step: GcStep) {
         if let Err(reason) = self.replica_room() {
-            return self.answer_leader(now, round, ReclaimAnswer::Refused { reason });
+            return self.answer_leader(now, round, GcAnswer::Refused { reason });
         }
         let (partition, machine): (ClassPartition, Box<dyn Machine>) = match step {
-            ReclaimStep::Watch { class, partition, others } => {
+            GcStep::Watch { class, partition, others } => {
                 let partition = (class, partition);
                 (partition, Box::new(WatchStep { round, partition, others }))
             }
-            ReclaimStep::Drop { class, partition, tombstones } => {
+            GcStep::Drop { class, partition, tombstones } => {
                 let (partition, tombstones) = ((class, partition), tombstones.into());
                 let step = DropStep { round, partition, tombstones, in_flight: 0, dropped: 0 };
                 (partition, Box::new(step))
             }
-            ReclaimStep::Settle if Planted::NoSettling.is_armed(self.options.planted) => {
+            GcStep::Settle if Planted::NoSettling.is_armed(self.options.planted) => {
                 // The planted bug does not wait, and fences off only machines that have already ended.
                 let (first, next) = self.machines.numbers();
                 let before = self.machines.oldest_carrier().unwrap_or(next);
                 let settled = Settled { node: self.me, first, before };
-                return self.answer_leader(now, round, ReclaimAnswer::Settled(settled));
+                return self.answer_leader(now, round, GcAnswer::Settled(settled));
             }
-            ReclaimStep::Settle => {
+            GcStep::Settle => {
                 if !self.settle_queue.add(&self.machines, round) {
                     let retry_after_ms = limits::RETRY_AFTER_MS;
                     let reason = ReplicaRefusal::Overloaded { retry_after_ms };
-                    self.answer_leader(now, round, ReclaimAnswer::Refused { reason });
+                    self.answer_leader(now, round, GcAnswer::Refused { reason });
                 }
                 return;
             }
-            ReclaimStep::Fence { class, partition, settled, floor } => {
+            GcStep::Fence { class, partition, settled, floor } => {
                 let promises = &mut self.tombstone_gc.promises;
                 promises.fence(settled, self.options.planted);
                 let is_quiet = promises.is_quiet((class, partition), round)
                     || Planted::MissingWatchIsQuiet.is_armed(self.options.planted)
                         && !promises.watches.contains_key(&((class, partition), round));
                 self.epochs.raise_floor(floor);
-                let answer = Box::new(ReclaimAnswer::Fenced { is_quiet });
+                let answer = Box::new(GcAnswer::Fenced { is_quiet });
                 let skips_sync = Planted::FloorUnsynced.is_armed(self.options.planted);
                 return match self.epochs.is_floor_durable() || skips_sync {
                     true => self.answer_leader(now, round, *answer),
-                    false => self.answer_durably(now, round, PeerMessage::Reclaimed { answer }),
+                    false => self.answer_durably(now, round, PeerMessage::Collected { answer }),
                 };
             }
         };
@@ -77,12 +75,12 @@ impl Engine {
         self.start(now, machine, None, Kind::Replica);
     }
 
-    pub(super) fn answer_leader(&mut self, now: Now, round: RoundId, answer: ReclaimAnswer) {
+    pub(super) fn answer_leader(&mut self, now: Now, round: RoundId, answer: GcAnswer) {
         self.send_to_any(
             now,
             round.0,
             round.1,
-            PeerMessage::Reclaimed { answer: Box::new(answer) },
+            PeerMessage::Collected { answer: Box::new(answer) },
         );
     }
 
@@ -90,7 +88,7 @@ impl Engine {
     pub(crate) fn send_to_any(&mut self, now: Now, to: NodeId, token: u64, message: PeerMessage) {
         match message {
             message if to != self.me => self.send(to, token, message),
-            PeerMessage::Reclaim { step } => self.handle_gc_step(now, (to, token), *step),
+            PeerMessage::Collect { step } => self.handle_gc_step(now, (to, token), *step),
             PeerMessage::Epoch { .. }
             | PeerMessage::Edits { .. }
             | PeerMessage::Propose { .. }
@@ -125,8 +123,8 @@ impl Engine {
     }
 }
 
-fn answer(turn: &mut Turn<'_>, (leader, token): RoundId, answer: ReclaimAnswer) -> Progress {
-    turn.send_to_any(leader, token, PeerMessage::Reclaimed { answer: Box::new(answer) });
+fn answer(turn: &mut Turn<'_>, (leader, token): RoundId, answer: GcAnswer) -> Progress {
+    turn.send_to_any(leader, token, PeerMessage::Collected { answer: Box::new(answer) });
     Progress::Done
 }
 
@@ -159,12 +157,10 @@ impl Machine for WatchStep {
             StoreEvent::HintTargets { holds: false, .. } => {
                 // Values must have expired by this node's own clock, too, even if the others consider it wrong.
                 let own_ms = turn.clocks.own_wall_ms(turn.now);
-                ReclaimAnswer::Watching { wall_ms: own_ms.min(turn.now.wall_ms) }
+                GcAnswer::Watching { wall_ms: own_ms.min(turn.now.wall_ms) }
             }
-            StoreEvent::HintTargets { targets, .. } => ReclaimAnswer::Holds { targets },
-            StoreEvent::Refused { reason, .. } => {
-                ReclaimAnswer::Refused { reason: refusal_of(reason) }
-            }
+            StoreEvent::HintTargets { targets, .. } => GcAnswer::Holds { targets },
+            StoreEvent::Refused { reason, .. } => GcAnswer::Refused { reason: refusal_of(reason) },
             StoreEvent::Poisoned { .. } => return Progress::Done,
             _ => return Progress::Waiting,
         };
@@ -195,7 +191,7 @@ struct DropStep {
 impl DropStep {
     /// Starts removals up to the concurrency limit. They are not throttled, because each tombstone's confirmation already was.
     fn drop_more(&mut self, turn: &mut Turn<'_>) -> Progress {
-        let room = turn.shrink.size(limits::RECLAIM_DROPS) - self.in_flight;
+        let room = turn.shrink.size(limits::GC_DROPS) - self.in_flight;
         for tombstone in self.tombstones.drain(..room.min(self.tombstones.len())) {
             turn.start(0, Kind::Background, Box::new(DropTombstone(tombstone)));
             self.in_flight += 1;
@@ -206,7 +202,7 @@ impl DropStep {
         if self.round.0 != turn.me {
             turn.tombstone_gc.write(self).look_again(self.partition);
         }
-        answer(turn, self.round, ReclaimAnswer::Dropped { count: self.dropped })
+        answer(turn, self.round, GcAnswer::Dropped { count: self.dropped })
     }
 }
 
@@ -257,22 +253,22 @@ impl Machine for DropTombstone {
         };
         turn.store(match Planted::ReapsBlindly.is_armed(turn.planted) {
             true => StoreRequest::Remove { token, key },
-            false => StoreRequest::Reclaim { token, key, what },
+            false => StoreRequest::Collect { token, key, what },
         });
         Progress::Waiting
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         let outcome = match event {
-            StoreEvent::Reclaiming { clock, .. } => {
+            StoreEvent::Collecting { clock, .. } => {
                 let hash = self.0.key.key_hash();
-                turn.tombstone_gc.write(self).reclaimed.note(hash, &clock);
+                turn.tombstone_gc.write(self).collected.note(hash, &clock);
                 // Logged before the removal is durable, because reads already miss the tombstone.
                 turn.note(EventKey::with_hash(&self.0.key, hash), Happened::Reclaimed);
                 return Progress::Waiting;
             }
             StoreEvent::Durable { .. } => {
-                turn.stats.reclaimed += 1;
+                turn.stats.collected += 1;
                 ChildOutcome::Done
             }
             StoreEvent::Refused { .. } => {
@@ -373,7 +369,7 @@ impl Promises {
                 Some(_) => {}
                 None => lives.push_back(settled),
             }
-            if lives.len() > limits::RECLAIM_LIVES {
+            if lives.len() > limits::GC_LIVES {
                 lives.pop_front();
             }
         }
@@ -407,7 +403,7 @@ pub(crate) struct SettleQueue {
 impl SettleQueue {
     /// Adds a round. False if there is no room for it.
     pub(crate) fn add(&mut self, machines: &Machines, round: RoundId) -> bool {
-        let has_room = self.waiting.len() < limits::RECLAIM_ROUNDS;
+        let has_room = self.waiting.len() < limits::GC_ROUNDS;
         if has_room {
             let (first, before) = machines.numbers();
             self.waiting.push_back(SettleWait { round, first, before, slot: 0 });
@@ -454,7 +450,7 @@ impl RemovedClocks {
         if before == 0 {
             self.oldest_first.push_back(key);
         }
-        while self.entries > limits::RECLAIMED_ENTRIES
+        while self.entries > limits::COLLECTED_ENTRIES
             && let Some(oldest) = self.oldest_first.pop_front()
         {
             self.entries -= self.clocks.remove(&oldest).map_or(0, |clock| clock.len());
@@ -475,7 +471,7 @@ mod tests {
 
     use super::{Promises, RemovedClocks};
     use crate::engine::cluster::view::ClassPartition;
-    use crate::limits::RECLAIMED_ENTRIES;
+    use crate::limits::COLLECTED_ENTRIES;
     use crate::peer_message::Settled;
 
     const PARTITION: ClassPartition = (ClassId(0), PartitionId(3));
@@ -544,22 +540,22 @@ mod tests {
 
     #[test]
     fn the_latest_are_remembered_with_all_that_they_deleted() {
-        let mut reclaimed = RemovedClocks::default();
+        let mut collected = RemovedClocks::default();
         let key = KeyHash(1);
         let clock = |actor, counter| Clock::of([(Actor(actor), counter)]);
-        reclaimed.note(key, &clock(1, 5));
-        reclaimed.note(key, &clock(2, 1));
+        collected.note(key, &clock(1, 5));
+        collected.note(key, &clock(2, 1));
         for (actor, counter, is_covered) in [(1, 5, true), (2, 1, true), (1, 6, false)] {
-            assert_eq!(reclaimed.covers(key, Dot::new(Actor(actor), counter)), is_covered);
+            assert_eq!(collected.covers(key, Dot::new(Actor(actor), counter)), is_covered);
         }
-        assert!(!reclaimed.covers(KeyHash(2), Dot::new(Actor(1), 5)));
-        for other in 0..RECLAIMED_ENTRIES as u128 {
-            reclaimed.note(KeyHash(2 + other), &clock(3, 1));
+        assert!(!collected.covers(KeyHash(2), Dot::new(Actor(1), 5)));
+        for other in 0..COLLECTED_ENTRIES as u128 {
+            collected.note(KeyHash(2 + other), &clock(3, 1));
         }
-        assert!(!reclaimed.covers(key, Dot::new(Actor(1), 5)), "the oldest are forgotten");
+        assert!(!collected.covers(key, Dot::new(Actor(1), 5)), "the oldest are forgotten");
         assert_eq!(
-            (reclaimed.entries, reclaimed.clocks.len()),
-            (RECLAIMED_ENTRIES, RECLAIMED_ENTRIES)
+            (collected.entries, collected.clocks.len()),
+            (COLLECTED_ENTRIES, COLLECTED_ENTRIES)
         );
     }
 }

@@ -454,7 +454,7 @@ impl Paxos {
         match (&self.phase, event) {
             (
                 Phase::Reading,
-                StoreEvent::Read { result: Ok(own), synced, refilling: false, .. },
+                StoreEvent::Read { result: Ok(own), synced, rebuilding: false, .. },
             ) => match synced && own.as_ref().is_none_or(|own| is_readable(turn, own)) {
                 true => self.compare(turn, own),
                 false => self.step(turn),
@@ -505,8 +505,8 @@ impl Paxos {
                 };
                 self.tally_confirmations(turn)
             }
-            PeerMessage::Fetched { outcome, refilling, synced, .. } => {
-                self.receive_digest(turn, from, &outcome, synced && !refilling)
+            PeerMessage::Fetched { outcome, rebuilding, synced, .. } => {
+                self.receive_digest(turn, from, &outcome, synced && !rebuilding)
             }
             PeerMessage::Accepted { round, outcome, held } if round == self.round => {
                 match outcome {

@@ -11,7 +11,7 @@ use crate::peer_message::{FetchOutcome, PeerMessage};
 impl Get {
     /// A matching digest counts as a copy of the local record. Otherwise the owner's full record is fetched.
     pub(super) fn compare(&mut self, turn: &mut Turn<'_>, early: EarlyDigest) {
-        let EarlyDigest { node, digest, refilling } = early;
+        let EarlyDigest { node, digest, rebuilding } = early;
         if !self.owners.awaits(node) || self.asked_whole.contains(&node) {
             return;
         }
@@ -24,7 +24,7 @@ impl Get {
             Own::Holds(set) if set.digest() == digest => {
                 let set = set.clone();
                 turn.stats.digests_agreed += 1;
-                self.receive(turn, node, FetchOutcome::Held { set }, refilling);
+                self.receive(turn, node, FetchOutcome::Held { set }, rebuilding);
             }
             Own::Holds(_) => {
                 turn.stats.digests_differed += 1;

@@ -54,7 +54,7 @@ impl Get {
         turn: &Turn<'_>,
         node: NodeId,
         outcome: FetchOutcome,
-        refilling: bool,
+        rebuilding: bool,
     ) {
         let Some(asked) = self.fallbacks.as_mut().filter(|asked| asked.awaits(node)) else {
             return;
@@ -70,7 +70,7 @@ impl Get {
                 Ok(()) => asked.count(node),
                 Err(cause) => asked.fail(node, cause),
             },
-            FetchOutcome::Absent if refilling => asked.fail(node, OwnerCause::Refilling),
+            FetchOutcome::Absent if rebuilding => asked.fail(node, OwnerCause::Refilling),
             FetchOutcome::Absent => asked.count(node),
             // No digest was requested.
             FetchOutcome::Damaged | FetchOutcome::Digest { .. } => {

@@ -24,7 +24,7 @@ impl Get {
         let hash = self.read.place.hash;
         let Some(session) = self.read.session.as_mut() else { return false };
         // A version whose tombstone was removed here was deleted on all owners.
-        session.forget(|dot| turn.tombstone_gc.reclaimed.covers(hash, dot));
+        session.forget(|dot| turn.tombstone_gc.collected.covers(hash, dot));
         if !self.has_enough() {
             return false;
         }

@@ -132,7 +132,7 @@ impl Machine for CatchUp {
     fn on_child(&mut self, turn: &mut Turn<'_>, _index: usize, outcome: ChildOutcome) -> Progress {
         self.in_flight -= 1;
         if outcome == ChildOutcome::Failed {
-            self.paused_until_ns = turn.now.after_ms(limits::REFILL_REST_MS);
+            self.paused_until_ns = turn.now.after_ms(limits::REBUILD_REST_MS);
         }
         self.proceed(turn)
     }

@@ -55,7 +55,7 @@ impl Engine {
             self.verify_log(now);
         }
         let waits_until_ns =
-            now.after_ms(self.options.shrink.interval_ms(limits::REFILL_SILENCE_MS) / 3);
+            now.after_ms(self.options.shrink.interval_ms(limits::REBUILD_SILENCE_MS) / 3);
         let ahead = ahead.into_iter().take(self.rebuild.partitions_ahead()).take_while(|it| {
             self.view.owns(self.me, it.0, it.1)
                 && (fetch == Fetch::Verified || self.is_replaced_by_others(from.0, *it))
@@ -109,7 +109,7 @@ impl OfferAnswer {
         match turn.rebalancing.verification(turn.epoch).filter(|_| self.fetch == Fetch::Verified) {
             Some(Verification::Intact) => self.fetch = Fetch::Digests,
             Some(Verification::Running(_)) if turn.now.mono_ns < self.waits_until_ns => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                turn.wake_at(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
                 return Progress::Waiting;
             }
             _ => {}

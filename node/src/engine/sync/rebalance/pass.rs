@@ -159,7 +159,7 @@ impl Machine for HandoverPass {
                 self.proceed(turn)
             }
             StoreEvent::Refused { .. } => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                turn.wake_at(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
                 Progress::Waiting
             }
             StoreEvent::Poisoned { .. } => Progress::Done,

@@ -120,7 +120,7 @@ impl PartitionScan {
         for node in &awaited {
             turn.send(*node, PeerMessage::Offer { number: self.offers, page: offered.clone() });
         }
-        turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
+        turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REBUILD_SILENCE_MS)));
         let records = page.digests.into_iter().map(|record| (record, Owners::new())).collect();
         self.offer = Some(Offer {
             records,
@@ -205,7 +205,7 @@ impl Machine for PartitionScan {
             StoreEvent::Records { result: Ok(page), .. } => self.offer(turn, page),
             StoreEvent::Records { result: Err(_), .. } => self.leave_partition(turn),
             StoreEvent::Refused { .. } => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                turn.wake_at(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
                 Progress::Waiting
             }
             StoreEvent::Poisoned { .. } => turn.finish(ChildOutcome::Failed),

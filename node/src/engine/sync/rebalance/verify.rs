@@ -88,7 +88,7 @@ impl Machine for LogVerifier {
                 return self.start(turn);
             }
             StoreEvent::Refused { .. } => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                turn.wake_at(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
                 return Progress::Waiting;
             }
             _ => Verification::Damaged,

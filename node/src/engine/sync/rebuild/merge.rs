@@ -52,7 +52,7 @@ impl MergeBatch {
     fn count(&self, turn: &mut Turn<'_>, index: usize, set: &EncodedSet) {
         let (hash, key, _) = &self.records[index];
         let (counter, way) = match turn.rebuild.is_rebuilding() {
-            true => (&mut turn.stats.refilled, Way::Rebuild),
+            true => (&mut turn.stats.rebuilt, Way::Rebuild),
             false => (&mut turn.stats.copied, Way::Streaming),
         };
         *counter += 1;
@@ -89,10 +89,10 @@ impl Machine for MergeBatch {
                 self.in_flight -= 1;
                 // If the merge would be too large, there is a record here, so the key does not count as absent.
                 if reason != StoreRefusal::Oversized
-                    && !Planted::RefillSkipsRefused.is_armed(turn.planted)
+                    && !Planted::RebuildSkipsRefused.is_armed(turn.planted)
                 {
                     self.unsent.push(index);
-                    turn.alarm_ns.get_or_insert(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                    turn.alarm_ns.get_or_insert(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
                 }
             }
             _ => {}

@@ -111,7 +111,7 @@ impl RebuildWalk {
         self.question += 1;
         let (number, question) = (self.question, Box::new(question));
         turn.send(self.peer, PeerMessage::Ask { number, question });
-        turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_SILENCE_MS)));
+        turn.wake_at(turn.now.after_ms(turn.shrink.interval_ms(limits::REBUILD_SILENCE_MS)));
         Progress::Waiting
     }
 
@@ -149,8 +149,8 @@ impl RebuildWalk {
         turn.alarm_ns = turn.pay((self.kind, Some(self.peer)), &mut self.owed).err();
         if turn.alarm_ns.is_none() {
             let most = match turn.scheduler.pace.is_idle() {
-                true => limits::IDLE_REFILL_RECORDS,
-                false => limits::REFILL_RECORDS,
+                true => limits::IDLE_REBUILD_RECORDS,
+                false => limits::REBUILD_RECORDS,
             };
             let left = records.len().saturating_sub(turn.shrink.size(most));
             let batch = MergeBatch::new(turn, self.peer, records.drain(left..).rev());
@@ -170,7 +170,7 @@ impl RebuildWalk {
     fn pause(&mut self, turn: &mut Turn<'_>) -> Progress {
         // The pause throttles the retry. If it also took a step, retries could starve the pages that this node owes to the source.
         self.owed = 0;
-        let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REFILL_REST_MS));
+        let at_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::REBUILD_REST_MS));
         self.pause_until(turn, at_ns)
     }
 
@@ -338,12 +338,12 @@ impl Writes<Rebuild> for RebuildEnd {}
 impl Machine for RebuildEnd {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
         if !turn.epochs.is_floor_durable() {
-            turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+            turn.wake_at(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
             return Progress::Waiting;
         }
         let token = turn.token;
         turn.store(match self.run {
-            Some(run) => StoreRequest::EndRefilling { token, run },
+            Some(run) => StoreRequest::EndRebuilding { token, run },
             None => StoreRequest::Sync { token },
         });
         Progress::Waiting
@@ -351,9 +351,9 @@ impl Machine for RebuildEnd {
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         match event {
-            StoreEvent::Refilled { is_over: true, .. } | StoreEvent::Durable { .. } => {}
+            StoreEvent::Rebuilt { is_over: true, .. } | StoreEvent::Durable { .. } => {}
             StoreEvent::Refused { reason: StoreRefusal::Overloaded { .. }, .. } => {
-                turn.wake_at(turn.now.after_ms(limits::REFILL_PAUSE_MS));
+                turn.wake_at(turn.now.after_ms(limits::REBUILD_PAUSE_MS));
                 return Progress::Waiting;
             }
             // If more was lost meanwhile, the store has reported it, and a new rebuild has begun.
@@ -368,7 +368,7 @@ impl Machine for RebuildEnd {
                 turn.epochs.write(self).finish(epoch.since);
             }
         }
-        turn.stats.refills += u64::from(self.run.is_some());
+        turn.stats.rebuilds += u64::from(self.run.is_some());
         turn.rebuild.write(self).end(self.run);
         Progress::Done
     }

@@ -135,7 +135,7 @@ impl World {
             let oracle = &self.oracle[usize::from(key)];
             let is_live = oracle.is_undeleted(version)
                 && !oracle.is_replaced(version)
-                && !oracle.reclaimed().contains(version)
+                && !oracle.collected().contains(version)
                 && oracle.expires_at_ms(version).is_none();
             let owners = self.remaining_owners(&self.view.epoch, self.view.layout(), key);
             let write = oracle.versions()[version].write;
