@@ -6,11 +6,11 @@ default:
 
 # Start a cluster, break it, and show what it kept.
 demo *args:
-    cargo run --release -- demo {{args}}
+    cargo run -- demo {{args}}
 
 # A cluster of five local nodes.
 dev *args:
-    cargo run --release -- dev {{args}}
+    cargo run -- dev {{args}}
 
 # The engine and the simulator, for use while you work.
 quick *args:

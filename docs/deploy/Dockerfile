@@ -7,12 +7,12 @@ WORKDIR /src
 COPY . .
 # For `kv version`: --build-arg KVORUM_COMMIT=$(git rev-parse --short=12 HEAD)
 ARG KVORUM_COMMIT
-RUN cargo build --release --locked -p kvorum-cli --bin kv
+RUN cargo build --profile dist --locked -p kvorum-cli --bin kv
 
 FROM debian:bookworm-slim
 # For backups to an S3 store over HTTPS.
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
-COPY --from=build /src/target/release/kv /usr/local/bin/kv
+COPY --from=build /src/target/dist/kv /usr/local/bin/kv
 # The directory of a node has to belong to this user.
 USER 10001:10001
 VOLUME /var/lib/kvorum

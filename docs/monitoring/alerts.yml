@@ -148,3 +148,28 @@ groups:
         annotations:
           summary: "the p99 of disk syncs is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           description: "Every write waits for a sync of its owners' disks."
+
+  - name: kvorum-mirror
+    rules:
+      - alert: KvorumMirrorDown
+        expr: up{job="kvorum-mirror"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the mirror {{ $labels.instance }} cannot be scraped"
+          description: "A mirror exits when it needs an operator. Its last message says why."
+
+      - alert: KvorumMirrorLags
+        expr: kvorum_mirror_lag_seconds > 300
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the target of {{ $labels.instance }} is {{ $value | humanizeDuration }} behind"
+          description: "A fail-over would lose the changes of that time. Read the mirror's warnings, and run kv status on both clusters."
+
+      - alert: KvorumMirrorIncomplete
+        expr: kvorum_mirror_incomplete_keys > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "the source of {{ $labels.instance }} has lost values of {{ $value }} keys"
+          description: "The mirror's warnings name the keys. The target may have their only copy."

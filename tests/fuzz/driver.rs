@@ -112,7 +112,7 @@ impl<'a> Target<'a> {
         check: impl Fn(&[u8]) -> Option<()>,
     ) -> Result<String, String> {
         for sample in self.samples.iter().map(|sample| self.input_of(sample)) {
-            let accepted = self.judge(&check, &sample);
+            let accepted = self.evaluate(&check, &sample);
             accepted
                 .and_then(|accepted| accepted.ok_or_else(|| "a sample was refused".to_owned()))
                 .map_err(|cause| failure(seed, 0, &sample, &cause))?;
@@ -134,7 +134,7 @@ impl<'a> Target<'a> {
                     (Some(body), input)
                 }
             };
-            let verdict = self.judge(&check, &input);
+            let verdict = self.evaluate(&check, &input);
             if verdict.map_err(|cause| failure(seed, rounds, &input, &cause))?.is_none() {
                 continue;
             }
@@ -156,7 +156,7 @@ impl<'a> Target<'a> {
     }
 
     /// Runs `check` on one input and returns its result. Fails if it panics or uses too much memory.
-    fn judge(
+    fn evaluate(
         &self,
         check: impl Fn(&[u8]) -> Option<()>,
         input: &[u8],

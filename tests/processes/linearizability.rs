@@ -59,7 +59,7 @@ fn is_linearizable(calls: &[Call]) -> bool {
 }
 
 /// Runs `kv chaos run`. Returns the number of keys that the checker rejects, and all calls.
-fn judge(scenario: &str, arguments: &str, code: i32) -> (usize, Vec<Call>) {
+fn evaluate(scenario: &str, arguments: &str, code: i32) -> (usize, Vec<Call>) {
     let home = directory();
     with_scenario(home.path(), scenario, &format!("chaos run {arguments} --history calls.json"))
         .expect(code);
@@ -83,7 +83,7 @@ fn another_checker_accepts_the_histories_of_kills_pauses_partitions_a_wipe_and_a
         "partitions = 16\n{}",
         text.replace("keys = 20", "keys = 20\nrate = 60\ntimeout = '30s'")
     );
-    let (rejected, calls) = judge(&text, "mine.toml", 0);
+    let (rejected, calls) = evaluate(&text, "mine.toml", 0);
     assert_eq!(rejected, 0);
     let is_swap = |call: &&Call| call.write.is_some_and(|write| write.condition.is_some());
     assert!(
@@ -102,5 +102,5 @@ fn it_rejects_the_history_of_a_planted_bug() {
         time = "16s"
         workload = { kind = "consensus", keys = 40, rate = 80, timeout = "30s" }
         step = [{ at = "0s", do = "cut n1,n2" }, { at = "10s", do = "kill n1,n2" }]"#;
-    assert!(judge(text, "mine.toml --planted 183-fallback-votes", 21).0 > 0);
+    assert!(evaluate(text, "mine.toml --planted 183-fallback-votes", 21).0 > 0);
 }

@@ -7,7 +7,7 @@ const MOST_WORDS: [(&str, usize); 2] =
     [("README.md", 600), ("docs/internals/architecture.md", 2_400)];
 
 /// The first two commands that README.md must show.
-const FIRST_COMMANDS: [&str; 2] = ["cargo run --release -- demo", "cargo test --workspace"];
+const FIRST_COMMANDS: [&str; 2] = ["cargo run -- demo", "cargo test --workspace"];
 
 /// The mechanisms that docs/concepts.md must explain.
 const TERMS: &str = "Consistent hashing, Virtual nodes, Vector clocks, Sloppy quorum, Hinted handoff, \
@@ -147,8 +147,7 @@ mod tests {
 
     #[test]
     fn other_first_commands_are_found() {
-        let good =
-            "\n```sh\ncargo run --release -- demo   # a cluster\ncargo test --workspace\n```\n";
+        let good = "\n```sh\ncargo run -- demo   # a cluster\ncargo test --workspace\n```\n";
         assert_eq!(readme_breaches(good), None);
         assert!(readme_breaches("\n```sh\nmake\n```\n").is_some());
     }

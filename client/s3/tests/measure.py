@@ -1,6 +1,6 @@
 """Measures the gateway on Linux. docs/reference/performance.md has the method and the results.
 
-Usage: KV=target/release/kv python client/s3/tests/measure.py compare [SECONDS] | memory | scale [OBJECTS]
+Usage: KV=target/dist/kv python client/s3/tests/measure.py compare [SECONDS] | memory | scale [OBJECTS]
 
 `compare` needs SeaweedFS's `weed` in the PATH.
 """

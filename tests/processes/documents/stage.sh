@@ -90,7 +90,7 @@ dev() {
 # `kv` is already built, and other tests run the demo.
 cargo() {
   case "$*" in
-    "run --release -- demo" | "test --workspace" | "install --path cli --locked") ;;
+    "run -- demo" | "build --profile dist --locked" | "test --workspace" | "install --path cli --locked") ;;
     "test -p kvorum-cli --test tidy") ;;
     "run --release --features planted -- sim swarm --seconds 60 --planted "*) ;;
     *) echo "cargo $*: unknown" >&2 && return 1 ;;
@@ -101,10 +101,11 @@ ci=$STAND_INS/../../../.ci
 .ci/quick() { [ $# = 0 ] && [ -x "$ci/quick" ]; }
 .ci/run() { [ $# -le 1 ] && [ -x "$ci/run" ] && grep -qw "${1:-test}" "$ci/run"; }
 
-mkdir -p target/release
+mkdir -p target/debug target/dist
 printf '#!/usr/bin/env bash\n. "$STAND_INS/stage.sh"\nkv "$@"\n' >"$STAGE/kv"
 chmod +x "$STAGE/kv"
-ln -sf "$STAGE/kv" target/release/kv
+ln -sf "$STAGE/kv" target/debug/kv
+ln -sf "$STAGE/kv" target/dist/kv
 
 # A machine's file system is a directory: `root@10.0.0.1:/var` is `$STAGE/10.0.0.1/var`.
 scp() {
