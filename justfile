@@ -49,6 +49,10 @@ doc:
 deny:
     cargo deny check bans licenses sources
 
+# Archives, Debian packages, wheels and an image, in target/packages.
+dist *processors:
+    cli/packaging/build {{processors}}
+
 # Install `kv`.
 install:
     cargo install --path cli --locked

@@ -1,5 +1,7 @@
 //! The command tree and entry point: parses the command line, runs the command and reports its failure.
 
+use std::path::{Path, PathBuf};
+
 use clap::builder::styling::{AnsiColor, Styles};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -248,6 +250,13 @@ pub(crate) enum Verb {
         /// The shell
         shell: Shell,
     },
+    /// Write the manual pages of all commands to a directory
+    #[command(after_help = MAN_EXAMPLES)]
+    Man {
+        /// The directory, which is created if necessary
+        #[arg(value_name = "DIR")]
+        directory: PathBuf,
+    },
     /// Print the version, commit and build details
     #[command(after_help = VERSION_EXAMPLES)]
     Version,
@@ -260,6 +269,11 @@ Examples:
   kv completions fish > ~/.config/fish/completions/kv.fish
 ";
 
+const MAN_EXAMPLES: &str = "\
+Examples:
+  kv man ~/.local/share/man/man1     afterwards, man kv-put explains kv put
+";
+
 const VERSION_EXAMPLES: &str = "\
 Examples:
   kv version
@@ -269,6 +283,7 @@ Examples:
 fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
     match verb {
         Verb::Completions { shell } => completions(shell, output),
+        Verb::Man { directory } => manual_pages(&directory, output),
         Verb::Version => version::run(output),
         Verb::Cluster(init::ClusterVerb::Init(options)) => init::run(&options, output),
         Verb::Cluster(init::ClusterVerb::Change(verb)) => wait(rebalance::run(verb, output)),
@@ -325,6 +340,16 @@ fn run(verb: Verb, output: Output) -> Outcome<ExitCode> {
 
 fn completions(shell: Shell, output: Output) -> Outcome<ExitCode> {
     output.raw(&script(shell))?;
+    Ok(ExitCode::Success)
+}
+
+fn manual_pages(directory: &Path, output: Output) -> Outcome<ExitCode> {
+    let unwritable = |error| Failure::file("write to", directory, &error);
+    std::fs::create_dir_all(directory).map_err(unwritable)?;
+    clap_mangen::generate_to(Arguments::command(), directory).map_err(unwritable)?;
+    if output.is_json() {
+        output.json(&serde_json::json!({ "directory": directory.to_string_lossy() }))?;
+    }
     Ok(ExitCode::Success)
 }
 

@@ -116,3 +116,18 @@ fn completions_and_help_need_no_cluster() {
     command.arg("--help");
     assert!(kv::run(command, b"").expect(0).text().contains("Exit codes"));
 }
+
+#[test]
+fn every_command_has_a_manual_page() {
+    let home = directory();
+    let pages = home.path().join("man1");
+    let mut command = kv::command(home.path());
+    command.arg("man").arg(&pages);
+    kv::run(command, b"").expect(0);
+    for (page, text) in [("kv.1", "Exit codes"), ("kv-put.1", "Store a value"), ("kv-backup-prune.1", "keep")] {
+        assert!(std::fs::read_to_string(pages.join(page)).expect(page).contains(text), "{page}");
+    }
+    let mut command = kv::command(home.path());
+    command.arg("man").arg(pages.join("kv.1"));
+    assert!(kv::run(command, b"").expect(2).stderr.contains("kv.1"));
+}

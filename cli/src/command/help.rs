@@ -28,7 +28,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Run a cluster", &["cluster", "node", "s3", "auth", "cert", "repair", "hints", "tasks"]),
     ("Inspect a cluster", &["status", "stats", "top", "ring", "key", "tombstones", "diag"]),
     ("Measure and simulate", &["bench", "sim", "chaos"]),
-    ("This program", &["completions", "version"]),
+    ("This program", &["completions", "man", "version"]),
 ];
 
 /// Commands that `kv` does not have, and what to use instead.
