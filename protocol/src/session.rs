@@ -4,10 +4,10 @@
 //! owners needs no entry, so in a healthy cluster the list is empty.
 //!
 //! The token is opaque to clients. A client begins with an empty one and returns the one that it received last; only nodes change it.
-//! It is not sealed: a forged token harms only its own session, whose reads wait for versions that do not exist.
+//! It is not authenticated: a forged token harms only its own session, whose reads wait for versions that do not exist.
 //!
-//! A token lists at most [`limits::SESSION_VERSIONS`]. Before omitting a further version, the node ensures that enough owners hold it for
-//! every strict read to find it. All later reads of the session are strict.
+//! A token lists at most [`limits::SESSION_VERSIONS`] versions. Before omitting a further version, the node ensures that enough owners hold
+//! it for every strict read (one whose quorum counts only owners) to find it. All later reads of the session are strict.
 
 use std::fmt;
 use std::str::FromStr;
@@ -60,7 +60,8 @@ impl FromStr for SessionToken {
 
     fn from_str(text: &str) -> Result<SessionToken, NotAToken> {
         let token = SessionToken::from_bytes(read_hex(text).ok_or(NotAToken)?);
-        Session::open(&token).map(|_| token).map_err(|_| NotAToken)
+        Session::open(&token).map_err(|_| NotAToken)?;
+        Ok(token)
     }
 }
 
@@ -173,7 +174,8 @@ impl Session {
     /// A copy of the session for one item of a batch, limited to an equal share of the free list entries.
     pub fn share(&self, requests: usize) -> Session {
         let room = limits::SESSION_VERSIONS - self.seen.len();
-        let reserved = room - room / requests.max(1);
+        let own_share = room / requests.max(1);
+        let reserved = room - own_share;
         Session { reserved: u8::try_from(reserved).unwrap_or(u8::MAX), ..self.clone() }
     }
 
@@ -181,9 +183,8 @@ impl Session {
     pub fn take_over(&mut self, key: KeyHash, given: &Session, made: &Session) {
         self.strict |= made.strict;
         self.settled |= made.settled;
-        self.forget(key, |dot| {
-            given.of(key).any(|it| it == dot) && !made.of(key).any(|it| it == dot)
-        });
+        let lists = |session: &Session, dot: Dot| session.of(key).any(|listed| listed == dot);
+        self.forget(key, |dot| lists(given, dot) && !lists(made, dot));
         let fresh: Vec<Dot> = made.of(key).collect();
         self.add(key, &fresh);
     }
@@ -245,7 +246,8 @@ mod tests {
                 assert!(listed as usize + room <= SESSION_VERSIONS, "{listed} {requests}");
             }
         }
-        let [old, new] = [dots(0..2), dots(5..6)];
+        let old = dots(0..2);
+        let new = dots(5..6);
         let mut given = Session::default();
         given.add(KEY, &old);
         let mut made = given.share(2);

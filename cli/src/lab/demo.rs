@@ -71,7 +71,7 @@ pub(crate) async fn run(options: &DemoArguments, output: Output) -> Outcome<Exit
     let mut cluster = LocalCluster::open(&plan)?;
     let outcome = tokio::select! {
         () = signals.first() => Err(interrupted()),
-        played = timeout(TIMEOUT, play(&mut cluster, sample, options, output)) => match played {
+        ended = timeout(TIMEOUT, run_stages(&mut cluster, sample, options, output)) => match ended {
             Ok(outcome) => outcome,
             Err(_) => Err(Failure::unavailable(format!("the demo did not end within {} s", TIMEOUT.as_secs()))),
         },
@@ -115,7 +115,7 @@ async fn take_sample(root: &Path, output: Output) -> Outcome<Sample> {
     }
 }
 
-async fn play(
+async fn run_stages(
     cluster: &mut LocalCluster,
     sample: Sample,
     options: &DemoArguments,
@@ -132,7 +132,7 @@ async fn play(
 
     let demo = Demo::open(cluster, output).await?;
     let files = store_and_compare(&demo, &options.path, sample).await?;
-    let siblings = make_and_resolve(&demo).await?;
+    let siblings = create_and_resolve_siblings(&demo).await?;
     let mut crash = Crash::under_load(&demo, cluster).await?;
     let account = crash.account(&demo).await?;
     let repair = crash::catch_up(&demo, cluster, &crash, &files.keys, siblings.key).await?;
@@ -192,11 +192,11 @@ async fn store(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<()>
             put.map_err(|error| explain::operation("store a file", &error, &demo.client.topology()))
         }
     };
-    let stored = |_| {
+    let on_stored = |_| {
         step.advance(1);
         Ok(())
     };
-    each(files.to_vec(), put, stored).await?;
+    each(files.to_vec(), put, on_stored).await?;
     let time = begun.elapsed();
     step.end(&format!("{} ({})", units::plural(files.len() as u64, "file"), rate(bytes, time)));
     Ok(())
@@ -218,7 +218,7 @@ async fn compare(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<u
     };
     let mut identical = 0;
     let mut different: Option<Failure> = None;
-    let read = |(key, is_same): (Bytes, bool)| {
+    let on_read = |(key, is_same): (Bytes, bool)| {
         step.advance(1);
         if is_same {
             identical += 1;
@@ -228,7 +228,7 @@ async fn compare(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<u
         }
         Ok(())
     };
-    each(files.to_vec(), get, read).await?;
+    each(files.to_vec(), get, on_read).await?;
     if let Some(failure) = different {
         return Err(failure);
     }
@@ -236,7 +236,7 @@ async fn compare(demo: &Demo, files: &[(Bytes, Bytes)], bytes: u64) -> Outcome<u
     Ok(identical)
 }
 
-const KEY: &str = "demo/cart";
+const CART_KEY: &str = "demo/cart";
 
 #[derive(Debug)]
 pub(super) struct Siblings {
@@ -254,22 +254,22 @@ struct SiblingsReport {
 }
 
 /// Creates two siblings by writing twice with the same context, then resolves them with a put whose context covers both.
-async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
+async fn create_and_resolve_siblings(demo: &Demo) -> Outcome<Siblings> {
     let step = Step::begin(demo.output, "write concurrently", 5);
     let bucket = &demo.bucket;
     let failed = |error: OperationError| {
         explain::operation("write the cart", &error, &demo.client.topology())
     };
-    bucket.put(KEY, "milk").send().await.map_err(failed)?;
-    let (_, context) = read(demo).await?;
+    bucket.put(CART_KEY, "milk").send().await.map_err(failed)?;
+    let (_, context) = read_cart(demo).await?;
     step.advance(1);
-    let eggs = bucket.put(KEY, "milk, eggs").context(context.clone());
-    let bread = bucket.put(KEY, "milk, bread").context(context);
+    let eggs = bucket.put(CART_KEY, "milk, eggs").context(context.clone());
+    let bread = bucket.put(CART_KEY, "milk, bread").context(context);
     let (eggs, bread) = tokio::join!(eggs.send(), bread.send());
     eggs.map_err(failed)?;
     bread.map_err(failed)?;
     step.advance(2);
-    let (mut siblings, both) = read(demo).await?;
+    let (mut siblings, both) = read_cart(demo).await?;
     siblings.sort();
     if siblings != ["milk, bread", "milk, eggs"] {
         return Err(broken(format!(
@@ -278,8 +278,8 @@ async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
     }
     step.advance(1);
     let merged = "milk, bread, eggs";
-    bucket.put(KEY, merged).context(both).send().await.map_err(failed)?;
-    let (resolved, _) = read(demo).await?;
+    bucket.put(CART_KEY, merged).context(both).send().await.map_err(failed)?;
+    let (resolved, _) = read_cart(demo).await?;
     if resolved != [merged] {
         return Err(broken(format!("a write that had read both siblings left {resolved:?}")));
     }
@@ -287,18 +287,18 @@ async fn make_and_resolve(demo: &Demo) -> Outcome<Siblings> {
     demo.print(&format!("siblings: {:?} and {:?}", siblings[0], siblings[1]));
     demo.print(&format!("a write with the context of both leaves {merged:?}"));
     let report = SiblingsReport { siblings, resolved: merged.to_owned() };
-    Ok(Siblings { key: KEY, report })
+    Ok(Siblings { key: CART_KEY, report })
 }
 
-/// The values of the key, and the context that covers them.
-async fn read(demo: &Demo) -> Outcome<(Vec<String>, Context)> {
-    let read = demo.bucket.get(KEY).send().await;
+/// The values of the cart, and the context that covers them.
+async fn read_cart(demo: &Demo) -> Outcome<(Vec<String>, Context)> {
+    let read = demo.bucket.get(CART_KEY).send().await;
     let read =
         read.map_err(|error| explain::operation("read the cart", &error, &demo.client.topology()))?;
     let values = read.values.iter().map(|value| String::from_utf8_lossy(&value.value).into_owned());
-    let context: Option<Context> = read.context.clone();
-    let context = context
-        .ok_or_else(|| -> Failure { broken("a read of what was just written has no context") })?;
+    let Some(context) = read.context.clone() else {
+        return Err(broken("a read of what was just written has no context"));
+    };
     Ok((values.collect(), context))
 }
 

@@ -7,7 +7,7 @@ use kvorum_protocol::limits::{LARGE_VALUE_COPIES, PIECE_BYTES};
 use kvorum_protocol::message::{LargeValueStatus, ValueCount};
 use kvorum_protocol::{BucketName, BucketSettings};
 use kvorum_ring::limits::DEFAULT_REPLICAS;
-use kvorum_ring::{ClassId, Layout, NodeId};
+use kvorum_ring::{ClassId, Layout, NodeId, Preference};
 use serde::Serialize;
 
 use crate::state::classes::classes_in_use;
@@ -28,8 +28,9 @@ impl Totals {
     pub(crate) fn of(nodes: &[LargeValueStatus]) -> Totals {
         // Exactly one node counts each value, but it may not have checked it yet. So the total is at least what any node knows of.
         let values = |count: fn(&LargeValueStatus) -> ValueCount| {
-            let counted = nodes.iter().map(|node| count(node).counted).sum();
-            nodes.iter().map(|node| count(node).known).fold(counted, u64::max)
+            let counted: u64 = nodes.iter().map(|node| count(node).counted).sum();
+            let most_known = nodes.iter().map(|node| count(node).known).max().unwrap_or(0);
+            counted.max(most_known)
         };
         Totals {
             fragments: nodes.iter().map(|node| node.fragments).sum(),
@@ -44,22 +45,23 @@ impl Totals {
     ///
     /// The nodes count the values at risk only after they have noticed that a node is down.
     pub(crate) fn line(&self, have_all_answered: bool) -> String {
-        let (bytes, fragments) =
-            (units::bytes(self.bytes), units::plural(self.fragments, "fragment"));
-        let (at_risk, lost) = (units::count(self.at_risk), units::count(self.lost));
+        let bytes = units::bytes(self.bytes);
+        let fragments = units::plural(self.fragments, "fragment");
+        let at_risk = units::count(self.at_risk);
+        let lost = units::count(self.lost);
         let advice = if self.at_risk + self.lost > 0 { "; kv repair ls lists them" } else { "" };
         let risk = match have_all_answered || self.at_risk > 0 {
             true => format!("{at_risk} below full redundancy"),
             false => "redundancy unknown".to_owned(),
         };
-        let part = if have_all_answered {
+        let caveat = if have_all_answered {
             ""
         } else {
             ", not counting nodes that are down or not upgraded"
         };
         // Nodes estimate the size every few seconds.
         let size = if self.bytes > 0 { format!("{bytes} in ") } else { String::new() };
-        format!("large values: {size}{fragments}{part}; {risk}, {lost} lost{advice}")
+        format!("large values: {size}{fragments}{caveat}; {risk}, {lost} lost{advice}")
     }
 }
 
@@ -70,9 +72,17 @@ pub(crate) fn unreadable_partitions(
     is_missing: impl Fn(NodeId) -> bool,
 ) -> usize {
     let policy = Policy::new(layout, is_gone, DEFAULT_REPLICAS);
-    let rows = layout.partitions().partitions().filter_map(|it| layout.preference(ClassId(0), it));
-    rows.filter(|row| !policy.tolerates(&Vec::from_iter(row.nodes().filter(|it| is_missing(*it)))))
-        .count()
+    let is_unreadable = |list: &Preference<'_>| {
+        let missing: Vec<NodeId> = list.nodes().filter(|node| is_missing(*node)).collect();
+        !policy.tolerates(&missing)
+    };
+    preference_lists(layout).filter(is_unreadable).count()
+}
+
+/// The preference list of each partition, in the first replication class.
+fn preference_lists(layout: &Layout) -> impl Iterator<Item = Preference<'_>> {
+    let partitions = layout.partitions().partitions();
+    partitions.filter_map(move |partition| layout.preference(ClassId(0), partition))
 }
 
 /// The fault tolerance and storage overhead of large values at full redundancy, in buckets with replication factor `n`.
@@ -98,31 +108,34 @@ impl Survival {
         is_gone: impl Fn(NodeId) -> bool,
     ) -> Vec<Survival> {
         let classes = classes_in_use(layout, buckets);
-        let copies = classes.iter().map(|class| class.n()).filter(|n| *n >= LARGE_VALUE_COPIES);
+        let factors = classes.iter().map(|class| class.n()).filter(|n| *n >= LARGE_VALUE_COPIES);
         let survival = |n| {
             let policy = Policy::new(layout, &is_gone, n);
-            let rows =
-                layout.partitions().partitions().filter_map(|it| layout.preference(ClassId(0), it));
-            let spaces = rows.take(ROWS_SAMPLED).filter_map(|row| {
-                let nodes: Vec<NodeId> = row.nodes().filter(|node| !is_gone(*node)).collect();
+            let overheads = preference_lists(layout).take(LISTS_SAMPLED).filter_map(|list| {
+                let nodes: Vec<NodeId> = list.nodes().filter(|node| !is_gone(*node)).collect();
                 let coding = policy.coding(&nodes, PIECE_BYTES)?;
                 Some(coding.fragments() as f64 / f64::from(coding.data))
             });
-            let Tolerance { nodes, zone } = policy.full;
-            let (machine, zone) =
-                (layout.has_machines().then_some(zone), zone && !policy.is_by_machine());
-            Survival { n, nodes, zone, machine, space: spaces.fold(1.0, f64::max) }
+            // The policy's failure domain is either a zone or a machine.
+            let Tolerance { nodes, zone: survives_domain } = policy.full;
+            let machine = layout.has_machines().then_some(survives_domain);
+            let zone = survives_domain && !policy.is_by_machine();
+            Survival { n, nodes, zone, machine, space: overheads.fold(1.0, f64::max) }
         };
-        copies.map(survival).collect()
+        factors.map(survival).collect()
     }
 
     /// One line per entry, such as `large values survive the loss of any one node; new ones take 1.5 times their size`.
     pub(crate) fn lines(all: &[Survival]) -> Vec<String> {
         let line = |Survival { n, nodes, zone, machine, space }: &Survival| {
-            let whose =
+            let buckets =
                 if all.len() > 1 { format!(" in buckets with n = {n}") } else { String::new() };
-            let nodes = ["no node", "any one node", "any two nodes"][(*nodes).min(2)];
-            let zone = match machine {
+            let nodes = match nodes {
+                0 => "no node",
+                1 => "any one node",
+                _ => "any two nodes",
+            };
+            let domain = match machine {
                 _ if *zone => " or any one zone",
                 Some(true) => " or any one machine",
                 Some(false) => ", but not of a machine",
@@ -130,7 +143,7 @@ impl Survival {
             };
             let space = (space * 100.0).round() / 100.0;
             format!(
-                "large values{whose} survive the loss of {nodes}{zone}; new ones take {space} times their size"
+                "large values{buckets} survive the loss of {nodes}{domain}; new ones take {space} times their size"
             )
         };
         all.iter().map(line).collect()
@@ -138,7 +151,7 @@ impl Survival {
 }
 
 /// The number of preference lists sampled for the storage overhead. The lists differ only in their choice among equivalent nodes and zones.
-const ROWS_SAMPLED: usize = 64;
+const LISTS_SAMPLED: usize = 64;
 
 #[cfg(test)]
 mod tests {

@@ -23,6 +23,12 @@ use crate::limits;
 use crate::nodes::Destination;
 use crate::transport::Purpose;
 
+/// The `is_write` argument for a request that changes nothing.
+const READ: bool = false;
+
+/// The `is_write` argument for a request that may have been applied even if no answer arrives.
+const WRITE: bool = true;
+
 /// One node's view of the members, the layout and the progress of a layout change.
 #[derive(Clone, Debug)]
 pub struct Cluster {
@@ -47,9 +53,9 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    fn from_wire(told_by: NodeId, told: ClusterDone) -> Option<Cluster> {
+    fn from_wire(told_by: NodeId, answer: ClusterDone) -> Option<Cluster> {
         let ClusterDone { epoch, lineage, next_version, phase, layout, other, is_stuck, members } =
-            told;
+            answer;
         let layout = rmp_serde::from_slice(&layout).ok()?;
         let other = other.map(|other| rmp_serde::from_slice(&other)).transpose().ok()?;
         Some(Cluster {
@@ -67,7 +73,7 @@ impl Cluster {
 
     /// The new layout while data is being copied to it and it is not yet active.
     pub fn target(&self) -> Option<&Layout> {
-        self.other.as_ref().filter(|_| self.phase == ChangePhase::Copying)
+        if self.phase == ChangePhase::Copying { self.other.as_ref() } else { None }
     }
 
     /// The source and destination layouts of the current change. Without a change, both are the active layout.
@@ -81,7 +87,7 @@ impl Cluster {
     /// Whether the node is in either layout of [`Cluster::course`].
     pub fn places(&self, node: NodeId) -> bool {
         let (from, to) = self.course();
-        from.member(node).or(to.member(node)).is_some()
+        from.member(node).is_some() || to.member(node).is_some()
     }
 
     /// A member by its id.
@@ -109,7 +115,7 @@ impl Client {
     pub async fn cluster(&self) -> Result<Cluster, OperationError> {
         let request = |options| Request::Cluster(ClusterAsk { options });
         let Reply { answer, node, attempts, operation } =
-            self.ask_with_options(request, false, only!(Response::Cluster)).await?;
+            self.ask_with_options(request, READ, only!(Response::Cluster)).await?;
         let kind = ErrorKind::UnexpectedAnswer { node };
         Cluster::from_wire(node, answer).ok_or(OperationError {
             operation,
@@ -126,7 +132,7 @@ impl Client {
     pub async fn change(&self, step: ChangeStep) -> Result<Reply<()>, OperationError> {
         let request = |options| Request::Change(ChangeAsk { step, options });
         let accept = |response| matches!(response, Response::Done(_)).then_some(());
-        self.ask_with_options(request, true, accept).await
+        self.ask_with_options(request, WRITE, accept).await
     }
 
     /// Fetches the status of one node.
@@ -263,7 +269,7 @@ impl Client {
         terms: TokenTerms,
         scope: TokenScope,
     ) -> Result<Reply<Tokens>, OperationError> {
-        self.tokens(Request::TokenCreate(TokenCreate { id, terms, scope }), true).await
+        self.ask_for_tokens(Request::TokenCreate(TokenCreate { id, terms, scope }), WRITE).await
     }
 
     /// The tokens that S3 gateways honour, with their S3 secrets. Needs a gateway's or the operator's certificate.
@@ -271,7 +277,7 @@ impl Client {
     /// # Errors
     /// As for [`Client::create_token`].
     pub async fn gateway_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
-        self.tokens(Request::GatewayTokens(Nothing {}), false).await
+        self.ask_for_tokens(Request::GatewayTokens(Nothing {}), READ).await
     }
 
     /// Like [`Client::gateway_tokens`], from one node's copy. It needs no majority, and may be stale.
@@ -295,7 +301,7 @@ impl Client {
         list: CatalogList,
         accept: impl Fn(Response) -> Option<T>,
     ) -> Result<Reply<T>, OperationError> {
-        match self.ask_any(Request::LocalList { list }, false, &accept).await {
+        match self.ask_any(Request::LocalList { list }, READ, &accept).await {
             // A release without the catalog answers every list from its own copy.
             Err(error) if matches!(error.refusal(), Some(RequestError::OldNode { .. })) => {
                 let request = match list {
@@ -303,7 +309,7 @@ impl Client {
                     CatalogList::Tokens => Request::TokenList(Nothing {}),
                     CatalogList::GatewayTokens => Request::GatewayTokens(Nothing {}),
                 };
-                self.ask_any(request, false, accept).await
+                self.ask_any(request, READ, accept).await
             }
             listed => listed,
         }
@@ -314,7 +320,7 @@ impl Client {
     /// # Errors
     /// As for [`Client::create_token`].
     pub async fn list_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
-        self.tokens(Request::TokenList(Nothing {}), false).await
+        self.ask_for_tokens(Request::TokenList(Nothing {}), READ).await
     }
 
     /// Permanently revokes an access token. Nodes connected to the responding node reject it after one round trip, and the others within
@@ -327,7 +333,8 @@ impl Client {
         id: TokenId,
         now_ms: u64,
     ) -> Result<Reply<Tokens>, OperationError> {
-        self.tokens(Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms }), true).await
+        self.ask_for_tokens(Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms }), WRITE)
+            .await
     }
 
     /// Sends one node a DER certificate revocation list to store and distribute; an empty `list` changes nothing. Returns the lists that
@@ -375,7 +382,7 @@ impl Client {
         partition: PartitionId,
         from: KeyHash,
     ) -> Result<RepairDone, OperationError> {
-        // A busy step uses its whole deadline, so leave time for the response to arrive.
+        // A busy step uses its whole deadline, so it gets four fifths of the client's. The rest is for the response to arrive.
         let deadline = (self.shared.deadline / 5 * 4).max(Duration::from_millis(1));
         let deadline_ms = u32::try_from(deadline.as_millis()).unwrap_or(u32::MAX);
         let options = RequestOptions {
@@ -387,7 +394,7 @@ impl Client {
         self.ask_node(node, repair, only!(Response::Repair)).await
     }
 
-    async fn tokens(
+    async fn ask_for_tokens(
         &self,
         request: Request,
         is_write: bool,
@@ -433,7 +440,7 @@ impl Client {
             return Err(failed(attempts, ErrorKind::NoNode(Vec::new())));
         };
         let begun = Instant::now();
-        let left = || self.shared.deadline.saturating_sub(begun.elapsed());
+        let time_left = || self.shared.deadline.saturating_sub(begun.elapsed());
         loop {
             let reaching = self.shared.reach(&known, Purpose::Requests, Destination::ThisNode);
             let connection = match reaching.await {
@@ -441,7 +448,7 @@ impl Client {
                 Err(failure) => return Err(failed(attempts, ErrorKind::NoNode(vec![failure]))),
             };
             attempts.begin(node);
-            let outcome = match connection.ask(&request, left()).await {
+            let outcome = match connection.ask(&request, time_left()).await {
                 Ok(Response::Error { error }) => Outcome::Answered(node, error),
                 Ok(response) => match accept(response) {
                     Some(answer) => return Ok(answer),
@@ -451,13 +458,17 @@ impl Client {
             };
             let is_cut_off = matches!(outcome, Outcome::Silent(..)) && !connection.is_open();
             attempts.failed(outcome);
-            if !is_cut_off || attempts.made() >= limits::ATTEMPTS_AT_ONE_NODE || left().is_zero() {
+            if !is_cut_off
+                || attempts.made() >= limits::ATTEMPTS_AT_ONE_NODE
+                || time_left().is_zero()
+            {
                 return Err(failed(attempts, ErrorKind::NoAnswer));
             }
         }
     }
 }
 
+/// The error for a request to one node. Its kind is `otherwise` if no attempt was made.
 fn failed(attempts: Attempts, otherwise: ErrorKind) -> OperationError {
     let made = attempts.made();
     OperationError {

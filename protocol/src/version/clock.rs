@@ -1,5 +1,6 @@
 //! Vector clocks ([`Clock`]) and the ids of writers ([`Actor`]), writes ([`Dot`]) and client operations ([`OperationId`]).
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
@@ -60,16 +61,21 @@ impl fmt::Display for Dot {
 pub struct OperationId(pub u128);
 
 impl OperationId {
-    const TIME: u128 = (1 << 56) - 1;
+    const TIME_MASK: u128 = (1 << 56) - 1;
+
+    /// A moment in the year 2005, in microseconds since 1970.
+    const EARLIEST_TIME_US: u64 = 1 << 50;
 
     /// This id with another time, in microseconds since 1970.
     pub fn at(self, time_us: u64) -> OperationId {
-        OperationId(self.0 & !Self::TIME | u128::from(time_us) & Self::TIME)
+        let random_bits = self.0 & !Self::TIME_MASK;
+        let time_bits = u128::from(time_us) & Self::TIME_MASK;
+        OperationId(random_bits | time_bits)
     }
 
     /// The id's time, in microseconds since 1970.
     pub fn time_us(self) -> u64 {
-        (self.0 & Self::TIME) as u64
+        (self.0 & Self::TIME_MASK) as u64
     }
 
     /// Whether two ids differ at most in their times. A `consensus` bucket treats them as one operation.
@@ -79,7 +85,8 @@ impl OperationId {
 
     /// Whether the id has random bits and a time after the year 2005. A mere counter does not, and would repeat an operation.
     pub fn is_timed(self) -> bool {
-        self.0 >> 64 != 0 && self.time_us() >= 1 << 50
+        let has_random_bits = (self.0 >> 64) != 0;
+        has_random_bits && self.time_us() >= Self::EARLIEST_TIME_US
     }
 }
 
@@ -177,19 +184,25 @@ impl Clock {
     /// The pointwise maximum of both clocks.
     pub fn merge(&self, other: &Clock) -> Clock {
         let mut merged = Entries::with_capacity(self.len().max(other.len()));
-        let (mut left, mut right) = (self.entries.as_slice(), other.entries.as_slice());
-        while let (Some((a, rest_left)), Some((b, rest_right))) =
-            (left.split_first(), right.split_first())
+        let mut left = self.entries.as_slice();
+        let mut right = other.entries.as_slice();
+        while let Some((&(left_actor, left_counter), left_rest)) = left.split_first()
+            && let Some((&(right_actor, right_counter), right_rest)) = right.split_first()
         {
-            if a.0 < b.0 {
-                merged.push(*a);
-                left = rest_left;
-            } else if b.0 < a.0 {
-                merged.push(*b);
-                right = rest_right;
-            } else {
-                merged.push((a.0, a.1.max(b.1)));
-                (left, right) = (rest_left, rest_right);
+            match left_actor.cmp(&right_actor) {
+                Ordering::Less => {
+                    merged.push((left_actor, left_counter));
+                    left = left_rest;
+                }
+                Ordering::Greater => {
+                    merged.push((right_actor, right_counter));
+                    right = right_rest;
+                }
+                Ordering::Equal => {
+                    merged.push((left_actor, left_counter.max(right_counter)));
+                    left = left_rest;
+                    right = right_rest;
+                }
             }
         }
         merged.extend_from_slice(left);
@@ -235,7 +248,7 @@ impl WireFields for Dot {
 
     fn read_fields(reader: &mut Reader, fields: &mut Fields) -> Result<Dot, DecodeError> {
         let actor = reader.field(fields)?;
-        let counter = checked(reader.field(fields)?)?;
+        let counter = checked_counter(reader.field(fields)?)?;
         Ok(Dot { actor, counter })
     }
 }
@@ -265,26 +278,27 @@ impl Wire for Clock {
 
     fn read(reader: &mut Reader) -> Result<Clock, DecodeError> {
         let mut entries = Entries::new();
-        let mut pending = None;
+        // Actors and counters alternate in one flat array.
+        let mut pending_actor = None;
         reader.each(2 * limits::CLOCK_ENTRIES, |reader| {
             let number = reader.uint()?;
-            match pending.take() {
-                None => pending = Some(Actor(number)),
+            match pending_actor.take() {
+                None => pending_actor = Some(Actor(number)),
                 Some(actor) if entries.last().is_some_and(|last| last.0 >= actor) => {
                     return Err(Invalid::ClockOrder.into());
                 }
-                Some(actor) => entries.push((actor, checked(number)?)),
+                Some(actor) => entries.push((actor, checked_counter(number)?)),
             }
             Ok(())
         })?;
-        if pending.is_some() {
+        if pending_actor.is_some() {
             return Err(DecodeError::MissingField);
         }
         Ok(Clock::from_sorted(entries))
     }
 }
 
-fn checked(counter: u64) -> Result<u64, DecodeError> {
+fn checked_counter(counter: u64) -> Result<u64, DecodeError> {
     if (1..=limits::COUNTER).contains(&counter) {
         Ok(counter)
     } else {

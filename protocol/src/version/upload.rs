@@ -84,8 +84,11 @@ impl VersionSet {
         }
         // Both lists are sorted, and every upload has a clock entry. A set from a peer may list an upload twice.
         self.clock().without(|actor| {
-            let same = std::iter::from_fn(|| uploads.next_if_eq(&actor));
-            same.count() > 0
+            let mut is_upload = false;
+            while uploads.next_if_eq(&actor).is_some() {
+                is_upload = true;
+            }
+            is_upload
         })
     }
 
@@ -114,7 +117,8 @@ impl VersionSet {
         if self.clock().len() >= limits::UPLOAD_CLOCK_ENTRIES {
             return Err(MintRefusal::TooManyUploads);
         }
-        let (mut set, dot) = (self.clone(), beginning(upload));
+        let mut set = self.clone();
+        let dot = beginning(upload);
         let version = Version {
             operation,
             superseded: SupersededIds::NONE,
@@ -160,9 +164,14 @@ impl VersionSet {
 
     /// A clock of the key's tips when the upload began, without entries that have since been pruned.
     fn held_at_beginning(&self, upload: Actor) -> Option<Clock> {
-        let tips: Vec<Dot> = codec::decode(self.version(beginning(upload))?.value.clone()).ok()?;
+        let open = self.version(beginning(upload))?;
+        let tips: Vec<Dot> = codec::decode(open.value.clone()).ok()?;
         let mut held = Clock::EMPTY;
-        tips.into_iter().filter(|tip| self.clock().covers(*tip)).for_each(|tip| held.raise(tip));
+        for tip in tips {
+            if self.clock().covers(tip) {
+                held.raise(tip);
+            }
+        }
         Some(held)
     }
 

@@ -23,7 +23,7 @@ impl Region {
             Space::Owned => 0,
             Space::Hinted => 1 << 40,
         };
-        Region(space | u64::from(class.0) << 32 | u64::from(partition.0))
+        Region(space | (u64::from(class.0) << 32) | u64::from(partition.0))
     }
 
     pub(crate) fn of(key: &RecordKey) -> Region {
@@ -31,29 +31,39 @@ impl Region {
     }
 }
 
-/// Adjacent regions that share an entry of [`Regions`].
-const GROUPED: u64 = 32;
+/// The number of adjacent regions that share an entry of [`Regions`].
+const GROUP_SIZE: u64 = 32;
 
-/// The keys of each region. Regions gain their first key and lose their last all the time, which neither allocates nor changes the map.
+/// The keys of each region. Regions often gain their first key or lose their last. They are stored in groups, so that this usually neither
+/// allocates nor changes the map.
 #[derive(Clone, Debug, Default)]
-struct Regions(BTreeMap<u64, Box<[Keys; GROUPED as usize]>>);
+struct Regions(BTreeMap<u64, Box<[Keys; GROUP_SIZE as usize]>>);
 
 type Keys = SmallVec<[Slot; 4]>;
 
 impl Regions {
     fn get(&self, Region(number): Region) -> &[Slot] {
-        self.0.get(&(number / GROUPED)).map_or(&[], |group| &group[(number % GROUPED) as usize])
+        match self.0.get(&(number / GROUP_SIZE)) {
+            Some(group) => &group[(number % GROUP_SIZE) as usize],
+            None => &[],
+        }
     }
 
     fn get_mut(&mut self, Region(number): Region) -> &mut Keys {
-        &mut self.0.entry(number / GROUPED).or_default()[(number % GROUPED) as usize]
+        let group = self.0.entry(number / GROUP_SIZE).or_default();
+        &mut group[(number % GROUP_SIZE) as usize]
     }
 
     /// The regions that have keys, in order, after the given one.
     fn after(&self, region: Option<Region>) -> impl Iterator<Item = (Region, &Keys)> {
-        let groups = self.0.range(region.map_or(0, |it| it.0 / GROUPED)..);
-        let all = groups.flat_map(|(index, group)| (index * GROUPED..).map(Region).zip(&**group));
-        all.filter(move |(other, keys)| Some(*other) > region && !keys.is_empty())
+        let first_group = region.map_or(0, |Region(number)| number / GROUP_SIZE);
+        let all = self.0.range(first_group..).flat_map(|(index, group)| {
+            let regions = (index * GROUP_SIZE..).map(Region);
+            regions.zip(group.iter())
+        });
+        all.filter(move |(other, keys)| {
+            region.is_none_or(|start| *other > start) && !keys.is_empty()
+        })
     }
 }
 
@@ -105,7 +115,7 @@ impl Backlog {
         let of_slots = || self.slots().map(|slot| (slot, table.entry(slot).unindexed_place()));
         let places = self.places.iter().flatten().copied();
         debug_assert!(of_slots().all(|(slot, place)| self.places[slot.index()] == place));
-        debug_assert_eq!(of_slots().filter_map(|it| it.1).count(), places.clone().count());
+        debug_assert_eq!(of_slots().filter_map(|(_, place)| place).count(), places.clone().count());
         places
     }
 
@@ -120,22 +130,26 @@ impl Backlog {
         entry.noted = Some(region.len() as u32);
         region.push(slot);
         self.len += 1;
-        self.fed(&entry.key, true, entry.indexed.is_some());
+        if entry.indexed.is_none() {
+            self.add_unknown(&entry.key);
+        }
     }
 
     /// Removes a key once its newest version is indexed or its index entry is deleted.
     pub(crate) fn settle(&mut self, table: &mut Table, slot: Slot) {
         let entry = table.entry_mut(slot);
-        let Some(place) = entry.noted.take() else { return };
-        self.fed(&entry.key, entry.indexed.is_some(), true);
+        let Some(position) = entry.noted.take() else { return };
+        if entry.indexed.is_none() {
+            self.remove_unknown(&entry.key);
+        }
         let region = Region::of(&entry.key);
         if self.cursor == Some(region) {
             self.rest.retain(|other| *other != slot);
         }
         let slots = self.regions.get_mut(region);
-        slots.swap_remove(place as usize);
-        if let Some(moved) = slots.get(place as usize) {
-            table.entry_mut(*moved).noted = Some(place);
+        slots.swap_remove(position as usize);
+        if let Some(moved) = slots.get(position as usize) {
+            table.entry_mut(*moved).noted = Some(position);
         }
         if slots.is_empty() {
             slots.shrink_to_fit();
@@ -144,17 +158,22 @@ impl Backlog {
     }
 
     /// Updates `unknown` when a key gains or loses its index entry. It can lose the entry even though it was rewritten meanwhile.
-    pub(crate) fn fed(&mut self, key: &RecordKey, knew: bool, knows: bool) {
-        let bytes = limits::KEY_BYTES.max(key.key.as_bytes().len() as u64);
-        match (knew, knows) {
-            (false, true) => {
-                (self.unknown, self.unknown_bytes) = (self.unknown - 1, self.unknown_bytes - bytes)
-            }
-            (true, false) => {
-                (self.unknown, self.unknown_bytes) = (self.unknown + 1, self.unknown_bytes + bytes)
-            }
+    pub(crate) fn fed(&mut self, key: &RecordKey, had_entry: bool, has_entry: bool) {
+        match (had_entry, has_entry) {
+            (false, true) => self.remove_unknown(key),
+            (true, false) => self.add_unknown(key),
             (false, false) | (true, true) => {}
         }
+    }
+
+    fn add_unknown(&mut self, key: &RecordKey) {
+        self.unknown += 1;
+        self.unknown_bytes += index_bytes(key);
+    }
+
+    fn remove_unknown(&mut self, key: &RecordKey) {
+        self.unknown -= 1;
+        self.unknown_bytes -= index_bytes(key);
     }
 
     /// Moves the sweep to the first key.
@@ -198,4 +217,9 @@ impl Backlog {
     pub(crate) fn clear(&mut self) {
         *self = Backlog::default();
     }
+}
+
+/// The estimated index memory of a key.
+fn index_bytes(key: &RecordKey) -> u64 {
+    limits::KEY_BYTES.max(key.key.as_bytes().len() as u64)
 }

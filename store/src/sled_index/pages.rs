@@ -18,8 +18,9 @@ pub(super) type Bound = SmallVec<[u8; 40]>;
 /// Approximate overhead per page: its slot in a group, and allocator metadata.
 const PAGE_OVERHEAD_BYTES: usize = 160;
 
+/// A page with its bound.
 #[derive(Debug, Default)]
-struct Kept {
+struct Entry {
     bound: Bound,
     page: Page,
     /// The page is unchanged since it was saved.
@@ -31,23 +32,29 @@ pub(super) struct Pages {
     /// The number of each group, ascending.
     numbers: Vec<u64>,
     /// No group is empty.
-    groups: Vec<Vec<Kept>>,
+    groups: Vec<Vec<Entry>>,
     /// The memory of all pages.
     bytes: usize,
-    room: Vec<u8>,
+    /// A buffer that [`Page::set`] reuses.
+    scratch: Vec<u8>,
 }
 
-/// The number of a key's group, monotonic in the key.
+/// The number of a key's group: its first eight bytes, padded with zeros. A higher key never has a lower number.
 fn number_of(key: &[u8]) -> u64 {
-    let (mut head, length) = ([0; 8], key.len().min(8));
+    let mut head = [0; 8];
+    let length = key.len().min(8);
     head[..length].copy_from_slice(&key[..length]);
     u64::from_be_bytes(head)
 }
 
 impl Pages {
     pub(super) fn new() -> Pages {
-        let (numbers, groups) = (vec![0], vec![vec![Kept::default()]]);
-        Pages { numbers, groups, bytes: PAGE_OVERHEAD_BYTES, room: Vec::new() }
+        Pages {
+            numbers: vec![0],
+            groups: vec![vec![Entry::default()]],
+            bytes: PAGE_OVERHEAD_BYTES,
+            scratch: Vec::new(),
+        }
     }
 
     fn group_of(&self, key: &[u8]) -> usize {
@@ -55,10 +62,18 @@ impl Pages {
         self.numbers.partition_point(|other| *other <= number) - 1
     }
 
-    /// The group and position of the last page whose bound is below `key`, or equal to it if `or_at` is set.
-    fn last_below(&self, key: &[u8], or_at: bool) -> (usize, usize) {
-        let is_below =
-            |kept: &Kept| if or_at { kept.bound[..] <= *key } else { kept.bound[..] < *key };
+    /// The group and position of the page that covers `key`.
+    fn locate(&self, key: &[u8]) -> (usize, usize) {
+        self.last_where(key, |entry| entry.bound[..] <= *key)
+    }
+
+    /// The group and position of the last page whose bound is below `key`.
+    fn last_below(&self, key: &[u8]) -> (usize, usize) {
+        self.last_where(key, |entry| entry.bound[..] < *key)
+    }
+
+    /// The group and position of the last page in `key`'s group that `is_below`, or else of the last page in the previous group.
+    fn last_where(&self, key: &[u8], is_below: impl Fn(&Entry) -> bool) -> (usize, usize) {
         let group = self.group_of(key);
         match self.groups[group].partition_point(is_below) {
             0 => (group - 1, self.groups[group - 1].len() - 1),
@@ -67,26 +82,30 @@ impl Pages {
     }
 
     /// Inserts a page after the page that covered its keys until now.
-    fn insert(&mut self, kept: Kept) {
-        self.bytes += kept.page.capacity() + PAGE_OVERHEAD_BYTES;
-        let ((group, at), number) = (self.last_below(&kept.bound, true), number_of(&kept.bound));
+    fn insert(&mut self, entry: Entry) {
+        self.bytes += entry.page.capacity() + PAGE_OVERHEAD_BYTES;
+        let (previous_group, previous_at) = self.locate(&entry.bound);
+        let number = number_of(&entry.bound);
         let (group, at) = match self.numbers.binary_search(&number) {
-            Ok(own) => (own, if own == group { at + 1 } else { 0 }),
-            Err(own) => {
-                self.numbers.insert(own, number);
-                self.groups.insert(own, Vec::new());
-                (own, 0)
+            Ok(group) if group == previous_group => (group, previous_at + 1),
+            Ok(group) => (group, 0),
+            Err(group) => {
+                self.numbers.insert(group, number);
+                self.groups.insert(group, Vec::new());
+                (group, 0)
             }
         };
         let pages = &mut self.groups[group];
         if pages.len() == pages.capacity() {
+            // Grow by an eighth instead of doubling, to save memory.
             pages.reserve_exact(pages.len() / 8 + 1);
         }
-        pages.insert(at, kept);
+        pages.insert(at, entry);
     }
 
     fn remove(&mut self, group: usize, at: usize) {
-        self.bytes -= self.groups[group].remove(at).page.capacity() + PAGE_OVERHEAD_BYTES;
+        let removed = self.groups[group].remove(at);
+        self.bytes -= removed.page.capacity() + PAGE_OVERHEAD_BYTES;
         if self.groups[group].is_empty() {
             self.numbers.remove(group);
             self.groups.remove(group);
@@ -95,11 +114,15 @@ impl Pages {
 
     /// Appends a saved page. Truncates the previous page at `bound`, because it may have been saved before the two were split.
     pub(super) fn push_saved(&mut self, bound: &[u8], page: Page) {
-        let saved = Kept { bound: bound.into(), page, is_saved: true };
+        let saved = Entry { bound: bound.into(), page, is_saved: true };
         if bound.is_empty() {
             return self.change(bound, |first| *first = saved);
         }
-        self.change(bound, |before| before.is_saved &= !before.page.cut(bound));
+        self.change(bound, |previous| {
+            if previous.page.cut(bound) {
+                previous.is_saved = false;
+            }
+        });
         self.insert(saved);
     }
 
@@ -110,7 +133,7 @@ impl Pages {
 
     /// The page whose range covers `key`.
     pub(super) fn page_of(&self, key: &[u8]) -> &Page {
-        let (group, at) = self.last_below(key, true);
+        let (group, at) = self.locate(key);
         &self.groups[group][at].page
     }
 
@@ -118,9 +141,9 @@ impl Pages {
     pub(super) fn get_all(&self, keys: &[Vec<u8>]) -> Vec<Option<&[u8]>> {
         let groups: Vec<_> = keys.iter().map(|key| &self.groups[self.group_of(key)]).collect();
         for group in groups {
-            // About the bounds that a binary search compares first.
-            for kept in group.iter().step_by(group.len().div_ceil(8)) {
-                black_box(kept.bound.len() + kept.page.len());
+            // Load up to eight evenly spaced entries into the CPU cache: roughly those that a binary search compares first.
+            for entry in group.iter().step_by(group.len().div_ceil(8)) {
+                black_box(entry.bound.len() + entry.page.len());
             }
         }
         let pages: Vec<_> = keys.iter().map(|key| self.page_of(key)).collect();
@@ -134,46 +157,51 @@ impl Pages {
 
     /// The bound of the page after the one that covers `key`.
     pub(super) fn bound_above(&self, key: &[u8]) -> Option<Bound> {
-        let (group, at) = self.last_below(key, true);
+        let (group, at) = self.locate(key);
         let above = self.groups[group].get(at + 1).or_else(|| self.groups.get(group + 1)?.first());
-        above.map(|kept| kept.bound.clone())
+        above.map(|entry| entry.bound.clone())
     }
 
-    fn change<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Kept) -> T) -> T {
-        let (group, at) = self.last_below(key, true);
-        let kept = &mut self.groups[group][at];
-        let before = kept.page.capacity();
-        let result = change(kept);
-        self.bytes = self.bytes - before + kept.page.capacity();
+    fn change<T>(&mut self, key: &[u8], change: impl FnOnce(&mut Entry) -> T) -> T {
+        let (group, at) = self.locate(key);
+        let entry = &mut self.groups[group][at];
+        let before = entry.page.capacity();
+        let result = change(entry);
+        self.bytes = self.bytes - before + entry.page.capacity();
         result
     }
 
-    /// Gives a key a value, or removes it if that is empty.
+    /// Sets a key's value, or removes the key if the value is empty.
     pub(super) fn set(&mut self, key: &[u8], value: &[u8]) {
-        let mut room = std::mem::take(&mut self.room);
-        let second = self.change(key, |kept| {
-            kept.page.set(key, value, &mut room);
-            kept.is_saved = false;
-            (kept.page.len() > PAGE_BYTES).then(|| kept.page.split())?
+        let mut scratch = std::mem::take(&mut self.scratch);
+        let upper_half = self.change(key, |entry| {
+            entry.page.set(key, value, &mut scratch);
+            entry.is_saved = false;
+            if entry.page.len() > PAGE_BYTES { entry.page.split() } else { None }
         });
-        self.room = room;
-        if let Some((bound, page)) = second {
-            self.insert(Kept { bound: bound[..].into(), page, is_saved: false });
+        self.scratch = scratch;
+        if let Some((bound, page)) = upper_half {
+            self.insert(Entry { bound: bound[..].into(), page, is_saved: false });
         }
     }
 
     /// Marks as saved the last page below `bound`, or the last of all. Returns its bound, its length and, if it was dirty, its bytes.
     pub(super) fn save_below(&mut self, bound: Option<&[u8]>) -> (Bound, usize, Option<Vec<u8>>) {
-        let last = self.groups.len() - 1;
-        let (group, at) = bound
-            .map_or((last, self.groups[last].len() - 1), |bound| self.last_below(bound, false));
-        let Kept { bound, page, is_saved } = &mut self.groups[group][at];
-        let unsaved = (!std::mem::replace(is_saved, true)).then(|| {
+        let last_group = self.groups.len() - 1;
+        let (group, at) = match bound {
+            Some(bound) => self.last_below(bound),
+            None => (last_group, self.groups[last_group].len() - 1),
+        };
+        let Entry { bound, page, is_saved } = &mut self.groups[group][at];
+        let was_dirty = !*is_saved;
+        *is_saved = true;
+        let unsaved = was_dirty.then(|| {
             let mut bytes = Vec::new();
             page.write(&mut bytes);
             bytes
         });
-        let (bound, length) = (bound.clone(), page.len());
+        let bound = bound.clone();
+        let length = page.len();
         if length == 0 && !bound.is_empty() {
             self.remove(group, at);
         }

@@ -27,6 +27,7 @@ const HEAD_BYTES: usize = 7;
 
 /// The common prefix of a partition's index keys.
 pub(super) fn prefix(class: ClassId, partition: PartitionId) -> Vec<u8> {
+    // The prefix ends before the bucket, so any bucket and key will do.
     let bucket = BucketName::from_bytes(Bytes::from_static(b"b")).expect("a letter is a name");
     let key = Key::new(Bytes::from_static(&[0])).expect("one byte is a key");
     let any = RecordKey { space: Space::Owned, class, partition, bucket, key };
@@ -84,7 +85,7 @@ impl Lowest {
 pub(crate) fn page<I: Index>(
     index: &I,
     range: &ContentsRange,
-    by: &LeafKey,
+    leaf_key: &LeafKey,
     overlay: &[ContentsOverlay],
 ) -> Result<ContentsPage, IndexError> {
     let mut lowest = Lowest { range: *range, keys: BTreeMap::new() };
@@ -94,8 +95,8 @@ pub(crate) fn page<I: Index>(
         }
     }
     visit(index, range.class, range.partition, &mut |key, entry| {
-        let is_known = overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        if !is_known && !entry.is_removed() {
+        let is_in_overlay = overlay.binary_search_by(|newer| (*newer.key).cmp(key)).is_ok();
+        if !is_in_overlay && !entry.is_removed() {
             lowest.add(key, || entry.digest);
         }
     })?;
@@ -104,7 +105,7 @@ pub(crate) fn page<I: Index>(
     for (hash, (key, digest)) in lowest.keys.into_iter().take(range.limit as usize) {
         let key =
             RecordKey::from_index_bytes(&Bytes::from(key)).map_err(|_| IndexError::Damaged)?;
-        let tag = digest.map(|digest| by.term(hash, digest, range.class).tag());
+        let tag = digest.map(|digest| leaf_key.term(hash, digest, range.class).tag());
         keys.push(ContentsKey { hash, key, tag });
     }
     Ok(ContentsPage { keys, more })
@@ -129,20 +130,21 @@ pub(crate) fn tombstones<I: Index>(
             lowest.pop_last();
         }
     };
-    for known in overlay {
-        match known.expires_at_ms {
-            _ if known.is_spent => add(&known.key, known.digest),
-            Some(at_ms) => next_expiry_ms = next_expiry_ms.min(at_ms),
-            None => {}
+    for newer in overlay {
+        if newer.is_spent {
+            add(&newer.key, newer.digest);
+        } else if let Some(at_ms) = newer.expires_at_ms {
+            next_expiry_ms = next_expiry_ms.min(at_ms);
         }
     }
     visit(index, class, partition, &mut |key, entry| {
-        let is_known = overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        if is_known || entry.is_removed() {
+        let is_in_overlay = overlay.binary_search_by(|newer| (*newer.key).cmp(key)).is_ok();
+        if is_in_overlay || entry.is_removed() {
             return;
         }
         if entry.holds_nothing() || entry.has_expired(expired_by_ms) {
-            add(key, entry.expires_at_ms.and(entry.set_digest));
+            let expired = if entry.expires_at_ms.is_some() { entry.set_digest } else { None };
+            add(key, expired);
         } else if let Some(at_ms) = entry.expires_at_ms {
             next_expiry_ms = next_expiry_ms.min(at_ms);
         }
@@ -151,7 +153,9 @@ pub(crate) fn tombstones<I: Index>(
     let mut page = TombstonePage { next, ..TombstonePage::default() };
     for (key, expired) in lowest.into_values().take(limit as usize) {
         let key = RecordKey::from_index_bytes(&key.into()).map_err(|_| IndexError::Damaged)?;
-        page.expired.extend(expired.map(|digest| (key.clone(), digest)));
+        if let Some(digest) = expired {
+            page.expired.insert(key.clone(), digest);
+        }
         page.keys.push(key);
     }
     Ok((page, next_expiry_ms))
@@ -170,6 +174,37 @@ impl Stored<'_> {
             Stored::Log(entry) => Some(entry),
         }
     }
+
+    /// The digest of the version set, if it is known without reading the log.
+    fn digest(&self) -> Option<SetDigest> {
+        match self {
+            Stored::Overlay(record) => Some(record.set.digest()),
+            Stored::Log(entry) => entry.set_digest,
+        }
+    }
+
+    /// Whether the record must be read from the log even if only its digest is wanted.
+    fn needs_verifying(&self, verify_through: u64) -> bool {
+        self.entry().is_some_and(|entry| entry.sequence <= verify_through)
+    }
+
+    /// The record's approximate size.
+    fn bytes(&self) -> usize {
+        match self {
+            Stored::Overlay(record) => record.set.encoded().len(),
+            Stored::Log(entry) => entry.location.length as usize,
+        }
+    }
+}
+
+/// A listed record that must be read.
+struct PendingRead<'a> {
+    key: RecordKey,
+    stored: &'a Stored<'a>,
+    /// Its digest, if the record is read only to verify it.
+    unverified: Option<SetDigest>,
+    /// Its digest is known, and shows that the peer lacks the record.
+    is_lacking: bool,
 }
 
 /// The lowest keys of a range.
@@ -204,47 +239,54 @@ impl<F: Files, I: Index> Reader<F, I> {
             Fetch::Lacking(held) => !held.contains(key, digest),
         };
         let Listing { names, records, more } = self.list(range, overlay)?;
-        let (mut page, mut reads) = (RecordsPage::default(), Vec::new());
+        let mut page = RecordsPage::default();
+        let mut reads = Vec::new();
         page.digests.reserve(records.len());
         for (place, (name, stored)) in records.iter().enumerate() {
             let name = names.slice(name.clone());
             let parse = || RecordKey::from_index_bytes(&name).map_err(|_| ReadError::IndexDamaged);
             let key = parse()?;
-            let (known, is_trusted, bytes) = match stored {
-                Stored::Overlay(it) => (Some(it.set.digest()), true, it.set.encoded().len()),
-                Stored::Log(it) => {
-                    (it.set_digest, it.sequence > verify_through, it.location.length as usize)
-                }
-            };
-            match known.filter(|digest| !is_fetched(&key, *digest)) {
-                Some(digest) if is_trusted => {
-                    page.digests.push(RecordDigest { key, digest, bytes });
-                }
-                unverified => {
-                    reads.push((key, stored, unverified, known.is_some() && unverified.is_none()));
-                    page.read_bytes += bytes;
-                }
+            let digest = stored.digest();
+            let bytes = stored.bytes();
+            let is_lacking = digest.is_some_and(|digest| is_fetched(&key, digest));
+            if let Some(digest) = digest
+                && !is_lacking
+                && !stored.needs_verifying(verify_through)
+            {
+                page.digests.push(RecordDigest { key, digest, bytes });
+            } else {
+                let unverified = if is_lacking { None } else { digest };
+                reads.push(PendingRead { key, stored, unverified, is_lacking });
+                page.read_bytes += bytes;
             }
             let is_last = place + 1 == records.len();
-            if is_last && more || !is_last && page.read_bytes >= limits::RECORDS_BYTES {
+            let has_next_page =
+                if is_last { more } else { page.read_bytes >= limits::RECORDS_BYTES };
+            if has_next_page {
                 page.through = Some(parse().map(|last| (last.bucket, last.key))?);
                 break;
             }
         }
-        let entries: Vec<_> = reads.iter().map(|(_, stored, ..)| stored.entry()).collect();
+        let entries: Vec<_> = reads.iter().map(|read| read.stored.entry()).collect();
         let payloads = self.cached_payloads(&entries);
-        for ((key, stored, unverified, is_lacking), payload) in reads.into_iter().zip(payloads) {
+        for (read, payload) in reads.into_iter().zip(payloads) {
+            let PendingRead { key, stored, unverified, is_lacking } = read;
             if let (Some(digest), Some(payload)) = (unverified, &payload) {
                 page.digests.push(RecordDigest { key, digest, bytes: payload.len() });
                 continue;
             }
             let cached = payload.and_then(|it| Record::decode(it).ok()).filter(|it| it.key == key);
-            match cached.map_or_else(|| self.set_of(&key, stored), |it| Ok(Some(it.set))) {
+            let loaded = match cached {
+                Some(record) => Ok(Some(record.set)),
+                None => self.set_of(&key, stored),
+            };
+            match loaded {
                 Ok(Some(set)) if is_lacking || is_fetched(&key, set.digest()) => {
                     page.records.push((key, set));
                 }
                 Ok(Some(set)) => {
-                    let (digest, bytes) = (set.digest(), set.encoded().len());
+                    let digest = set.digest();
+                    let bytes = set.encoded().len();
                     page.digests.push(RecordDigest { key, digest, bytes });
                 }
                 Ok(None) => {}
@@ -265,14 +307,12 @@ impl<F: Files, I: Index> Reader<F, I> {
         for Fingerprinting { range, verify_through, overlay } in ahead {
             let most = limits::FINGERPRINTED_KEYS - page.fingerprinted;
             hashed.clear();
-            let mut is_known = true;
+            let mut has_all_digests = true;
             let more = self.visit_range(&range, &overlay, most, |key, stored| {
-                let digest = match stored {
-                    Stored::Overlay(it) => Some(it.set.digest()),
-                    Stored::Log(it) => it.set_digest.filter(|_| it.sequence > verify_through),
-                };
+                let digest =
+                    if stored.needs_verifying(verify_through) { None } else { stored.digest() };
                 page.fingerprinted += 1;
-                is_known &= digest.is_some();
+                has_all_digests &= digest.is_some();
                 hashed.extend_from_slice(&(key.len() as u32).to_be_bytes());
                 hashed.extend_from_slice(key);
                 hashed.extend_from_slice(&digest.map_or([0; 16], |it| it.0));
@@ -280,7 +320,11 @@ impl<F: Files, I: Index> Reader<F, I> {
             if more {
                 break;
             }
-            let hash = blake3::hash(&hashed).as_bytes().first_chunk().copied().filter(|_| is_known);
+            let hash = if has_all_digests {
+                blake3::hash(&hashed).as_bytes().first_chunk().copied()
+            } else {
+                None
+            };
             page.fingerprints.push(hash.map(|hash| Sum(u128::from_be_bytes(hash))));
         }
         Ok(page)
@@ -296,11 +340,12 @@ impl<F: Files, I: Index> Reader<F, I> {
             .collect();
         sorted.sort_unstable_by_key(|(location, ..)| *location);
         let end = |at: Location| at.offset.saturating_add(at.length);
-        let touch = |left: Location, right: Location| {
+        let are_adjacent = |left: Location, right: Location| {
             left.segment == right.segment && end(left) == right.offset
         };
-        for run in sorted.chunk_by_mut(|left, right| touch(left.0, right.0)) {
-            let (first, last) = (run[0].0, run[run.len() - 1].0);
+        for run in sorted.chunk_by_mut(|left, right| are_adjacent(left.0, right.0)) {
+            let (first, ..) = run[0];
+            let (last, ..) = run[run.len() - 1];
             let Some(handle) = self.handles.get(first.segment) else { continue };
             let mut bytes = vec![0; (end(last) - first.offset) as usize];
             if !handle.file.read_at_once(first.offset.into(), &mut bytes) {
@@ -349,7 +394,8 @@ impl<F: Files, I: Index> Reader<F, I> {
         range: &RecordsRange,
         overlay: &'a [ContentsOverlay],
     ) -> Result<Listing<'a>, ReadError> {
-        let (mut names, mut records) = (Vec::new(), Vec::with_capacity(limits::RECORDS_KEYS / 2));
+        let mut names = Vec::new();
+        let mut records = Vec::with_capacity(limits::RECORDS_KEYS / 2);
         let more = self.visit_range(range, overlay, limits::RECORDS_KEYS, |key, stored| {
             records.push((names.len()..names.len() + key.len(), stored));
             names.extend_from_slice(key);
@@ -396,6 +442,7 @@ impl<F: Files, I: Index> Reader<F, I> {
             add(key, (!entry.is_removed()).then_some(Stored::Log(*entry)))
         });
         scanned.map_err(|_| ReadError::IndexDamaged)?;
+        // Visit the overlay keys that the scan has not reached.
         let _ = overlay.try_for_each(|(key, record)| add(key, record.map(Stored::Overlay)));
         Ok(count > most)
     }

@@ -45,8 +45,12 @@ impl Engine {
     /// Starts a search if one is due and this node has the lowest reachable id.
     pub(crate) fn start_upload_cleanup(&mut self, now: Now) {
         let every_ms = self.abandoned.every_ms;
+        if every_ms == 0 {
+            return;
+        }
         let first_ns = now.after_ms(limits::ABANDONED_FIRST_MS);
-        if every_ms == 0 || now.mono_ns < *self.abandoned.next_ns.get_or_insert(first_ns) {
+        let due_ns = *self.abandoned.next_ns.get_or_insert(first_ns);
+        if now.mono_ns < due_ns {
             return;
         }
         self.abandoned.next_ns = Some(now.after_ms(every_ms));
@@ -77,7 +81,7 @@ struct Search {
     /// A stack of pending requests: one listing per bucket, and the aborts for the last page.
     requests: Vec<Request>,
     /// The listing request in flight.
-    asked: Option<List>,
+    listing: Option<List>,
     /// Uploads of at least this age are aborted.
     age_ms: u64,
 }
@@ -88,7 +92,7 @@ impl Search {
             let list = List::new(bucket.clone(), RequestOptions::new(OperationId(0)));
             Request::Uploads(List { partial: true, ..list })
         };
-        Search { requests: buckets.map(page).collect(), asked: None, age_ms }
+        Search { requests: buckets.map(page).collect(), listing: None, age_ms }
     }
 
     fn proceed(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -100,7 +104,7 @@ impl Search {
             return Progress::Waiting;
         }
         if let Some(request) = self.requests.pop() {
-            self.asked = match &request {
+            self.listing = match &request {
                 Request::Uploads(list) => Some(list.clone()),
                 _ => None,
             };
@@ -111,15 +115,15 @@ impl Search {
     }
 
     /// Queues the aborts for a page's old uploads, ahead of the request for the next page.
-    fn take(&mut self, turn: &Turn<'_>, list: List, page: Uploads) {
+    fn queue_aborts(&mut self, turn: &Turn<'_>, list: List, page: Uploads) {
         let ignores_age = Planted::SearchIgnoresAge.is_armed(turn.planted);
-        let old_ms =
+        let cutoff_ms =
             if ignores_age { u64::MAX } else { turn.now.wall_ms.saturating_sub(self.age_ms) };
         let bucket = list.bucket.clone();
         if let Some(after) = page.next {
             self.requests.push(Request::Uploads(List { after: Some(after), ..list }));
         }
-        let old = page.uploads.into_iter().filter(|open| open.begun_ms <= old_ms);
+        let old = page.uploads.into_iter().filter(|open| open.begun_ms <= cutoff_ms);
         self.requests.extend(old.map(|open| abort(turn, &bucket, open)));
     }
 }
@@ -130,8 +134,10 @@ pub(super) fn abort(
     bucket: &BucketName,
     OpenUpload { key, upload, .. }: OpenUpload,
 ) -> Request {
-    let id = OperationId(u128::from(turn.token.0 ^ upload.0) << 64);
-    let options = RequestOptions::new(id.at(turn.now.wall_ms.saturating_mul(1_000)));
+    let high_bits = turn.token.0 ^ upload.0;
+    let now_us = turn.now.wall_ms.saturating_mul(1_000);
+    let id = OperationId(u128::from(high_bits) << 64).at(now_us);
+    let options = RequestOptions::new(id);
     Request::AbortUpload(UploadRequest { bucket: bucket.clone(), key, upload, options })
 }
 
@@ -143,8 +149,8 @@ impl Machine for Search {
 
     /// A listing or abort that fails is left to the next search.
     fn on_response(&mut self, turn: &mut Turn<'_>, _index: usize, response: Response) -> Progress {
-        if let (Some(list), Response::Uploads(page)) = (self.asked.take(), response) {
-            self.take(turn, list, page);
+        if let (Some(list), Response::Uploads(page)) = (self.listing.take(), response) {
+            self.queue_aborts(turn, list, page);
         }
         self.proceed(turn)
     }

@@ -18,17 +18,18 @@ pub(crate) struct KeySession {
     session: Session,
     key: KeyHash,
     /// Until when the reply waits for owners beyond the quorum.
-    patience_ns: Option<u64>,
+    wait_until_ns: Option<u64>,
 }
 
 impl KeySession {
     pub(crate) fn new(session: Session, key: KeyHash) -> KeySession {
-        KeySession { session, key, patience_ns: None }
+        KeySession { session, key, wait_until_ns: None }
     }
 
     /// Whether the token has room for this many versions of the key.
     pub(crate) fn has_room(&self, versions: usize) -> bool {
-        self.session.has_room(versions.saturating_sub(self.session.of(self.key).count()))
+        let already_listed = self.session.of(self.key).count();
+        self.session.has_room(versions.saturating_sub(already_listed))
     }
 
     /// Whether at least one owner must reply, because the token omits versions that all owners hold.
@@ -44,7 +45,7 @@ impl KeySession {
     /// Whether the reply should keep waiting for the remaining owners. The first call starts the wait, and the timer is set to its end.
     pub(crate) fn lingers(&mut self, turn: &mut Turn<'_>, deadline_ns: u64) -> bool {
         let until_ns = turn.now.after_ms(limits::SESSION_PATIENCE_MS);
-        let until_ns = *self.patience_ns.get_or_insert(until_ns);
+        let until_ns = *self.wait_until_ns.get_or_insert(until_ns);
         let lingers = turn.now.mono_ns < until_ns && until_ns < deadline_ns;
         if lingers {
             turn.wake_at(until_ns);
@@ -66,7 +67,7 @@ impl KeySession {
         is_everywhere: bool,
     ) {
         if is_everywhere || Planted::SessionForgetsEarly.is_armed(turn.planted) {
-            self.forget(|dot| set.clock().covers(dot));
+            self.forget(|listed| set.clock().covers(listed));
             self.session.settle();
         } else {
             self.session.add(self.key, &[dot]);
@@ -76,9 +77,9 @@ impl KeySession {
     /// Records a read. The token lists its versions unless every owner has them, or all later reads are strict and will find them.
     pub(crate) fn read(&mut self, merged: Option<&EncodedSet>, is_everywhere: bool, strict: bool) {
         self.forget(|_| true);
-        let is_met = is_everywhere || strict && self.session.is_strict();
+        let later_reads_find_it = is_everywhere || (strict && self.session.is_strict());
         match merged {
-            Some(merged) if !is_met => self.session.add(self.key, &merged.tips()),
+            Some(merged) if !later_reads_find_it => self.session.add(self.key, &merged.tips()),
             Some(_) => self.session.settle(),
             None => {}
         }

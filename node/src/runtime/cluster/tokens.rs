@@ -21,7 +21,7 @@ fn id_of(fact: &Fact) -> Option<TokenId> {
     Some(TokenId(u64::from_be_bytes(fact.key.name[..].try_into().ok()?)))
 }
 
-/// Decodes a revocation entry.
+/// Decodes a revocation entry. If its body is unreadable, the revocation has the time and revision 0.
 pub(super) fn revocation_of(fact: &Fact) -> Option<(TokenId, TokenRevocation)> {
     let unreadable = TokenRevocation { revoked_at_ms: 0, revision: 0 };
     Some((id_of(fact)?, codec::decode(fact.body.clone()).unwrap_or(unreadable)))
@@ -45,7 +45,7 @@ pub(crate) fn gossiped_tokens(facts: &FactSet) -> TokenTable {
     }
 }
 
-/// A request that only a current node answers, for use as a read barrier.
+/// A request for use as a read barrier: a node answers it only once its view of the catalog is up to date.
 pub(crate) fn barrier_request() -> Request {
     Request::BucketShow(BucketRequest { name: DEFAULT_BUCKET.parse().expect("a bucket name") })
 }
@@ -64,7 +64,8 @@ impl Cluster {
         if has_scope {
             self.view.knows(Features::OBJECTS)?;
         }
-        if check_token(create, &self.view.tokens)?.is_some() {
+        let exists_already = check_token(create, &self.view.tokens)?.is_some();
+        if exists_already {
             return Ok(());
         }
         check_count(LimitKind::Tokens, self.view.tokens.entries.len() + 1, GOSSIPED_TOKENS)?;

@@ -12,16 +12,18 @@ use crate::bulk::Bulk;
 const LOGGED_AFTER_MS: u64 = 5_000;
 
 #[derive(Default)]
-pub(crate) struct FragmentCounts(Mutex<Logged>);
+pub(crate) struct FragmentCounts(Mutex<Shared>);
 
+/// The state that the bulk thread and the driver share.
 #[derive(Default)]
-struct Logged {
+struct Shared {
     latest: Option<LargeValues>,
     /// When to warn about values at risk, in monotonic nanoseconds. `None` if there are none.
-    due_ns: Option<u64>,
+    warn_at_ns: Option<u64>,
     has_warned: bool,
-    /// How often the driver has reported lost records to the bulk machine, and how many of these reports `latest` reflects.
+    /// How often the driver has reported lost records to the bulk machine.
     losses_reported: u64,
+    /// How many of these reports `latest` reflects.
     losses_handled: u64,
 }
 
@@ -40,18 +42,26 @@ pub(crate) struct LargeValues {
 impl FragmentCounts {
     /// Stores the bulk machine's current status, and logs any change.
     pub(crate) fn set(&self, bulk: &Bulk, now: Now) {
-        let (status, damaged) = (bulk.status(), bulk.damaged_fragments());
-        let (has_fragments, is_ready) = (bulk.has_its_fragments(), bulk.is_ready());
-        let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let before =
-            logged.latest.replace(LargeValues { status, has_fragments, is_ready, damaged });
-        logged.losses_handled = bulk.record_losses();
-        let (values, lost) = (status.at_risk.known, status.lost.known);
-        logged.due_ns =
-            (values > 0).then(|| logged.due_ns.unwrap_or(now.after_ms(LOGGED_AFTER_MS)));
-        let warns = logged.due_ns.is_some_and(|due_ns| due_ns <= now.mono_ns);
-        let has_warned = std::mem::replace(&mut logged.has_warned, warns);
-        drop(logged);
+        let latest = LargeValues {
+            status: bulk.status(),
+            damaged: bulk.damaged_fragments(),
+            has_fragments: bulk.has_its_fragments(),
+            is_ready: bulk.is_ready(),
+        };
+        let damaged = latest.damaged;
+        let at_risk = latest.status.at_risk.known;
+        let lost = latest.status.lost.known;
+        let mut shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = shared.latest.replace(latest);
+        shared.losses_handled = bulk.record_losses();
+        if at_risk == 0 {
+            shared.warn_at_ns = None;
+        } else if shared.warn_at_ns.is_none() {
+            shared.warn_at_ns = Some(now.after_ms(LOGGED_AFTER_MS));
+        }
+        let warns = shared.warn_at_ns.is_some_and(|at_ns| at_ns <= now.mono_ns);
+        let has_warned = std::mem::replace(&mut shared.has_warned, warns);
+        drop(shared);
         if damaged > before.map_or(0, |before| before.damaged) {
             tracing::warn!(damaged, "a fragment of a large value is damaged or missing");
         }
@@ -63,7 +73,7 @@ impl FragmentCounts {
         }
         match (has_warned, warns) {
             (false, true) => tracing::warn!(
-                values,
+                values = at_risk,
                 "large values are below full redundancy; kv repair ls lists them"
             ),
             (true, false) => {
@@ -81,15 +91,16 @@ impl FragmentCounts {
     /// The latest state, with bytes estimated from the mean fragment size.
     pub(crate) fn get(&self, mean_bytes: u64) -> LargeValues {
         let status = LargeValueStatus { is_starting: true, ..LargeValueStatus::default() };
-        let logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut latest = logged.latest.unwrap_or(LargeValues {
+        let shared = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = shared.latest.unwrap_or(LargeValues {
             status,
             has_fragments: false,
             is_ready: false,
             damaged: 0,
         });
-        if logged.losses_handled < logged.losses_reported {
-            (latest.is_ready, latest.status.is_starting) = (false, true);
+        if shared.losses_handled < shared.losses_reported {
+            latest.is_ready = false;
+            latest.status.is_starting = true;
         }
         latest.status.bytes = latest.status.fragments.saturating_mul(mean_bytes);
         latest
@@ -104,7 +115,7 @@ impl FragmentCounts {
             is_ready: true,
             damaged: 0,
         };
-        FragmentCounts(Mutex::new(Logged { latest: Some(latest), ..Logged::default() }))
+        FragmentCounts(Mutex::new(Shared { latest: Some(latest), ..Shared::default() }))
     }
 }
 

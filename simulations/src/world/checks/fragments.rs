@@ -24,6 +24,9 @@ pub(crate) const FINISHED: u64 = 2;
 /// Nodes that are down or rebuilding, and so cannot report their records. Each entry is `(node, process run, store run if rebuilding)`.
 pub(crate) type Unable = BTreeSet<(u16, u32, Option<Run>)>;
 
+/// Corruption flips a bit below this offset, which is within a fragment file's header or its first piece.
+const CORRUPTIBLE_BYTES: u64 = 13_000;
+
 /// A fragment's name in plain numbers.
 pub(crate) const fn plain(name: &FragmentName) -> Fragment {
     Fragment { upload: name.upload.0, part: name.part.0, index: name.index }
@@ -40,6 +43,7 @@ impl World {
         self.report(checked, Some(number), None);
     }
 
+    /// Whether a node has failed permanently or has left the cluster. Its fragments then do not count.
     pub(crate) fn is_written_off(&self, number: u16) -> bool {
         self.budget.failed.contains(&number) || self.is_gone(&self.view.epoch, number)
     }
@@ -85,7 +89,9 @@ impl World {
             }
             _ if self.is_written_off(number) => {}
             FragmentDone::Shared(names) => {
-                names.iter().for_each(|name| self.fragments.share(number, plain(name)));
+                for name in names {
+                    self.fragments.share(number, plain(name));
+                }
             }
             FragmentDone::Failed(FragmentError::Full) => self.reached.mark(Rare::FragmentRefused),
             _ => {}
@@ -172,25 +178,27 @@ impl World {
         }
         let epoch = self.epoch_of(number).clone();
         for layout in std::iter::once(&epoch.layout).chain(epoch.target()) {
-            let (owners, left) =
-                (self.preference_list(layout, key).0, self.remaining_owners(&epoch, layout, key));
-            let known_by =
-                left.iter().filter(|owner| self.holds_replacement(number, **owner, key, version));
-            let row = (owners.len(), left.len());
-            let checked = p17_fragment_gc::check_replaced(upload, known_by.count(), row);
+            let (owners, _) = self.preference_list(layout, key);
+            let remaining = self.remaining_owners(&epoch, layout, key);
+            let has_replacement =
+                |owner: &&u16| self.holds_replacement(number, **owner, key, version);
+            let known_by = remaining.iter().filter(has_replacement).count();
+            let checked =
+                p17_fragment_gc::check_replaced(upload, known_by, (owners.len(), remaining.len()));
             self.report(checked, Some(number), Some(key));
         }
     }
 
     /// The owners and fallbacks of an upload's key, in this node's epoch, that are down or rebuilding.
     pub(crate) fn unable(&self, number: u16, upload: Actor) -> Unable {
-        let known = self.transfers.known.get(&upload).into_iter();
+        let Some(known) = self.transfers.known.get(&upload) else { return Unable::new() };
         let unable = |other: u16| {
             let node = &self.nodes[usize::from(other)];
             let shard = node.process.as_ref().map(|process| &process.shard);
-            shard.is_none_or(Shard::is_rebuilding).then(|| (other, node.run, shard.map(Shard::run)))
+            let is_unable = shard.is_none_or(Shard::is_rebuilding);
+            is_unable.then(|| (other, node.run, shard.map(Shard::run)))
         };
-        known.flat_map(|known| self.known_by(number, known.key)).filter_map(unable).collect()
+        self.known_by(number, known.key).into_iter().filter_map(unable).collect()
     }
 
     /// Checks a node's conclusion that all nodes agree on an upload, or that none knows it. `then` lists the nodes that were unavailable
@@ -198,7 +206,8 @@ impl World {
     pub(crate) fn check_unanimous(&mut self, number: u16, upload: Actor, then: &Unable) {
         let checked = p17_fragment_gc::check_resting(upload.0, self.epoch_of(number).is_resting());
         self.report(checked, Some(number), None);
-        let throughout = self.unable(number, upload).intersection(then).next().map(|it| it.0);
+        let now = self.unable(number, upload);
+        let throughout = now.intersection(then).next().map(|(node, ..)| *node);
         self.report(p17_fragment_gc::check_unanimous(upload.0, throughout), Some(number), None);
     }
 
@@ -206,16 +215,19 @@ impl World {
     /// or while `observer` has yet to notice a broken connection or a new epoch.
     fn holds_replacement(&self, observer: u16, owner: u16, key: u16, version: usize) -> bool {
         let oracle = &self.oracle[usize::from(key)];
-        let is_behind = self.epoch_of(observer).number < self.view.epoch.number
-            || self.holders.is_rotten(owner, key);
-        let mut held = match is_behind || self.peer_views.is_behind(&self.network, observer, owner)
-        {
+        let counts_lost_writes = self.epoch_of(observer).number < self.view.epoch.number
+            || self.holders.is_rotten(owner, key)
+            || self.peer_views.is_behind(&self.network, observer, owner);
+        let mut held = match counts_lost_writes {
             true => self.holders.ever(owner, key),
             false => self.holders.now(owner, key),
         };
-        self.recovered.get(&(owner, key)).inspect(|found| held.union_with(found));
-        held.iter().any(|later| oracle.versions()[later].past.contains(version))
-            || !oracle.is_undeleted(version) && held.contains(version)
+        if let Some(recovered) = self.recovered.get(&(owner, key)) {
+            held.union_with(recovered);
+        }
+        let holds_successor =
+            held.iter().any(|later| oracle.versions()[later].past.contains(version));
+        holds_successor || (!oracle.is_undeleted(version) && held.contains(version))
     }
 
     /// Records that a node durably holds a record with these open uploads.
@@ -259,7 +271,7 @@ impl World {
             || self.fragments.can_spare(number, fragment.of())
     }
 
-    /// Flips a bit of one of a node's fragments, within the fault budget.
+    /// Flips a bit of one of a node's fragments, within the fault budget. `place` selects the fragment and the bit.
     pub(crate) fn rot_fragment(&mut self, number: u16, place: u32) {
         let held: Vec<Fragment> = self.fragments.of(number).collect();
         let Some(fragment) = held.get(place as usize % held.len().max(1)).copied() else { return };
@@ -272,8 +284,9 @@ impl World {
         let Fragment { upload, part, index } = fragment;
         let name = FragmentName { key, upload: Actor(upload), part: PartId(part), index };
         let files = fragments_of(&self.nodes[usize::from(number)].files);
-        // The offset falls within the file's header or its first piece.
-        if files.flip(&name.to_string(), u64::from(place >> 8) % 13_000, 1 << (place % 8)) {
+        let offset = u64::from(place >> 8) % CORRUPTIBLE_BYTES;
+        let mask = 1 << (place % 8);
+        if files.flip(&name.to_string(), offset, mask) {
             self.fragments.rot(number, fragment);
             self.check_survival();
             self.reached.mark(Rare::FragmentRotted);

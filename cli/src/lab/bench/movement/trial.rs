@@ -87,18 +87,22 @@ pub(super) async fn measure(
     let mut trial = Trial { cluster, bench, options, fragments: 0, output };
     trial.put_large().await?;
     let receivers = trial.receivers().await?;
-    let before = trial.calm(rate).await?;
+    let before = trial.measure_baseline(rate).await?;
     let client = trial.connect(0).await?;
-    let change = trial.change(&receivers);
+    let change = trial.change_options(&receivers);
     let (planned_seconds, missed) = match &change {
-        Some(change) => (trial.operate(&format!("plan {change}")).await?["seconds"].as_f64(), 0),
+        Some(change) => {
+            let plan = trial.run_cluster_command(&format!("plan {change}")).await?;
+            (plan["seconds"].as_f64(), 0)
+        }
         None => (None, trial.outage(&client, *rate).await?),
     };
 
     let mut cpu = Counter::begin("process_cpu_seconds_total", &client, &trial.running()?).await?;
-    let (running, begun) = (trial.begin(*rate), Instant::now());
+    let running = trial.begin_load(*rate);
+    let begun = Instant::now();
     let client = if let Some(change) = &change {
-        trial.operate(&format!("commit {change} --yes")).await?;
+        trial.run_cluster_command(&format!("commit {change} --yes")).await?;
         client
     } else {
         trial.start(VICTIM).await?;
@@ -106,18 +110,16 @@ pub(super) async fn measure(
     };
     let times = trial.wait(&client, receivers.start, begun, &mut cpu).await?;
     let nodes = trial.running()?;
-    let (during, nodes_cpu_seconds) = tokio::join!(stop(running), cpu.sample(&client, &nodes));
+    let (during, nodes_cpu_seconds) = tokio::join!(stop_load(running), cpu.sample(&client, &nodes));
 
     trial.verify_large().await?;
-    let (during, verified) = (during?, trial.verify(receivers).await?);
-    let keys = options.keys.count();
+    let during = during?;
+    let verified = trial.verify(receivers).await?;
     let records = match options.event {
         Event::CatchUp => missed,
-        _ => verified * keys / keys.clamp(1, MAX_KEYS),
+        _ => extrapolate(verified, options.keys.count()),
     };
-    let bytes = records * (trial.bench.keys.name(0).len() + trial.bench.value.len()) as u64;
-    // Each of three nodes holds two of six fragments, of which four equal the value in size.
-    let bytes = bytes + options.large * (LARGE_MIB << 20) / 2;
+    let bytes = trial.moved_bytes(records);
     let plain_copy_seconds = trial.plain_copy(bytes).await?;
     Ok(Measured {
         records,
@@ -132,6 +134,12 @@ pub(super) async fn measure(
     })
 }
 
+/// Scales the number of records verified in a sample of at most [`MAX_KEYS`] keys up to all `keys`.
+fn extrapolate(verified: u64, keys: u64) -> u64 {
+    let sampled = keys.clamp(1, MAX_KEYS);
+    verified * keys / sampled
+}
+
 /// Up to `most` evenly spaced numbers of a range.
 fn spread(numbers: Range<u64>, most: u64) -> impl Iterator<Item = u64> {
     let all = numbers.end - numbers.start;
@@ -140,7 +148,7 @@ fn spread(numbers: Range<u64>, most: u64) -> impl Iterator<Item = u64> {
 }
 
 /// Ends the load, if there is one. Fails if it was told that an existing key does not exist.
-async fn stop(running: Option<Running>) -> Outcome<Option<Phase>> {
+async fn stop_load(running: Option<Running>) -> Outcome<Option<Phase>> {
     let Some(mut running) = running else { return Ok(None) };
     running.cut_short();
     let phase = running.finish().await;
@@ -180,6 +188,14 @@ impl Trial<'_> {
         nodes.map(|node| id_of(self.cluster, node)).collect()
     }
 
+    /// The size of this many records, plus that of one node's fragments.
+    fn moved_bytes(&self, records: u64) -> u64 {
+        let record_bytes = (self.bench.keys.name(0).len() + self.bench.value.len()) as u64;
+        // Each of three nodes holds two of a value's six fragments, and a fragment is a quarter of the value's size.
+        let fragment_bytes = self.options.large * (LARGE_MIB << 20) / 2;
+        records * record_bytes + fragment_bytes
+    }
+
     async fn start(&mut self, node: usize) -> Outcome<()> {
         self.cluster.start(node)?;
         wait_until_ready(self.cluster, &[node]).await
@@ -195,7 +211,8 @@ impl Trial<'_> {
         };
         for node in first..first + count {
             let member = (format!("n{}", node + 1), Zone::default(), Weight::default());
-            invite(self.cluster, member, process::free(1)?[0], None)?;
+            let port_base = process::free(1)?[0];
+            invite(self.cluster, member, port_base, None)?;
             self.cluster.start(node)?;
             wait_until_ready(self.cluster, &self.cluster.present()).await?;
         }
@@ -239,8 +256,9 @@ impl Trial<'_> {
         Load { rate, in_flight: self.options.in_flight.into(), within: self.bench.deadline }
     }
 
-    /// Measures the normal load, after the peak if the rate depends on it. Without load, it lets the nodes finish indexing.
-    async fn calm(&self, rate: &mut Option<u64>) -> Outcome<Option<Phase>> {
+    /// Measures the load before the event. If `--part` has yet to set `rate`, first measures the peak throughput. Without load, only waits,
+    /// so that the nodes finish indexing.
+    async fn measure_baseline(&self, rate: &mut Option<u64>) -> Outcome<Option<Phase>> {
         let time = self.options.calm;
         let phase = |name, rate| {
             alone(name, &self.bench, self.load(rate), WARMUP.min(time / 2), time, self.output)
@@ -262,37 +280,41 @@ impl Trial<'_> {
         step.end("");
     }
 
-    /// Starts the load, if there is one. It runs until [`stop`].
-    fn begin(&self, rate: Option<u64>) -> Option<Running> {
-        let (load, longest) = (self.load(Some(rate?)), self.options.away + self.options.patience);
+    /// Starts the load, if there is one. It runs until [`stop_load`].
+    fn begin_load(&self, rate: Option<u64>) -> Option<Running> {
+        let load = self.load(Some(rate?));
+        let longest = self.options.away + self.options.patience;
         Some(Running::begin(&self.bench, load, load.earliest(), Duration::ZERO, longest))
     }
 
     /// The options of `kv cluster plan` and `commit`, if the event changes the layout.
-    fn change(&self, receivers: &Range<usize>) -> Option<String> {
-        let option = |node| match self.options.event {
-            Event::Replace => Some(format!("--replace {}={}", self.name(VICTIM), self.name(node))),
-            Event::Join => Some(format!("--join {}", self.name(node))),
-            Event::Rebuild | Event::CatchUp => None,
-        };
-        Some(receivers.clone().map(option).collect::<Option<Vec<_>>>()?.join(" "))
+    fn change_options(&self, receivers: &Range<usize>) -> Option<String> {
+        let mut options = Vec::new();
+        for node in receivers.clone() {
+            options.push(match self.options.event {
+                Event::Replace => format!("--replace {}={}", self.name(VICTIM), self.name(node)),
+                Event::Join => format!("--join {}", self.name(node)),
+                Event::Rebuild | Event::CatchUp => return None,
+            });
+        }
+        Some(options.join(" "))
     }
 
     /// Runs `kv cluster WORDS` with the nodes' binary, so that each release makes its own plan.
-    async fn operate(&self, words: &str) -> Outcome<Value> {
+    async fn run_cluster_command(&self, words: &str) -> Outcome<Value> {
         let failed =
             |why: String| Failure::unavailable(format!("kv cluster {words} failed: {why}"));
         let timeout_ms = self.options.timeout.as_millis();
         let mut command =
             self.cluster.command(&format!("{words} --json --timeout {timeout_ms}ms"))?;
         let ended = command.output().await.map_err(|error| failed(error.to_string()))?;
-        let document =
-            serde_json::from_slice(&ended.stdout).ok().filter(|_| ended.status.success());
-        document.ok_or_else(|| {
-            failed(
-                String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).trim().to_owned(),
-            )
-        })
+        if ended.status.success()
+            && let Ok(document) = serde_json::from_slice::<Value>(&ended.stdout)
+        {
+            return Ok(document);
+        }
+        let printed = [ended.stdout, ended.stderr].concat();
+        Err(failed(String::from_utf8_lossy(&printed).trim().to_owned()))
     }
 
     /// The numbers of the watched keys of a catch-up. The load never reads them, so only background work can deliver them.
@@ -300,9 +322,11 @@ impl Trial<'_> {
         spread(self.missed(), KEYS_WATCHED)
     }
 
+    /// The numbers of the keys that are written while the node is down. Empty unless the event is a catch-up.
     fn missed(&self) -> Range<u64> {
         let first = self.options.keys.count();
-        first..first + if self.options.event == Event::CatchUp { self.options.missed } else { 0 }
+        let count = if self.options.event == Event::CatchUp { self.options.missed } else { 0 };
+        first..first + count
     }
 
     /// Kills the node, and returns the number of writes that it has missed by the end of the outage.
@@ -311,17 +335,18 @@ impl Trial<'_> {
         self.cluster.kill(VICTIM).await?;
         let others = self.running()?;
         let mut missed = Counter::begin("kvorum_writes_left_behind_total", client, &others).await?;
-        let running = self.begin(rate);
+        let running = self.begin_load(rate);
         self.pause(&format!("{} is down", self.name(VICTIM)), self.options.away).await;
         let mut writes = missed.sample(client, &others).await as u64;
         if self.options.event == Event::Rebuild {
             wipe(&self.cluster.directory().join(self.name(VICTIM)))?;
         } else {
             load(&self.bench, self.missed(), Loading::Batches { w: None }, self.output).await?;
-            writes += owned(&self.bench, client, id_of(self.cluster, VICTIM)?, self.missed()).len()
-                as u64;
+            let victim = id_of(self.cluster, VICTIM)?;
+            writes += owned(&self.bench, client, victim, self.missed()).len() as u64;
         }
-        stop(running).await.map(|_| writes)
+        stop_load(running).await?;
+        Ok(writes)
     }
 
     /// Waits until the data has moved, and samples `cpu` meanwhile.
@@ -333,7 +358,8 @@ impl Trial<'_> {
         cpu: &mut Counter,
     ) -> Outcome<Times> {
         let step = Step::measured(self.output, "moving the data", PARTS);
-        let (node, nodes) = (id_of(self.cluster, receiver)?, self.running()?);
+        let node = id_of(self.cluster, receiver)?;
+        let nodes = self.running()?;
         let watched = owned(&self.bench, client, node, self.watched());
         let watch = Watch { client, node, begun, step: &step };
         let moved = async {
@@ -352,7 +378,7 @@ impl Trial<'_> {
         let times = tokio::select! {
             times = moved => times,
             () = sampling => return Err(Failure::unavailable("the data did not move within --patience")),
-            failure = crash(self.cluster) => return Err(failure),
+            failure = wait_for_crash(self.cluster) => return Err(failure),
         };
         step.end(&format!("copied after {:.1} s", times.copy_seconds));
         Ok(times)
@@ -368,7 +394,9 @@ impl Trial<'_> {
             if self.cluster.pid(node).is_none() {
                 self.start(node).await?;
             }
-            let (client, bench, name) = (self.connect(node).await?, &self.bench, self.name(node));
+            let client = self.connect(node).await?;
+            let bench = &self.bench;
+            let name = self.name(node);
             let numbers = spread(0..self.options.keys.count(), MAX_KEYS).chain(self.watched());
             let keys = owned(bench, &client, id_of(self.cluster, node)?, numbers);
             let step =
@@ -391,14 +419,16 @@ impl Trial<'_> {
 
     /// The time to send this many bytes into synced files on the nodes' disk, in seconds.
     async fn plain_copy(&self, bytes: u64) -> Outcome<Option<f64>> {
-        let Some(plain) = self.site().plain_copy().await?.filter(|_| bytes > 0) else {
+        let Some(plain) = self.site().plain_copy().await? else { return Ok(None) };
+        if bytes == 0 {
             return Ok(None);
-        };
+        }
         let mut file = vec![0_u8; bytes.min(FILE_BYTES) as usize];
         rand::fill(&mut file[..]);
-        let (file, files) = (Bytes::from(file), bytes.div_ceil(FILE_BYTES));
-        let (step, begun) =
-            (Step::begin(self.output, "storing a plain copy", files), Instant::now());
+        let file = Bytes::from(file);
+        let files = bytes.div_ceil(FILE_BYTES);
+        let step = Step::begin(self.output, "storing a plain copy", files);
+        let begun = Instant::now();
         for number in 0..files {
             let length = FILE_BYTES.min(bytes - number * FILE_BYTES) as usize;
             plain.clone().put(number, file.slice(..length)).await?;
@@ -410,7 +440,7 @@ impl Trial<'_> {
 }
 
 /// Waits until a node exits without having left the cluster.
-async fn crash(cluster: &mut LocalCluster) -> Failure {
+async fn wait_for_crash(cluster: &mut LocalCluster) -> Failure {
     loop {
         let (node, _) = cluster.next_exit().await;
         if !cluster.is_gone(node) {

@@ -27,18 +27,28 @@ pub(super) const SLOT: u32 = u32::MAX;
 pub(super) enum Asked {
     Repair {
         /// The values that the repair must report, unless they are replaced meanwhile.
-        owed: Vec<Actor>,
-        /// For each upload of the key: its count of gained fragments, and its least complete part.
-        stored: BTreeMap<Actor, (u64, PartCount)>,
+        expected: Vec<Actor>,
+        /// The state of each upload of the key when the repair was sent.
+        stored: BTreeMap<Actor, StoredBefore>,
     },
     AtRisk {
         node: u16,
+        /// The node's count of status changes and failed disk jobs when the request was sent.
         disturbances: u64,
     },
     Uploads,
     Discard {
         is_value: bool,
     },
+}
+
+/// The fragments of an upload before a repair.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredBefore {
+    /// A counter that changes whenever a node gains a fragment of the upload.
+    gains: u64,
+    /// The part that lacks the most fragments.
+    weakest_part: PartCount,
 }
 
 impl World {
@@ -48,7 +58,8 @@ impl World {
             return;
         }
         self.log(Some(node), Some(key), || format!("an operator runs {kind:?}"));
-        let (bucket, name) = (self.bucket.clone(), self.keys[usize::from(key)].clone());
+        let bucket = self.bucket.clone();
+        let name = self.keys[usize::from(key)].clone();
         let options = RequestOptions::new(OperationId(0));
         match kind {
             InspectionKind::RepairValues => {
@@ -68,9 +79,12 @@ impl World {
             }
             InspectionKind::DiscardParts => {
                 for (upload, is_value) in self.discardable(key) {
-                    let (bucket, key, options) = (bucket.clone(), name.clone(), options.clone());
-                    let request =
-                        Request::DiscardParts(UploadRequest { bucket, key, upload, options });
+                    let request = Request::DiscardParts(UploadRequest {
+                        bucket: bucket.clone(),
+                        key: name.clone(),
+                        upload,
+                        options: options.clone(),
+                    });
                     self.send_inspection(node, request, Asked::Discard { is_value });
                 }
             }
@@ -79,13 +93,15 @@ impl World {
     }
 
     fn send_inspection(&mut self, node: u16, request: Request, asked: Asked) {
-        let request_id = u64::from(SLOT) << 32 | self.transfers.inspections.len() as u64;
+        let number = self.transfers.inspections.len() as u64;
+        let request_id = (u64::from(SLOT) << 32) | number;
         self.transfers.inspections.push(asked);
         self.ask_node(node, TRANSFERS, request_id, request);
     }
 
     fn uploads_of(&self, key: u16) -> Vec<Actor> {
-        self.transfers.known.iter().filter(|(_, it)| it.key == key).map(|(it, _)| *it).collect()
+        let of_key = self.transfers.known.iter().filter(|(_, known)| known.key == key);
+        of_key.map(|(upload, _)| *upload).collect()
     }
 
     /// Whether an upload is a live value, sibling or older version.
@@ -107,7 +123,7 @@ impl World {
     }
 
     fn before_repair(&self, key: u16) -> Asked {
-        let is_owed = |upload: &Actor| match self.value_of_upload(upload.0) {
+        let is_expected = |upload: &Actor| match self.value_of_upload(upload.0) {
             Some((_, version)) => {
                 let write = self.oracle[usize::from(key)].versions()[version].write;
                 self.acked_by_owners[usize::from(key)].contains(write as usize)
@@ -116,11 +132,12 @@ impl World {
             None => self.is_live_value(*upload),
         };
         let stored = |upload: Actor| {
-            let count = self.fewest_fragments(upload, Count::Believed)?;
-            Some((upload, (self.fragments.gains(upload.0), count)))
+            let weakest_part = self.fewest_fragments(upload, Count::Believed)?;
+            let gains = self.fragments.gains(upload.0);
+            Some((upload, StoredBefore { gains, weakest_part }))
         };
         Asked::Repair {
-            owed: self.uploads_of(key).into_iter().filter(is_owed).collect(),
+            expected: self.uploads_of(key).into_iter().filter(is_expected).collect(),
             stored: self.uploads_of(key).into_iter().filter_map(stored).collect(),
         }
     }
@@ -136,9 +153,9 @@ impl World {
         let values = self.uploads_of(key).into_iter().filter(is_everywhere);
         let mut uploads: Vec<(Actor, bool)> = values.map(|upload| (upload, true)).collect();
         if let Some((upload, _)) = self.transfers.broken.remove(&key) {
-            let is_its = |it: &&super::Transfer| it.upload == Some(upload);
-            let may_finish = self.transfers.all.iter().filter(is_its).any(|it| it.uncertain);
-            if let Some(known) = self.transfers.known.get_mut(&upload).filter(|_| !may_finish) {
+            let mut of_upload = self.transfers.all.iter().filter(|it| it.upload == Some(upload));
+            let may_finish = of_upload.any(|transfer| transfer.uncertain);
+            if !may_finish && let Some(known) = self.transfers.known.get_mut(&upload) {
                 known.is_discarded = true;
                 uploads.push((upload, false));
             }
@@ -162,10 +179,10 @@ impl World {
     pub(super) fn check_inspection(&mut self, number: u32, response: &Response) {
         self.log(None, None, || format!("an operator receives {response:?}"));
         match (self.transfers.inspections[number as usize].clone(), response) {
-            (Asked::Repair { owed, stored }, Response::Repair(done)) => {
-                done.large
-                    .iter()
-                    .for_each(|values| self.check_repaired_values(values, &owed, &stored));
+            (Asked::Repair { expected, stored }, Response::Repair(done)) => {
+                if let Some(values) = &done.large {
+                    self.check_repaired_values(values, &expected, &stored);
+                }
             }
             (Asked::AtRisk { node, disturbances }, Response::AtRisk(page)) => {
                 self.check_at_risk(node, disturbances, page);
@@ -175,7 +192,8 @@ impl World {
                 let is_open = |(upload, known): &(&Actor, &super::Known)| {
                     !known.is_aborted && self.value_of_upload(upload.0).is_none()
                 };
-                let open = self.transfers.known.iter().filter(is_open).map(|it| it.0.0).collect();
+                let open = self.transfers.known.iter().filter(is_open);
+                let open = open.map(|(upload, _)| upload.0).collect();
                 self.reached.mark(Rare::OldUploadsAborted);
                 let checked = large_values::check_open_uploads(&listed, &open, page.next.is_none());
                 self.report(checked, None, None);
@@ -191,10 +209,10 @@ impl World {
     fn check_repaired_values(
         &mut self,
         values: &[RepairedValue],
-        owed: &[Actor],
-        stored: &BTreeMap<Actor, (u64, PartCount)>,
+        expected: &[Actor],
+        stored: &BTreeMap<Actor, StoredBefore>,
     ) {
-        for upload in owed.iter().filter(|it| self.is_live_value(**it)).collect::<Vec<_>>() {
+        for upload in expected.iter().filter(|it| self.is_live_value(**it)).collect::<Vec<_>>() {
             let is_reported = values.iter().any(|value| value.dot.actor == *upload);
             self.report(large_values::check_repaired(upload.0, is_reported), None, None);
         }
@@ -206,11 +224,12 @@ impl World {
             let is_lost = *unreadable > 0 && silent.is_empty();
             let checked = large_values::check_lost(upload.0, is_lost, self.is_live_value(upload));
             self.report(checked, None, None);
-            if let Some((gains, count)) = stored.get(&upload)
-                && *gains == self.fragments.gains(upload.0)
+            if let Some(before) = stored.get(&upload)
+                && before.gains == self.fragments.gains(upload.0)
                 && *lacking == 0
             {
-                self.report(large_values::check_complete(upload.0, *count), None, None);
+                let checked = large_values::check_complete(upload.0, before.weakest_part);
+                self.report(checked, None, None);
             }
         }
     }
