@@ -12,7 +12,7 @@ use kvorum_client::{Client, Config, ConnectError, Endpoint, OpenError, TopologyE
 use kvorum_protocol::{CertificateFault, RequestError};
 use tokio::time::timeout;
 
-use crate::connect::find::{Environment, Found, Origin, find};
+use crate::connect::find::{ClusterAccess, Environment, Origin, find};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -43,7 +43,7 @@ pub(crate) async fn find_and_connect(
     options: &ConnectionArguments,
     output: Output,
     adjust: impl Fn(Config) -> Config,
-) -> Outcome<(Found, Client)> {
+) -> Outcome<(ClusterAccess, Client)> {
     connect_in(Environment::read(), options, output, adjust).await
 }
 
@@ -53,10 +53,11 @@ pub(crate) async fn connect_in(
     options: &ConnectionArguments,
     output: Output,
     adjust: impl Fn(Config) -> Config,
-) -> Outcome<(Found, Client)> {
+) -> Outcome<(ClusterAccess, Client)> {
     let mut found = find(options, &environment)?;
-    let open =
-        |found: &Found| timeout(options.timeout, Client::connect(adjust(config(found, options))));
+    let open = |found: &ClusterAccess| {
+        timeout(options.timeout, Client::connect(adjust(config(found, options))))
+    };
     let mut opened = open(&found).await;
     if let Ok(Err(OpenError::NoNode(causes))) = &opened
         && let Some(secured) = found.secured(causes)
@@ -64,7 +65,7 @@ pub(crate) async fn connect_in(
         let again =
             find(&ConnectionArguments { endpoints: secured, ..options.clone() }, &environment)?;
         if again.token.is_some() {
-            found = Found { origin: found.origin, ..again };
+            found = ClusterAccess { origin: found.origin, ..again };
             opened = open(&found).await;
         }
     }
@@ -133,7 +134,7 @@ fn rejected(causes: &[(Endpoint, ConnectError)]) -> Option<Failure> {
     })
 }
 
-fn config(found: &Found, options: &ConnectionArguments) -> Config {
+fn config(found: &ClusterAccess, options: &ConnectionArguments) -> Config {
     let mut config = Config::new(found.endpoints.clone()).deadline(options.timeout);
     if let Some(identity) = &found.identity {
         config = config.identity(identity.clone());
@@ -163,7 +164,7 @@ fn is_unavailable(error: &OpenError) -> bool {
 }
 
 /// The failure when no node answered.
-fn nobody_answers(found: &Found, causes: &[(Endpoint, String)]) -> Failure {
+fn nobody_answers(found: &ClusterAccess, causes: &[(Endpoint, String)]) -> Failure {
     let mut failure = Failure::unavailable(format!("no node answers (tried {})", found.origin));
     for (endpoint, cause) in causes.iter().take(5) {
         failure = failure.advise(format!("{endpoint}: {cause}"));

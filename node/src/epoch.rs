@@ -26,7 +26,7 @@ use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::ChangePhase;
 use kvorum_ring::{Layout, NodeId};
 
-pub use found::{Found, StoreIds};
+pub use found::{EpochFileState, StoreIds};
 pub use kept::{Accepted, Ballot, Decree, Kept, Vote, Walked};
 
 /// The low bits of an epoch's number count within its generation (lineage).

@@ -89,11 +89,11 @@ pub struct Swarm {
     options: SwarmOptions,
     next: AtomicU64,
     stopped: AtomicBool,
-    found: Mutex<Found>,
+    found: Mutex<Totals>,
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct Totals {
     progress: SwarmProgress,
     twins: u64,
     explained: u64,
@@ -115,7 +115,7 @@ impl Swarm {
         })
     }
 
-    fn found(&self) -> MutexGuard<'_, Found> {
+    fn found(&self) -> MutexGuard<'_, Totals> {
         self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

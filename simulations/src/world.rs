@@ -58,7 +58,7 @@ use checks::replies::Reply;
 use checks::responses::Told;
 use checks::sources::Owed;
 use checks::transitions::Transitions;
-use checks::watch::Watch;
+use checks::watch::WatchChecks;
 use machines::detectors::{Absence, PeerViews};
 use machines::epochs::Epochs;
 use machines::node::{Node, PlannedDeath};
@@ -293,7 +293,7 @@ pub(crate) struct World {
     /// Whether a record was corrupted on its disk.
     has_rotted: bool,
     hardware: Hardware,
-    watch: Watch,
+    watch: WatchChecks,
     watcher: Option<actors::watcher::Watcher>,
     trace: Trace,
     reached: Reached,
@@ -381,7 +381,7 @@ impl World {
             copies: BTreeMap::new(),
             has_rotted: false,
             hardware: Hardware::new(&plan),
-            watch: Watch::default(),
+            watch: WatchChecks::default(),
             watcher: actors::watcher::Watcher::of(&plan),
             trace: Trace::new(text),
             reached: Reached::default(),

@@ -124,7 +124,9 @@ fn every_command_has_a_manual_page() {
     let mut command = kv::command(home.path());
     command.arg("man").arg(&pages);
     kv::run(command, b"").expect(0);
-    for (page, text) in [("kv.1", "Exit codes"), ("kv-put.1", "Store a value"), ("kv-backup-prune.1", "keep")] {
+    for (page, text) in
+        [("kv.1", "Exit codes"), ("kv-put.1", "Store a value"), ("kv-backup-prune.1", "keep")]
+    {
         assert!(std::fs::read_to_string(pages.join(page)).expect(page).contains(text), "{page}");
     }
     let mut command = kv::command(home.path());

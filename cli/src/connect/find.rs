@@ -98,7 +98,7 @@ impl std::fmt::Display for Origin {
 
 /// The endpoints, and the credentials for them.
 #[derive(Debug, Clone)]
-pub(crate) struct Found {
+pub(crate) struct ClusterAccess {
     /// All endpoints to try.
     pub(crate) endpoints: Vec<Endpoint>,
     /// The endpoints that the source lists explicitly.
@@ -112,7 +112,7 @@ pub(crate) struct Found {
     pub(crate) config: Option<PathBuf>,
 }
 
-impl Found {
+impl ClusterAccess {
     /// The `HOST:PORT` endpoints that demanded a token, to retry over TLS. The config file's token requires a verified certificate.
     pub(super) fn secured(&self, causes: &[(Endpoint, ConnectError)]) -> Option<Vec<Endpoint>> {
         let wants_token = |(endpoint, cause): &&(Endpoint, ConnectError)| {
@@ -139,7 +139,10 @@ impl Found {
 ///
 /// # Errors
 /// A usage failure when a file cannot be read or `KVORUM_ENDPOINTS` is invalid.
-pub(crate) fn find(options: &ConnectionArguments, environment: &Environment) -> Outcome<Found> {
+pub(crate) fn find(
+    options: &ConnectionArguments,
+    environment: &Environment,
+) -> Outcome<ClusterAccess> {
     let config = match (&options.config, environment.default_config()) {
         (Some(path), _) => Some(ClientConfig::read(path)?),
         (None, Some(path)) if path.is_file() => Some(ClientConfig::read(&path)?),
@@ -190,7 +193,7 @@ pub(crate) fn find(options: &ConnectionArguments, environment: &Environment) -> 
         Some(config) => (Some(config.path), config.identity),
         None => (None, None),
     };
-    Ok(Found { endpoints, named, members, origin, identity, token, cluster, config })
+    Ok(ClusterAccess { endpoints, named, members, origin, identity, token, cluster, config })
 }
 
 fn over_tls(endpoint: &Endpoint) -> Endpoint {
@@ -251,7 +254,7 @@ pub(super) mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    use super::{Environment, Found, Origin, find};
+    use super::{ClusterAccess, Environment, Origin, find};
     use crate::terminal::args::ConnectionArguments;
     use crate::terminal::exit_code::ExitCode;
 
@@ -261,7 +264,7 @@ pub(super) mod tests {
         ConnectionArguments { endpoints, config: None, token_file: None, timeout }
     }
 
-    fn texts(found: &Found) -> Vec<String> {
+    fn texts(found: &ClusterAccess) -> Vec<String> {
         found.endpoints.iter().map(ToString::to_string).collect()
     }
 

@@ -78,7 +78,7 @@ pub(crate) struct Doubts {
 }
 
 /// The values that a read has found in the target.
-struct Found {
+struct TargetValues {
     values: Vec<Value>,
     context: Option<Context>,
 }
@@ -157,7 +157,7 @@ impl<'a> KeyWrite<'a> {
     /// `keep` falls back to the bucket's R if that read fails.
     ///
     /// An import must work with nodes that know no `GetState`.
-    async fn read(&self, existing: Existing) -> Outcome<Found> {
+    async fn read(&self, existing: Existing) -> Outcome<TargetValues> {
         let request = || {
             self.bucket.get_stored(self.key.to_bytes()).any_size().deadline(self.policy().deadline)
         };
@@ -172,7 +172,7 @@ impl<'a> KeyWrite<'a> {
         };
         let answer = read.map_err(|error| self.failed(&error))?.answer;
         let versions = Vec::from_iter(answer.values.into_iter().map(KeyVersion::unversioned));
-        Ok(Found { values: self.target.found(self.key, &versions), context: answer.context })
+        Ok(TargetValues { values: self.target.found(self.key, &versions), context: answer.context })
     }
 
     /// Merges a CRDT state or a timestamped value into the key. Returns false if it has expired.

@@ -154,7 +154,7 @@ pub(crate) async fn run(verb: ConflictsVerb, output: Output) -> Outcome<ExitCode
 
 /// The conflicts found, and whether the list is incomplete.
 #[derive(Default)]
-struct Found {
+struct ConflictList {
     keys: Vec<(BucketName, ListItem)>,
     uncovered: usize,
     more: bool,
@@ -166,7 +166,7 @@ async fn list(options: &ConflictsArguments, output: Output) -> Outcome<ExitCode>
         Some(bucket) => vec![bucket.clone()],
         None => keeping_siblings(&client).await?,
     };
-    let mut found = Found::default();
+    let mut found = ConflictList::default();
     for bucket in buckets {
         gather(&client, &bucket, options, &mut found).await?;
     }
@@ -187,7 +187,7 @@ async fn gather(
     client: &Client,
     name: &BucketName,
     options: &ConflictsArguments,
-    found: &mut Found,
+    found: &mut ConflictList,
 ) -> Outcome<()> {
     let bucket = client.bucket_named(name.clone());
     let prefix: Bytes = options.prefix.clone().into_vec().into();
@@ -209,7 +209,7 @@ async fn gather(
     Ok(())
 }
 
-fn print(found: &Found, output: Output) -> Outcome<()> {
+fn print(found: &ConflictList, output: Output) -> Outcome<()> {
     if output.is_json() {
         let keys: Vec<Value> = found.keys.iter().map(conflict_json).collect();
         return output.json(&json!({

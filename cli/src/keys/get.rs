@@ -161,7 +161,7 @@ pub(crate) async fn run(options: &GetArguments, output: Output) -> Outcome<ExitC
         remark(&client, &read, output);
         let revision = client.topology().is_consensus(name).then(|| read.revision());
         revision.inspect(|revision| output.detail(|| format!("revision {revision}")));
-        Ok(Found { key, bucket: name, read, revision })
+        Ok(KeyReply { key, bucket: name, read, revision })
     };
     if let [key] = &keys[..] {
         let read = match options.revision {
@@ -367,7 +367,7 @@ impl Delivery<'_> {
 }
 
 /// A key and the reply to its read.
-struct Found<'a> {
+struct KeyReply<'a> {
     key: &'a Key,
     bucket: &'a BucketName,
     read: Reply<GetDone>,
@@ -415,10 +415,10 @@ fn choose(values: &[GetValue], selection: Selection) -> Chosen<'_> {
     }
 }
 
-impl Found<'_> {
+impl KeyReply<'_> {
     /// The reply as JSON: the selected value, or all siblings if no single one is selected.
     fn document(&self, selection: Selection) -> Value {
-        let Found { key, read, .. } = self;
+        let KeyReply { key, read, .. } = self;
         let mut document = key_json(key);
         let context = read.context.as_ref().map(ToString::to_string);
         let answered =

@@ -95,7 +95,7 @@ const CONCURRENCY: usize = 16;
 
 /// The uploads found, and whether the list is incomplete.
 #[derive(Default)]
-struct Found {
+struct UploadList {
     uploads: Vec<(OpenUpload, Option<UploadedParts>)>,
     uncovered: usize,
     more: bool,
@@ -105,7 +105,7 @@ async fn list(options: &UploadsArguments, output: Output) -> Outcome<ExitCode> {
     let client = connect(&options.connection, output).await?;
     let bucket = client.bucket_named(options.bucket.clone());
     let prefix: Bytes = options.prefix.clone().into_vec().into();
-    let (mut found, mut pages) = (Found::default(), Pages::new());
+    let (mut found, mut pages) = (UploadList::default(), Pages::new());
     while pages.has_more() {
         let left = (options.limit as usize).saturating_sub(found.uploads.len());
         if left == 0 {
@@ -147,8 +147,8 @@ fn bytes_of(parts: &UploadedParts) -> u64 {
     parts.parts.iter().map(|part| u64::from(part.part.length)).sum()
 }
 
-fn print(options: &UploadsArguments, found: &Found, output: Output) -> Outcome<()> {
-    let Found { uploads, uncovered, more } = found;
+fn print(options: &UploadsArguments, found: &UploadList, output: Output) -> Outcome<()> {
+    let UploadList { uploads, uncovered, more } = found;
     if output.is_json() {
         let uploads: Vec<Value> = uploads.iter().map(upload_json).collect();
         return output.json(&json!({

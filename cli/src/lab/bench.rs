@@ -16,6 +16,7 @@ mod large;
 mod movement;
 mod overload;
 mod plain_copy;
+mod read_back;
 mod recorder;
 mod report;
 mod run;

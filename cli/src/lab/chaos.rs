@@ -34,7 +34,7 @@ use crate::lab::answer::run::{Named, Run, Stage};
 use crate::lab::answer::{Answer, check_writable, conclude};
 use crate::lab::chaos::director::Director;
 use crate::lab::chaos::state::{RunState, Setup};
-use crate::lab::chaos::watch::Watch;
+use crate::lab::chaos::watch::ReplicaMonitor;
 use crate::lab::local::ready::end_of;
 use crate::lab::sim::runner::refused;
 use crate::lab::sim::scenario::{FIRST_SEED, find};
@@ -177,7 +177,7 @@ async fn run_stages(
     };
     create_bucket(&connect().await?, state).await?;
     let (client, mut watch) =
-        (connect().await?, Watch::new(connect().await?, state, director.ids()));
+        (connect().await?, ReplicaMonitor::new(connect().await?, state, director.ids()));
     step.reach_saying(0, "loading keys".to_owned());
     load::fill(&client, state, &script.loading).await?;
     watch.settle().await?;

@@ -11,7 +11,7 @@ use crate::epoch::{Epoch, Kept};
 
 /// The state of the epoch file at startup.
 #[derive(Debug)]
-pub enum Found {
+pub enum EpochFileState {
     /// There has never been a file.
     Nothing,
     /// The file existed, but is missing or damaged.
@@ -34,12 +34,12 @@ pub struct StoreIds {
     pub unused: u128,
 }
 
-impl Found {
+impl EpochFileState {
     /// The saved epoch.
     pub fn epoch(&self) -> Option<&Arc<Epoch>> {
         match self {
-            Found::Kept { kept, .. } => Some(&kept.epoch),
-            Found::Nothing | Found::Lost => None,
+            EpochFileState::Kept { kept, .. } => Some(&kept.epoch),
+            EpochFileState::Nothing | EpochFileState::Lost => None,
         }
     }
 
@@ -53,14 +53,18 @@ impl Found {
         planted: Option<Planted>,
     ) -> Kept {
         let (catalog, is_catalog_unconfirmed) = match self {
-            Found::Nothing => return Kept { catalog: given, ..Kept::new(ids.in_use, epoch) },
-            Found::Kept { store, kept } if store == ids.in_use => return *kept,
-            Found::Kept { kept, .. } if Planted::LostLogKeepsId.is_armed(planted) => return *kept,
-            Found::Kept { kept, .. } => (kept.catalog, kept.is_catalog_unconfirmed),
-            Found::Lost if Planted::LostVotesKeepId.is_armed(planted) => {
+            EpochFileState::Nothing => {
+                return Kept { catalog: given, ..Kept::new(ids.in_use, epoch) };
+            }
+            EpochFileState::Kept { store, kept } if store == ids.in_use => return *kept,
+            EpochFileState::Kept { kept, .. } if Planted::LostLogKeepsId.is_armed(planted) => {
+                return *kept;
+            }
+            EpochFileState::Kept { kept, .. } => (kept.catalog, kept.is_catalog_unconfirmed),
+            EpochFileState::Lost if Planted::LostVotesKeepId.is_armed(planted) => {
                 return Kept::new(ids.in_use, epoch);
             }
-            Found::Lost => (given, !Planted::OlderCatalogTrusted.is_armed(planted)),
+            EpochFileState::Lost => (given, !Planted::OlderCatalogTrusted.is_armed(planted)),
         };
         // A restored store may have voted before, so its own id is not safe either.
         Kept { lacks: true, catalog, is_catalog_unconfirmed, ..Kept::new(ids.unused, epoch) }

@@ -12,7 +12,7 @@ use quinn::Endpoint;
 
 use crate::catalog::Catalog;
 use crate::config::Config;
-use crate::epoch::{Epoch, Found, Kept, StoreIds};
+use crate::epoch::{Epoch, EpochFileState, Kept, StoreIds};
 use crate::identity::{parse_context_keys, write_private};
 use crate::runtime::cluster::{Cluster, Marks, own_member, saved_layout};
 use crate::runtime::error::{JoinError, RunError};
@@ -27,7 +27,7 @@ pub(crate) struct Known {
     pub(crate) context_keys: ContextKeys,
     facts: FactSet,
     marks: Marks,
-    found: Found,
+    found: EpochFileState,
     /// The epoch received by joining at this start, if it is above 0.
     given: Option<Arc<Epoch>>,
     /// The catalog received with that epoch.
@@ -85,13 +85,13 @@ impl Known {
         store: u128,
     ) -> Result<(Cluster, Kept), RunError> {
         let Known { context_keys, facts, marks: saved_marks, found, given, given_catalog } = self;
-        let has_forgotten = matches!(found, Found::Lost);
+        let has_forgotten = matches!(found, EpochFileState::Lost);
         let epoch = found.epoch().or(given.as_ref()).cloned();
         let marks = match &epoch {
             Some(epoch) => saved_marks.with(epoch),
             None => Marks { has_kept: has_forgotten, ..saved_marks },
         };
-        let is_unsaved = matches!(found, Found::Nothing) && given.is_some();
+        let is_unsaved = matches!(found, EpochFileState::Nothing) && given.is_some();
         let cluster = Cluster::resume(config, (facts, marks), context_keys, epoch);
         let mut cluster = cluster.map_err(RunError::derive)?;
         let ids = StoreIds { in_use: store, unused: rand::random() };

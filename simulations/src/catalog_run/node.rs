@@ -9,7 +9,7 @@ use kvorum_node::engine::planted::Planted;
 use kvorum_node::engine::{
     ClusterView, Effect, Engine, EngineOptions, Input, MemberView, Now, Shrink,
 };
-use kvorum_node::epoch::{Epoch, Found, Kept, StoreIds};
+use kvorum_node::epoch::{Epoch, EpochFileState, Kept, StoreIds};
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::ContextKeys;
 use kvorum_protocol::codec::{decode, encode};
@@ -202,11 +202,15 @@ impl Node {
         self.accepted.clear();
     }
 
-    fn find_epoch_file(&self) -> Found {
+    fn find_epoch_file(&self) -> EpochFileState {
         match &self.kept {
-            Some(kept) => Found::Kept { store: self.kept_for, kept: Box::new(Kept::clone(kept)) },
-            None if self.has_had_file || self.has_had_catalog && !self.has_started => Found::Lost,
-            None => Found::Nothing,
+            Some(kept) => {
+                EpochFileState::Kept { store: self.kept_for, kept: Box::new(Kept::clone(kept)) }
+            }
+            None if self.has_had_file || self.has_had_catalog && !self.has_started => {
+                EpochFileState::Lost
+            }
+            None => EpochFileState::Nothing,
         }
     }
 

@@ -100,7 +100,7 @@ pub(crate) enum Piece {
         offset: u32,
         header: BatchHeader,
     },
-    Entry(Found),
+    Entry(ScannedEntry),
     /// Bytes that are not a valid frame, with a readable one after them.
     Gap {
         offset: u32,
@@ -110,7 +110,7 @@ pub(crate) enum Piece {
 
 /// An entry found in a segment.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct ScannedEntry {
     pub(crate) location: Location,
     pub(crate) sequence: u64,
     pub(crate) logged: Logged,
@@ -172,7 +172,7 @@ fn piece(segment: SegmentId, frame: &Frame<'_>, bytes: &Bytes) -> Piece {
         FrameKind::Batch => BatchHeader::parse(frame).map(|header| Piece::Batch { offset, header }),
         FrameKind::Record | FrameKind::Removal => Logged::read(frame, bytes).map(|logged| {
             let location = Location { segment, offset, length };
-            Piece::Entry(Found { location, sequence: frame.sequence, logged })
+            Piece::Entry(ScannedEntry { location, sequence: frame.sequence, logged })
         }),
     };
     read.unwrap_or(Piece::Gap { offset, length })
@@ -181,7 +181,7 @@ fn piece(segment: SegmentId, frame: &Frame<'_>, bytes: &Bytes) -> Piece {
 /// A part of a segment that begins and ends with whole frames.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    pub(crate) found: Vec<Found>,
+    pub(crate) found: Vec<ScannedEntry>,
     /// The number of bytes that belong to no valid frame.
     pub(crate) damaged: u32,
     /// Where the next part begins.

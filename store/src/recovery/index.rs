@@ -14,7 +14,7 @@ use crate::index::{
     removal_entry, verify,
 };
 use crate::log::committer::Written;
-use crate::log::scan::Found;
+use crate::log::scan::ScannedEntry;
 use crate::log::{Copies, EntryBody, Handles, Location, LogEntry, Logged, SegmentId};
 use crate::manifest::Manifest;
 use crate::options::ShardOptions;
@@ -35,7 +35,7 @@ pub(super) struct OpenedIndex<I> {
 }
 
 /// An entry of an *unproven* batch, which may not have been synced before the crash, and the copy that recovery writes in its place.
-pub(super) type Unproven = (Found, LogEntry);
+pub(super) type Unproven = (ScannedEntry, LogEntry);
 
 /// Opens the index and replays the log beyond it. An invalid index is deleted and rebuilt from the whole log. If the log is long and
 /// appears intact, the rebuild is left to the shard, which does it in the background. `waiting` creates an empty backlog.
@@ -199,7 +199,7 @@ fn catch_up<F: Files, I: Index>(
     waiting: &mut Waiting,
 ) -> Result<(Sentinel, Tail), Failure> {
     let mut reindex = Reindex::new(index, existing, sentinel);
-    let mut take_in = |found: &Found| {
+    let mut take_in = |found: &ScannedEntry| {
         waiting.add(found);
         match waiting.is_full() {
             true => waiting.relieve(index, existing, &mut reindex),

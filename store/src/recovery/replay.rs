@@ -15,7 +15,7 @@ use crate::index::IndexError;
 use crate::limits;
 use crate::log::committer::SegmentExtent;
 use crate::log::corrupt::{CorruptRecord, identify};
-use crate::log::scan::{Found, Piece, read_bytes, walk};
+use crate::log::scan::{Piece, ScannedEntry, read_bytes, walk};
 use crate::log::{
     BatchHeader, FileName, Handles, Location, SEGMENT_HEADER_BYTES, SegmentHeader, SegmentId,
     SegmentKind, segment_name,
@@ -77,7 +77,7 @@ pub(super) struct Tail {
 #[derive(Debug)]
 struct Recent {
     batch: Option<u64>,
-    found: Found,
+    found: ScannedEntry,
 }
 
 /// A part of a segment that is read.
@@ -131,7 +131,7 @@ impl Tail {
         start: &Start,
         handles: &Handles<F>,
         all: bool,
-        each: &mut dyn FnMut(&Found) -> Result<(), IndexError>,
+        each: &mut dyn FnMut(&ScannedEntry) -> Result<(), IndexError>,
     ) -> Result<Tail, ReplayError> {
         let mut tail = Tail { last_batch: start.manifest.synced_batch, ..Tail::default() };
         for part in start.parts(all) {
@@ -150,7 +150,7 @@ impl Tail {
         synced_batch: u64,
         handles: &Handles<F>,
         part: Stretch,
-        each: &mut dyn FnMut(&Found) -> Result<(), IndexError>,
+        each: &mut dyn FnMut(&ScannedEntry) -> Result<(), IndexError>,
     ) -> Result<(), ReplayError> {
         let handle = handles.open(part.id, part.kind)?;
         let end = match part.open_ended {
@@ -224,7 +224,7 @@ impl Tail {
         &mut self,
         kind: SegmentKind,
         current: &mut Option<(u64, u32)>,
-        found: &Found,
+        found: &ScannedEntry,
     ) -> Option<u64> {
         self.entries += 1;
         self.bytes += u64::from(found.location.length);
@@ -287,7 +287,7 @@ impl Tail {
     }
 
     /// Entries of unproven batches.
-    pub(super) fn unproven(&self) -> impl Iterator<Item = &Found> {
+    pub(super) fn unproven(&self) -> impl Iterator<Item = &ScannedEntry> {
         let runs = self.runs();
         let unproven = move |recent: &&Recent| {
             recent.batch.is_none_or(|number| !Tail::is_proven(&runs, number))
@@ -347,7 +347,7 @@ impl Seen {
 pub(super) fn read_listed<F: Files>(
     start: &Start,
     handles: &Handles<F>,
-    each: &mut dyn FnMut(&Found) -> Result<(), IndexError>,
+    each: &mut dyn FnMut(&ScannedEntry) -> Result<(), IndexError>,
 ) -> Result<Option<u64>, ReplayError> {
     let mut entries = 0;
     for segment in &start.manifest.segments {
@@ -372,7 +372,7 @@ fn read_near<F: Files>(
     segment: &SegmentRecord,
     near: &[Location],
     handles: &Handles<F>,
-    each: &mut dyn FnMut(&Found) -> Result<(), IndexError>,
+    each: &mut dyn FnMut(&ScannedEntry) -> Result<(), IndexError>,
 ) -> Result<bool, ReplayError> {
     let end = |place: &Location| place.offset.saturating_add(place.length);
     let from = near.first().map_or(0, |first| first.offset);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use kvorum_protocol::{RecordKey, Space};
 
 use crate::index::{Index, IndexEntry, IndexError, record_entry, removal_entry};
-use crate::log::scan::Found;
+use crate::log::scan::ScannedEntry;
 use crate::log::{Logged, SegmentId};
 use crate::manifest::Partition;
 use crate::options::ShardOptions;
@@ -58,7 +58,7 @@ impl Waiting {
     }
 
     /// Adds an entry of the log.
-    pub(super) fn add(&mut self, found: &Found) {
+    pub(super) fn add(&mut self, found: &ScannedEntry) {
         let key = found.logged.key();
         if key.space == Space::Owned {
             self.touched.insert(Partition { class: key.class, partition: key.partition });

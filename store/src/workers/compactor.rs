@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::files::{File, FileError, Files, preallocate};
 use crate::index::{Index, IndexError};
 use crate::job::{Candidate, CompactJob, Compacting, CompactionStep, Done, Finished, StepError};
-use crate::log::scan::{Found, Window, read_window};
+use crate::log::scan::{ScannedEntry, Window, read_window};
 use crate::log::{FileName, Handles, SegmentId, SegmentKind, segment_name};
 
 /// Reads sealed segments for entries that may be live, makes spare files and removes emptied ones. All decisions are the shard's.
@@ -93,11 +93,11 @@ impl<F: Files, I: Index> Compactor<F, I> {
 /// Skips an entry if the index has a higher sequence for its key. The shard decides about the rest.
 pub(super) fn candidates<I: Index>(
     index: &I,
-    found: Vec<Found>,
+    found: Vec<ScannedEntry>,
 ) -> Result<impl Iterator<Item = Candidate>, IndexError> {
     let keys: Vec<_> = found.iter().map(|it| it.logged.key().to_index_bytes()).collect();
     Ok(found.into_iter().zip(index.get_all(&keys)?).filter_map(|(found, index)| {
-        let Found { location: placed, sequence, logged } = found;
+        let ScannedEntry { location: placed, sequence, logged } = found;
         let may_be_live = index.is_none_or(|entry| entry.sequence <= sequence);
         may_be_live.then_some(Candidate { placed, sequence, logged, index })
     }))

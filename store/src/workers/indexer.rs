@@ -21,7 +21,7 @@ use crate::job::{
     Indexing, NewEntry, RebuildError, Recounted, Reindexed, Verified,
 };
 use crate::log::corrupt::{CorruptRecord, identify};
-use crate::log::scan::{Found, Piece, read_bytes, walk};
+use crate::log::scan::{Piece, ScannedEntry, read_bytes, walk};
 use crate::log::{Handles, Logged, SEGMENT_HEADER_BYTES, SegmentId, SegmentKind};
 use crate::manifest::{Manifest, Partition, SavedTrees, Sealed};
 use crate::shard::table::Placed;
@@ -264,7 +264,7 @@ pub(crate) fn count<I: Index>(
     Ok((sum, live.into_iter().collect()))
 }
 
-fn index_entry(found: &Found) -> IndexEntry {
+fn index_entry(found: &ScannedEntry) -> IndexEntry {
     match &found.logged {
         Logged::Record(record) => record_entry(record, found.sequence, found.location),
         Logged::Removal { covers_through, .. } => {
@@ -305,7 +305,7 @@ impl<'a, I: Index> Reindex<'a, I> {
     }
 
     /// Adds an entry of the log.
-    pub(crate) fn add(&mut self, found: &Found) -> Result<(), IndexError> {
+    pub(crate) fn add(&mut self, found: &ScannedEntry) -> Result<(), IndexError> {
         let key = found.logged.key().to_index_bytes();
         match self.newest.get_mut(&*key) {
             Some(known) if known.sequence > found.sequence => {}

@@ -15,7 +15,7 @@ use crate::files::Files;
 use crate::index::{Index, IndexEntry, IndexError, IndexKey, record_entry};
 use crate::job::{Missing, ScrubNext, Scrubbed, Scrubbing, StepError};
 use crate::limits;
-use crate::log::scan::{Found, read_window};
+use crate::log::scan::{ScannedEntry, read_window};
 use crate::log::{Logged, SegmentId, SegmentKind};
 
 impl Scrubbed {
@@ -70,7 +70,7 @@ impl<F: Files, I: Index> Reader<F, I> {
         Ok(scrubbed)
     }
 
-    fn compare(&self, found: Found, scrubbed: &mut Scrubbed) -> Result<(), IndexError> {
+    fn compare(&self, found: ScannedEntry, scrubbed: &mut Scrubbed) -> Result<(), IndexError> {
         let key = found.logged.key();
         let named = self.index.get(&key.to_index_bytes())?;
         match named.filter(|entry| entry.sequence >= found.sequence) {

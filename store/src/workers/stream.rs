@@ -9,7 +9,7 @@ use crate::files::{FileError, Files};
 use crate::index::Index;
 use crate::job::{CompactionStep, LogRead, StepError};
 use crate::limits;
-use crate::log::scan::{Found, Window, read_once, read_window};
+use crate::log::scan::{ScannedEntry, Window, read_once, read_window};
 use crate::log::{FrameKind, Location, Logged, SegmentId, parse_frame, parse_unverified};
 
 impl<F: Files, I: Index> Reader<F, I> {
@@ -57,7 +57,7 @@ impl<F: Files, I: Index> Reader<F, I> {
             let (location, sequence) =
                 (Location { segment, offset, length: frame.length() }, frame.sequence);
             if is_selected {
-                found.extend(Logged::read(&frame, &bytes).map(|logged| Found {
+                found.extend(Logged::read(&frame, &bytes).map(|logged| ScannedEntry {
                     location,
                     sequence,
                     logged,

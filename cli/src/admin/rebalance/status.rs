@@ -109,7 +109,7 @@ async fn moves(client: &Client, cluster: &Cluster) -> BTreeMap<NodeId, Moves> {
 /// The first poll fails, or a later one is refused. Later outages are retried.
 pub(super) async fn wait(client: &Client, output: Output) -> Outcome<Progress> {
     let mut progress = look(client).await?;
-    let mut watch = Watch {
+    let mut watch = WaitDisplay {
         output,
         step: None,
         headline: String::new(),
@@ -149,7 +149,7 @@ async fn await_checks(client: &Client) {
 }
 
 /// The progress display of `--wait`: a live bar on a terminal, otherwise periodic lines. It prints nothing with `--json`.
-struct Watch {
+struct WaitDisplay {
     output: Output,
     step: Option<Step>,
     headline: String,
@@ -157,7 +157,7 @@ struct Watch {
     said: Instant,
 }
 
-impl Watch {
+impl WaitDisplay {
     fn show(&mut self, progress: &Progress) {
         self.advise(progress.advice());
         let headline = progress.headline();

@@ -13,7 +13,7 @@ use kvorum_protocol::{ErrorClass, MergeRule};
 use crate::copy::planted::Planted;
 use crate::copy::write::compare::{Comparison, Difference, Expiry, has_seen, joined};
 use crate::copy::write::value::Value;
-use crate::copy::write::{Done, Existing, Found, KeyWrite, Put};
+use crate::copy::write::{Done, Existing, KeyWrite, Put, TargetValues};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -72,7 +72,7 @@ impl KeyWrite<'_> {
     async fn differ<'v>(
         &self,
         wanted: Vec<&'v Value>,
-        found: &'v Found,
+        found: &'v TargetValues,
         now_ms: u64,
     ) -> Outcome<(Difference<'v>, Vec<&'v Value>)> {
         let comparison = Comparison {
@@ -99,7 +99,7 @@ impl KeyWrite<'_> {
     /// Puts the missing values, and removes the extra ones. Returns the latest expiry time that has passed by the nodes' clocks, or 0.
     async fn put_siblings(
         &mut self,
-        found: &Found,
+        found: &TargetValues,
         difference: Difference<'_>,
         spared: Vec<&Value>,
     ) -> Outcome<u64> {
@@ -164,7 +164,7 @@ impl KeyWrite<'_> {
         Ok(())
     }
 
-    async fn delete(&mut self, found: &Found) -> Outcome<()> {
+    async fn delete(&mut self, found: &TargetValues) -> Outcome<()> {
         let Some(context) = found.context.clone().filter(|it| !it.is_empty()) else {
             return Ok(());
         };
@@ -181,7 +181,12 @@ impl KeyWrite<'_> {
     /// Writes a CRDT state or timestamped value, deleting the key first if a merge would give another result. It always deletes after a
     /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge. Returns false if the value
     /// has expired.
-    async fn restore(&mut self, found: &Found, value: &Value, has_failed: bool) -> Outcome<bool> {
+    async fn restore(
+        &mut self,
+        found: &TargetValues,
+        value: &Value,
+        has_failed: bool,
+    ) -> Outcome<bool> {
         let rule = self.rule();
         let is_in_the_way = found.values.iter().any(|there| match rule {
             MergeRule::LossyLww => has_seen(rule, &there.stored, &value.stored),

@@ -14,7 +14,7 @@ use kvorum_ring::KeyHash;
 
 use crate::copy::write::compare::{Comparison, Difference, Expiry, Metadata, has_seen};
 use crate::copy::write::value::Value;
-use crate::copy::write::{Done, Existing, Found, KeyWrite, Put};
+use crate::copy::write::{Done, Existing, KeyWrite, Put, TargetValues};
 use crate::terminal::failure::Outcome;
 
 impl KeyWrite<'_> {
@@ -44,7 +44,7 @@ impl KeyWrite<'_> {
     }
 
     /// Merges in the CRDT states or timestamped values that the stored value does not already cover.
-    async fn join_missing(&mut self, wanted: &[Value], found: &Found) -> Outcome<Done> {
+    async fn join_missing(&mut self, wanted: &[Value], found: &TargetValues) -> Outcome<Done> {
         let mut expired = 0;
         for value in wanted {
             let is_known = found
@@ -62,7 +62,7 @@ impl KeyWrite<'_> {
     async fn put_missing(
         &mut self,
         wanted: &[Value],
-        found: &Found,
+        found: &TargetValues,
         existing: Existing,
         salt: &[u8],
     ) -> Outcome<Done> {

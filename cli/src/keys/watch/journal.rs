@@ -33,14 +33,7 @@ impl Journal {
     /// The keys that an earlier run has left.
     pub(super) fn read(&self) -> Outcome<Vec<Key>> {
         let Some(file) = open_state(&self.path)? else { return Ok(Vec::new()) };
-        let mut keys = Vec::new();
-        for line in BufReader::new(file).split(b'\n') {
-            let line = line.map_err(|error| Failure::file("read", &self.path, &error))?;
-            // The key of a torn line was never printed.
-            let Some(bytes) = from_base64(&line) else { continue };
-            keys.extend(Key::new(bytes).ok());
-        }
-        Ok(keys)
+        keys_in(BufReader::new(file)).map_err(|error| Failure::file("read", &self.path, &error))
     }
 
     /// Records a key before it is printed.
@@ -62,6 +55,34 @@ impl Journal {
                 Err(Failure::file("remove", &self.path, &error))
             }
             _ => Ok(()),
+        }
+    }
+}
+
+fn keys_in(mut journal: impl BufRead) -> io::Result<Vec<Key>> {
+    let mut keys = Vec::new();
+    let mut line = Vec::new();
+    while journal.read_until(b'\n', &mut line)? > 0 {
+        // The key of a torn line was never printed, and what is left of it may decode to another key.
+        if let Some(bytes) = line.strip_suffix(b"\n").and_then(from_base64) {
+            keys.extend(Key::new(bytes).ok());
+        }
+        line.clear();
+    }
+    Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Key, base64, keys_in};
+
+    #[test]
+    fn a_torn_line_names_no_key() {
+        let journal = format!("{}\n{}\n", base64(b"first"), base64(b"cart/17"));
+        let first = Key::new(b"first".to_vec()).expect("a key");
+        for length in journal.find('\n').expect("a line") + 1..journal.len() {
+            let keys = keys_in(&journal.as_bytes()[..length]).expect("it is in memory");
+            assert_eq!(keys, std::slice::from_ref(&first), "{length} bytes");
         }
     }
 }

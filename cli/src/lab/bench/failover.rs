@@ -10,25 +10,24 @@
 
 mod convergence;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kvorum_client::{Bucket, Client};
-use kvorum_protocol::message::{GetDone, GetOutcome};
-use kvorum_protocol::{Dot, Key};
-use kvorum_ring::NodeId;
+use kvorum_client::Client;
+use kvorum_protocol::Dot;
+use kvorum_protocol::message::GetDone;
 use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::lab::bench::arguments::{
     Carrier, ClusterArguments, KeyArguments, LoadArguments, Place, RunArguments,
 };
-use crate::lab::bench::dataset::{Bench, Check, check, kind};
+use crate::lab::bench::dataset::{Bench, Check, check};
 use crate::lab::bench::failover::convergence::{Convergence, Recovery};
+use crate::lab::bench::read_back::{MAX_KEYS, id_of, owned, read, shown};
 use crate::lab::bench::report::FORMAT;
 use crate::lab::bench::site::{Site, with_clusters};
 use crate::lab::bench::worker::{KEY_MISSING, Load, NOT_CERTAIN, Phase, Running, alone};
@@ -312,18 +311,6 @@ pub(super) fn wipe(directory: &Path) -> Outcome<()> {
     Ok(())
 }
 
-/// Keys per batch read.
-const BATCH: usize = 100;
-
-/// The maximum number of keys compared. Their dots are kept in memory.
-pub(super) const MAX_KEYS: u64 = 1_000_000;
-
-/// How long a batch is retried. A node needs some seconds to notice that it is alone.
-const ALONE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The pause before a retry.
-const PAUSE: Duration = Duration::from_millis(100);
-
 /// The maximum number of missing keys listed.
 const NAMED: usize = 20;
 
@@ -367,73 +354,6 @@ impl Alone {
         step.end(&format!("lacks {}", units::count(summary.lacking)));
         Ok(summary)
     }
-}
-
-pub(super) fn shown(key: &Key) -> String {
-    String::from_utf8_lossy(key.as_bytes()).into_owned()
-}
-
-pub(super) fn id_of(cluster: &LocalCluster, node: usize) -> Outcome<NodeId> {
-    cluster.nodes()[node].id.parse::<NodeId>().map_err(|error| Failure::usage(error.to_string()))
-}
-
-/// Those of the numbered keys that a node owns, in the layout that `client` knows.
-pub(super) fn owned(
-    bench: &Bench,
-    client: &Client,
-    node: NodeId,
-    numbers: impl Iterator<Item = u64>,
-) -> Vec<Key> {
-    let topology = client.topology();
-    let is_owned = |key: &Key| {
-        let place = topology.place_of(&bench.bucket, key);
-        place.is_some_and(|place| place.owners.contains(&node))
-    };
-    numbers.map(|number| bench.keys.key(number)).filter(is_owned).collect()
-}
-
-/// Reads the keys, and keeps a summary of each reply.
-pub(super) async fn read<T>(
-    bucket: &Bucket,
-    keys: &[Key],
-    r: u8,
-    step: &Step,
-    summary: impl Fn(&GetDone) -> T,
-) -> Outcome<BTreeMap<Key, T>> {
-    let mut found = BTreeMap::new();
-    for batch in keys.chunks(BATCH) {
-        let mut left = batch.to_vec();
-        let deadline = Instant::now() + ALONE_TIMEOUT;
-        let mut reason = String::new();
-        while !left.is_empty() {
-            if Instant::now() > deadline {
-                return Err(Failure::unavailable(format!("cannot read a key: {reason}")));
-            }
-            let answer = match bucket.get_batch(left.clone()).r(r).send().await {
-                Ok(answer) => answer,
-                Err(error) => {
-                    reason = kind(&error).into_owned();
-                    sleep(PAUSE).await;
-                    continue;
-                }
-            };
-            let mut again = Vec::new();
-            for (key, outcome) in left.into_iter().zip(&answer.outcomes) {
-                match outcome {
-                    GetOutcome::Done(done) => {
-                        found.insert(key, summary(done));
-                    }
-                    other => {
-                        reason = format!("{other:?}");
-                        again.push(key);
-                    }
-                }
-            }
-            left = again;
-        }
-        step.advance(batch.len() as u64);
-    }
-    Ok(found)
 }
 
 /// A client that waits longer than this for an answer counts as hanging, in milliseconds.

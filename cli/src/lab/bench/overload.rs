@@ -26,7 +26,7 @@ use crate::lab::bench::arguments::{
     ClusterArguments, KeyArguments, LoadArguments, Place, RunArguments, SECONDS_MIN,
 };
 use crate::lab::bench::dataset::{Bench, check};
-use crate::lab::bench::overload::memory::Watch;
+use crate::lab::bench::overload::memory::MemoryMonitor;
 use crate::lab::bench::overload::verdict::{Measurements, OverloadReport, flaw, print, verify};
 use crate::lab::bench::report::Header;
 use crate::lab::bench::site::{Site, at_site};
@@ -158,7 +158,7 @@ async fn measure(
     let bench = Bench::prepare(site, arguments, output).await?;
     #[cfg(target_os = "linux")]
     processors::pin(site.pids().into_values());
-    let watch = Watch::begin(bench.clients[0].clone(), site.pids());
+    let watch = MemoryMonitor::begin(bench.clients[0].clone(), site.pids());
 
     let peaks = peaks(&bench, push, output).await?;
     let per_second = peaks.iter().map(Phase::good_per_second).fold(0.0, f64::max);

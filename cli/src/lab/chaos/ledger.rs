@@ -18,7 +18,7 @@ use kvorum_simulations::violation::{Property, Violation};
 #[derive(Debug)]
 pub(super) enum Ended {
     Written(Written),
-    Found(Found),
+    Found(ReadAnswer),
     /// A correct answer, although nothing was written.
     ConditionFailed,
     /// `is_certain` means that the write was definitely not applied.
@@ -43,7 +43,7 @@ pub(super) fn by_revision(revision: u64) -> Dot {
 
 /// The answer to a read.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct ReadAnswer {
     pub(super) shown: Shown,
     /// Whether an empty result is a definite not-found.
     pub(super) is_complete: bool,
@@ -192,7 +192,12 @@ impl Ledger {
         }
     }
 
-    fn end_read(&mut self, request: Request, sent_us: i64, found: &Found) -> Result<(), Violation> {
+    fn end_read(
+        &mut self,
+        request: Request,
+        sent_us: i64,
+        found: &ReadAnswer,
+    ) -> Result<(), Violation> {
         let reading = self.read(request.key, sent_us, &found.shown);
         if let Some((sighting, _)) = self.sightings.get_mut(&request.id) {
             sighting.is_stale = reading.as_ref().is_ok_and(|reading| reading.lacks.is_some());
@@ -219,7 +224,7 @@ impl Ledger {
     }
 
     /// Checks the final read of a key from all its owners.
-    pub(super) fn check_final(&mut self, key: u16, found: &Found) -> Result<(), Violation> {
+    pub(super) fn check_final(&mut self, key: u16, found: &ReadAnswer) -> Result<(), Violation> {
         let Reading { lacks, is_certain } = self.read(key, i64::MAX, &found.shown)?;
         match lacks.filter(|_| is_certain) {
             Some(_) if self.may_lose => drop(self.lost.insert(key)),
@@ -339,7 +344,7 @@ mod tests {
     use kvorum_simulations::scenario::{Request, Scenario, Script};
     use kvorum_simulations::violation::Property;
 
-    use super::{Ended, Found, Ledger, Shown, Written};
+    use super::{Ended, Ledger, ReadAnswer, Shown, Written};
 
     fn ledger(text: &str) -> Ledger {
         let scenario = Scenario::parse(text).unwrap();
@@ -376,11 +381,11 @@ mod tests {
         ledger
     }
 
-    fn found(shown: Shown) -> Found {
-        Found { shown, is_complete: true, context: None }
+    fn found(shown: Shown) -> ReadAnswer {
+        ReadAnswer { shown, is_complete: true, context: None }
     }
 
-    fn values(ids: &[u32]) -> Found {
+    fn values(ids: &[u32]) -> ReadAnswer {
         found(Shown::Values(ids.iter().map(|id| (dot(*id), value_of(*id, 256).into())).collect()))
     }
 
@@ -395,7 +400,7 @@ mod tests {
         assert_eq!(read("", values(&[1, 2])), Some(Property::P3));
         assert_eq!(read("", values(&[3])), Some(Property::P14));
         assert_eq!(read("", values(&[])), Some(Property::P14));
-        assert_eq!(read("", Found { is_complete: false, ..values(&[]) }), None);
+        assert_eq!(read("", ReadAnswer { is_complete: false, ..values(&[]) }), None);
         assert_eq!(read("[workload]\nttl = \"1h\"", values(&[])), Some(Property::P25));
         assert_eq!(read("", values(&[9])), Some(Property::P13));
         let cut_short = found(Shown::Values(vec![(dot(2), value_of(2, 255).into())]));

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::lab::chaos::ledger::{Ended, Found, Shown, Written, by_revision};
+use crate::lab::chaos::ledger::{Ended, ReadAnswer, Shown, Written, by_revision};
 use crate::lab::chaos::state::{RunState, key};
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -155,7 +155,7 @@ async fn read(
     state: &RunState,
     number: u16,
     options: SendOptions,
-) -> Result<(NodeId, Found), OperationError> {
+) -> Result<(NodeId, ReadAnswer), OperationError> {
     let name = Bytes::copy_from_slice(key(number).as_bytes());
     if matches!(state.scenario.workload.kind, Kind::Set | Kind::Counter) {
         let done = on!(options, bucket.read(name).r(options.r)).send().await?;
@@ -167,7 +167,7 @@ async fn read(
             Some(Joined::Set { elements }) => Shown::Set(elements),
             _ => Shown::Values(Vec::new()),
         };
-        return Ok((node, Found { shown, is_complete, context: None }));
+        return Ok((node, ReadAnswer { shown, is_complete, context: None }));
     }
     let began = state.registers.borrow_mut().tick();
     let done = on!(options, bucket.get(name.clone()).any_size().r(options.r)).send().await?;
@@ -179,7 +179,7 @@ async fn read(
         values.push(bytes_of(bucket, name.clone(), value).await?);
     }
     let (node, is_complete, shown) = (done.node, done.complete, Shown::Values(values));
-    Ok((node, Found { shown, is_complete, context: done.answer.context }))
+    Ok((node, ReadAnswer { shown, is_complete, context: done.answer.context }))
 }
 
 /// Reads a value and its dot. If a large value is replaced before its first byte is read, returns the replacement.

@@ -134,7 +134,7 @@ fn work_of(metrics: &Metrics) -> Work {
     }
 }
 
-pub(super) struct Watch {
+pub(super) struct ReplicaMonitor {
     client: Client,
     state: Rc<RunState>,
     ids: Vec<NodeId>,
@@ -147,10 +147,18 @@ pub(super) struct Watch {
     record: Record,
 }
 
-impl Watch {
-    pub(super) fn new(client: Client, state: &Rc<RunState>, ids: Vec<NodeId>) -> Watch {
+impl ReplicaMonitor {
+    pub(super) fn new(client: Client, state: &Rc<RunState>, ids: Vec<NodeId>) -> ReplicaMonitor {
         let (held, counted, record) = Default::default();
-        Watch { client, state: Rc::clone(state), ids, held, counted, trouble: None, record }
+        ReplicaMonitor {
+            client,
+            state: Rc::clone(state),
+            ids,
+            held,
+            counted,
+            trouble: None,
+            record,
+        }
     }
 
     pub(super) fn into_record(self) -> Record {

@@ -25,7 +25,7 @@ pub(super) struct OpenPart {
     upload: Actor,
     place: PartPlace,
     /// The node that placed the part, and so is known to reach its holders.
-    gateway: NodeId,
+    forwarder: NodeId,
     under_way: JoinSet<(u32, u32, Result<ContentHash, OperationError>)>,
     hashes: BTreeMap<u32, ContentHash>,
     /// The bytes that were sent, and those that were acknowledged.
@@ -45,9 +45,19 @@ impl OpenPart {
         let request =
             Request::PlacePart(PlacePart { bucket, key: key.clone(), upload, number, options });
         let placed = route.ready(request, only!(Response::Placed)).send().await?;
-        let (gateway, place, key) = (placed.node, placed.answer.place, key.clone());
+        let (forwarder, place, key) = (placed.node, placed.answer.place, key.clone());
         let (under_way, hashes) = (JoinSet::new(), BTreeMap::new());
-        Ok(OpenPart { route, key, upload, place, gateway, under_way, hashes, length: 0, stored: 0 })
+        Ok(OpenPart {
+            route,
+            key,
+            upload,
+            place,
+            forwarder,
+            under_way,
+            hashes,
+            length: 0,
+            stored: 0,
+        })
     }
 
     /// The length of the next piece, unless it is the last; 0 if the part is full.
@@ -79,10 +89,10 @@ impl OpenPart {
             options: self.route.settings().options,
         };
         self.length += length;
-        let (route, gateway) = (Arc::clone(&self.route), self.gateway);
+        let (route, forwarder) = (Arc::clone(&self.route), self.forwarder);
         self.under_way.spawn(async move {
             let _permit = permit;
-            (number, length, route.store(piece, gateway).await)
+            (number, length, route.store(piece, forwarder).await)
         });
     }
 
@@ -97,14 +107,14 @@ impl OpenPart {
 
     pub(super) async fn seal(mut self) -> Result<Part, OperationError> {
         while self.await_piece().await? {}
-        let OpenPart { route, key, upload, place, gateway, hashes, length, .. } = self;
+        let OpenPart { route, key, upload, place, forwarder, hashes, length, .. } = self;
         let (bucket, options) = (route.bucket.name.clone(), route.settings().options);
         let request = Request::SealPart(SealPart { bucket, key, upload, place, length, options });
         let sealed = route
             .ready(request, only!(Response::Sealed))
             .bulk()
             .placed()
-            .at(Some(gateway))
+            .at(Some(forwarder))
             .send()
             .await?;
         let hash = ContentHash::of_part(&Vec::from_iter(hashes.into_values()));

@@ -1,7 +1,8 @@
-//! Transfers one piece, either directly to and from its fragment holders or through a *gateway*, which here means any node.
+//! Transfers one piece, either directly to and from its fragment holders or through a *forwarding node*, which can be any node.
 //!
-//! The direct path is only an optimisation. If a holder rejects a fragment, the whole piece goes to a gateway, which decides whether the
-//! other holders suffice. Holders ignore duplicates. A holder that has lost a requested fragment reconstructs it, as any node can.
+//! The direct path is only an optimisation. If a holder rejects a fragment, the whole piece goes to the forwarding node, which decides
+//! whether the other holders suffice. Holders ignore duplicates. A holder that has lost a requested fragment reconstructs it, as any node
+//! can.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +23,7 @@ use crate::error::{ErrorKind, OperationError};
 pub(super) struct Route {
     pub(super) bucket: Bucket,
     deadline: Duration,
-    /// Whether to use the direct path. After one failure, the rest of the part goes through a gateway node.
+    /// Whether to use the direct path. After one failure, the rest of the part goes through a forwarding node.
     is_direct: AtomicBool,
     /// For reads: the holder of each fragment, where known.
     holders: OnceCell<Vec<Option<NodeId>>>,
@@ -65,7 +66,7 @@ impl Route {
     pub(super) async fn store(
         &self,
         piece: PutPiece,
-        gateway: NodeId,
+        forwarder: NodeId,
     ) -> Result<ContentHash, OperationError> {
         let is_direct = self.is_direct.load(Ordering::Relaxed) && piece.place.coding.is_valid();
         let (hash, fragments, piece) = compute(move || {
@@ -81,12 +82,14 @@ impl Route {
             });
             match all(requests.collect()).await {
                 Ok(_) => return Ok(hash),
-                Err(error) => tracing::debug!(%error, "direct upload failed; using a gateway"),
+                Err(error) => {
+                    tracing::debug!(%error, "direct upload failed; using a forwarding node")
+                }
             }
             self.is_direct.store(false, Ordering::Relaxed);
         }
         let ready = self.ready(Request::PutPiece(piece), only!(Response::Piece));
-        let reply = ready.bulk().placed().at(Some(gateway)).send().await?;
+        let reply = ready.bulk().placed().at(Some(forwarder)).send().await?;
         same(&reply, reply.hash == hash).map(|()| hash)
     }
 

@@ -32,7 +32,7 @@ enum Phase {
 
 /// The fragments found for one large value.
 #[derive(PartialEq, Eq)]
-struct Found {
+struct ValueFragments {
     dot: Dot,
     manifest: Manifest,
     fragments: BTreeSet<(PartId, u8)>,
@@ -45,13 +45,13 @@ pub(crate) struct RepairValues {
     key: RecordKey,
     phase: Phase,
     deadline_ns: u64,
-    values: Vec<Found>,
+    values: Vec<ValueFragments>,
     /// The number of values that the members were asked about so far.
     surveyed: usize,
     /// The number of requests in earlier surveys. A late reply to one of them must not count.
     earlier_requests: u32,
     /// The previous survey, if it found a value lost.
-    previous: Vec<Found>,
+    previous: Vec<ValueFragments>,
     /// Members that can be reached.
     asked: Vec<NodeId>,
 }
@@ -77,7 +77,7 @@ impl RepairValues {
         u32::try_from(left_ns / NS_PER_MS / 2).unwrap_or(u32::MAX).max(1)
     }
 
-    fn name(&self, value: &Found) -> UploadName {
+    fn name(&self, value: &ValueFragments) -> UploadName {
         UploadName { key: self.key.key_hash(), upload: value.dot.actor }
     }
 
@@ -106,7 +106,7 @@ impl RepairValues {
         let members: BTreeSet<NodeId> = turn.view.members.iter().map(|member| member.id).collect();
         let found = |value: GetValue| {
             let (dot, fragments, silent) = (value.dot, BTreeSet::new(), members.clone());
-            value.large.map(|manifest| Found { dot, manifest, fragments, silent })
+            value.large.map(|manifest| ValueFragments { dot, manifest, fragments, silent })
         };
         self.values = values.into_iter().filter_map(found).collect();
         (self.phase, self.asked) = (Phase::Asking(done), turn.reachable());
@@ -126,7 +126,7 @@ impl RepairValues {
             return Progress::Waiting;
         }
         let done = done.clone();
-        let reports: Vec<RepairedValue> = self.values.iter().map(Found::told).collect();
+        let reports: Vec<RepairedValue> = self.values.iter().map(ValueFragments::told).collect();
         self.earlier_requests += (self.values.len() * self.asked.len()) as u32;
         let seems_lost = reports.iter().any(RepairedValue::is_lost);
         if seems_lost && self.previous != self.values {
@@ -151,7 +151,7 @@ impl RepairValues {
     }
 }
 
-impl Found {
+impl ValueFragments {
     fn told(&self) -> RepairedValue {
         let parts = &self.manifest.parts;
         let fewer_than = |needed: fn(&Coding) -> usize| {

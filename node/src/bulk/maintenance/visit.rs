@@ -35,7 +35,7 @@ use crate::engine::planted::Planted;
 use crate::limits;
 
 /// The fragment locations of each part.
-type Found = BTreeMap<PartId, Holdings>;
+type Locations = BTreeMap<PartId, Holdings>;
 
 enum Phase {
     Describing,
@@ -46,7 +46,7 @@ enum Phase {
         thoroughly: bool,
     },
     /// Asking all members for their fragments.
-    Finding(Found),
+    Finding(Locations),
     /// Reconstructing and migrating parts, one at a time.
     Working(Vec<Due>),
 }
@@ -101,7 +101,7 @@ pub(crate) struct VisitUpload {
     /// The nodes in the last survey.
     asked: Vec<NodeId>,
     /// The survey that last found the value unreadable.
-    unreadable: Option<Found>,
+    unreadable: Option<Locations>,
     /// Nodes that wait for this node's work, and are then told to visit the upload.
     waiting: BTreeSet<NodeId>,
 }
@@ -327,7 +327,7 @@ impl VisitUpload {
     }
 
     /// Plans the work for each part.
-    fn examine(&mut self, turn: &mut Turn<'_>, key: &RecordKey, found: &Found) -> Findings {
+    fn examine(&mut self, turn: &mut Turn<'_>, key: &RecordKey, found: &Locations) -> Findings {
         let (policy, upload, nothing) = (turn.policy(key), self.visit.upload, Holdings::new());
         // These parts arrived during the visit, or their headers could not be read.
         let unknown = found.iter().filter(|(id, _)| !self.held.contains_key(id));

@@ -47,18 +47,18 @@ struct Reported {
 }
 
 /// Reports by part number and part id.
-type Found = BTreeMap<(u32, PartId), Reported>;
+type PartReports = BTreeMap<(u32, PartId), Reported>;
 
 pub(crate) struct FindParts {
     key: RecordKey,
     upload: UploadName,
     wanted: Wanted,
     deadline_ns: u64,
-    parts: Found,
+    parts: PartReports,
     /// The nodes that have replied in the current survey.
     heard: BTreeSet<NodeId>,
     /// The result of the previous survey.
-    earlier: Option<Found>,
+    earlier: Option<PartReports>,
     /// The parts that passed `is_good` in any survey.
     good: BTreeMap<(u32, PartId), Part>,
     /// The parts found at full redundancy in any survey.
@@ -72,7 +72,7 @@ impl FindParts {
             key,
             wanted,
             deadline_ns: 0,
-            parts: Found::new(),
+            parts: PartReports::new(),
             heard: BTreeSet::new(),
             earlier: None,
             good: BTreeMap::new(),

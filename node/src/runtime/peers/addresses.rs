@@ -24,10 +24,10 @@ use crate::runtime::net::transport::unmapped;
 use crate::runtime::peers::link::Members;
 
 /// A pending DNS lookup.
-pub(crate) type Found = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>>>;
+pub(crate) type PendingLookup = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>>>>;
 
 /// Resolves a `host:port`.
-pub(crate) type Lookup = Rc<dyn Fn(String) -> Found>;
+pub(crate) type Lookup = Rc<dyn Fn(String) -> PendingLookup>;
 
 /// The system's resolver. It can block a pool thread indefinitely, so shutdown must not wait for it.
 pub(crate) fn system_lookup() -> Lookup {

@@ -4,7 +4,7 @@
 //! replaced atomically. It does not exist before the cluster's first vote. In format 4 the catalog is taken out of [`Kept`]: the file names
 //! a snapshot (`catalog_file.rs`), and lists the edits since then.
 //!
-//! The file counts as [lost](Found::Lost) if it or its snapshot is damaged, or if it is missing although the facts file records one.
+//! The file counts as [lost](EpochFileState::Lost) if it or its snapshot is damaged, or if it is missing although the facts file records one.
 //!
 //! Records are useless without their catalog and their layout. A node therefore keeps a second copy beside its log if it is the sole voter,
 //! if the log may outlive its directory, or if the settings no longer give the layout. Every log also gets a marker, so that no new catalog
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use kvorum_protocol::codec;
 
 use crate::catalog::{Position, Update};
-use crate::epoch::{CatalogPhase, Found, Kept};
+use crate::epoch::{CatalogPhase, EpochFileState, Kept};
 use crate::runtime::error::RunError;
 use crate::runtime::storage::{catalog_file, directory};
 
@@ -161,43 +161,47 @@ impl Writer {
 ///
 /// # Errors
 /// [`RunError::File`] if the file cannot be read, or was written by a later release.
-pub(crate) fn load(path: &Path, log: &Path, has_been: bool) -> Result<Found, RunError> {
+pub(crate) fn load(path: &Path, log: &Path, has_been: bool) -> Result<EpochFileState, RunError> {
     let (trouble, is_lost) = match load_copy(path).map_err(RunError::file(path))? {
-        Found::Nothing => ("missing", has_been),
-        Found::Lost => ("damaged", true),
-        found @ Found::Kept { .. } => return Ok(found),
+        EpochFileState::Nothing => ("missing", has_been),
+        EpochFileState::Lost => ("damaged", true),
+        found @ EpochFileState::Kept { .. } => return Ok(found),
     };
     let spare = log.join(SPARE_FILE);
     // An unreadable log directory is reported, or set aside, when the store opens.
-    if let Ok(found @ Found::Kept { .. }) = load_copy(&spare) {
+    if let Ok(found @ EpochFileState::Kept { .. }) = load_copy(&spare) {
         tracing::warn!(path = %path.display(), "the epoch file is {trouble}: using its second copy");
         return Ok(found);
     }
     if !is_lost {
-        return Ok(Found::Nothing);
+        return Ok(EpochFileState::Nothing);
     }
     tracing::error!(
         path = %path.display(),
         "the epoch file is {trouble}: this node has lost its votes and its catalog. It recovers as after a lost disk: it fetches \
          the epoch and the catalog from another member, votes under a new store id, and rebuilds its records"
     );
-    Ok(Found::Lost)
+    Ok(EpochFileState::Lost)
 }
 
-fn load_copy(path: &Path) -> io::Result<Found> {
+fn load_copy(path: &Path) -> io::Result<EpochFileState> {
     let bytes = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Found::Nothing),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Ok(EpochFileState::Nothing);
+        }
         read => read?,
     };
     let Some((store, Content { mut kept, catalog })) = decode(&bytes)? else {
-        return Ok(Found::Lost);
+        return Ok(EpochFileState::Lost);
     };
     if let Some((hash, edits)) = catalog {
         let snapshot = catalog_file::load(path, hash)?.map(Arc::new);
-        let Some(catalog) = edits.applied_to(snapshot.as_ref()) else { return Ok(Found::Lost) };
+        let Some(catalog) = edits.applied_to(snapshot.as_ref()) else {
+            return Ok(EpochFileState::Lost);
+        };
         kept.catalog = Some(catalog);
     }
-    Ok(Found::Kept { store, kept: Box::new(kept) })
+    Ok(EpochFileState::Kept { store, kept: Box::new(kept) })
 }
 
 /// The store id and the content. `None` if the file is corrupt.
@@ -229,7 +233,7 @@ mod tests {
 
     use kvorum_ring::{Layout, LayoutInput, Member, NodeId, PartitionCount, ReplicationClass};
 
-    use super::{Content, EpochFile, Found, MAGIC, decode, load};
+    use super::{Content, EpochFile, EpochFileState, MAGIC, decode, load};
     use crate::catalog::{Catalog, Change, Edit, Update};
     use crate::epoch::{CatalogPhase, Epoch, Kept, StoreIds};
     use crate::fuzz::{LAYOUT_MEMORY_BYTES, Target};
@@ -264,7 +268,7 @@ mod tests {
 
     fn loaded(path: &std::path::Path) -> Option<Kept> {
         match load(path, path.parent().unwrap(), true).unwrap() {
-            Found::Kept { kept, .. } => Some(*kept),
+            EpochFileState::Kept { kept, .. } => Some(*kept),
             _ => None,
         }
     }
@@ -320,8 +324,8 @@ mod tests {
             EpochFile::new(path.clone(), &log, 7).save(&kept).unwrap();
             fs::remove_file(&path).unwrap();
             match load(&path, &log, super::has_had_catalog(&log)).unwrap() {
-                Found::Kept { kept: found, .. } => assert!(is_apart && *found == kept),
-                found => assert!(!is_apart && matches!(found, Found::Lost), "{found:?}"),
+                EpochFileState::Kept { kept: found, .. } => assert!(is_apart && *found == kept),
+                found => assert!(!is_apart && matches!(found, EpochFileState::Lost), "{found:?}"),
             }
         }
     }

@@ -18,7 +18,7 @@ const WRITES_COMPARED: usize = 8;
 
 /// The measurements so far.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct WatchChecks {
     record: Record,
     /// For each key, the acknowledged writes and when their clients received the acknowledgement.
     acknowledged: BTreeMap<u16, Vec<(u64, WriteId)>>,
@@ -41,7 +41,7 @@ struct Note {
     has_failed: bool,
 }
 
-impl Watch {
+impl WatchChecks {
     pub(crate) const fn sent(&mut self, bytes: u64) {
         self.past.peer_bytes += bytes;
     }

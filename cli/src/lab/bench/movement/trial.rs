@@ -16,10 +16,11 @@ use tokio::time::sleep;
 
 use crate::lab::bench::arguments::RunArguments;
 use crate::lab::bench::dataset::{Bench, Loading, load};
-use crate::lab::bench::failover::{MAX_KEYS, WARMUP, id_of, owned, read, shown, wipe};
+use crate::lab::bench::failover::{WARMUP, wipe};
 use crate::lab::bench::large;
-use crate::lab::bench::movement::watch::{Counter, PARTS, Times, Watch, fragments_of};
+use crate::lab::bench::movement::watch::{Counter, MoveMonitor, PARTS, Times, fragments_of};
 use crate::lab::bench::movement::{Event, MoveArguments};
+use crate::lab::bench::read_back::{MAX_KEYS, id_of, owned, read, shown};
 use crate::lab::bench::site::Site;
 use crate::lab::bench::worker::{KEY_MISSING, Load, Phase, Running, alone};
 use crate::lab::local::invite::invite;
@@ -361,7 +362,7 @@ impl Trial<'_> {
         let node = id_of(self.cluster, receiver)?;
         let nodes = self.running()?;
         let watched = owned(&self.bench, client, node, self.watched());
-        let watch = Watch { client, node, begun, step: &step };
+        let watch = MoveMonitor { client, node, begun, step: &step };
         let moved = async {
             match self.options.event {
                 Event::Replace | Event::Join => watch.change().await,

@@ -40,14 +40,14 @@ pub(super) struct Times {
 }
 
 /// Watches one receiving node. A query that fails is repeated, so the caller must set a timeout.
-pub(super) struct Watch<'a> {
+pub(super) struct MoveMonitor<'a> {
     pub(super) client: &'a Client,
     pub(super) node: NodeId,
     pub(super) begun: Instant,
     pub(super) step: &'a Step,
 }
 
-impl Watch<'_> {
+impl MoveMonitor<'_> {
     /// Shows the progress, and waits for 1 % of the time so far, because polling costs the nodes CPU time.
     async fn pause(&self, part_done: f64, text: String) {
         self.step.reach_saying((part_done * PARTS as f64) as u64, text);

@@ -81,7 +81,7 @@ pub(crate) struct NodeMemory {
 }
 
 /// Polls the nodes' memory in the background.
-pub(crate) struct Watch {
+pub(crate) struct MemoryMonitor {
     most: Arc<Mutex<PeakMemory>>,
     task: JoinHandle<()>,
     client: Client,
@@ -89,9 +89,9 @@ pub(crate) struct Watch {
     pids: BTreeMap<String, u32>,
 }
 
-impl Watch {
+impl MemoryMonitor {
     /// Starts polling. For the nodes in `pids`, the kernel's high-water mark is used as well.
-    pub(crate) fn begin(client: Client, pids: BTreeMap<String, u32>) -> Watch {
+    pub(crate) fn begin(client: Client, pids: BTreeMap<String, u32>) -> MemoryMonitor {
         let most = Arc::new(Mutex::new(PeakMemory::default()));
         let task = tokio::spawn({
             let (client, most) = (client.clone(), Arc::clone(&most));
@@ -104,7 +104,7 @@ impl Watch {
                 }
             }
         });
-        Watch { most, task, client, pids }
+        MemoryMonitor { most, task, client, pids }
     }
 
     pub(crate) fn most(&self) -> PeakMemory {

@@ -292,7 +292,7 @@ impl Machine for DropTombstone {
 
 /// Records whether this node was given a hint for a partition, or lost records.
 #[derive(Clone, Copy, Debug)]
-struct Watch {
+struct PartitionWatch {
     since_ns: u64,
     is_disturbed: bool,
 }
@@ -300,7 +300,7 @@ struct Watch {
 /// This node's commitments to GC rounds: the partitions that it watches, and the machines whose writes it rejects.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Promises {
-    watches: BTreeMap<(ClassPartition, RoundId), Watch>,
+    watches: BTreeMap<(ClassPartition, RoundId), PartitionWatch>,
     /// For each node, one fence per process incarnation, oldest first.
     fences: BTreeMap<NodeId, VecDeque<Settled>>,
 }
@@ -320,7 +320,7 @@ impl Promises {
         for of in ended.collect::<Vec<_>>() {
             self.watches.remove(&of);
         }
-        let watch = Watch { since_ns: now.mono_ns, is_disturbed: false };
+        let watch = PartitionWatch { since_ns: now.mono_ns, is_disturbed: false };
         self.watches.entry((partition, round)).or_insert(watch);
     }
 

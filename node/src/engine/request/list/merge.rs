@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kvorum_protocol::{Key, Rollup, limits as bounds};
 use kvorum_store::Wanted;
 
-use super::page::{Found, Page};
+use super::page::{LiveKey, Page};
 use crate::peer_message::{PeerEntry, PeerPage};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +36,7 @@ pub(super) struct Pages {
     rollup: Rollup,
     positions: Vec<Position>,
     /// Only the keys that match `wanted`. Others, such as tombstones, just advance their scan's position.
-    entries: BTreeMap<Key, Found>,
+    entries: BTreeMap<Key, LiveKey>,
 }
 
 impl Pages {
@@ -85,8 +85,10 @@ impl Pages {
             if let Some(found) = self.entries.get_mut(&entry.key) {
                 found.agreeing += usize::from(entry.digest.is_some() && found.entry == entry);
             } else if self.rollup.make_room(&mut self.entries, &entry.key) {
-                self.entries
-                    .insert(entry.key.clone(), Found { entry, agreeing: 1, versions: Vec::new() });
+                self.entries.insert(
+                    entry.key.clone(),
+                    LiveKey { entry, agreeing: 1, versions: Vec::new() },
+                );
             }
         }
         if let Some(last) = last {
@@ -129,11 +131,11 @@ impl Pages {
 
     fn page(&self) -> Page {
         let mut bytes = 0;
-        let fits = |found: &&Found| {
+        let fits = |found: &&LiveKey| {
             bytes += found.entry.key.as_bytes().len();
             bytes <= bounds::LIST_PAGE_BYTES
         };
-        let entries: Vec<Found> =
+        let entries: Vec<LiveKey> =
             self.settled().take(self.limit).take_while(fits).cloned().collect();
         let given = entries.last().map(|found| found.entry.key.clone());
         let next = if entries.len() < self.entries.len() {
@@ -146,7 +148,7 @@ impl Pages {
     }
 
     /// The keys before which no further key can arrive.
-    fn settled(&self) -> impl Iterator<Item = &Found> {
+    fn settled(&self) -> impl Iterator<Item = &LiveKey> {
         let bound = self.bound();
         self.entries
             .values()

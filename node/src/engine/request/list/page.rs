@@ -15,7 +15,7 @@ use crate::peer_message::PeerEntry;
 
 /// A key that is live on at least one owner.
 #[derive(Clone)]
-pub(super) struct Found {
+pub(super) struct LiveKey {
     pub(super) entry: PeerEntry,
     /// The number of owners that returned exactly this entry.
     pub(super) agreeing: usize,
@@ -23,7 +23,7 @@ pub(super) struct Found {
     pub(super) versions: Vec<KeyVersion>,
 }
 
-impl Found {
+impl LiveKey {
     /// An upper estimate of the encoded size of its versions.
     pub(super) fn detail_bytes(&self) -> usize {
         let abouts = self.versions.iter().map(|it| &it.value.about);
@@ -55,7 +55,7 @@ impl Found {
 /// Consecutive keys in order. Only the keys after a prefix's representative key are skipped.
 #[derive(Clone)]
 pub(super) struct Page {
-    pub(super) entries: Vec<Found>,
+    pub(super) entries: Vec<LiveKey>,
     /// The next page starts after this key.
     pub(super) next: Option<Key>,
     pub(super) rollup: Rollup,
@@ -108,7 +108,7 @@ impl Page {
 
     /// The page's keys, with the digests on which `quorum` owners agree.
     pub(super) fn digests(self, quorum: usize) -> DigestPage {
-        let item = |Found { entry, agreeing, .. }| KeyDigest {
+        let item = |LiveKey { entry, agreeing, .. }| KeyDigest {
             key: entry.key,
             digest: entry.digest.filter(|_| agreeing >= quorum),
             value_bytes: entry.value_bytes,
@@ -127,7 +127,7 @@ impl Page {
     /// Like [`Page::keys`], with as many keys as have room for their metadata.
     pub(super) fn versions(mut self, rule: MergeRule) -> Result<VersionPage, NoCursor> {
         let mut bytes = 0;
-        let fits = |found: &&Found| {
+        let fits = |found: &&LiveKey| {
             bytes += found.detail_bytes();
             bytes <= limits::LIST_DETAIL_BYTES
         };
@@ -147,7 +147,7 @@ impl Page {
 
     /// The open uploads of the page's keys.
     pub(super) fn uploads(self, uncovered: Vec<PartitionId>) -> Uploads {
-        let open = |found: Found| {
+        let open = |found: LiveKey| {
             let PeerEntry { key, uploads, .. } = found.entry;
             uploads.into_iter().map(move |Upload { id, begun_ms }| OpenUpload {
                 key: key.clone(),
