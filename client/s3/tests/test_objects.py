@@ -82,8 +82,8 @@ def test_conditions_are_checked_or_refused(s3, at):
 
 
 def test_all_clients_keep_and_read_the_same_versions(site, s3, bucket, at):
-    # From the second on, these do not fit into the key's record.
-    data = [random.randbytes(700_000) for _ in range(4)]
+    # From the second on, these do not fit into the key's record. None ends in a newline, so kv get adds one.
+    data = [random.randbytes(700_000) + b"." for _ in range(4)]
     s3.put_object(**at, Body=data[0])
     enable_versioning(s3, bucket)
     second = s3.put_object(**at, Body=data[1])["VersionId"]
