@@ -10,9 +10,9 @@ pytest_plugins = ["kvorum.testing"]
 @pytest.mark.parametrize("value", [b"first test", b"second test"])
 def test_each_test_gets_an_empty_bucket(kvorum_bucket, value):
     """Both runs write the same key."""
-    assert kvorum_bucket.get(b"key").values == []
+    assert kvorum_bucket.get(b"key").values == ()
     kvorum_bucket.put(b"key", value)
-    assert kvorum_bucket.get(b"key").values == [value]
+    assert kvorum_bucket.get(b"key").values == (value,)
 
 
 def test_a_cluster_that_cannot_start_says_why(monkeypatch):
