@@ -9,7 +9,7 @@ COPY . .
 ARG KVORUM_COMMIT
 RUN cargo build --profile dist --locked && python3 cli/packaging/notices.py >NOTICES && cli/packaging/image-files target/dist/kv NOTICES /files
 
-# `just dist` supplies these files itself, and skips the stage above.
+# kv, with files from the Debian packages libc6, dash and ca-certificates. `just dist` supplies them itself, and skips the stage above.
 FROM scratch AS files
 COPY --from=build /files /
 
