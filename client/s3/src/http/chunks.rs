@@ -41,7 +41,7 @@ impl Chunks {
     }
 
     pub(super) fn feed(&mut self, mut bytes: Bytes, out: &mut VecDeque<Bytes>) -> S3Result<()> {
-        // Signed chunks pass unchanged, and are only measured below. Unsigned ones are written anew.
+        // Signed chunks pass unchanged, and are only measured below. Unsigned ones are split into smaller chunks.
         let is_signed = self.is_signed;
         if is_signed {
             out.push_back(bytes.clone());
