@@ -281,7 +281,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
     use tokio::sync::mpsc;
     use tokio::task::{LocalSet, spawn_local};
-    use tokio::time::{Instant, timeout};
+    use tokio::time::Instant;
     use tokio_rustls::TlsConnector;
 
     use super::{AdminSecurity, Port, Question, answer, readiness};
@@ -297,11 +297,12 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    /// Sends a raw request and returns the response. `answers` says whether the mock driver replies.
-    async fn ask(request: &[u8], answers: bool) -> String {
+    /// Sends a raw request, and returns the response and how the connection ended. `answers` says whether the mock driver replies.
+    async fn exchange(request: &[u8], answers: bool) -> (String, hyper::Result<()>) {
         let (mut client, server) = duplex(1 << 20);
         let (driver, mut questions) = mpsc::channel::<Question>(1);
         client.write_all(request).await.expect("there is room");
+        client.shutdown().await.expect("it is open");
         let drive = async {
             while let Some(question) = questions.recv().await {
                 if answers {
@@ -309,10 +310,23 @@ mod tests {
                 }
             }
         };
-        // A malformed request is an error for the server, which answers it nonetheless.
-        let _ = tokio::join!(answer(server, driver), drive);
+        let (ended, ()) = tokio::join!(answer(server, driver), drive);
         let mut text = String::new();
         client.read_to_string(&mut text).await.expect("text");
+        (text, ended)
+    }
+
+    /// The response to a well-formed request.
+    async fn ask(request: &[u8], answers: bool) -> String {
+        let (text, ended) = exchange(request, answers).await;
+        ended.expect("the request is HTTP/1");
+        text
+    }
+
+    /// The response to a malformed request.
+    async fn refusal(request: &[u8]) -> String {
+        let (text, ended) = exchange(request, true).await;
+        assert!(ended.is_err_and(|error| error.is_parse()), "{text}");
         text
     }
 
@@ -341,8 +355,6 @@ mod tests {
             ("GET http://n1:7402 HTTP/1.1", "404 Not Found"),
             ("POST /metrics HTTP/1.1", "405 Method Not Allowed"),
             ("get /healthz HTTP/1.1", "405 Method Not Allowed"),
-            ("GET /healthz", "400 Bad Request"),
-            ("GET /healthz HTTP/3.0", "400 Bad Request"),
         ] {
             let answer = ask(format!("{line}\r\n\r\n").as_bytes(), true).await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{line}: {answer}");
@@ -352,6 +364,22 @@ mod tests {
                 "{line}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn other_protocols_get_no_page() {
+        for line in ["GET /healthz", "GET /healthz HTTP/3.0"] {
+            let answer = refusal(format!("{line}\r\n\r\n").as_bytes()).await;
+            assert!(answer.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{line}: {answer}");
+        }
+        // A client of HTTP/2 could not read an answer.
+        assert_eq!(refusal(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await, "");
+    }
+
+    #[tokio::test]
+    async fn empty_lines_before_a_request_are_skipped() {
+        assert!(ask(b"\r\n\r\nGET /healthz HTTP/1.1\r\n\r\n", true).await.ends_with("ok\n"));
+        assert_eq!(ask(b"\r\n\r\n", true).await, "");
     }
 
     #[tokio::test]
@@ -396,15 +424,15 @@ mod tests {
         assert!(text.starts_with("HTTP/1.1 503"), "{text}");
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn tls_on_the_plaintext_port_is_answered_at_once() {
-        let answer = timeout(Duration::from_secs(1), ask(&[22, 3, 1, 2, 0, 1], true)).await;
-        assert!(answer.expect("an answer").starts_with("HTTP/1.1 400 Bad Request\r\n"));
+    #[tokio::test]
+    async fn tls_on_the_plaintext_port_is_refused_by_its_first_bytes() {
+        let answer = refusal(&[22, 3, 1, 2, 0, 1]).await;
+        assert!(answer.starts_with("HTTP/1.1 400 Bad Request\r\n"));
     }
 
     #[tokio::test]
     async fn a_head_without_an_end_is_not_gathered_for_ever() {
-        let answer = ask(&[b'a'; 20_000], true).await;
+        let answer = refusal(&[b'a'; 20_000]).await;
         assert!(answer.starts_with("HTTP/1.1 431 "), "{answer}");
     }
 
