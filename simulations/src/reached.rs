@@ -249,8 +249,8 @@ rare_states! {
     ValueAtRiskListed: 200,
     /// The parts of an abandoned upload were discarded.
     PartsDiscarded: 400,
-    /// The open uploads were listed after a search for abandoned ones.
-    OldUploadsAborted: 300,
+    /// The open uploads were listed.
+    UploadsListed: 300,
     /// A disk had no room for fragments.
     FragmentRefused: 1_000,
     /// Holders accepted all fragments of a piece directly from the client.

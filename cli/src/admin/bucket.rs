@@ -291,10 +291,8 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
                 };
                 let message =
                     format!("bucket {name} is not deleted, but some of its keys may be: {error}");
-                let causes = explain::causes(&error, &client.topology()).into_iter();
-                causes
-                    .fold(Failure::new(ExitCode::Unknown, message), Failure::advise)
-                    .advise(repeat)
+                let causes = explain::causes(&error, &client.topology());
+                Failure::new(ExitCode::Unknown, message).advise_all(causes).advise(repeat)
             };
             cleared.map_err(unfinished)?;
             progress.end(&units::plural(keys, "key"));

@@ -478,9 +478,8 @@ impl KeyReply<'_> {
         let style = output.remark_style();
         let lines = siblings_table(&self.read.values, style).lines(style);
         let key = key_arguments(self.key, self.bucket);
-        lines
-            .into_iter()
-            .fold(failure, Failure::advise)
+        failure
+            .advise_all(lines)
             .advise(format!("kv get {key} --sibling 1             reads one of them"))
             .advise(format!("kv put {key} VALUE --resolve         replaces them all"))
     }

@@ -194,7 +194,7 @@ impl World {
                 };
                 let open = self.transfers.known.iter().filter(is_open);
                 let open = open.map(|(upload, _)| upload.0).collect();
-                self.reached.mark(Rare::OldUploadsAborted);
+                self.reached.mark(Rare::UploadsListed);
                 let checked = large_values::check_open_uploads(&listed, &open, page.next.is_none());
                 self.report(checked, None, None);
             }
