@@ -295,6 +295,14 @@ impl Catalog {
         let known = self.first_generation..=self.position.revision;
         !self.buckets.contains_key(stored) && known.contains(&stored.generation().unwrap_or(0))
     }
+
+    /// Whether records under this name belong to a lost catalog, which the operator has replaced with this one.
+    pub fn is_of_lost_catalog(&self, stored: &BucketName) -> bool {
+        let has_replaced_one = self.first_generation > 1;
+        has_replaced_one
+            && !self.buckets.contains_key(stored)
+            && stored.generation().unwrap_or(0) < self.first_generation
+    }
 }
 
 /// Looks up a bucket by a client's name for it, with or without a generation. Returns the name under which its records are stored.

@@ -77,6 +77,9 @@ fn lose_directories(log: &str) -> Site {
     site.is_healthy();
     run(&site, "bucket create orders").expect(0);
     run(&site, "put first paid --bucket orders -w 3").expect(0);
+    let large = site.directory("large");
+    fs::write(&large, vec![7; 2 << 20]).expect("written");
+    run(&site, &format!("put scan --file {} --bucket orders", large.display())).expect(0);
     NODES.iter().for_each(|name| site.stop(name));
     for name in NODES {
         let (old, new) = (site.directory(&format!("{name}.old")), site.directory(name));
@@ -99,7 +102,7 @@ fn logs_on_other_disks_keep_the_catalog_when_all_directories_are_lost() {
 
 #[test]
 fn only_the_operator_starts_a_new_catalog_over_the_records_of_a_lost_one() {
-    let site = lose_directories("log");
+    let mut site = lose_directories("log");
     reports(&site, "catalog_lost");
     assert!(readiness(&site, "n1").starts_with("catalog lost"));
     is_unavailable(&site, "get first --bucket orders");
@@ -108,6 +111,14 @@ fn only_the_operator_starts_a_new_catalog_over_the_records_of_a_lost_one() {
     site.patiently(&["bucket", "create", "orders"]);
     site.is_healthy();
     run(&site, "get first --bucket orders").expect(super::NOT_FOUND);
+
+    // A new disk does not wait for the fragments of the old bucket's large value.
+    site.stop("n1");
+    fs::remove_dir_all(site.directory("n1")).expect("removed");
+    copy(&site, "n1.new", "n1");
+    site.start_node("n1");
+    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
+    site.is_healthy();
 }
 
 #[test]

@@ -79,8 +79,8 @@ pub enum Verdict {
     Replaced,
     /// No owner or fallback has a record of it. Its fragments can be removed.
     Unknown,
-    /// It has expired, was aborted but may still complete elsewhere, or has a replacement that is not durable yet. Keep its fragments, but
-    /// do not reconstruct any.
+    /// It has expired, was aborted but may still complete elsewhere, has a replacement that is not durable yet, or is in a bucket of a lost
+    /// catalog. Keep its fragments, but do not reconstruct any.
     Ending,
     /// Too few nodes could be asked, the owners disagree, or the layout is changing. Ask again later.
     Unsure,
@@ -233,6 +233,14 @@ impl UploadLookup {
         }
         if turn.view.is_removed(&self.query.key.bucket) {
             return self.end(turn, Verdict::Replaced);
+        }
+        if turn
+            .view
+            .catalog
+            .as_ref()
+            .is_some_and(|it| it.is_of_lost_catalog(&self.query.key.bucket))
+        {
+            return self.end(turn, Verdict::Ending);
         }
         turn.wake_at(turn.now.after_ms(limits::UPLOAD_LOOKUP_MS.into()));
         match turn.view.is_consensus(&self.query.key.bucket)
