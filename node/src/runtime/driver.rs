@@ -97,6 +97,8 @@ pub(crate) struct Parts {
     pub(crate) admission: Rc<Admission>,
     /// How often this node has been started.
     pub(crate) starts: u64,
+    /// The last start at which the store lacked records. It is part of the disk's id in the status.
+    pub(crate) last_loss: u64,
     /// Unreadable logs that were set aside.
     pub(crate) set_aside: Rc<[String]>,
     /// Seeds the reconnection jitter.

@@ -129,6 +129,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let syncs = Arc::new(SyncTimes::default());
     let (shard, store_workers) = open_store(directory, config, &known.context_keys, &syncs)?;
     let starts = directory.note_start()?;
+    let last_loss = directory.last_loss(shard.is_rebuilding());
     let (cluster, resumed) = known.resume(directory, config, shard.store_id())?;
 
     let (peer_events, peers) = mpsc::channel(limits::PEER_EVENTS);
@@ -177,6 +178,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
         meters: Rc::clone(&meters),
         admission,
         starts,
+        last_loss,
         set_aside: set_aside::found(&directory.path(&config.paths.log))?.into(),
         seed: rand::random(),
     });

@@ -210,7 +210,7 @@ crate::wire_struct! {
         pub disk_fault: Option<DiskFault> = None,
         /// Problems with its certificates; `None` if there are none or the node does not report them.
         pub certificate_errors: Option<Box<CertificateErrors>> = None,
-        /// Identifies the node's disk: it changes when the node starts without its data. 0 from an older release.
+        /// Identifies the node's disk: it changes when the node starts without all its data. 0 from an older release.
         pub store: u64 = 0,
     }
 }

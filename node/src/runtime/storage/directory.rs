@@ -18,6 +18,7 @@ use crate::runtime::error::RunError;
 
 const LOCK_FILE: &str = "LOCK";
 const STARTS_FILE: &str = "STARTS";
+const LAST_LOSS_FILE: &str = "LAST_LOSS";
 const METADATA_FILE: &str = "facts";
 const EPOCH_FILE: &str = "epoch";
 
@@ -68,6 +69,20 @@ impl Directory {
         written.map_err(RunError::file(path))?;
         self.starts = starts;
         Ok(starts)
+    }
+
+    /// The number of the last start at which the store lacked records, or 0. Call this after [`Directory::note_start`].
+    ///
+    /// A node must start on a full disk, so errors are only logged. The number then changes once more, which is the safe side.
+    pub(crate) fn last_loss(&self, lacks_records: bool) -> u64 {
+        let path = self.root.join(LAST_LOSS_FILE);
+        if !lacks_records {
+            return read_starts(&path).unwrap_or(self.starts);
+        }
+        if let Err(error) = replace(&path, format!("{}\n", self.starts).as_bytes()) {
+            tracing::warn!(%error, path = %path.display(), "cannot record that the store has lost records");
+        }
+        self.starts
     }
 
     /// Loads the saved cluster metadata. A damaged file is set aside, because every other node has a copy.
