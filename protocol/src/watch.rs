@@ -125,6 +125,11 @@ impl ChangeQueue {
         self.gap_ms = self.gap_ms.into_iter().chain([since_ms]).min();
     }
 
+    /// Makes a scan due, because keys may differ that no node will report.
+    pub fn request_scan(&mut self) {
+        self.note_gap(self.polled_ms());
+    }
+
     /// Begins a scan if one is due. Returns whether a scan is running.
     pub fn begin_scan(&mut self) -> bool {
         if self.scan_ms.is_none()

@@ -201,6 +201,19 @@ async def test_a_permanent_error_is_raised(cluster, client, watch):
 
 
 @scripted
+async def test_an_old_node_ends_only_a_watch_that_has_never_worked(cluster, client, watch):
+    cluster.errors = {b"a": errors.OldNode("n3")}
+    cluster.put(b"a", b"1")
+    cluster.put(b"b", b"1")
+    assert await take(watch) == [(b"b", b"1")]
+    cluster.errors = {}
+    assert await take(watch) == [(b"a", b"1")]
+    cluster.errors = {messages.RecentKeys: errors.OldNode("n3")}
+    with pytest.raises(errors.OldNode):
+        await take(client.bucket().watch(), 3)
+
+
+@scripted
 async def test_dropping_a_watch_or_closing_its_client_ends_it(cluster, client, watch):
     dropped = client.bucket().watch()
     assert [event async for event in dropped.catch_up()] == []

@@ -288,6 +288,15 @@ impl Client {
         self.local_list(CatalogList::GatewayTokens, only!(Response::Tokens)).await
     }
 
+    /// Like [`Client::local_gateway_tokens`], from this node.
+    ///
+    /// # Errors
+    /// [`OperationError`] when it cannot be reached, does not answer, or runs a release without the catalog.
+    pub async fn gateway_tokens_of(&self, node: NodeId) -> Result<Tokens, OperationError> {
+        let request = Request::LocalList { list: CatalogList::GatewayTokens };
+        self.ask_node(node, request, only!(Response::Tokens)).await
+    }
+
     /// Like [`Client::list_tokens`], from one node's copy. It needs no majority, and may be stale.
     ///
     /// # Errors

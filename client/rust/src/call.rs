@@ -393,7 +393,11 @@ impl CallState {
     }
 
     fn fail(&mut self, outcome: Outcome) -> Next {
-        let (node, is_behind) = (outcome.node(), self.is_bucket_known && lacks_bucket(&outcome));
+        let node = outcome.node();
+        // Only a catalog has generations, and it denies a bucket only if that is certain.
+        let names_generation =
+            self.call.request.bucket().is_some_and(|it| it.generation().is_some());
+        let is_behind = self.is_bucket_known && !names_generation && lacks_bucket(&outcome);
         let is_misplaced = self.call.is_placed && lacks_holders(&outcome);
         self.allow_for_load(&outcome);
         let failed = self.attempts.failed(outcome);

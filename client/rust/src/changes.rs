@@ -4,6 +4,7 @@
 //! [listing](Bucket::digests) to find what has changed since. [`Changes`] finds changed keys sooner. See [`kvorum_protocol::watch`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
@@ -118,6 +119,7 @@ impl Bucket {
             prefix: prefix.into(),
             queue: Mutex::new(ChangeQueue::new(limits::CHANGED_KEYS)),
             errors: Mutex::default(),
+            is_supported: AtomicBool::new(false),
             polled: Notify::new(),
             began: Instant::now(),
         });
@@ -143,6 +145,8 @@ struct Shared {
     queue: Mutex<ChangeQueue>,
     /// For each member that has been polled, the error of its last poll.
     errors: Mutex<BTreeMap<NodeId, Option<OperationError>>>,
+    /// A poll has succeeded.
+    is_supported: AtomicBool,
     polled: Notify,
     began: Instant,
 }
@@ -175,7 +179,17 @@ impl Changes {
         errors
             .filter(|_| self.has_positions())?
             .into_iter()
-            .max_by_key(OperationError::is_permanent)
+            .max_by_key(|error| self.is_ended_by(error))
+    }
+
+    /// Whether to give up after this error of a poll or a read.
+    ///
+    /// A node with a new disk reports the members that it has not met yet as old. So that error is permanent only until a poll succeeds.
+    pub fn is_ended_by(&self, error: &OperationError) -> bool {
+        match error.refusal() {
+            Some(RequestError::OldNode { .. }) => !self.shared.is_supported.load(Ordering::Relaxed),
+            _ => error.is_permanent(),
+        }
     }
 }
 
@@ -207,6 +221,7 @@ impl Shared {
                 asked.remove(&node);
                 has_more |= page.as_ref().is_ok_and(|page| page.has_more);
                 let error = page.map(|page| lock(&self.queue).receive(node, asked_ms, page)).err();
+                self.is_supported.fetch_or(error.is_none(), Ordering::Relaxed);
                 lock(&self.errors).insert(node, error);
             }
             lock(&self.errors).retain(|node, _| members.contains(node));

@@ -231,6 +231,7 @@ impl Client {
             |purpose| Dialler::new(purpose, config.identity.clone(), config.token.clone());
         let nodes = Nodes::new(dialler(Purpose::Requests), config.cluster, config.in_flight);
         let known = fetch_from(&nodes, &config.endpoints, config.deadline).await?;
+        let known = prefer_majority(&nodes, known).await;
         let cluster = Some(known.topology.cluster.as_str().into());
         let clock = ClusterClock::new();
         clock.set(known.reading);
@@ -423,7 +424,7 @@ impl Shared {
             match fetch(&connection, &seed, limits::TOPOLOGY_PATIENCE).await {
                 Ok(fresh) if fresh.topology.is_behind(&known.newest) => outdated = Some(fresh),
                 Ok(fresh) => {
-                    self.remember(fresh);
+                    self.remember(prefer_majority(&self.nodes, fresh).await);
                     return Ok(());
                 }
                 Err(NotFetched { is_silent: true, .. }) => self.nodes.abandon(&connection),
@@ -506,6 +507,24 @@ async fn fetch_from(
             return Err(error);
         }
         refused = Some(error);
+    }
+}
+
+/// A node that is cut off from the majority may have outdated buckets. So this tries the members that it cannot reach.
+async fn prefer_majority(nodes: &Nodes, known: Known) -> Known {
+    if known.topology.reaches_majority() {
+        return known;
+    }
+    let down = known.topology.nodes.iter().filter(|node| !node.up);
+    let others = Vec::from_iter(down.filter_map(|node| endpoint_of(node, known.transport)));
+    let fetching = fetch_from(nodes, &others, limits::TOPOLOGY_PATIENCE);
+    match timeout(limits::TOPOLOGY_PATIENCE, fetching).await {
+        Ok(Ok(other))
+            if other.topology.reaches_majority() && !other.topology.is_behind(&known.topology) =>
+        {
+            other
+        }
+        _ => known,
     }
 }
 
@@ -601,6 +620,10 @@ impl Topology {
             layout,
             buckets: buckets.collect(),
         })
+    }
+
+    fn reaches_majority(&self) -> bool {
+        self.nodes.iter().filter(|node| node.up).count() * 2 > self.nodes.len()
     }
 
     /// Whether this topology's layout is older than the other's.

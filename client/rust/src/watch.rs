@@ -138,7 +138,7 @@ impl Watch {
             }
             () = self.changes.polled() => {}
         }
-        self.changes.error().filter(OperationError::is_permanent).map_or(Ok(None), Err)
+        self.changes.error().filter(|error| self.changes.is_ended_by(error)).map_or(Ok(None), Err)
     }
 
     fn unless_permanent<T>(
@@ -149,7 +149,7 @@ impl Watch {
         let other = self.error.take().filter(|(of, _)| of.as_ref() != key);
         self.error = result.as_ref().err().map(|error| (key.cloned(), error.clone())).or(other);
         match result {
-            Err(error) if error.is_permanent() => Err(error),
+            Err(error) if self.changes.is_ended_by(&error) => Err(error),
             result => Ok(result.ok()),
         }
     }

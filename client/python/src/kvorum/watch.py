@@ -138,6 +138,7 @@ class Feed:
         """The unread keys of the first scan."""
         self._has_gap, self._has_positions, self._has_scanned = True, False, False
         self._failure: BaseException | None = None
+        self._is_supported = False
 
     async def wait(self, timeout_s: float | None = None, backlog_only: bool = False) -> bool:
         """Waits for an event. Returns whether there is one."""
@@ -216,6 +217,7 @@ class Feed:
                         failures[node] = page
                         continue
                     failures.pop(node, None)
+                    self._is_supported = True
                     positions[node] = page.position
                     is_full = len(self._pending) + len(self._reading) >= CHANGED_KEYS
                     self._has_gap |= page.is_gap or (is_full and not self._pending.issuperset(page.keys))
@@ -224,7 +226,7 @@ class Feed:
                         next_round = now()
                 with self._retrying("poll"):
                     if members <= failures.keys():
-                        raise max((failures[node] for node in members), key=_is_permanent)
+                        raise max((failures[node] for node in members), key=self._is_ended_by)
                 self._has_positions = members <= positions.keys() | failures.keys()
                 self._progress.set()
                 await asyncio.sleep(next_round - now())
@@ -325,13 +327,15 @@ class Feed:
             yield
             self.delays.pop(subject, None)
         except errors.KvorumError as error:
-            if _is_permanent(error):
+            if self._is_ended_by(error):
                 raise
             self.delays[subject] = error.with_traceback(None)
 
-
-def _is_permanent(error: errors.KvorumError) -> bool:
-    return isinstance(error.refusal if isinstance(error, errors.ConnectError) else error, _PERMANENT)
+    def _is_ended_by(self, error: errors.KvorumError) -> bool:
+        # A node with a new disk reports the members that it has not met yet as old.
+        if isinstance(error, errors.OldNode):
+            return not self._is_supported
+        return isinstance(error.refusal if isinstance(error, errors.ConnectError) else error, _PERMANENT)
 
 
 def _options() -> messages.Options:
