@@ -189,6 +189,14 @@ impl Held {
         Held { stored, large, expires_at_ms: value.expires_at_ms, plain: rule.is_plain(), about }
     }
 
+    /// Drops the ETag of an S3 object whose bytes were edited. Those of a large value are checked by its hash.
+    fn without_outdated_digests(mut self) -> Held {
+        if self.large.is_none() {
+            self.about = kvorum_s3::without_outdated_digests(self.about, &self.stored);
+        }
+        self
+    }
+
     /// A plain value without metadata.
     pub(crate) fn plain(bytes: impl Into<Bytes>) -> Held {
         Held {
@@ -390,7 +398,8 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body,
                     Held { stored, large, expires_at_ms, plain: false, about }
                 }
                 Some(_) => return Err("only values of a lossy-lww bucket have a stamp".to_owned()),
-                None => Held { large, expires_at_ms, about, ..Held::plain(value) },
+                None => Held { large, expires_at_ms, about, ..Held::plain(value) }
+                    .without_outdated_digests(),
             }
         }
         (None, Some(state)) if rule.is_mergeable() => {

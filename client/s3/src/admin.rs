@@ -58,7 +58,8 @@ async fn answer(stream: TcpStream, pages: Arc<impl Fn(&str) -> Page>) {
         std::future::ready(Ok::<_, Infallible>(response))
     });
     let mut builder = http1::Builder::new();
-    builder.keep_alive(false).max_buf_size(limits::BUFFER_BYTES);
+    // A script may close its half of the connection as soon as it has sent the request.
+    builder.half_close(true).keep_alive(false).max_buf_size(limits::BUFFER_BYTES);
     // After a disconnect there is nobody to report the error to.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }

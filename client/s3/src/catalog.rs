@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use kvorum_client::{Bucket, Client, OperationError, has_catalog, pinned_names};
+use kvorum_client::{Bucket, Client, ErrorKind, OperationError, has_catalog, pinned_names};
 use kvorum_protocol::access::S3Role;
 use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken};
 use kvorum_protocol::{
@@ -133,6 +133,16 @@ pub(crate) struct Configuration {
     pub(crate) transitions_small_objects: bool,
 }
 
+/// Adds why the first node could not be reached, such as a refused certificate.
+fn with_cause(error: &OperationError) -> String {
+    if let ErrorKind::NoNode(causes) = &error.kind
+        && let Some((_, cause)) = causes.first()
+    {
+        return format!("{error}: {cause}");
+    }
+    error.to_string()
+}
+
 impl Catalog {
     pub(crate) async fn open(client: Client) -> Result<Catalog, StartError> {
         let state = client.bucket(STATE_BUCKET).expect("a bucket name");
@@ -165,6 +175,10 @@ impl Catalog {
     }
 
     pub(crate) async fn create(&self, name: &BucketName) -> Result<(), OperationError> {
+        // Nodes with new disks would start a second catalog for this bucket. They confirm no list until the first one is back.
+        if has_catalog(lock(&self.known).lists.buckets.iter().map(|bucket| &bucket.settings)) {
+            self.refresh().await?;
+        }
         let mut settings =
             BucketSettings { rule: MergeRule::Consensus, ..BucketSettings::default() };
         if name == self.wide_state.name() {
@@ -212,12 +226,15 @@ impl Catalog {
             loop {
                 sleep(limits::REFRESH).await;
                 let polled = self.poll().await;
-                *lock(&self.poll_error) = polled.as_ref().err().map(ToString::to_string);
+                *lock(&self.poll_error) = polled.as_ref().err().map(with_cause);
                 match polled {
                     Ok(true) => {}
                     Ok(false) => self.is_doubted.notify_one(),
                     Err(error) => {
-                        tracing::warn!(%error, "cannot read the S3 keys and buckets from the cluster");
+                        tracing::warn!(
+                            error = with_cause(&error),
+                            "cannot read the S3 keys and buckets from the cluster"
+                        );
                     }
                 }
             }
@@ -234,7 +251,29 @@ impl Catalog {
                 sleep(limits::REFRESH).await;
             }
         };
-        tokio::join!(polls, confirmations, creations);
+        tokio::join!(polls, confirmations, creations, self.collect_revocations());
+    }
+
+    /// Asks one member after the other for its revocations. The polls may keep going to a node that is cut off.
+    async fn collect_revocations(&self) {
+        loop {
+            let topology = self.client.topology();
+            for node in &topology.nodes {
+                let asked = timeout(limits::REFRESH, self.client.gateway_tokens_of(node.id));
+                if let (Ok(Ok(listed)), ()) = tokio::join!(asked, sleep(limits::REFRESH)) {
+                    self.apply_revocations(&listed.tokens);
+                }
+            }
+        }
+    }
+
+    fn apply_revocations(&self, listed: &[ListedToken]) {
+        let mut known = lock(&self.known);
+        let tokens = with_revocations(&known.lists.tokens, listed);
+        if tokens != known.lists.tokens {
+            let lists = Lists { tokens, buckets: known.lists.buckets.clone() };
+            *known = Arc::new(self.index(lists, known.confirmed));
+        }
     }
 
     /// Compares the keys and buckets with one node's copy, and applies its revocations. Returns whether they are equal and confirmed.
@@ -248,13 +287,11 @@ impl Catalog {
         if !is_first && before.lists == local {
             return Ok(before.confirmed.is_some());
         }
-        let mut known = lock(&self.known);
-        let lists = if is_first { &local } else { &known.lists };
-        let lists =
-            Lists { tokens: with_revocations(&lists.tokens, &local.tokens), ..lists.clone() };
-        if lists != known.lists {
-            *known = Arc::new(self.index(lists, known.confirmed));
+        if is_first {
+            *lock(&self.known) = Arc::new(self.index(local.clone(), None));
         }
+        self.apply_revocations(&local.tokens);
+        let known = lock(&self.known);
         Ok(known.confirmed.is_some() && known.lists == local)
     }
 

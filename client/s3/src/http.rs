@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
-use hyper::{HeaderMap, Method, Request, Uri};
+use hyper::{HeaderMap, Method, Request, Uri, Version};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::host::{S3Host, VirtualHost};
@@ -218,7 +218,9 @@ impl Router {
     ) -> HttpResponse {
         let began = Instant::now();
         let tracked = Tracked::default();
-        if !request.headers().contains_key("x-amz-copy-source") {
+        // In HTTP/1.0, an answer that is broken off looks complete.
+        let may_answer_early = request.version() != Version::HTTP_10;
+        if !request.headers().contains_key("x-amz-copy-source") || !may_answer_early {
             return self.respond(request, peer, &tracked).await;
         }
         let router = Arc::clone(self);

@@ -36,6 +36,7 @@ use std::time::Duration;
 pub use catalog::{STATE_BUCKET, configuration_key};
 pub use error::StartError;
 pub use limits::SPARE_PIECES;
+pub use object::without_outdated_digests;
 pub use server::Server;
 
 /// The settings of a gateway.

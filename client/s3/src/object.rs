@@ -15,6 +15,7 @@ use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use kvorum_protocol::message::{GetValue, KeyVersion};
 use kvorum_protocol::{About, Dot, Key, Tag};
+use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{ETag, ETagCondition, Owner, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 use time::OffsetDateTime;
@@ -178,6 +179,17 @@ fn sizes_in(run: &str) -> Option<impl Iterator<Item = u64>> {
 pub(crate) fn with_tags(about: &About, tags: &[Tag]) -> About {
     // No tag begins with a control character.
     about.retagged("\0", tags)
+}
+
+/// Removes an object's ETag and checksum if they are those of other bytes, as after a value was edited in an export.
+///
+/// Caches would otherwise miss the change, and SDKs would reject every download. The ETag of a multipart upload cannot be checked.
+pub fn without_outdated_digests(about: About, bytes: &[u8]) -> About {
+    let Some(stored) = about.tag(ETAG).filter(|etag| !etag.contains('-')) else { return about };
+    if stored == hex(Md5::checksum(bytes)) {
+        return about;
+    }
+    about.retagged(ETAG, &[]).retagged(CHECKSUM, &[])
 }
 
 /// Checks an object's metadata before its body is read.

@@ -175,6 +175,8 @@ impl Connection {
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(router.gateway.options.idle_timeout);
         builder.max_buf_size(limits::BUFFER_BYTES).max_headers(limits::HEADERS);
+        // Otherwise a call would be cancelled between two of its writes when its client disconnects.
+        builder.half_close(true);
         let mut io = TokioIo::new(io);
         {
             let mut serving = pin!(builder.serve_connection(&mut io, service));

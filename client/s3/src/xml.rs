@@ -19,8 +19,11 @@ use crate::planted::Planted;
 
 const INSTANCE_NAMESPACE: &str = "http://www.w3.org/2001/XMLSchema-instance";
 
-/// The first of Unicode's 32 noncharacters, which stand in for control characters during parsing.
+/// The first of 32 noncharacters that XML allows. They stand in for the forbidden characters during parsing.
 const STAND_IN: u32 = 0xFDD0;
+
+/// The forbidden characters that are no control characters. Each takes the stand-in of one that is allowed.
+const OTHER_FORBIDDEN: [(char, char); 2] = [('\u{fffe}', '\t'), ('\u{ffff}', '\n')];
 
 /// The document without CDATA, comments, references, namespaces and blanks between elements.
 pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
@@ -86,10 +89,10 @@ fn resolve_control_references(text: &str) -> Cow<'_, str> {
     }
     let control = |digits: &str| {
         let number = match digits.strip_prefix('x') {
-            Some(hex) => u8::from_str_radix(hex, 16),
+            Some(hex) => u32::from_str_radix(hex, 16),
             None => digits.parse(),
         };
-        number.ok().map(char::from).filter(|it| is_control(*it) && !digits.contains('+'))
+        number.ok().and_then(char::from_u32).filter(|it| is_forbidden(*it) && !digits.contains('+'))
     };
     let mut pieces = text.split("&#");
     let mut resolved = pieces.next().unwrap_or_default().to_owned();
@@ -105,31 +108,43 @@ fn resolve_control_references(text: &str) -> Cow<'_, str> {
     resolved.into()
 }
 
-fn is_control(character: char) -> bool {
-    character < ' ' && !matches!(character, '\t' | '\n' | '\r')
+fn is_forbidden(character: char) -> bool {
+    stand_in(character).is_some()
+}
+
+/// The stand-in of a character that XML forbids.
+fn stand_in(character: char) -> Option<char> {
+    let place = match character {
+        '\t' | '\n' | '\r' => return None,
+        ..' ' => character,
+        _ => OTHER_FORBIDDEN.iter().find(|(other, _)| *other == character)?.1,
+    };
+    char::from_u32(STAND_IN + u32::from(place))
+}
+
+/// The forbidden character that this one stands in for.
+fn stood_for(character: char) -> Option<char> {
+    let place = char::from_u32(u32::from(character).checked_sub(STAND_IN)?)?;
+    match OTHER_FORBIDDEN.iter().find(|(_, its_place)| *its_place == place) {
+        Some((other, _)) => Some(*other),
+        None => (place < ' ' && place != '\r').then_some(place),
+    }
 }
 
 /// XML forbids control characters, but keys may have them, and SDKs then send them as they are. Also returns their number.
 fn hide_controls(text: &str) -> (Cow<'_, str>, usize) {
-    let hide = |it: char| match is_control(it) {
-        true => char::from_u32(STAND_IN + u32::from(it)).expect("it is a noncharacter"),
-        false => it,
-    };
-    match text.matches(is_control).count() {
+    match text.matches(is_forbidden).count() {
         0 => (text.into(), 0),
-        count => (text.chars().map(hide).collect(), count),
+        count => (text.chars().map(|it| stand_in(it).unwrap_or(it)).collect(), count),
     }
 }
 
 fn restore_controls(text: &str, hidden: usize) -> S3Result<String> {
-    let control = |it: char| {
-        char::from_u32(u32::from(it).checked_sub(STAND_IN)?).filter(|it| is_control(*it))
-    };
     // Otherwise the document has such a noncharacter of its own, or a control character outside its text.
-    if text.chars().filter_map(control).count() != hidden {
+    if text.chars().filter_map(stood_for).count() != hidden {
         return Err(malformed("it has a control character"));
     }
-    Ok(text.chars().map(|it| control(it).unwrap_or(it)).collect())
+    Ok(text.chars().map(|it| stood_for(it).unwrap_or(it)).collect())
 }
 
 fn write_element(node: Node<'_, '_>, element: &Element, out: &mut String) -> S3Result<()> {
@@ -311,6 +326,7 @@ mod tests {
             ("a&#13;\nb\t", "a\r\nb\t"),
             ("a\u{1}\u{1f}", "a\u{1}\u{1f}"),
             ("\u{fdd1}", "\u{fdd1}"),
+            ("\u{fffe}&#xFFFF;\t", "\u{fffe}\u{ffff}\t"),
         ] {
             assert_eq!(key(spelling).as_deref(), Some(expected));
         }

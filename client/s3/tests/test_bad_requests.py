@@ -118,6 +118,20 @@ def test_a_form_is_bounded_and_follows_its_policy(s3, bucket):
     assert end(begin(form["url"], {"content-type": kind}, 17 * MIB, "POST")) == "EntityTooLarge"
 
 
+def test_a_refused_form_stores_nothing(s3, bucket, at):
+    form = s3.generate_presigned_post(bucket, "key", Conditions=[["starts-with", "$success_action_redirect", ""]])
+    for redirect, headers, expected in [
+        ("http://localhost/", {"if-none-match": "*"}, "NotImplemented"),
+        ("http://localhost/", {"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
+        ("http://localhost:99999/", {}, "InvalidArgument"),
+        ("http://localhost/a\tb", {}, "InvalidArgument"),
+    ]:
+        fields = form["fields"] | {"success_action_redirect": redirect, "file": ("a", b"hello")}
+        body, kind = encode_multipart_formdata(fields)
+        assert end(begin(form["url"], headers | {"content-type": kind}, len(body), "POST"), body) == expected
+    assert code(s3.head_object, **at) == "404"
+
+
 def test_one_huge_unsigned_chunk_is_not_buffered(site, bucket):
     gateway, data = site.gateway(), bytes(256 * MIB)
     url, body = f"{gateway['endpoint']}/{bucket}/key", b"%x\r\n%s\r\n%s" % (len(data), data, trailer(data))

@@ -2,7 +2,9 @@
 
 import http.client
 import re
+import socket
 import urllib.request
+from urllib.parse import urlsplit
 
 import pytest
 from harness import MIB, Site, client, code, raw, until
@@ -111,6 +113,16 @@ def test_a_long_copy_is_answered_before_it_ends():
         assert copied["ResponseMetadata"]["HTTPHeaders"]["transfer-encoding"] == "chunked"
         assert copied["CopyObjectResult"]["ETag"] == s3.head_object(Bucket="files", Key="large")["ETag"]
 
+        url = urlsplit(
+            s3.generate_presigned_url("copy_object", {"Bucket": "files", "Key": "old", "CopySource": "files/large"})
+        )
+        head = f"PUT {url.path}?{url.query} HTTP/1.0\r\nhost: {url.netloc}\r\nx-amz-copy-source: files/large\r\n\r\n"
+        with socket.create_connection((url.hostname, url.port)) as connection:
+            connection.sendall(head.encode())
+            answer = connection.makefile("rb").read()
+        assert b"<CopyObjectResult" in answer
+        assert b"content-length: " in answer, "HTTP/1.0 has no chunks, so the answer must wait for the result"
+
 
 def test_a_long_copy_that_fails_has_no_complete_answer():
     with Site() as site:
@@ -123,8 +135,9 @@ def test_a_long_copy_that_fails_has_no_complete_answer():
         request = urllib.request.Request(url, method="PUT", headers={"x-amz-copy-source": "files/large"})
         with urllib.request.urlopen(request) as answer:
             node.kill()
-            with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+            with pytest.raises(http.client.IncompleteRead) as broken:
                 answer.read()
+        assert b"<Code>InternalError</Code>" in broken.value.partial
 
 
 def test_a_version_is_noncurrent_from_when_an_import_replaces_it(site, s3, bucket, at):
@@ -140,6 +153,18 @@ def test_a_version_is_noncurrent_from_when_an_import_replaces_it(site, s3, bucke
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
     until(lambda: keys(s3, bucket) == ["key"])
     assert len(s3.list_object_versions(Bucket=bucket, Prefix="key")["Versions"]) == 2
+
+
+def test_an_object_that_is_edited_in_an_export_gets_a_new_etag(site, s3, bucket):
+    etags = {
+        key: s3.put_object(Bucket=bucket, Key=key, Body=key, Metadata={"a": "b"})["ETag"] for key in ("one", "two")
+    }
+    edited = site.kv("export", "--bucket", bucket).replace(b'"value":"one"', b'"value":"three"')
+    site.kv("import", "--existing", "replace", stdin=edited)
+    answer = s3.get_object(Bucket=bucket, Key="one", ChecksumMode="ENABLED")
+    assert (answer["Body"].read(), answer["Metadata"]) == (b"three", {"a": "b"})
+    assert answer["ETag"] != etags["one"]
+    assert s3.head_object(Bucket=bucket, Key="two")["ETag"] == etags["two"]
 
 
 def test_a_header_that_cannot_be_followed_changes_nothing(site, s3, bucket):
@@ -221,3 +246,20 @@ def test_metadata_that_only_looks_encoded_is_kept_as_it_is(s3, at):
 def test_a_signature_for_the_region_of_s3cmd_is_told_the_right_one(site, s3):
     answer = raw(site, s3, "GET", "/", region="US")
     assert "<Code>AuthorizationHeaderMalformed</Code><Region>us-east-1</Region>" in answer.text
+
+
+def test_a_call_with_a_parameter_that_would_be_ignored_changes_nothing(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"whole", Tagging="keep=yes")
+    upload = s3.create_multipart_upload(**at)["UploadId"]
+    source = {"x-amz-copy-source": f"{bucket}/key"}
+    for method, path, headers, status in [
+        ("DELETE", "key?tagging&versionid=null", {}, 501),
+        ("GET", "key?annotation", {}, 501),
+        ("GET", "key?v=2", {}, 200),
+        ("PUT", f"key?partNumber=1&uploadId={upload}&x-id=UploadPartCopy", {}, 400),
+        ("PUT", "copy", source | {"x-amz-copy-source-if-none-match": "a, b"}, 400),
+    ]:
+        assert raw(site, s3, method, f"/{bucket}/{path}", "", headers).status == status, path
+    assert s3.get_object_tagging(**at)["TagSet"]
+    assert "Parts" not in s3.list_parts(**at, UploadId=upload)
+    assert keys(s3, bucket) == ["key"]

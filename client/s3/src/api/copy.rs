@@ -38,6 +38,9 @@ async fn open(
             "{name} must be a time like Thu, 31 Jan 2030 00:00:00 GMT."
         );
     }
+    let name = read::SOURCE_CONDITIONS.not_matching;
+    let is_etag = |it: &str| it.is_empty() || it.parse::<dto::ETagCondition>().is_ok();
+    require!(call.header(name).is_none_or(is_etag), InvalidArgument, "{name} must be an ETag.");
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) = read::readable(call, source, true).await?;
         if let Some(header) =

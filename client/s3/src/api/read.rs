@@ -126,7 +126,7 @@ pub(super) async fn readable(
 /// The names of four conditional headers, as errors spell them.
 pub(super) struct Conditions {
     matching: &'static str,
-    not_matching: &'static str,
+    pub(super) not_matching: &'static str,
     pub(super) modified_since: &'static str,
     pub(super) unmodified_since: &'static str,
 }

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
-use hyper::{HeaderMap, Method, Uri};
+use hyper::{HeaderMap, Method};
 use memchr::memmem::find;
+use percent_encoding::percent_decode_str;
 use s3s::dto::StreamingBlob;
 use s3s::post_policy::{PostPolicy, PostPolicyCondition};
 use s3s::{HttpRequest, HttpResponse, S3Result, s3_error};
+use url::Url;
 
 use super::response::element;
 use super::{Tracked, header, screen};
@@ -31,6 +33,7 @@ pub(super) async fn normalise(
     request: &mut HttpRequest,
     tracked: &Tracked,
 ) -> S3Result<()> {
+    screen::check_form_headers(request.headers())?;
     let length = tracked
         .lock()
         .length
@@ -124,7 +127,7 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
             lines.find(|it| it.to_ascii_lowercase().starts_with("content-disposition:"))?;
         let name = HeaderName::try_from(parameter(disposition, "name")?).ok()?;
         if name == "file" {
-            break (parameter(disposition, "filename").unwrap_or_default(), body.slice(start..end));
+            break (file_name(disposition)?, body.slice(start..end));
         }
         fields.push((name, str::from_utf8(&body[start..end]).ok()?));
         at = end + delimiter.len();
@@ -148,10 +151,27 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
     Some((map, file))
 }
 
+/// The name of a form's file, which is empty if it has none. `None` if it cannot be decoded.
+fn file_name(disposition: &str) -> Option<String> {
+    if let Some(plain) = parameter(disposition, "filename") {
+        return Some(plain);
+    }
+    // RFC 8187, as in `UTF-8'en'caf%C3%A9.txt`.
+    let Some(extended) = parameter(disposition, "filename*") else { return Some(String::new()) };
+    let (charset, rest) = extended.split_once('\'')?;
+    let (_language, encoded) = rest.split_once('\'')?;
+    let decoded = percent_decode_str(encoded).decode_utf8().ok()?;
+    let is_utf8 = charset.eq_ignore_ascii_case("utf-8") || decoded.is_ascii();
+    is_utf8.then(|| decoded.into_owned())
+}
+
 /// The value of `; name=value` or `; name="value"` in a header.
 fn parameter(header: &str, name: &str) -> Option<String> {
     let mut rests = header.match_indices(';').map(|(at, _)| header[at + 1..].trim_start());
-    let value = rests.find_map(|rest| rest.strip_prefix(name)?.strip_prefix('='))?;
+    let value = rests.find_map(|rest| {
+        let (found, value) = rest.split_once('=')?;
+        found.trim_end().eq_ignore_ascii_case(name).then_some(value.trim_start())
+    })?;
     match value.strip_prefix('"') {
         Some(quoted) => Some(unquoted(quoted)),
         None => value.split(';').next().map(str::to_owned),
@@ -176,10 +196,7 @@ fn unquoted(mut rest: &str) -> String {
 /// `s3s` would refuse the URL only after the object has been stored.
 fn check_redirect(fields: &HeaderMap) -> S3Result<()> {
     let is_absolute = |url: &str| {
-        url.split_once("://").is_some_and(|(scheme, rest)| {
-            let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
-            format!("{scheme}://{host}").parse::<Uri>().is_ok_and(|it| it.host().is_some())
-        })
+        !url.contains(char::is_control) && Url::parse(url).is_ok_and(|it| it.has_host())
     };
     for name in ["success_action_redirect", "redirect"] {
         require!(
@@ -260,7 +277,7 @@ fn with_quoted_etag(location: &str) -> Option<HeaderValue> {
 
 #[cfg(test)]
 mod tests {
-    use super::{parameter, parse};
+    use super::{file_name, parameter, parse};
     use crate::fuzz::Target;
 
     const FORM: &str = "--b\r\nContent-Disposition: form-data; name=\"Key\"\r\n\r\na/${filename}\r\n\
@@ -273,6 +290,15 @@ mod tests {
         assert_eq!(name(r#""a \"b\"""#), r#"a "b""#);
         assert_eq!(name(r#""5\"; disk.txt""#), r#"5"; disk.txt"#);
         assert_eq!(name(r#""folder\""#), r"folder\");
+    }
+
+    #[test]
+    fn every_spelling_of_a_file_name_is_read_or_refused() {
+        let name = |parameter: &str| file_name(&format!("form-data; name=file; {parameter}"));
+        assert_eq!(name("FileName = a.txt").as_deref(), Some("a.txt"));
+        assert_eq!(name("filename*=utf-8''caf%C3%A9").as_deref(), Some("café"));
+        assert_eq!(name("size=1").as_deref(), Some(""));
+        assert_eq!(name("filename*=ISO-8859-1''caf%E9"), None);
     }
 
     #[test]

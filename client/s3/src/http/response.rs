@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::Frame;
@@ -162,7 +162,8 @@ type Work = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 
 /// Answers 200 now, and sends blanks until the result of `work` can follow. SDKs expect that of a copy.
 ///
-/// An error breaks the connection off. Some clients would take an error document for success, and a move would then delete its source.
+/// A move deletes its source unless it notices that the copy has failed. So a failure is reported in two ways. The error document is for
+/// clients behind a proxy that completes a broken answer. The connection is then broken off, for clients that do not read the document.
 pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
     let mut ticks = interval(limits::KEEP_ALIVE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -170,10 +171,19 @@ pub(super) fn keep_alive(mut headers: HeaderMap, work: Work) -> HttpResponse {
         work: Some(work),
         ticks,
         has_begun: false,
+        has_failed: false,
     }));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
     *response.headers_mut() = headers;
     response
+}
+
+/// The error after a status of 200. Some clients look only for the code `InternalError` there, so the real one is in the message.
+fn late_error(document: &[u8]) -> String {
+    let document = String::from_utf8_lossy(document);
+    let code = element(&document, "Code").unwrap_or_default();
+    let message = element(&document, "Message").unwrap_or_default();
+    format!("<Error><Code>InternalError</Code><Message>{code}: {message}</Message></Error>")
 }
 
 struct Blanks {
@@ -181,6 +191,7 @@ struct Blanks {
     work: Option<Work>,
     ticks: Interval,
     has_begun: bool,
+    has_failed: bool,
 }
 
 impl hyper::body::Body for Blanks {
@@ -196,13 +207,20 @@ impl hyper::body::Body for Blanks {
         if !std::mem::replace(&mut self.has_begun, true) {
             return Poll::Ready(frame(DECLARATION.into()));
         }
+        if self.has_failed {
+            // The pause lets `hyper` send the document, which it would drop with the error.
+            ready!(self.ticks.poll_tick(context));
+            return Poll::Ready(Some(Err(io::Error::other("the copy has failed"))));
+        }
         let Some(work) = &mut self.work else { return Poll::Ready(None) };
         if let Poll::Ready(response) = work.as_mut().poll(context) {
             self.work = None;
-            if !response.status().is_success() {
-                return Poll::Ready(Some(Err(io::Error::other("the copy has failed"))));
-            }
             let document = response.body().bytes().unwrap_or_default();
+            if !response.status().is_success() {
+                self.has_failed = true;
+                self.ticks.reset();
+                return Poll::Ready(frame(late_error(&document).into()));
+            }
             let rest = document.strip_prefix(DECLARATION.as_bytes()).unwrap_or(&document);
             return Poll::Ready(frame(document.slice_ref(rest)));
         }

@@ -30,6 +30,9 @@ const NOT_IMPLEMENTED: [(&str, &[&str]); 13] = [
     ("security-token", &[""]),
 ];
 
+/// Amazon's subresources that `s3s` does not know.
+const UNKNOWN_SUBRESOURCES: [&str; 3] = ["abac", "annotation", "metadataConfiguration"];
+
 /// `s3s` reads only the first digits of these, so that `5MB` would be 5.
 const NUMBERS: [&str; 4] = [
     "x-amz-if-match-size",
@@ -226,20 +229,16 @@ pub(super) fn check_call(
     headers: &HeaderMap,
 ) -> S3Result<()> {
     let is_write = matches!(call, "PutObject" | "CopyObject" | "DeleteObject");
-    // `s3s` takes an unknown subresource for the object or bucket itself, which these calls would overwrite or delete.
-    if is_write || matches!(call, "CreateBucket" | "DeleteBucket") {
-        let query = query(uri)?;
-        check_is_meant(call, &query, headers)?;
-        for name in query.keys() {
-            let is_version = call == "DeleteObject" && name == "versionId";
-            require!(
-                is_neutral(name) || is_version,
-                NotImplemented,
-                "The query parameter {name} is not implemented for {call}."
-            );
-        }
+    let query = query(uri)?;
+    for name in query.keys() {
+        require!(
+            takes_parameter(call, method, name),
+            NotImplemented,
+            "The query parameter {name} is not implemented for {call}."
+        );
     }
     if !method.is_safe() {
+        check_is_meant(call, &query, headers)?;
         check_conditions_and_ranges(call, is_write, headers)?;
     }
     for name in NUMBERS {
@@ -258,6 +257,26 @@ pub(super) fn check_call(
     check_features(headers)
 }
 
+/// `s3s` ignores a parameter that it does not know, and so takes an unknown subresource or a mistyped version for the object itself.
+fn takes_parameter(call: &str, method: &Method, name: &str) -> bool {
+    // The URLs of downloads have all kinds of parameters, for example to bypass caches.
+    if method.is_safe() {
+        return !UNKNOWN_SUBRESOURCES.contains(&name);
+    }
+    let known: &[&str] = match call {
+        "DeleteObject" => &["versionId"],
+        "PutObjectAcl" => &["acl", "versionId"],
+        "PutObjectTagging" | "DeleteObjectTagging" => &["tagging", "versionId"],
+        "DeleteObjects" => &["delete"],
+        "CreateMultipartUpload" => &["uploads"],
+        "UploadPart" | "UploadPartCopy" => &["uploadId", "partNumber"],
+        "CompleteMultipartUpload" | "AbortMultipartUpload" => &["uploadId"],
+        "PutObject" | "CopyObject" | "CreateBucket" | "DeleteBucket" => &[],
+        _ => &["acl", "cors", "lifecycle", "tagging", "versioning"],
+    };
+    is_neutral(name) || known.contains(&name)
+}
+
 /// Refuses another call that has lost a parameter. Without its source a copy is an empty put, and without its id an abort is a delete.
 fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Result<()> {
     // Amazon's SDKs name the call that they mean.
@@ -268,7 +287,7 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
             "This {meant} request lacks a parameter, or has an empty key."
         );
     }
-    if matches!(call, "PutObject" | "CreateBucket") {
+    if matches!(call, "PutObject" | "UploadPart" | "CreateBucket") {
         let is_empty = header(headers, "content-length").is_none_or(|it| it == "0")
             && !headers.contains_key("transfer-encoding");
         let mut names = headers.keys().map(HeaderName::as_str).chain(query.keys().map(|it| &**it));
@@ -297,6 +316,12 @@ fn check_conditions_and_ranges(call: &str, is_write: bool, headers: &HeaderMap) 
         require!(!value.is_empty(), InvalidArgument, "The header {name} is empty.");
     }
     Ok(())
+}
+
+/// A form's settings are its fields. A header that asks for a condition or a feature would be ignored.
+pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
+    check_conditions_and_ranges("PostObject", false, headers)?;
+    check_features(headers)
 }
 
 /// Checks headers, or the fields of a form.
