@@ -16,8 +16,8 @@ from support import Cluster
 LOGGER = """
 import signal, sys
 log = open(sys.argv[1], "w", buffering=1)
-for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2:
-    signal.signal(number, lambda number, _: print(signal.Signals(number).name, file=log))
+for name in "INT", "TERM", "HUP", "USR1", "USR2", "WINCH", "XCPU":
+    signal.signal(getattr(signal, "SIG" + name), lambda number, _: print(signal.Signals(number).name, file=log))
 print("ready", file=log)
 sys.stdin.read()
 """
@@ -64,8 +64,10 @@ def terminal(site, script):
         os.close(screen)
 
 
-def test_each_signal_arrives_once_as_it_was_sent(site):
-    words = KV, "lock", "signals", "--", sys.executable, "-c", LOGGER, "signals"
+@pytest.mark.parametrize("outer", [(), (KV, "lock", "outer", "--")], ids=["alone", "nested"])
+def test_each_signal_arrives_once_as_it_was_sent(site, outer):
+    (site.dir / "signals").unlink(missing_ok=True)
+    words = *outer, KV, "lock", "signals", "--", sys.executable, "-c", LOGGER, "signals"
     holder, expected = start(site, *words, stdin=subprocess.PIPE, process_group=0), ["ready"]
     for send, number in [
         (os.kill, signal.SIGUSR1),
@@ -73,6 +75,8 @@ def test_each_signal_arrives_once_as_it_was_sent(site):
         (os.kill, signal.SIGHUP),
         (os.killpg, signal.SIGTERM),
         (os.kill, signal.SIGUSR2),
+        (os.kill, signal.SIGWINCH),
+        (os.kill, signal.SIGXCPU),
     ]:
         assert lines(site, "signals", len(expected)) == expected
         send(holder.pid, number)

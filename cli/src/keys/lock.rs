@@ -17,10 +17,11 @@ use clap::Args;
 use kvorum_client::{Client, ErrorKind, OperationError};
 use kvorum_protocol::{BucketName, ErrorClass, RequestError, Versioning};
 use rustix::process::{Pid, getppid};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use self::job::Job;
 use self::lease::{Lease, POLL};
+use self::relay::Relay;
 use crate::connect::request::check_consensus;
 use crate::connect::{connect, explain};
 use crate::terminal::args::{self, ConnectionArguments, duration, duration_in};
@@ -40,6 +41,9 @@ The command finds a fencing token in KV_LOCK_TOKEN: a number that is higher for 
 Signals are passed on to it, and its exit code is passed back. If the lease cannot be renewed, all its processes get SIGTERM and
 then SIGKILL before the lease ends, and the exit code is 9.
 ";
+
+/// How long a signal that ends the wait for the lock is delayed by its release.
+const RELEASE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Arguments of `kv lock`.
 #[derive(Debug, Clone, Args)]
@@ -79,13 +83,13 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     let Some(caller) = caller else { return caller::run().await };
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_name(caller::GUARD_NAME);
-    let mut lease = tokio::select! {
-        lease = take_lease(options, caller, output) => lease?,
+    let (mut lease, relay) = tokio::select! {
+        taken = take_lease(options, caller, output) => taken?,
         () = end_of(caller) => return Ok(ExitCode::Unknown),
     };
     let name = key_text(&lease.key);
     output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
-    let ran = supervise(&mut lease, &options.command, caller, output).await;
+    let ran = supervise(&mut lease, relay, &options.command, caller, output).await;
     let released = lease.release().await;
     let code = ran?;
     match released {
@@ -107,7 +111,12 @@ async fn end_of(caller: Pid) {
     }
 }
 
-async fn take_lease(options: &LockArguments, caller: Pid, output: Output) -> Outcome<Lease> {
+/// Also returns the signals that have arrived since the lease was taken.
+async fn take_lease(
+    options: &LockArguments,
+    caller: Pid,
+    output: Output,
+) -> Outcome<(Lease, Relay)> {
     let key = args::key(options.name.clone(), false)?;
     let client = connect(&options.connection, output).await?;
     check_consensus(&client, &options.bucket)?;
@@ -131,8 +140,14 @@ async fn take_lease(options: &LockArguments, caller: Pid, output: Output) -> Out
     );
     let bucket = client.bucket_named(options.bucket.clone());
     let mut lease = Lease::new(bucket, key, holder.into(), options.ttl, options.connection.timeout);
-    acquire(&mut lease, &client, options, output).await?;
-    Ok(lease)
+    let mut relay = Relay::watch()?;
+    let signal = tokio::select! {
+        acquired = acquire(&mut lease, &client, options, output) => return acquired.map(|()| (lease, relay)),
+        signal = relay.next_fatal() => signal,
+    };
+    // The lease may just have been taken.
+    let _ = timeout(RELEASE_PATIENCE, lease.release()).await;
+    caller::die_of(signal.as_raw())
 }
 
 /// Waits for the lease. An outage ends the wait only if the cluster was unavailable from the start.
@@ -185,6 +200,7 @@ fn not_taken(lease: &Lease, client: &Client, error: &OperationError) -> Failure 
 /// Runs the command while the lease lasts, and returns its exit code.
 async fn supervise(
     lease: &mut Lease,
+    relay: Relay,
     command: &[OsString],
     caller: Pid,
     output: Output,
@@ -192,7 +208,7 @@ async fn supervise(
     if !lease.has_time_left() {
         return Err(lost(lease, "this process was held up, so the command was not started"));
     }
-    let mut job = Job::start(command, lease.revision)?;
+    let mut job = Job::start(command, lease.revision, relay)?;
     let ended = async {
         let (code, survivors) = tokio::select! {
             biased;

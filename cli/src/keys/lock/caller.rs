@@ -63,7 +63,7 @@ fn start_guard() -> io::Result<Pid> {
 }
 
 /// The signal has a handler here, which only `exec` removes.
-fn die_of(signal: i32) -> ! {
+pub(super) fn die_of(signal: i32) -> ! {
     let _ = Command::new("/bin/sh")
         .args(["-c", &format!("ulimit -c 0; kill -{signal} $$; exit {}", 128 + signal)])
         .exec();

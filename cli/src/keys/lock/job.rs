@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::caller::CALLER_VARIABLE;
+use super::caller::{CALLER_VARIABLE, GUARD_NAME};
 use super::processes::{self, Membership, membership};
 use super::relay::{Relay, STOPPING};
 use crate::terminal::failure::{Failure, Outcome};
@@ -48,8 +48,7 @@ pub(super) struct Job {
 
 impl Job {
     /// Leaves the caller's process group, and starts the program `words[0]` in it, with the fencing token in its environment.
-    pub(super) fn start(words: &[OsString], token: u64) -> Outcome<Job> {
-        let relay = Relay::watch()?;
+    pub(super) fn start(words: &[OsString], token: u64, relay: Relay) -> Outcome<Job> {
         let caller = membership(getpid())
             .ok_or_else(|| Failure::unavailable("cannot find the process group of kv"))?;
         processes::adopt_orphans();
@@ -146,6 +145,14 @@ impl Job {
         self.all().into_iter().filter(|it| self.is_attached(*it)).collect()
     }
 
+    /// Leaves out the guard of a nested `kv lock`, with its command. That guard's caller passes a signal on, so it would arrive twice.
+    fn attached_outside_locks(&self) -> Vec<Pid> {
+        let guards = self.all().into_iter().filter(|it| processes::has_name(*it, GUARD_NAME));
+        let mut except = self.probe_id();
+        except.extend(guards.map(Pid::as_raw_pid));
+        processes::descendants(&except).into_iter().filter(|it| self.is_attached(*it)).collect()
+    }
+
     /// Passes signals on until only daemons are left.
     pub(super) async fn await_end(&mut self) {
         while !self.attached().is_empty() {
@@ -159,6 +166,13 @@ impl Job {
         if signal == Signal::CHILD {
             return self.reap();
         }
+        // The probe ignores this one, so it cannot tell whether the terminal has sent it to the command already.
+        if signal == Signal::WINCH {
+            return processes::signal(
+                &Vec::from_iter(self.code.is_none().then_some(self.command)),
+                signal,
+            );
+        }
         sleep(GROUP_SIGNAL_DELAY).await;
         self.relay.forget(signal);
         self.end_probe().await;
@@ -170,7 +184,7 @@ impl Job {
             self.stopped_by = Some(signal);
         }
         let mut targets = match is_stopping {
-            true => self.attached(),
+            true => self.attached_outside_locks(),
             false => Vec::from_iter(self.code.is_none().then_some(self.command)),
         };
         if has_reached_group {

@@ -1,6 +1,7 @@
 //! Finds and signals the descendants of this process, whichever process groups they have moved to.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::CStr;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
@@ -64,6 +65,12 @@ pub(super) fn membership(process: Pid) -> Option<Membership> {
     let group = rustix::process::getpgid(Some(process)).ok()?.as_raw_pid();
     let session = rustix::process::getsid(Some(process)).ok()?.as_raw_pid();
     Some(Membership { group, session })
+}
+
+/// Only Linux can tell.
+pub(super) fn has_name(process: Pid, name: &CStr) -> bool {
+    let found = std::fs::read(format!("/proc/{}/comm", process.as_raw_pid()));
+    found.is_ok_and(|found| found.trim_ascii_end() == name.to_bytes())
 }
 
 /// Those that have not ended. The descendants of the processes in `except` are left out too.

@@ -15,7 +15,19 @@ use crate::terminal::signals::{is_ignored, watch};
 pub(super) const STOPPING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
 /// The signals whose meaning a program chooses. Only the command itself gets them.
-const OTHERS: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::ALARM];
+const OTHERS: &[Signal] = &[
+    Signal::USR1,
+    Signal::USR2,
+    Signal::ALARM,
+    Signal::ABORT,
+    Signal::WINCH,
+    Signal::XCPU,
+    Signal::VTALARM,
+    Signal::PROF,
+    Signal::IO,
+    #[cfg(target_os = "linux")]
+    Signal::POWER,
+];
 
 const CHILD_POLL: Duration = Duration::from_secs(1);
 
@@ -25,7 +37,7 @@ impl Relay {
     /// Catches these signals, and `SIGCHLD`. One that is ignored, as `SIGHUP` under `nohup`, stays ignored, also for the command.
     pub(super) fn watch() -> Outcome<Relay> {
         let mut streams = Vec::new();
-        for signal in STOPPING.into_iter().chain(OTHERS).chain([Signal::CHILD]) {
+        for signal in [&STOPPING, OTHERS, &[Signal::CHILD]].concat() {
             let kind = SignalKind::from_raw(signal.as_raw());
             if signal == Signal::CHILD || !is_ignored(kind) {
                 streams.push((signal, watch(kind)?));
@@ -43,6 +55,16 @@ impl Relay {
             arrived.map_or(Poll::Pending, Poll::Ready)
         });
         timeout(CHILD_POLL, arrival).await.unwrap_or(Signal::CHILD)
+    }
+
+    /// The next signal that would end a process without a handler.
+    pub(super) async fn next_fatal(&mut self) -> Signal {
+        loop {
+            let signal = self.next().await;
+            if ![Signal::CHILD, Signal::WINCH].contains(&signal) {
+                return signal;
+            }
+        }
     }
 
     /// Drops a repetition of this signal that has arrived meanwhile.
