@@ -171,5 +171,5 @@ groups:
         expr: kvorum_mirror_incomplete_keys > 0
         labels: { severity: critical }
         annotations:
-          summary: "the source of {{ $labels.instance }} has lost values of {{ $value }} keys"
+          summary: "the source of {{ $labels.instance }} may have lost values of {{ $value }} keys"
           description: "The mirror's warnings name the keys. The target may have their only copy."

@@ -4,6 +4,8 @@ import contextlib
 import json
 import os
 import random
+import shutil
+import signal
 import threading
 
 from harness import EVERYTHING, KV, MIB, Site, client, until
@@ -66,6 +68,27 @@ class Cluster(Site):
     def restart(self, name):
         super().restart(name)
         self.eventually("status")
+
+    def start_node(self, name):
+        until(lambda: self.has_ended(name))
+        super().restart(name)
+
+    def has_ended(self, name):
+        try:
+            os.kill(self.nodes[name]["pid"], 0)
+        except ProcessLookupError:
+            return True
+        return False
+
+    def replace_disks(self, names):
+        for name in names:
+            os.kill(self.nodes[name]["pid"], signal.SIGKILL)
+        for name in names:
+            until(lambda name=name: self.has_ended(name))
+            for data in "log", "index":
+                shutil.rmtree(self.dir / "cluster" / name / data)
+        for name in names:
+            self.start_node(name)
 
     def s3(self, *options):
         return client(self.gateway(*options)["endpoint"], self.key)

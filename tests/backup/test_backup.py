@@ -6,11 +6,12 @@ import os
 import random
 import shutil
 import signal
+import struct
 import subprocess
 import time
 
 import pytest
-from harness import KV, MIB, until
+from harness import KV, MIB, code, until
 from support import SEED, Cluster, Writers, change, contents, fill
 
 
@@ -462,3 +463,80 @@ def test_an_export_keeps_a_linked_file_if_the_disk_has_no_room_for_its_replaceme
     script = """ mount -t tmpfs -o size=1m tmpfs disk && cp before disk/export && ln disk/export disk/yesterday &&
         ! "$0" export disk/export && cmp before disk/export """
     assert b"No space left" in site.run(*unshare, "sh", "-c", script, KV).stderr
+
+
+def test_stray_files_in_a_repository_stop_no_backup_and_no_prune(cluster):
+    site = cluster(1)
+    site.kv("put", "key", "value")
+    site.kv("backup", "create", "repo")
+    for folder in "1", "manifests":
+        (site.dir / "repo" / folder / "Icon\r").touch()
+    site.kv("backup", "create", "repo", "--full")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [2]
+
+
+def test_an_export_keeps_the_acl_of_the_file_that_it_replaces(cluster):
+    site, name = cluster(1), "system.posix_acl_access"
+    # Each entry is a kind, its rights and a user. The owner may write, user 1000 may read, and the group may do nothing.
+    entries = [(0x01, 6, -1), (0x02, 4, 1000), (0x04, 0, -1), (0x10, 4, -1), (0x20, 0, -1)]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    (file := site.dir / "all.jsonl").touch()
+    try:
+        os.setxattr(file, name, acl)
+    except OSError:
+        pytest.skip("this file system has no ACLs")
+    site.kv("export", file)
+    assert os.getxattr(file, name) == acl
+
+
+def test_a_restore_does_not_put_newer_keys_under_an_old_configuration(cluster):
+    site = cluster(1)
+    s3, rule = site.s3(), {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}
+    s3.create_bucket(Bucket="drop")
+    s3.put_object(Bucket="drop", Key="old")
+    s3.put_bucket_lifecycle_configuration(Bucket="drop", LifecycleConfiguration={"Rules": [rule]})
+    site.kv("backup", "create", "repo")
+    s3.delete_bucket_lifecycle(Bucket="drop")
+    s3.put_object(Bucket="drop", Key="newer")
+    assert b"keeps its S3 configuration" in site.run(KV, "restore", "repo", "--existing", "replace").stderr
+    assert code(site.s3().get_bucket_lifecycle_configuration, Bucket="drop") == "NoSuchLifecycleConfiguration"
+    s3.delete_object(Bucket="drop", Key="newer")
+    site.kv("restore", "repo", "--existing", "replace")
+    assert site.s3().get_bucket_lifecycle_configuration(Bucket="drop")["Rules"]
+
+
+def test_a_backup_fails_if_its_directory_is_moved_meanwhile(cluster):
+    site = cluster(1)
+    site.kv("put", "film", stdin=os.urandom(8 * MIB))
+    backup = site.spawn(KV, "backup", "create", "repo")
+    with paused(backup, lambda: list(site.dir.glob("repo/1/parts/default/*"))):
+        (site.dir / "repo").rename(site.dir / "moved")
+    assert backup.wait() == 3
+
+
+def test_a_restore_replaces_no_null_version_and_publishes_no_copy(cluster):
+    site = cluster(1)
+    s3, at = site.s3("--public-acls"), {"Bucket": "docs", "Key": "thesis"}
+    s3.create_bucket(Bucket="docs")
+    s3.put_object(**at, Body=b"draft", ACL="public-read")
+    site.kv("backup", "create", "repo")
+    s3.put_object(**at, Body=b"final")
+    site.kv("bucket", "set", "docs", "--versioning", "enabled")
+    site.kv("delete", "thesis", "-b", "docs")
+    site.kv("bucket", "set", "docs", "--versioning", "suspended")
+    site.kv("restore", "repo", "--existing", "keep")
+    assert site.kv("get", "thesis", "-b", "docs") == b"draft"
+    assert s3.get_object(**at, VersionId="null")["Body"].read() == b"final"
+    site.kv("restore", "repo", "-b", "docs", "--into", "before")
+    assert len(s3.get_object_acl(Bucket="before", Key="thesis")["Grants"]) == 1
+
+
+def test_an_export_without_keys_keeps_the_older_file(cluster):
+    site = cluster(1)
+    site.kv("put", "key", "only copy")
+    site.kv("export", "all.jsonl")
+    site.kv("delete", "key")
+    for _ in range(2):
+        site.kv("export", "all.jsonl")
+    [older] = site.dir.glob("all.jsonl.*")
+    assert "only copy" in older.read_text()

@@ -257,6 +257,66 @@ def test_a_guard_holds_on_the_second_run_and_for_another_bucket_of_the_same_name
     assert target.values("-b", "shop") == {"theirs": ["x"]}
 
 
+def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_accepted(cluster):
+    east, west = cluster(1), cluster(1)
+    to, s3 = west.as_target(), east.s3()
+    east.kv("bucket", "create", "hits", "--rule", "counter")
+    east.kv("counter", "add", "home", 100, "-b", "hits")
+    east.kv("put", "page", "old")
+    for name in "tagged", "again":
+        s3.create_bucket(Bucket=name)
+        s3.put_object(Bucket=name, Key="key", Body=b"only copy")
+    s3.put_bucket_tagging(Bucket="tagged", Tagging={"TagSet": [{"Key": "team", "Value": "web"}]})
+    east.kv("mirror", *to, "--once")
+    east.kv("backup", "create", "repo", "-b", "hits")
+    before = west.export()
+
+    east.replace_disks(["n1"])
+    east.eventually("status")
+    # Each of these looks newer than its copy.
+    east.kv("counter", "add", "home", 1, "-b", "hits")
+    east.kv("put", "page", "new")
+    east.kv("bucket", "delete", "again")
+    east.kv("bucket", "create", "again")
+    said = east.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
+    assert all(it in said for it in ("home of bucket hits", "page of bucket default", "bucket tagged", "bucket again"))
+    assert west.export() == before
+    assert west.s3().get_bucket_tagging(Bucket="tagged")["TagSet"]
+    assert b"Do not prune backup 1" in east.run(KV, "backup", "create", "repo", "-b", "hits").stderr
+
+    east.kv("mirror", *to, "--once", "--overwrite")
+    east.kv("put", "page", "newer")
+    east.kv("mirror", *to, "--once")
+    assert west.values("-b", "default") == {"page": ["newer"]}
+    assert west.values("-b", "again") == {}
+
+
+def test_a_lost_file_of_the_log_counts_as_a_lost_disk(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.kv("put", "page", "old")
+    east.kv("mirror", *to, "--once")
+    east.ready["process"].terminate()
+    east.ready["process"].wait()
+    for file in east.dir.glob("cluster/n1/log/*.main"):
+        file.unlink()
+    east.restart("n1")
+    east.kv("put", "page", "new")
+    east.kv("mirror", *to, "--once", exits=7)
+    assert west.values() == {"page": ["old"]}
+
+
+def test_a_running_mirror_copies_what_the_target_has_lost_with_its_disk(cluster):
+    east, west = cluster(1), cluster(1)
+    east.load("default", range(5))
+    mirror = east.start("mirror", *west.as_target())
+    until(lambda: len(west.values()) == 5 and (east.dir / "mirror-state/default.pairs").stat().st_size)
+    west.replace_disks(["n1"])
+    west.eventually("status")
+    assert stop(mirror) == 0
+    assert west.values() == east.values()
+
+
 def test_a_mirror_that_is_stopped_while_it_creates_a_bucket_completes_the_copy(cluster):
     source, target = cluster(1), cluster(1)
     to = target.as_target()
@@ -286,3 +346,11 @@ def test_a_fail_back_names_the_buckets_that_only_the_target_has(cluster):
     to = east.as_target()
     assert b"former-customer" in west.run(KV, "mirror", *to, "--once", "--overwrite").stderr
     assert b"former-customer" not in west.run(KV, "mirror", *to, "--once", "--overwrite", "-b", "default").stderr
+
+
+def test_a_state_directory_with_foreign_files_is_refused(cluster):
+    east, west = cluster(1), cluster(1)
+    (foreign := east.dir / "mirror-state/backup.target").parent.mkdir()
+    foreign.write_text("mine")
+    east.kv("mirror", *west.as_target(), "--once", exits=2)
+    assert foreign.read_text() == "mine"

@@ -32,6 +32,10 @@ class Store(http.server.BaseHTTPRequestHandler):
         else:
             self.answer(404, b"")
 
+    def do_DELETE(self):
+        self.server.files.pop(self.path, None)
+        self.answer(204, b"")
+
     def listing(self, prefix):
         files = {path.split("/", 2)[2]: body for path, body in self.server.files.items()}
         if self.server.unlisted:
@@ -105,6 +109,24 @@ def test_a_backup_outlives_an_outage_of_its_store(site, store):
     store.fault = fail_for_a_while
     site.kv("backup", "create", "s3://backups/kv")
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+
+
+def test_a_prune_frees_a_full_store(site, store):
+    store.fault = lambda *_: None
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv", "--full")
+    room = len(store.files)
+    store.fault = lambda method, _: (507, b"") if method == "PUT" and len(store.files) >= room else None
+    assert site.doc("backup", "prune", "s3://backups/kv", "--keep-full", 1)["kept"] == [2]
+
+
+def test_a_prune_removes_nothing_unless_the_store_has_its_marker(site, store):
+    store.fault = lambda *_: None
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv", "--full")
+    store.fault = lambda method, _: (200, b"") if method == "PUT" else None
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1, exits=3)
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 2]
 
 
 def test_a_file_that_a_listing_omits_is_not_called_missing(site, store):

@@ -42,10 +42,8 @@ impl SessionFile {
         let _ = fs::remove_file(&next);
         let writer =
             File::create_new(&next).map_err(|error| Failure::file("write", path, &error))?;
-        if let Ok(old) = fs::metadata(&place) {
-            // Best effort: only root may change a file's owner.
-            let _ = inherit(&writer, &old);
-        }
+        // Best effort: there may be no file yet, and only root may change a file's owner.
+        let _ = inherit(&writer, &place);
         Ok(SessionFile(Some(Opened { path: place, token, next, writer })))
     }
 

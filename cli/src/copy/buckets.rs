@@ -72,19 +72,22 @@ pub(super) async fn delete(target: &Client, name: BucketName) -> Outcome<()> {
     deleted.await.map_err(|error| failed(&doing, &error, target))
 }
 
-/// Copies the default TTL and the versioning to an existing bucket. It keeps its replication factor and its quorums.
+/// The settings of an existing bucket, with the default TTL and the versioning of another. It keeps its replication factor and its quorums.
+pub(super) fn updated(held: BucketSettings, wanted: &BucketSettings) -> BucketSettings {
+    let settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..held };
+    match wanted.versioning() {
+        Versioning::Off => settings,
+        versioning => settings.with_versioning(versioning),
+    }
+}
+
+/// Gives a bucket its [`updated`] settings.
 pub(super) async fn update(
     target: &Client,
     found: &mut Bucket,
     wanted: &BucketSettings,
 ) -> Outcome<()> {
-    let change = |held: BucketSettings| {
-        let settings = BucketSettings { ttl_ms: wanted.ttl_ms, ..held };
-        match wanted.versioning() {
-            Versioning::Off => settings,
-            versioning => settings.with_versioning(versioning),
-        }
-    };
+    let change = |held| updated(held, wanted);
     if change(found.settings.clone()) != found.settings {
         let set = target.update_bucket(found.name.clone(), change).await;
         let set =
@@ -101,18 +104,18 @@ fn state_bucket() -> BucketName {
     STATE_BUCKET.parse().expect("a bucket name")
 }
 
-/// Gives the target's bucket the configuration of the source's, or an empty one.
-pub(super) async fn copy_s3_configuration(
+/// The configuration of the source's bucket, which may be empty, if the target's has another one.
+pub(super) async fn differing_s3_configuration(
     (source, from): (&Client, &Bucket),
     (target, to): (&Client, &Bucket),
-) -> Outcome<()> {
-    let Some(wanted) = s3_configuration(source, from).await? else { return Ok(()) };
-    let Some(found) = s3_configuration(target, to).await? else { return Ok(()) };
+) -> Outcome<Option<Bytes>> {
+    let Some(wanted) = s3_configuration(source, from).await? else { return Ok(None) };
+    let Some(found) = s3_configuration(target, to).await? else { return Ok(None) };
     let is_ignored = wanted.is_empty() && Planted::AbsenceNotMirrored.is_armed();
     if is_ignored || found == wanted {
-        return Ok(());
+        return Ok(None);
     }
-    set_s3_configuration(target, to, wanted).await
+    Ok(Some(wanted))
 }
 
 /// A bucket's lifecycle rules, CORS rules, tags and ACL. They are empty if it has none, and `None` if the client may not read them.

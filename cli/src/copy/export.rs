@@ -129,7 +129,9 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
     let bytes = sink.position.bytes;
     let destination = sink.close().map_err(unwritable)?;
     written?;
-    let older = destination.persist(!left_out.is_empty()).map_err(unwritable)?;
+    // An export without keys may be that of a cluster that has lost its data.
+    let is_emptied = keys == 0 && destination.replaces_more_than(bytes);
+    let older = destination.persist(is_emptied || !left_out.is_empty()).map_err(unwritable)?;
     progress.end(&format!("{}, {}", units::plural(keys, "key"), units::bytes(bytes)));
     if output.is_json()
         && let Some(path) = file
@@ -138,6 +140,12 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
         output.report(&counts)?;
     }
     if left_out.is_empty() {
+        if let Some(older) = older {
+            output.warn(&format!(
+                "the export has no keys, so the older file is kept as {}.",
+                older.display()
+            ));
+        }
         return Ok(ExitCode::Success);
     }
     let count = units::plural(left_out.len() as u64, "value");
@@ -494,6 +502,11 @@ impl Destination {
         file.seek(SeekFrom::Start(bytes)).map(drop)
     }
 
+    fn replaces_more_than(&self, bytes: u64) -> bool {
+        let Destination::File(_, path) = self else { return false };
+        fs::metadata(path).is_ok_and(|older| older.len() > bytes)
+    }
+
     /// Moves the finished export to its path. If it `lacks_values`, an existing file at that path may hold their last copy, so that file is
     /// renamed instead of replaced, and its new path is returned.
     fn persist(self, lacks_values: bool) -> io::Result<Option<PathBuf>> {
@@ -507,7 +520,7 @@ impl Destination {
             (lacks_values && path.exists()).then(|| names.find(|name| !name.exists())).flatten();
         if let Some(older) = &older {
             // Best effort: only root may change a file's owner.
-            let _ = inherit(file.as_file(), &fs::metadata(&path)?);
+            let _ = inherit(file.as_file(), &path);
             file.as_file().sync_all()?;
             fs::rename(&path, older)?;
         }

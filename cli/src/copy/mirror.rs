@@ -1,9 +1,6 @@
 //! `kv mirror`: keeps another cluster equal to this one.
 //!
-//! This module follows the source's buckets, applies the guards, and decides when to stop. Each [`bucket`] is copied by its own task.
-//!
-//! A task uses one generation of the source's bucket and one of the target's. When the source's is created again, so is the target's. New
-//! keys thus never fall under the old ACL or versioning, nor old keys under the new ones.
+//! This module starts the mirror and decides when it stops. [`catalog`] copies the buckets, and each [`bucket`] has a task for its keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,20 +10,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use futures_util::future::try_join_all;
-use kvorum_client::{Client, Config, pinned_names};
+use kvorum_client::{Client, Config};
+use kvorum_protocol::BucketName;
 use kvorum_protocol::message::Bucket;
-use kvorum_protocol::{BucketName, BucketSettings};
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::find::Environment;
 use crate::connect::{connect_in, connect_with};
-use crate::copy::export;
-use crate::copy::scan::{KeyRange, retry_after};
-use crate::copy::{GUARDED_DELETES, buckets};
+use crate::copy::buckets;
+use crate::copy::scan::retry_after;
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
@@ -35,6 +29,7 @@ use crate::terminal::output::{Output, Step, units};
 use crate::terminal::signals::Signals;
 
 mod bucket;
+mod catalog;
 mod losses;
 mod metrics;
 mod nodes;
@@ -42,7 +37,7 @@ mod scan;
 mod state;
 mod status;
 
-use bucket::BucketMirror;
+use catalog::Task;
 use nodes::Nodes;
 use state::State;
 use status::Status;
@@ -71,7 +66,7 @@ pub(crate) struct MirrorArguments {
     /// Exit once the target has everything that was written before the start
     #[arg(long)]
     once: bool,
-    /// Allow a target that has other data, and deleting keys that the source may have lost
+    /// Allow a target that has other data, and a source that may have lost data
     #[arg(long)]
     overwrite: bool,
     /// Serve /metrics at this address, over plain HTTP
@@ -151,21 +146,6 @@ async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Cli
     Ok((connect_with(&options.connection, output, adjust).await?, target))
 }
 
-/// The task of a bucket, with the settings of source and target that it was started for.
-type Task = ([BucketSettings; 2], JoinSet<()>);
-
-/// The target's bucket of a name.
-enum InTarget {
-    Nothing,
-    Copy(Bucket),
-    /// The copy of an earlier bucket of that name.
-    Outdated(Bucket),
-}
-
-fn pinned_name(bucket: &Bucket) -> BucketName {
-    pinned_names(std::slice::from_ref(bucket)).remove(0)
-}
-
 struct Mirror<'a> {
     options: &'a MirrorArguments,
     source: Client,
@@ -186,14 +166,17 @@ impl Mirror<'_> {
             failure = self.follow_buckets() => return Err(failure),
             () = signals.first() => {}
         }
-        let asked = Instant::now();
+        let mut asked = Instant::now();
+        let mut hint_holder = None;
         tokio::select! {
-            drained = self.drain(asked) => return drained,
+            drained = self.drain(&mut asked, &mut hint_holder) => return drained,
             () = sleep(deadline(&self.options.connection)) => {}
             () = signals.first() => {}
         }
-        let behind =
-            self.status.behind(asked).unwrap_or_else(|| "the buckets could not be compared".into());
+        let behind = match hint_holder {
+            Some(node) => format!("node {node} of the source holds writes as hints"),
+            None => self.status.behind(asked).unwrap_or("the buckets could not be compared".into()),
+        };
         let message = format!("The mirror stopped before the target had every change: {behind}.");
         Err(Failure::new(ExitCode::Unknown, message)
             .advise("Start it again before you move applications to the target."))
@@ -219,10 +202,21 @@ impl Mirror<'_> {
         Ok(())
     }
 
-    /// Waits until the target has every change from before this time.
-    async fn drain(&self, asked: Instant) -> Outcome<()> {
+    /// Waits until the target has every change from before the time `asked`.
+    ///
+    /// A write that is stored as a hint can be read only after its delivery. So this first waits while there is a `hint_holder`, and moves
+    /// `asked` forward.
+    async fn drain(&self, asked: &mut Instant, hint_holder: &mut Option<String>) -> Outcome<()> {
+        loop {
+            *hint_holder = self.nodes.hint_holder().await;
+            *asked = Instant::now();
+            if hint_holder.is_none() {
+                break;
+            }
+            sleep(CHECK_EVERY).await;
+        }
         self.copy_buckets_within(Duration::MAX).await?;
-        while self.status.behind(asked).is_some() {
+        while self.status.behind(*asked).is_some() {
             sleep(CHECK_EVERY).await;
         }
         Ok(())
@@ -263,124 +257,5 @@ impl Mirror<'_> {
                 Ok(()) => {}
             }
         }
-    }
-
-    fn range(client: &Client, bucket: &BucketName) -> KeyRange {
-        // A key that fails is queued again, so it needs no retries of its own.
-        KeyRange {
-            client: client.clone(),
-            bucket: bucket.clone(),
-            prefix: Default::default(),
-            patience: Duration::ZERO,
-        }
-    }
-
-    /// Creates and changes the target's buckets, and keeps a task running for each. It checks all buckets before it changes any.
-    async fn copy_buckets(&self) -> Outcome<()> {
-        let began = Instant::now();
-        let wanted = self.chosen_buckets().await?;
-        let pinned = pinned_names(&wanted);
-        let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
-        let found = try_join_all(checks).await?;
-        self.state.save_members([&self.source, &self.target])?;
-        let is_gone = |name: &BucketName, _: &mut Task| wanted.iter().all(|it| it.name != *name);
-        for (name, _) in self.tasks.borrow_mut().extract_if(.., is_gone) {
-            self.status.remove(&name);
-        }
-        for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
-            let mut target = match found {
-                InTarget::Copy(found) => found,
-                InTarget::Nothing => buckets::create(&self.target, source).await?,
-                InTarget::Outdated(outdated) => {
-                    self.tasks.borrow_mut().remove(&source.name);
-                    buckets::delete(&self.target, pinned_name(&outdated)).await?;
-                    buckets::create(&self.target, source).await?
-                }
-            };
-            self.state.save_generations(pinned, &pinned_name(&target))?;
-            buckets::update(&self.target, &mut target, &source.settings).await?;
-            buckets::copy_s3_configuration((&self.source, source), (&self.target, &target)).await?;
-            self.start_bucket(source, pinned, target)?;
-        }
-        self.status.note_buckets(began);
-        Ok(())
-    }
-
-    /// An unknown name is a mistake, unless that bucket was mirrored before. Its deletion must not stop the others.
-    async fn chosen_buckets(&self) -> Outcome<Vec<Bucket>> {
-        let remaining = buckets::remaining(&self.source, &self.options.buckets).await?;
-        let is_known = |name: &BucketName| {
-            self.state.knows(name) || remaining.iter().any(|it| it.name == *name)
-        };
-        let may_continue = !remaining.is_empty() || !self.tasks.borrow().is_empty();
-        match may_continue && self.options.buckets.iter().all(is_known) {
-            true => Ok(remaining),
-            false => export::chosen(&self.source, &self.options.buckets).await,
-        }
-    }
-
-    async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<InTarget> {
-        let is_replaced = self.state.is_replaced(pinned)?;
-        let found = match is_replaced {
-            true => buckets::show(&self.target, &wanted.name).await?,
-            false => buckets::find(&self.target, wanted).await?,
-        };
-        let Some(found) = found else { return Ok(InTarget::Nothing) };
-        if !self.options.overwrite
-            && !self.state.is_copy(&pinned_name(&found))?
-            && !Mirror::range(&self.target, &wanted.name).is_empty().await?
-        {
-            let what = format!(
-                "the target's bucket {} has keys, and {} has no record of mirroring to it",
-                wanted.name,
-                self.options.state.display()
-            );
-            return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
-        }
-        if is_replaced { self.check_outdated(found).await } else { Ok(InTarget::Copy(found)) }
-    }
-
-    /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.
-    async fn check_outdated(&self, outdated: Bucket) -> Outcome<InTarget> {
-        let name = &outdated.name;
-        if self.options.overwrite {
-            return Ok(InTarget::Outdated(outdated));
-        }
-        let keys = Mirror::range(&self.target, name).count_up_to(GUARDED_DELETES).await?;
-        let source = Mirror::range(&self.source, name);
-        if keys == GUARDED_DELETES || (keys > 0 && source.cluster_looks_empty().await) {
-            let what = format!(
-                "the source's bucket {name} was deleted and created again, and the target still has keys of the old one, so the mirror stopped instead of deleting them"
-            );
-            return Err(Failure::new(ExitCode::Refused, what).advise(format!("If the source has lost data, the target still has it. If the deletion is intended, run the mirror with --once --overwrite --bucket {name}.")));
-        }
-        Ok(InTarget::Outdated(outdated))
-    }
-
-    fn start_bucket(&self, source: &Bucket, pinned: &BucketName, target: Bucket) -> Outcome<()> {
-        let ranges = [
-            Mirror::range(&self.source, pinned),
-            Mirror::range(&self.target, &pinned_name(&target)),
-        ];
-        let mut tasks = self.tasks.borrow_mut();
-        let settings = [source.settings.clone(), target.settings];
-        if tasks.get(&source.name).is_none_or(|(running, _)| *running != settings) {
-            let bucket = BucketMirror::new(
-                ranges,
-                settings.each_ref(),
-                self.options,
-                self.state.pairs(&source.name)?,
-                self.nodes.clone(),
-                self.status.clone(),
-            )?;
-            let stop = self.stop.clone();
-            let task = async move {
-                let failure = Arc::new(bucket).run().await;
-                // The receiver is gone if the mirror is ending already.
-                let _ = stop.send(failure).await;
-            };
-            tasks.insert(source.name.clone(), (settings, JoinSet::from_iter([task])));
-        }
-        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use kvorum_protocol::text;
 use kvorum_ring::KeyHash;
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, XattrFlags, access, fremovexattr, fsetxattr, getxattr};
 
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
@@ -183,7 +183,7 @@ pub(crate) fn is_forbidden(error: &io::Error) -> bool {
 pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::Result<bool> {
     let old = fs::metadata(path).ok();
     if let Some(from) = from
-        && old.as_ref().is_none_or(|old| old.nlink() == 1 && inherit(file, old).is_ok())
+        && old.as_ref().is_none_or(|old| old.nlink() == 1 && inherit(file, path).is_ok())
     {
         file.sync_all()?;
         let moved = fs::rename(from, path);
@@ -211,11 +211,26 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
 /// Gives a new file the owner, the group and the permissions of the one that it replaces.
 ///
 /// # Errors
-/// This user may not change a file's owner.
-pub(crate) fn inherit(file: &File, old: &Metadata) -> io::Result<()> {
+/// The old file does not exist, or this user may not change a file's owner.
+pub(crate) fn inherit(file: &File, replaced: &Path) -> io::Result<()> {
+    let old = fs::metadata(replaced)?;
     let new = file.metadata()?;
     if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
         fchown(file, Some(old.uid()), Some(old.gid()))?;
     }
+    inherit_acl(file, replaced)?;
     file.set_permissions(old.permissions())
+}
+
+/// With a POSIX ACL, the group's bits are only a limit for its entries. Without the ACL they would open the file to the whole group.
+fn inherit_acl(file: &File, replaced: &Path) -> io::Result<()> {
+    const ACL: &str = "system.posix_acl_access";
+    const ATTRIBUTE_BYTES: usize = 65_536;
+    let mut acl = vec![0; ATTRIBUTE_BYTES];
+    match getxattr(replaced, ACL, &mut acl[..]) {
+        Ok(length) => fsetxattr(file, ACL, &acl[..length], XattrFlags::empty())?,
+        // The new file may have an ACL from its directory. Most have none to remove.
+        Err(_) => drop(fremovexattr(file, ACL)),
+    }
+    Ok(())
 }

@@ -81,7 +81,9 @@ def restore(world, backup=None):
     world.note(backup.number)
     world.source.settle()
     words = ["restore", "repo", "--backup", backup.number, "--existing", "replace", "--delete"]
-    world.source.kv(*words, exits=7 if backup.left_out else 0)
+    process = world.source.spawn(KV, *words)
+    read_meanwhile(world, process, backup)
+    assert process.wait() == (7 if backup.left_out else 0)
     found = world.source.read_buckets(world.keys)
     for name, saved in backup.buckets.items():
         world.buckets[name] = check_restored(world, name, backup, found[name])
@@ -90,6 +92,15 @@ def restore(world, backup=None):
             equal_soon(lambda name=name: world.source.read_configuration(name), configuration, "it is not restored")
     if ANCHOR not in world.buckets[SIBLINGS].keys:
         writes.put_anchor(world)
+
+
+def read_meanwhile(world, process, backup):
+    """Until the restore ends, reads the keys that have a value both before and after it. They must have one all the time."""
+    bucket = world.source.bucket(SIBLINGS)
+    keys = sorted(world.buckets[SIBLINGS].keys.keys() & backup.buckets[SIBLINGS].keys.keys())
+    while keys and process.poll() is None:
+        for key in keys:
+            assert bucket.get(key.encode(), any_size=True, strict=True).versions, f"{key!r} is absent for a moment"
 
 
 def check_restored(world, name, backup, found):

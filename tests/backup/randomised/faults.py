@@ -7,8 +7,7 @@ import backups
 import mirroring
 import model
 import writes
-from model import versions_of
-from world import ANCHOR
+from model import SIBLINGS, versions_of
 
 
 def kill_or_start_tool(world):
@@ -55,6 +54,10 @@ def draw_large(world, buckets):
 
 
 def lose_value(world):
+    # A loss matters most between two backups, which the steps' weights alone would rarely give.
+    is_between_backups = world.dice.random() < 0.5
+    if is_between_backups:
+        backups.back_up(world)
     if size := draw_large(world, world.buckets):
         world.note(size)
         world.source.settle()
@@ -62,10 +65,15 @@ def lose_value(world):
         world.kill("mirror")
         world.source.lose(size)
         model.lose(world.buckets, size)
+        if is_between_backups:
+            backups.back_up(world)
 
 
 def lose_copy(world):
-    mirroring.catch_up(world)
+    # Each start of the mirror is a scan. After two, its state says that every key is equal, so that the next one reads none.
+    for _ in range(world.dice.choice([1, 2])):
+        world.kill("mirror")
+        mirroring.catch_up(world)
     if size := draw_large(world, {name: it for name, it in world.copies.items() if name in world.buckets}):
         world.note(size)
         world.kill("mirror")
@@ -84,6 +92,7 @@ def lose_cluster(world):
     world.kill("mirror")
     world.kill("watch")
     backup, copies = world.repository.backups[-1], copy.deepcopy(world.copies)
+    configurations = {name: it.configuration for name, it in world.buckets.items() if name != SIBLINGS}
     world.source.replace_disks(sorted(world.source.nodes))
     world.source.settle()
     world.replaced_disks |= set(world.source.nodes)
@@ -93,10 +102,10 @@ def lose_cluster(world):
     writes.put_anchor(world)
     backups.try_backup(world, is_full=False, reuses=True)
 
-    lost = {(name, key) for name, key, _ in versions_of(copies) if name in world.buckets and key != ANCHOR}
-    world.source.kv("mirror", *world.to, "--once", exits=7 if lost else 0)
+    world.source.kv("mirror", *world.to, "--once", exits=7)
     found = world.target.read_buckets(world.keys)
-    assert all(found[name].keys.get(key) == copies[name].keys[key] for name, key in lost), "the loss was mirrored"
+    assert all(found[name].keys == it.keys for name, it in copies.items()), "the loss was mirrored"
+    assert all(world.target.read_configuration(name) == it for name, it in configurations.items()), "a setting was lost"
 
     backups.restore(world, backup)
     world.source.kv("mirror", *world.to, "--once", "--overwrite")

@@ -1,14 +1,13 @@
 """Reads and damages real clusters, in the terms of the model."""
 
 import os
-import shutil
 import signal
 import urllib.error
 import urllib.request
 from dataclasses import replace
 from types import SimpleNamespace
 
-from harness import Site, client, code, until
+from harness import client, code, until
 from model import SIBLINGS, Bucket, Version, content
 from support import Cluster
 
@@ -114,27 +113,6 @@ class Store(Cluster):
         if self.down:
             self.start_node(self.down[0])
             self.down = None
-
-    def start_node(self, name):
-        until(lambda: self.has_ended(name))
-        Site.restart(self, name)
-
-    def has_ended(self, name):
-        try:
-            os.kill(self.nodes[name]["pid"], 0)
-        except ProcessLookupError:
-            return True
-        return False
-
-    def replace_disks(self, names):
-        for name in names:
-            os.kill(self.nodes[name]["pid"], signal.SIGKILL)
-        for name in names:
-            until(lambda name=name: self.has_ended(name))
-            for data in "log", "index":
-                shutil.rmtree(self.dir / "cluster" / name / data)
-        for name in names:
-            self.start_node(name)
 
     def settle(self):
         """Waits until every node is up and has all that it should. Lost values keep a cluster from being healthy."""

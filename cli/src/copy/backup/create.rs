@@ -84,6 +84,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     };
     let (number, chain) = previous(&repository, &scope, options.no_reuse).await?;
     repository.check_owner(number - 1)?;
+    repository.close_folders(number)?;
     let buckets = chosen_buckets(&client, options, number).await?;
     match chain.manifests.first() {
         Some(previous) => check_source(&client, &buckets, previous, output).await?,
@@ -120,7 +121,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         began_ms,
         ended_ms: client.time_ms(),
         members: members(&client),
-        disks: Disks::of(&statuses).ids,
+        disks: Disks::of(&client, &statuses).ids,
         counts,
         buckets: saved,
     };
@@ -391,25 +392,22 @@ impl Backup {
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
     async fn check_missing_keys(&self, client: &Client, options: &CreateArguments) -> Outcome<()> {
         let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
-        let mut before = previous.counts.keys;
-        let number = previous.number;
-        if before <= self.surviving_keys || Planted::EmptiedClusterBackedUp.is_armed() {
+        if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
+        let mut before = previous.counts.keys;
+        let number = previous.number;
         // This reads the whole previous backup, so it is done only where it can decide.
         if self.surviving_keys * 2 < before {
             before = self.count_unexpired(previous, client.time_ms()).await?;
         }
         let missing = before.saturating_sub(self.surviving_keys);
-        if missing == 0 {
-            return Ok(());
-        }
         let copies = previous
             .buckets
             .iter()
             .map(|it| disks::least_copies(client, &it.bucket.settings))
             .min();
-        let disks = Disks::of(&statuses(client, options.connection.timeout).await);
+        let disks = Disks::of(client, &statuses(client, options.connection.timeout).await);
         let may_be_lost = disks.loss_since(&previous.disks, copies.unwrap_or(1)) == Loss::Possible;
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied = self.surviving_keys == 0
@@ -430,8 +428,14 @@ impl Backup {
                 )
                 .advise("If they were deleted on purpose, continue with --full --no-reuse."));
         }
-        if may_be_lost {
+        if may_be_lost && missing > 0 {
             self.output.warn(&format!("{what}. If they were not deleted, run kv restore --backup {number} --existing keep."));
+        }
+        if may_be_lost {
+            self.output.warn(&format!(
+                "enough disks were replaced since backup {number} to lose writes, so this backup may have older values than that one. \
+                 Do not prune backup {number} before you have checked the data."
+            ));
         }
         Ok(())
     }

@@ -15,7 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -24,6 +24,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt};
 use kvorum_protocol::ContentHash;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use rustix::fs::getxattr;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -49,11 +50,16 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 /// How long the first conditional put may fail. Some stores refuse it with a status that would be repeated for minutes.
 const PROBE_PATIENCE: Duration = Duration::from_secs(45);
 
+/// The HTTP status of a full store.
+const INSUFFICIENT_STORAGE: u16 = 507;
+
 #[derive(Clone)]
 pub(super) struct Repository {
     store: Arc<dyn ObjectStore>,
     pub(super) name: Arc<str>,
     directory: Option<PathBuf>,
+    /// The directory's device and inode when it was opened.
+    identity: Option<(u64, u64)>,
     /// The files that this process has written, with their sizes.
     written: Arc<Mutex<BTreeMap<String, u64>>>,
 }
@@ -64,7 +70,8 @@ impl Repository {
         name: &str,
         directory: Option<PathBuf>,
     ) -> Repository {
-        Repository { store, name: name.into(), directory, written: Arc::default() }
+        let identity = directory.as_deref().and_then(identity_of);
+        Repository { store, name: name.into(), directory, identity, written: Arc::default() }
     }
 
     pub(super) fn damaged(&self, file: &str, fault: &str) -> Failure {
@@ -92,6 +99,9 @@ impl Repository {
         );
         if cause.contains("UnknownIssuer") {
             failure.advise("Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.")
+                .advise("If AWS_ENDPOINT_URL begins with http://, give the HTTPS address that it redirects to.")
+        } else if matches!(error, Error::InvalidPath { .. }) {
+            failure.advise("That object is no part of a backup. Move it out of the repository.")
         } else if cause.contains("CaUsedAsEndEntity") {
             failure.advise("The store's certificate is marked as an authority. Make one with basicConstraints=CA:FALSE.")
         } else {
@@ -185,10 +195,11 @@ impl Repository {
         Ok(bytes)
     }
 
-    /// Checks that an S3 store has the files that this process has written to a backup. A proxy may have answered in its place.
+    /// Checks that the repository has the files that this process has written to a backup. A proxy may have answered in an S3 store's
+    /// place. And a write creates a directory again that was moved, or whose disk was detached.
     pub(super) async fn check_written(&self, number: u64) -> Outcome<()> {
-        if self.directory.is_some() {
-            return Ok(());
+        if self.directory.as_deref().and_then(identity_of) != self.identity {
+            return Err(self.replaced());
         }
         let listed = self.list(&number.to_string()).await?;
         let written = self.written.lock().expect("it is not poisoned").clone();
@@ -196,6 +207,9 @@ impl Repository {
             // A listing may be incomplete.
             if listed.get(&file) == Some(&bytes) {
                 continue;
+            }
+            if self.directory.is_some() {
+                return Err(self.replaced());
             }
             match self.read(&file).await {
                 Err(failure) if failure.code() == ExitCode::Damaged => {
@@ -205,6 +219,14 @@ impl Repository {
             };
         }
         Ok(())
+    }
+
+    fn replaced(&self) -> Failure {
+        Failure::unavailable(format!(
+            "no backup was made: {} was moved or changed meanwhile",
+            self.name
+        ))
+        .advise("Check that its disk is mounted, and run this again.")
     }
 
     fn not_kept(&self, file: &str) -> Failure {
@@ -237,6 +259,24 @@ impl Repository {
             .advise(format!("Run this command with sudo -u '#{owner}'.")))
     }
 
+    /// Creates the folders of a backup closed to others, if the directory is open to them and has a default ACL. The umask does not apply there.
+    pub(super) fn close_folders(&self, number: u64) -> Outcome<()> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let is_open = fs::metadata(directory).is_ok_and(|it| it.mode() & 0o001 != 0);
+        let no_room: &mut [u8] = &mut [];
+        if !is_open || getxattr(directory, "system.posix_acl_default", no_room).is_err() {
+            return Ok(());
+        }
+        for name in ["manifests".to_owned(), number.to_string()] {
+            let folder = directory.join(name);
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder);
+            created.map_err(|error| Failure::file("create", &folder, &error))?;
+        }
+        File::open(directory)
+            .and_then(|it| it.sync_all())
+            .map_err(|error| Failure::file("sync", directory, &error))
+    }
+
     /// The content of a file whose checksum is right.
     pub(super) async fn read(&self, file: &str) -> Outcome<Bytes> {
         let get = || async { self.store.get(&file.into()).await?.bytes().await };
@@ -251,6 +291,16 @@ impl Repository {
 
     /// The files below a folder, with their sizes.
     pub(super) async fn list(&self, folder: &str) -> Outcome<BTreeMap<String, u64>> {
+        if let Some(directory) = self.directory.clone() {
+            let start = folder.to_owned();
+            let walk = spawn_blocking(move || {
+                let mut files = BTreeMap::new();
+                list_directory(&directory, &start, &mut files).map(|()| files)
+            });
+            return walk.await.expect("listing does not panic").map_err(|error| {
+                Failure::unavailable(format!("cannot list {}/{folder}: {error}", self.name))
+            });
+        }
         let list = || {
             let files = self.store.list(Some(&folder.into()));
             files.map_ok(|it| (it.location.to_string(), it.size)).try_collect()
@@ -260,28 +310,9 @@ impl Repository {
 
     /// The highest number that names a file in this folder, or 0.
     async fn highest(&self, folder: &str) -> Outcome<u64> {
-        let names: Vec<String> = match &self.directory {
-            // The library fails a whole listing at one name with a control character, as some file managers leave them.
-            Some(directory) => match fs::read_dir(directory.join(folder))
-                .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-            {
-                Ok(entries) => {
-                    entries.iter().map(|it| it.file_name().display().to_string()).collect()
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-                Err(error) => {
-                    return Err(Failure::unavailable(format!(
-                        "cannot list {}/{folder}: {error}",
-                        self.name
-                    )));
-                }
-            },
-            None => {
-                let files = self.list(folder).await?;
-                files.keys().filter_map(|it| Some(it.split_once('/')?.1.to_owned())).collect()
-            }
-        };
-        Ok(names.iter().filter_map(|it| it.parse::<u32>().ok()).max().map_or(0, u64::from))
+        let files = self.list(folder).await?;
+        let numbers = files.keys().filter_map(|it| it.split_once('/')?.1.parse::<u32>().ok());
+        Ok(numbers.max().map_or(0, u64::from))
     }
 
     /// The files below all numbered folders. Other folders, such as `lost+found`, may be unreadable.
@@ -388,7 +419,9 @@ impl Repository {
         let mut unneeded = unneeded.into_iter();
         loop {
             let Err(error) = self.put(&file, Bytes::new(), PutMode::Overwrite).await else {
-                return Ok(());
+                // A proxy may have answered in the store's place.
+                let is_kept = self.highest("pruned").await? >= number;
+                return if is_kept { Ok(()) } else { Err(self.not_kept(&file)) };
             };
             match unneeded.next() {
                 Some(other) if is_full(&error) => self.remove(other).await?,
@@ -447,8 +480,8 @@ fn may_pass(error: &Error) -> bool {
         None => matches!(error, Error::Generic { .. }),
         Some(400) => text.contains("<Code>RequestTimeout</Code>"),
         Some(409) => text.contains("<Code>ConditionalRequestConflict</Code>"),
-        // Not implemented.
-        Some(501) => false,
+        // Not implemented, and a full store.
+        Some(501 | INSUFFICIENT_STORAGE) => false,
         Some(status) => matches!(status, 408 | 429 | 500..),
     }
 }
@@ -456,6 +489,39 @@ fn may_pass(error: &Error) -> bool {
 fn is_full(error: &Error) -> bool {
     let mut kinds = causes(error).filter_map(|it| Some(it.downcast_ref::<io::Error>()?.kind()));
     kinds.any(|it| matches!(it, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        || status_of(error) == Some(INSUFFICIENT_STORAGE)
+}
+
+fn identity_of(directory: &Path) -> Option<(u64, u64)> {
+    fs::metadata(directory).ok().map(|it| (it.dev(), it.ino()))
+}
+
+/// Adds the files below a folder of a directory, with their sizes. Skips half-written files, which have a `#`, and what other programs
+/// have left under names that no backup uses. The library would fail a whole listing at one name with a control character.
+fn list_directory(root: &Path, folder: &str, files: &mut BTreeMap<String, u64>) -> io::Result<()> {
+    // A prune may remove anything meanwhile.
+    let is_gone = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
+    let entries = match fs::read_dir(root.join(folder)) {
+        Err(error) if is_gone(&error) => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let Ok(name) = entry?.file_name().into_string() else { continue };
+        if name.contains(|it: char| it.is_control() || matches!(it, '#' | '@')) {
+            continue;
+        }
+        let file = format!("{folder}/{name}");
+        let metadata = match fs::metadata(root.join(&file)) {
+            Err(error) if is_gone(&error) => continue,
+            metadata => metadata?,
+        };
+        if metadata.is_dir() {
+            list_directory(root, &file, files)?;
+        } else {
+            files.insert(file, metadata.len());
+        }
+    }
+    Ok(())
 }
 
 /// Writes a file durably unless it exists. The library would need hard links for that, which FAT and exFAT lack.

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use kvorum_client::Client;
-use kvorum_protocol::message::{Bucket, KeyState};
-use kvorum_protocol::{BucketName, Key, Versioning};
+use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
+use kvorum_protocol::{ACL_TAG, BucketName, Key, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
@@ -306,7 +306,15 @@ impl Restore<'_> {
         let wanted = if takes_configuration { saved.s3_configuration.clone() } else { None };
         match wanted {
             Some(wanted) if wanted.is_empty() && Planted::AbsenceNotRestored.is_armed() => {}
-            Some(wanted) if wanted != found => {
+            Some(wanted) if wanted == found => {}
+            // The backup's ACL could make those keys public, and its lifecycle rules could expire them.
+            Some(wanted) if !wanted.is_empty() && self.keeps_other_keys(saved, bucket).await? => {
+                self.output.warn(&format!(
+                    "bucket {} keeps its S3 configuration, because it has keys that the backup lacks. Check its ACL and lifecycle rules, or add --delete.",
+                    bucket.name
+                ));
+            }
+            Some(wanted) => {
                 buckets::set_s3_configuration(&self.client, bucket, wanted).await?;
                 if !found.is_empty() {
                     tokio::time::sleep(GATEWAY_DELAY).await;
@@ -319,6 +327,25 @@ impl Restore<'_> {
             _ => {}
         }
         Ok(())
+    }
+
+    /// Whether the bucket will have keys that are not from the backup.
+    async fn keeps_other_keys(&self, saved: &SavedBucket, bucket: &Bucket) -> Outcome<bool> {
+        if self.options.delete {
+            return Ok(false);
+        }
+        let range = self.range(bucket);
+        let mut scan = range.scan();
+        let mut cursor = self.chain.cursor(&saved.bucket.name, &self.prefix);
+        while let Some(key) = scan.peek().await? {
+            scan.take(&key);
+            let (digest, _) = cursor.seek_entry(key.clone()).await?;
+            // A replica may have missed the key's deletion.
+            if digest == ABSENT && range.read_one(&key).await?.digest != ABSENT {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn copier(&self, saved: &SavedBucket, bucket: &Bucket) -> Outcome<Copier> {
@@ -365,6 +392,9 @@ impl Restore<'_> {
                 if digest != ABSENT && entry.versions.is_empty() {
                     tally.expired += 1;
                 }
+                if bucket.name != saved.bucket.name {
+                    make_private(&mut entry);
+                }
                 let is_left_out = saved.left_out.binary_search(&entry.key).is_ok();
                 let deletes = self.options.delete && is_listed && !is_left_out;
                 if deletes || !entry.versions.is_empty() {
@@ -389,6 +419,15 @@ impl Restore<'_> {
             tally.add(done, progress)?;
         }
         Ok(())
+    }
+}
+
+/// A copy under another name must not publish objects that have been deleted or made private since the backup.
+fn make_private(entry: &mut KeyVersions) {
+    for KeyVersion { value, .. } in &mut entry.versions {
+        if value.about.tag(ACL_TAG).is_some() {
+            value.about = value.about.retagged(ACL_TAG, &[]);
+        }
     }
 }
 

@@ -111,6 +111,10 @@ fn check_credentials(name: &str) -> Outcome<()> {
             ));
         }
     }
+    let content_type = "AWS_DEFAULT_CONTENT_TYPE";
+    if variable(content_type).is_some_and(|it| it.contains(char::is_control)) {
+        return Err(Failure::usage(format!("{content_type} contains a line end")));
+    }
     if CREDENTIALS.iter().any(|set| set.iter().all(is_set)) {
         return Ok(());
     }

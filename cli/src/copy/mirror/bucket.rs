@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::explain;
-use crate::copy::disks::{Disks, Loss, least_copies};
+use crate::copy::disks::{DiskIds, Disks, Loss, least_copies};
 use crate::copy::mirror::MirrorArguments;
-use crate::copy::mirror::losses::{LossGuard, looks_forgotten};
+use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
 use crate::copy::mirror::status::{Lost, Status};
@@ -38,8 +38,7 @@ const LARGE_COPIES: usize = 4;
 
 const SCAN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 
-/// The intervals for asking the source's nodes about their disks, and the target's about lost values.
-const DISKS_EVERY: Duration = Duration::from_secs(5);
+/// The interval for asking the target's nodes about lost values.
 const LOST_COPIES_EVERY: Duration = Duration::from_secs(60);
 
 pub(super) struct BucketMirror {
@@ -51,6 +50,9 @@ pub(super) struct BucketMirror {
     pub(super) guard: LossGuard,
     pub(super) nodes: Arc<Nodes>,
     pub(super) status: Arc<Status>,
+    /// The target's disks that have all that was copied, and the fewest of them that a write is on.
+    target_disks: Mutex<DiskIds>,
+    target_copies: usize,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
 }
@@ -58,8 +60,8 @@ pub(super) struct BucketMirror {
 /// What is known about keys in the queue, until they are finished.
 #[derive(Default)]
 pub(super) struct Marks {
-    /// No node has reported them as changed.
-    pub(super) unreported: BTreeSet<Key>,
+    /// A scan has found them.
+    pub(super) scanned: BTreeSet<Key>,
     /// The target has lost one of their large values.
     damaged: BTreeSet<Key>,
 }
@@ -97,6 +99,7 @@ impl BucketMirror {
             pairs.with_extension("disks"),
             least_copies(&source.client, settings[0]),
         )?;
+        let target_copies = least_copies(&target.client, settings[1]);
         let large_values = LargeValues::of_cluster(source.client.clone(), source.bucket.clone());
         let copier = Copier::new(
             target,
@@ -115,6 +118,8 @@ impl BucketMirror {
             guard,
             nodes,
             status,
+            target_disks: Mutex::default(),
+            target_copies,
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
         })
@@ -132,7 +137,6 @@ impl BucketMirror {
         let mut waiting = VecDeque::new();
         let mut scan_due = Instant::now() + SCAN_EVERY;
         // Dropping a set ends its tasks.
-        let mut disks = JoinSet::new();
         let _lost_copies = JoinSet::from_iter([self.clone().follow_lost_copies()]);
         loop {
             // The daily scan follows no gap, so it does not count as lag.
@@ -140,7 +144,6 @@ impl BucketMirror {
                 && self.changes.has_positions()
                 && (self.changes.queue().begin_scan() || Instant::now() >= scan_due)
             {
-                disks = JoinSet::new();
                 scan.spawn(self.clone().scan());
             }
             while batches.len() < BATCHES {
@@ -160,19 +163,12 @@ impl BucketMirror {
                 Some(keys) = batches.join_next() => waiting.extend(keys.expect("a copy does not panic")),
                 Some(copied) = large.join_next() => drop(copied.expect("a copy does not panic")),
                 Some(scanned) = scan.join_next() => match scanned.expect("a scan does not panic") {
-                    Ok(()) => {
-                        scan_due = Instant::now() + SCAN_EVERY;
-                        disks.spawn(self.clone().follow_disks());
-                    }
-                    Err(failure) => return failure,
-                },
-                Some(followed) = disks.join_next() => match followed.expect("it does not panic") {
-                    Ok(()) => scan_due = Instant::now(),
+                    Ok(()) => scan_due = Instant::now() + SCAN_EVERY,
                     Err(failure) => return failure,
                 },
                 () = self.changes.polled() => if let Some(error) = self.changes.error() {
                     let failure = explain::read("poll the source", &error, &self.source.client.topology());
-                    if error.is_permanent() && failure.code() != ExitCode::NotFound {
+                    if self.changes.is_ended_by(&error) && failure.code() != ExitCode::NotFound {
                         return failure;
                     }
                     self.status.note_failure(failure);
@@ -181,15 +177,24 @@ impl BucketMirror {
         }
     }
 
-    /// Returns when the source's disks call for a scan.
-    async fn follow_disks(self: Arc<Self>) -> Outcome<()> {
-        loop {
-            let since = Instant::now();
-            sleep(DISKS_EVERY).await;
-            if self.guard.observe(&self.nodes.source_disks(since).await)? {
-                return Ok(());
-            }
+    /// Starts a scan once a cluster that may have lost writes is rebuilt. No node reports the keys that it has lost.
+    pub(super) fn observe_disks(&self, source: &Disks, target: &Disks) -> Outcome<()> {
+        if self.guard.observe(source)? && !self.changes.queue().needs_scan() {
+            self.changes.queue().request_scan();
         }
+        let mut known = self.target_disks.lock().unwrap_or_else(PoisonError::into_inner);
+        if target.loss_since(&known, self.target_copies) == Loss::Possible {
+            if !target.is_settled {
+                return Err(Failure::unavailable(
+                    "the target may have lost writes with its disks, and is not rebuilt yet",
+                ));
+            }
+            self.changes.queue().request_scan();
+        }
+        if target.is_settled || known.is_empty() {
+            known.clone_from(&target.ids);
+        }
+        Ok(())
     }
 
     async fn follow_lost_copies(self: Arc<Self>) {
@@ -284,33 +289,29 @@ impl BucketMirror {
             }
             (ours, theirs) => (ours?, theirs.map_err(|failure| failure.prefix("in the target: "))?),
         };
-        let is_reported = !self.marks().unreported.contains(key);
-        let is_damaged = self.marks().damaged.contains(key);
-        if !self.overwrite
-            && looks_forgotten(&ours, &theirs, is_reported, self.source.client.time_ms())
-        {
-            // The disks are read after the key, so that they include every replacement that the key could show.
-            if self.may_have_lost_writes(&self.nodes.source_disks(read_at).await)? {
-                return Ok(Step::Keep(Lost::Key(name())));
-            }
-        }
         if !with_large && has_large(&ours.versions) {
             return Ok(Step::Wait);
         }
+        let is_damaged = self.marks().damaged.contains(key);
         let entry = KeyVersions { key: key.clone(), versions: ours.versions };
-        if !is_damaged && self.copier.is_equal(&entry, &theirs).await == Ok(true) {
+        let is_equal = self.copier.is_equal(&entry, &theirs).await == Ok(true);
+        if is_equal && !is_damaged {
             return Ok(Step::Skip([ours.digest, theirs.digest]));
+        }
+        if !is_equal && self.may_have_lost_writes(read_at).await? {
+            return Ok(Step::Keep(Lost::Key(name())));
         }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };
         Ok(Step::Write(Box::new(Wanted { entry, found: Some(theirs), doubts }), ours.digest))
     }
 
-    fn may_have_lost_writes(&self, disks: &Disks) -> Outcome<bool> {
-        match self.guard.loss(disks) {
-            Loss::Unknown => Err(Failure::unavailable(
-                "cannot tell deleted keys from lost ones while a node of the source does not answer",
-            )),
-            loss => Ok(loss == Loss::Possible && !Planted::DiskLossMirrored.is_armed()),
+    async fn may_have_lost_writes(&self, read_at: Instant) -> Outcome<bool> {
+        if self.overwrite {
+            return Ok(false);
+        }
+        match self.guard.may_have_lost_writes(&self.nodes.source_disks_quickly(read_at).await) {
+            Ok(may_have) => Ok(may_have),
+            Err(_) => self.guard.may_have_lost_writes(&self.nodes.source_disks(read_at).await),
         }
     }
 
@@ -328,7 +329,7 @@ impl BucketMirror {
             None => self.status.note_complete(&self.source.bucket, key),
         }
         let mut marks = self.marks();
-        marks.unreported.remove(key);
+        marks.scanned.remove(key);
         marks.damaged.remove(key);
         self.changes.queue().finish(key, true);
     }

@@ -28,7 +28,7 @@ fn render(status: &Status) -> String {
     out.single("kvorum_mirror_lag_seconds", Kind::Gauge, help, status.lag().as_secs_f64());
     let help = "Keys that wait to be copied.";
     out.single("kvorum_mirror_pending_keys", Kind::Gauge, help, status.pending_keys() as f64);
-    let help = "Keys that differ because the source has lost a value.";
+    let help = "Keys that differ because of a loss in the source.";
     out.single("kvorum_mirror_incomplete_keys", Kind::Gauge, help, status.incomplete_keys() as f64);
 
     let Counts { written, deleted, scans, errors, .. } = status.counts();

@@ -15,22 +15,24 @@ use crate::terminal::failure::Outcome;
 /// How long a node may take to report its status.
 const PATIENCE: Duration = Duration::from_secs(5);
 
+/// The same where changes wait for the answer, so that a node that hangs delays it little.
+const SHORT_PATIENCE: Duration = Duration::from_secs(1);
+
 pub(super) struct Nodes {
     source: Client,
     target: Client,
-    /// Each with the time at which its reading began.
-    disks: Mutex<Option<(Instant, Disks)>>,
-    lost: Mutex<Option<(Instant, Outcome<LostKeys>)>>,
+    source_disks: Reading<Disks>,
+    source_disks_quickly: Reading<Disks>,
+    lost: Reading<Outcome<LostKeys>>,
 }
+
+/// The latest result, with the time at which its reading began.
+type Reading<T> = Mutex<Option<(Instant, T)>>;
 
 type LostKeys = BTreeSet<(BucketName, Key)>;
 
 /// Returns the saved result if its reading began at `since` or later, and otherwise reads.
-async fn shared<T: Clone>(
-    saved: &Mutex<Option<(Instant, T)>>,
-    since: Instant,
-    read: impl Future<Output = T>,
-) -> T {
+async fn shared<T: Clone>(saved: &Reading<T>, since: Instant, read: impl Future<Output = T>) -> T {
     let mut saved = saved.lock().await;
     match &*saved {
         Some((began, result)) if *began >= since => result.clone(),
@@ -43,14 +45,38 @@ async fn shared<T: Clone>(
     }
 }
 
+async fn read_disks(client: &Client, patience: Duration) -> Disks {
+    Disks::of(client, &statuses(client, patience).await)
+}
+
 impl Nodes {
     pub(super) fn new(source: Client, target: Client) -> Nodes {
-        Nodes { source, target, disks: Mutex::default(), lost: Mutex::default() }
+        Nodes {
+            source,
+            target,
+            source_disks: Mutex::default(),
+            source_disks_quickly: Mutex::default(),
+            lost: Mutex::default(),
+        }
     }
 
     pub(super) async fn source_disks(&self, since: Instant) -> Disks {
-        shared(&self.disks, since, async { Disks::of(&statuses(&self.source, PATIENCE).await) })
-            .await
+        shared(&self.source_disks, since, read_disks(&self.source, PATIENCE)).await
+    }
+
+    /// Like [`Nodes::source_disks`], but a slow node counts as silent.
+    pub(super) async fn source_disks_quickly(&self, since: Instant) -> Disks {
+        shared(&self.source_disks_quickly, since, read_disks(&self.source, SHORT_PATIENCE)).await
+    }
+
+    /// The name of a node of the source that has undelivered hints.
+    pub(super) async fn hint_holder(&self) -> Option<String> {
+        let answered = statuses(&self.source, PATIENCE).await.into_iter().filter_map(|(_, it)| it);
+        answered.map(|status| status.node).find(|node| node.hinted_keys > 0).map(|node| node.name)
+    }
+
+    pub(super) async fn target_disks(&self) -> Disks {
+        read_disks(&self.target, SHORT_PATIENCE).await
     }
 
     /// The keys of a bucket whose large values the target knows to be lost.

@@ -67,9 +67,8 @@ impl BucketMirror {
         if self.overwrite {
             self.guard.accept(&disks)?;
         } else {
-            let has_kept_keys =
-                self.status.keeps_keys(bucket) || !self.marks().unreported.is_empty();
-            self.guard.end_scan(&disks, has_kept_keys)?;
+            let has_kept_keys = self.status.keeps_keys(bucket) || !self.marks().scanned.is_empty();
+            self.guard.end_comparison(&disks, has_kept_keys)?;
         }
         self.changes.queue().end_scan();
         self.status.count(|it| &mut it.scans);
@@ -165,7 +164,7 @@ impl BucketMirror {
         mut pairs: Vec<Pair>,
     ) -> Vec<Pair> {
         keys.retain(|key| self.changes.queue().claim(key));
-        self.marks().unreported.extend(keys.iter().cloned());
+        self.marks().scanned.extend(keys.iter().cloned());
         let mut small = self.copy(keys, false).await;
         let large = join_all(small.large.drain(..).map(|key| self.clone().copy_large(key))).await;
         for Copied { equal, written, .. } in large.into_iter().chain([small]) {

@@ -2,7 +2,8 @@
 //!
 //! `members.json` identifies source and target by their nodes. `BUCKET.pairs` lists keys in order, each with a digest of the source and one
 //! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
-//! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks.
+//! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
+//! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings.
 //! `BUCKET.refused` has the number of the target's keys when a scan last refused to delete most of them.
 
 use std::collections::BTreeSet;
@@ -50,15 +51,14 @@ impl State {
                 return Err(Failure::new(ExitCode::Refused, format!("{} belongs to a mirror with another source or target", directory.display()))
                     .advise("Check that source and target are not swapped. For a new mirror, give --state a new directory."));
             }
-            for entry in fs::read_dir(directory).map_err(unusable)?.flatten() {
-                let file = entry.path();
-                let extension = file.extension().unwrap_or_default();
-                if ["pairs", "generation", "target", "disks", "refused"]
-                    .iter()
-                    .any(|it| extension == *it)
-                {
-                    fs::remove_file(&file).map_err(unusable)?;
-                }
+            let files = bucket_files(directory).map_err(unusable)?;
+            if let (None, Some(foreign)) = (&saved, files.first()) {
+                let message =
+                    format!("the mirror would take {} for one of its own files", foreign.display());
+                return Err(Failure::usage(message).advise("Give --state a directory of its own."));
+            }
+            for file in files {
+                fs::remove_file(&file).map_err(unusable)?;
             }
         }
         Ok(State { directory: directory.into(), _lock: lock })
@@ -101,6 +101,24 @@ impl State {
         write_if_changed(&path, &generation_text(source))
     }
 
+    /// The file of the source's disks that have a bucket's settings.
+    pub(super) fn catalog_disks(&self, bucket: &BucketName) -> PathBuf {
+        self.path(bucket).with_extension("catalog-disks")
+    }
+
+    /// Call this before a bucket is created in the target. An empty bucket needs no protection from the source's losses.
+    pub(super) fn forget_disks(&self, bucket: &BucketName) -> Outcome<()> {
+        for file in [self.path(bucket).with_extension("disks"), self.catalog_disks(bucket)] {
+            match fs::remove_file(&file) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(Failure::file("remove", &file, &error));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// The file of a bucket's pairs. It is created before the first write to the target.
     pub(super) fn pairs(&self, bucket: &BucketName) -> Outcome<PathBuf> {
         if !self.knows(bucket) {
@@ -108,6 +126,20 @@ impl State {
         }
         Ok(self.path(bucket))
     }
+}
+
+/// The files that have the extension of a bucket's state.
+fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    const EXTENSIONS: [&str; 6] =
+        ["pairs", "generation", "target", "disks", "catalog-disks", "refused"];
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let file = entry?.path();
+        if file.extension().is_some_and(|found| EXTENSIONS.iter().any(|it| found == *it)) {
+            files.push(file);
+        }
+    }
+    Ok(files)
 }
 
 /// A bucket from before the catalog keeps the generation 0 when the upgrade is finished.

@@ -60,7 +60,7 @@ struct Failing {
 pub(super) enum Lost {
     /// The target lacks the values with these names, and the source can no longer read them.
     Values(Vec<String>),
-    /// The target keeps the key with this name, which the source seems to have lost with its disks.
+    /// The target keeps its state of the key with this name, because the source may have lost writes with its disks.
     Key(String),
 }
 
@@ -69,6 +69,8 @@ pub(super) enum Lost {
 struct Losses {
     keys: BTreeMap<Key, Lost>,
     further_keys: usize,
+    /// The bucket's settings differ, and the mirror does not copy the bucket at all.
+    is_stopped: bool,
 }
 
 impl Status {
@@ -90,7 +92,20 @@ impl Status {
     }
 
     pub(super) fn add(&self, bucket: BucketName, changes: Arc<Changes>) {
+        self.progress().lost.entry(bucket.clone()).or_default().is_stopped = false;
         self.progress().buckets.insert(bucket, changes);
+    }
+
+    /// Records that a bucket is no longer copied, because the source may have lost its settings, and warns of it.
+    pub(super) fn note_stopped(&self, bucket: &BucketName) {
+        let mut progress = self.progress();
+        progress.buckets.remove(bucket);
+        let losses = progress.lost.entry(bucket.clone()).or_default();
+        if !std::mem::replace(&mut losses.is_stopped, true) {
+            self.output.warn(&format!(
+                "the target keeps bucket {bucket} as it is: its settings differ, and the source may have lost writes with its replaced disks"
+            ));
+        }
     }
 
     pub(super) fn remove(&self, bucket: &BucketName) {
@@ -99,6 +114,10 @@ impl Status {
         self.output.warn(&format!(
             "the source no longer has bucket {bucket}. The target's bucket stays, but lacks the keys whose deletes were copied before."
         ));
+    }
+
+    pub(super) fn warn(&self, warning: &str) {
+        self.output.warn(warning);
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
@@ -118,7 +137,12 @@ impl Status {
         progress.counts.errors += 1;
         if progress.warned_at.is_none_or(|at| now >= at + WARN_EVERY) {
             progress.warned_at = Some(now);
-            self.output.warn(&format!("{}. Retrying.", failure.message().trim_end_matches('.')));
+            let message = failure.message().trim_end_matches('.');
+            // The first line of advice names a cause, such as a refused certificate.
+            self.output.warn(&match failure.advice().first() {
+                Some(cause) => format!("{message} ({}). Retrying.", cause.trim_end_matches('.')),
+                None => format!("{message}. Retrying."),
+            });
         }
         let first_at = progress.failing.as_ref().map_or(now, |it| it.first_at);
         progress.failing = Some(Failing { first_at, latest_at: now, latest: failure });
@@ -138,7 +162,7 @@ impl Status {
             match losses.keys.len().cmp(&WARNED_KEYS) {
                 Ordering::Less => self.warn_of(&lost),
                 Ordering::Equal => self.output.warn(&format!(
-                    "the source has lost further keys of bucket {}, which are not named",
+                    "further keys of bucket {} cannot be copied, and are not named",
                     bucket.plain()
                 )),
                 Ordering::Greater => {}
@@ -159,7 +183,7 @@ impl Status {
                 }
             }
             Lost::Key(name) => self.output.warn(&format!(
-                "the target keeps {name}: the source may have lost it with its replaced disks"
+                "the target keeps its state of {name}: the source may have lost writes with its replaced disks"
             )),
         }
     }
@@ -171,7 +195,7 @@ impl Status {
         }
     }
 
-    /// Whether the target keeps keys of this bucket that the source seems to have lost.
+    /// Whether keys of this bucket differ, and are not copied because the source may have lost writes.
     pub(super) fn keeps_keys(&self, bucket: &BucketName) -> bool {
         let keeps = |it: &Losses| {
             it.further_keys > 0 || it.keys.values().any(|it| matches!(it, Lost::Key(_)))
@@ -199,6 +223,11 @@ impl Status {
                 Lost::Key(name) => keys.push(name.clone()),
             }
         }
+        for (bucket, losses) in &progress.lost {
+            if losses.is_stopped {
+                keys.push(format!("bucket {bucket}"));
+            }
+        }
         let count = values.len()
             + keys.len()
             + progress.lost.values().map(|it| it.further_keys).sum::<usize>();
@@ -207,10 +236,13 @@ impl Status {
             return Err(Failure::new(ExitCode::Damaged, format!("The target has lost large values, but the mirror {failure}"))
                 .advise("Give its token the right *:read, and upgrade the target's nodes. The mirror then copies those values again."));
         }
-        let message = format!(
-            "The copy is complete except for {} that the source has lost.",
-            units::plural(count as u64, "value")
-        );
+        let message = match keys.is_empty() {
+            true => format!(
+                "The copy is complete except for {} that the source has lost.",
+                units::plural(count as u64, "value")
+            ),
+            false => "The copy is incomplete: enough disks of the source were replaced to lose writes, so the target stays as it was.".into(),
+        };
         let mut failure = Failure::new(ExitCode::Damaged, message);
         if !values.is_empty() {
             failure = failure
@@ -218,8 +250,8 @@ impl Status {
         }
         if !keys.is_empty() {
             failure = failure
-                .advise("Disks of the source were replaced, and the target keeps the keys that have vanished or gone back since.")
-                .advise("Export them from the target, and import them into the source. Or accept the loss with --once --overwrite --bucket BUCKET.");
+                .advise("To bring lost keys back, export them from the target, and load them into the source with kv import --existing replace.")
+                .advise("Then accept the source as it is: run the mirror with --once --overwrite.");
         }
         values.append(&mut keys);
         Err(failure.detail("lost", values))
@@ -292,8 +324,9 @@ impl Status {
         self.progress().buckets.values().map(|it| it.queue().len()).sum()
     }
 
-    /// The keys that differ because the source has lost a value.
+    /// The keys that differ because of a loss in the source. A bucket that is not copied counts as one.
     pub(super) fn incomplete_keys(&self) -> usize {
-        self.progress().lost.values().map(|it| it.keys.len() + it.further_keys).sum()
+        let count = |it: &Losses| it.keys.len() + it.further_keys + usize::from(it.is_stopped);
+        self.progress().lost.values().map(count).sum()
     }
 }

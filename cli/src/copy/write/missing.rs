@@ -9,7 +9,7 @@
 
 use kvorum_protocol::codec::encode;
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
-use kvorum_protocol::{Context, MergeRule, OperationId};
+use kvorum_protocol::{Context, MergeRule, OperationId, Versioning};
 use kvorum_ring::KeyHash;
 
 use crate::copy::write::compare::{Comparison, Difference, Expiry, Metadata, has_seen};
@@ -97,6 +97,7 @@ impl KeyWrite<'_> {
         // A lost value may come from an earlier import. Use new operation ids, or the nodes would ignore the write as a retry.
         let is_new_write = lost > 0 || self.policy().adds_again;
         let salt = found.context.as_deref().filter(|_| is_new_write).unwrap_or(salt);
+        let spares_null = self.has_hidden_null_version(found).await?;
         let mut done = Done::Unchanged;
         let mut expired = 0;
         for value in missing {
@@ -106,6 +107,7 @@ impl KeyWrite<'_> {
             let is_upload = value.is_large() || value.stored.len() > INLINE_VALUE_BYTES;
             let put = self.put(value, None, |put| {
                 let put = match &context {
+                    _ if spares_null => put.version(false, false),
                     Some(context) => put.context(context.clone()),
                     None => put.sibling(),
                 };
@@ -126,6 +128,16 @@ impl KeyWrite<'_> {
             }
         }
         Ok(if expired == wanted.len() { Done::Expired } else { done })
+    }
+
+    /// Whether an ordinary put would replace a value beneath a delete marker, as it does while versioning is suspended.
+    async fn has_hidden_null_version(&self, found: &TargetValues) -> Outcome<bool> {
+        if self.policy().settings.versioning() != Versioning::Suspended || !found.values.is_empty()
+        {
+            return Ok(false);
+        }
+        let state = self.target.range.read_one(self.key).await?;
+        Ok(state.versions.iter().any(|it| it.is_null && !it.is_marker))
     }
 
     /// Derives an operation id from the key, the value and the salt. Released imports have used the same bytes.

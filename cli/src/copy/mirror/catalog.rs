@@ -1,0 +1,232 @@
+//! Copies the source's buckets with their settings, and keeps a task running for the keys of each.
+//!
+//! A task uses one generation of the source's bucket and one of the target's. When the source's is created again, so is the target's. New
+//! keys thus never fall under the old ACL or versioning, nor old keys under the new ones.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{join, try_join_all};
+use kvorum_client::{Client, pinned_names};
+use kvorum_protocol::message::Bucket;
+use kvorum_protocol::{BucketName, BucketSettings, Versioning};
+use tokio::task::JoinSet;
+
+use crate::copy::disks::{Disks, least_copies};
+use crate::copy::mirror::Mirror;
+use crate::copy::mirror::bucket::BucketMirror;
+use crate::copy::mirror::losses::LossGuard;
+use crate::copy::scan::KeyRange;
+use crate::copy::{GUARDED_DELETES, buckets, export};
+use crate::terminal::exit_code::ExitCode;
+use crate::terminal::failure::{Failure, Outcome};
+
+/// The task that copies the keys of a bucket.
+pub(super) struct Task {
+    /// The settings of source and target that it was started for.
+    settings: [BucketSettings; 2],
+    bucket: Arc<BucketMirror>,
+    /// Dropping it ends the task.
+    _running: JoinSet<()>,
+}
+
+/// The target's bucket of a name.
+enum InTarget {
+    Nothing,
+    Copy(Bucket),
+    /// The copy of an earlier bucket of that name.
+    Outdated(Bucket),
+}
+
+fn pinned_name(bucket: &Bucket) -> BucketName {
+    pinned_names(std::slice::from_ref(bucket)).remove(0)
+}
+
+impl Mirror<'_> {
+    fn range(client: &Client, bucket: &BucketName) -> KeyRange {
+        // A key that fails is queued again, so it needs no retries of its own.
+        KeyRange {
+            client: client.clone(),
+            bucket: bucket.clone(),
+            prefix: Default::default(),
+            patience: Duration::ZERO,
+        }
+    }
+
+    /// Creates and changes the target's buckets, and keeps a task running for each. It checks all buckets before it changes any.
+    pub(super) async fn copy_buckets(&self) -> Outcome<()> {
+        let began = Instant::now();
+        let (disks, target_disks) =
+            join(self.nodes.source_disks_quickly(began), self.nodes.target_disks()).await;
+        let wanted = self.chosen_buckets().await?;
+        let pinned = pinned_names(&wanted);
+        let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
+        let found = try_join_all(checks).await?;
+        self.state.save_members([&self.source, &self.target])?;
+        let is_gone = |name: &BucketName, _: &mut Task| wanted.iter().all(|it| it.name != *name);
+        for (name, _) in self.tasks.borrow_mut().extract_if(.., is_gone) {
+            self.status.remove(&name);
+        }
+        for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
+            match self.copy_bucket(source, pinned, found, &disks).await? {
+                Some(target) => self.start_bucket(source, pinned, target)?,
+                None => {
+                    self.tasks.borrow_mut().remove(&source.name);
+                    self.status.note_stopped(&source.name);
+                }
+            }
+        }
+        for task in self.tasks.borrow().values() {
+            task.bucket.observe_disks(&disks, &target_disks)?;
+        }
+        self.status.note_buckets(began);
+        Ok(())
+    }
+
+    /// Makes the target's bucket like the source's, and returns it. Returns `None` instead if they differ, and the source may have lost
+    /// its settings. `disks` were read before the buckets.
+    async fn copy_bucket(
+        &self,
+        source: &Bucket,
+        pinned: &BucketName,
+        found: InTarget,
+        disks: &Disks,
+    ) -> Outcome<Option<Bucket>> {
+        let mut target = match found {
+            InTarget::Copy(found) => found,
+            InTarget::Nothing => self.create_bucket(source).await?,
+            InTarget::Outdated(outdated) => {
+                if self.may_have_lost_settings(source).await? {
+                    return Ok(None);
+                }
+                self.tasks.borrow_mut().remove(&source.name);
+                buckets::delete(&self.target, pinned_name(&outdated)).await?;
+                self.create_bucket(source).await?
+            }
+        };
+        self.state.save_generations(pinned, &pinned_name(&target))?;
+        let configuration =
+            buckets::differing_s3_configuration((&self.source, source), (&self.target, &target))
+                .await?;
+        let is_equal = configuration.is_none()
+            && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
+        if !is_equal && self.may_have_lost_settings(source).await? {
+            return Ok(None);
+        }
+        buckets::update(&self.target, &mut target, &source.settings).await?;
+        if let Some(configuration) = configuration {
+            buckets::set_s3_configuration(&self.target, &target, configuration).await?;
+        }
+        let guard = self.settings_guard(source)?;
+        guard.observe(disks)?;
+        guard.end_comparison(disks, false)?;
+        Ok(Some(target))
+    }
+
+    async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {
+        self.state.forget_disks(&source.name)?;
+        buckets::create(&self.target, source).await
+    }
+
+    /// An S3 configuration has the default number of copies, and the catalog at least as many.
+    fn settings_guard(&self, source: &Bucket) -> Outcome<LossGuard> {
+        let copies = least_copies(&self.source, &BucketSettings::default());
+        LossGuard::open(self.state.catalog_disks(&source.name), copies)
+    }
+
+    async fn may_have_lost_settings(&self, source: &Bucket) -> Outcome<bool> {
+        if self.options.overwrite {
+            return Ok(false);
+        }
+        let disks = self.nodes.source_disks(Instant::now()).await;
+        self.settings_guard(source)?.may_have_lost_writes(&disks)
+    }
+
+    /// An unknown name is a mistake, unless that bucket was mirrored before. Its deletion must not stop the others.
+    async fn chosen_buckets(&self) -> Outcome<Vec<Bucket>> {
+        let remaining = buckets::remaining(&self.source, &self.options.buckets).await?;
+        let is_known = |name: &BucketName| {
+            self.state.knows(name) || remaining.iter().any(|it| it.name == *name)
+        };
+        let may_continue = !remaining.is_empty() || !self.tasks.borrow().is_empty();
+        match may_continue && self.options.buckets.iter().all(is_known) {
+            true => Ok(remaining),
+            false => export::chosen(&self.source, &self.options.buckets).await,
+        }
+    }
+
+    async fn check_bucket(&self, wanted: &Bucket, pinned: &BucketName) -> Outcome<InTarget> {
+        let is_replaced = self.state.is_replaced(pinned)?;
+        let found = match is_replaced {
+            true => buckets::show(&self.target, &wanted.name).await?,
+            false => buckets::find(&self.target, wanted).await?,
+        };
+        let Some(found) = found else { return Ok(InTarget::Nothing) };
+        if !self.options.overwrite
+            && !self.state.is_copy(&pinned_name(&found))?
+            && !Mirror::range(&self.target, &wanted.name).is_empty().await?
+        {
+            let what = format!(
+                "the target's bucket {} has keys, and {} has no record of mirroring to it",
+                wanted.name,
+                self.options.state.display()
+            );
+            return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
+        }
+        if is_replaced { self.check_outdated(found).await } else { Ok(InTarget::Copy(found)) }
+    }
+
+    /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.
+    async fn check_outdated(&self, outdated: Bucket) -> Outcome<InTarget> {
+        let name = &outdated.name;
+        if self.options.overwrite {
+            return Ok(InTarget::Outdated(outdated));
+        }
+        let keys = Mirror::range(&self.target, name).count_up_to(GUARDED_DELETES).await?;
+        let source = Mirror::range(&self.source, name);
+        if keys == GUARDED_DELETES || (keys > 0 && source.cluster_looks_empty().await) {
+            let what = format!(
+                "the source's bucket {name} was deleted and created again, and the target still has keys of the old one, so the mirror stopped instead of deleting them"
+            );
+            return Err(Failure::new(ExitCode::Refused, what).advise(format!("If the source has lost data, the target still has it. If the deletion is intended, run the mirror with --once --overwrite --bucket {name}.")));
+        }
+        Ok(InTarget::Outdated(outdated))
+    }
+
+    fn start_bucket(&self, source: &Bucket, pinned: &BucketName, target: Bucket) -> Outcome<()> {
+        let ranges = [
+            Mirror::range(&self.source, pinned),
+            Mirror::range(&self.target, &pinned_name(&target)),
+        ];
+        let mut tasks = self.tasks.borrow_mut();
+        let keeps_history = source.settings.versioning() == Versioning::Off
+            && target.settings.versioning() != Versioning::Off;
+        let settings = [source.settings.clone(), target.settings];
+        if tasks.get(&source.name).is_none_or(|task| task.settings != settings) {
+            if keeps_history {
+                self.status.warn(&format!(
+                    "the target's bucket {} keeps its versioning and its old versions, which the source's lacks. To drop them, delete it there.",
+                    source.name
+                ));
+            }
+            let bucket = BucketMirror::new(
+                ranges,
+                settings.each_ref(),
+                self.options,
+                self.state.pairs(&source.name)?,
+                self.nodes.clone(),
+                self.status.clone(),
+            )?;
+            let bucket = Arc::new(bucket);
+            let run = bucket.clone().run();
+            let stop = self.stop.clone();
+            let task = async move {
+                // The receiver is gone if the mirror is ending already.
+                let _ = stop.send(run.await).await;
+            };
+            let task = Task { settings, bucket, _running: JoinSet::from_iter([task]) };
+            tasks.insert(source.name.clone(), task);
+        }
+        Ok(())
+    }
+}
