@@ -291,6 +291,18 @@ def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_ac
     assert west.values("-b", "again") == {}
 
 
+def test_a_stopped_mirror_does_not_claim_the_writes_that_are_hints(cluster):
+    east, west = cluster(4), cluster(1)
+    east.kv("tasks", "pause", "hints")
+    os.kill(east.nodes["n1"]["pid"], signal.SIGKILL)
+    until(lambda: east.run(KV, "status", exits=None).returncode != 0)
+    east.load("default", range(40))
+    east.start_node("n1")
+    *to, _, _ = west.as_target()
+    assert stop(east.start("mirror", *to, "--timeout", "2s")) == 6
+    assert "holds writes as hints" in (east.dir / "log").read_text()
+
+
 def test_a_lost_file_of_the_log_counts_as_a_lost_disk(cluster):
     east, west = cluster(1), cluster(1)
     to = west.as_target()

@@ -116,12 +116,16 @@ class Site(contextlib.ExitStack):
     def restart(self, name):
         self.nodes[name] = self.start("dev", "--dir", "cluster", "--only", name)["nodes"][0]
 
+    def start_by_hand(self, name):
+        """Starts a node without waiting for it. Returns its process, which reads faults from its input."""
+        words = [KV, "node", "start", self.dir / "cluster" / name, "--until-stdin-closes", "--plaintext-loopback"]
+        return self.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stderr=self.log, text=True))
+
     def impair_only_node(self, sync_ms=0, clock_s=0):
         """Restarts the node of a cluster of one, with slow syncs or with its wall clock ahead. Returns its process."""
         self.ready["process"].terminate()
         self.ready["process"].wait()
-        words = [KV, "node", "start", self.dir / "cluster/n1", "--until-stdin-closes", "--plaintext-loopback"]
-        node = self.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stderr=self.log, text=True))
+        node = self.start_by_hand("n1")
         faults = {"sync_us": sync_ms * 1_000, "is_full": False, "clock_ms": clock_s * 1_000}
         print(json.dumps(faults), file=node.stdin, flush=True)
         until(lambda: self.run(KV, "ls", exits=None).returncode == 0)

@@ -1,9 +1,11 @@
 """Two gateways under load, while a gateway and a node are killed at random moments. KILLS sets the rounds, and SEED their timing."""
 
 import contextlib
+import http.client
 import itertools
 import os
 import random
+import shutil
 import signal
 import threading
 import time
@@ -12,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import urlsplit
 
 from botocore.exceptions import BotoCoreError, ClientError
-from harness import MIB, Site, client, code, until
+from harness import KV, MIB, Site, client, code, until
 
 FAILURES = (BotoCoreError, ClientError)
 
@@ -130,3 +132,41 @@ def test_kills_lose_no_object_and_leak_no_space():
         load.any().put_bucket_lifecycle_configuration(Bucket="load", LifecycleConfiguration={"Rules": [rule]})
         until(lambda: site.fragments() == 0, 900)
         print(f"{dict(load.counts)}; the space of {abandoned} abandoned uploads has returned")
+
+
+def test_a_call_is_completed_although_its_client_disconnects():
+    with Site() as site:
+        s3, at = client(site.cluster(1).gateway()["endpoint"], site.key), {"Bucket": "files", "Key": "empty"}
+        s3.create_bucket(Bucket="files")
+        at["UploadId"] = s3.create_multipart_upload(**at)["UploadId"]
+        etag = s3.upload_part(**at, PartNumber=1, Body=b"")["ETag"]
+        site.impair_only_node(sync_ms=200)
+        url = urlsplit(s3.generate_presigned_url("complete_multipart_upload", at))
+        part = f"<Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part>"
+        with contextlib.closing(http.client.HTTPConnection(url.netloc)) as connection:
+            connection.request(
+                "POST", f"{url.path}?{url.query}", f"<CompleteMultipartUpload>{part}</CompleteMultipartUpload>"
+            )
+        # An upload that stayed open could be completed again, and would then replace a newer object.
+        until(lambda: code(s3.list_parts, **at) == "NoSuchUpload")
+        assert s3.head_object(Bucket="files", Key="empty")["ContentLength"] == 0
+
+
+def test_a_running_gateway_starts_no_second_catalog_on_new_disks():
+    with Site() as site:
+        s3 = client(site.cluster(3).gateway()["endpoint"], site.key)
+        s3.create_bucket(Bucket="photos")
+        site.ready["process"].terminate()
+        site.ready["process"].wait()
+        for name in "n1", "n2":
+            directory = site.dir / "cluster" / name
+            for data in "log", "index":
+                shutil.rmtree(directory / data)
+            for file in [*directory.glob("epoch*"), directory / "facts", directory / "STARTS"]:
+                file.unlink()
+            site.start_by_hand(name)
+        until(lambda: site.run(KV, "put", "key", "value", "--sibling", exits=None).returncode == 0)
+        assert code(s3.create_bucket, Bucket="photos") == "ServiceUnavailable"
+        site.restart("n3")
+        until(lambda: site.run(KV, "status", exits=None).returncode == 0)
+        until(lambda: code(s3.head_bucket, Bucket="photos") is None)

@@ -63,6 +63,26 @@ async fn an_idle_client_survives_the_replacement_of_all_its_seed_nodes() {
 }
 
 #[tokio::test]
+async fn the_topology_of_a_node_that_is_cut_off_is_used_only_without_another() {
+    let nodes = Cluster::start(3).await.nodes;
+    let mut cut_off = shape(1, &nodes);
+    cut_off.is_cut_off = true;
+    tell(&nodes, shape(1, &nodes));
+    tell(&nodes[..1], cut_off);
+    let config = || Config::new([Endpoint::loopback(nodes[0].address.port())]);
+    let told_by = async || Client::connect(config()).await.expect("it answers").topology().told_by;
+    // The others get only a moment, which a busy machine may miss.
+    let begun = Instant::now();
+    while told_by().await == nodes[0].id {
+        assert!(begun.elapsed() < PATIENCE, "it never asks the majority");
+    }
+    for node in &nodes[1..] {
+        node.stop().await;
+    }
+    assert_eq!(told_by().await, nodes[0].id);
+}
+
+#[tokio::test]
 async fn nodes_that_were_removed_lead_a_request_to_the_new_ones() {
     let unavailable = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
     for error in [RequestError::Moved, RequestError::Stopping, unavailable] {

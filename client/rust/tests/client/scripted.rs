@@ -75,6 +75,8 @@ pub(crate) struct Node {
 /// The cluster configuration shared by all nodes.
 #[derive(Debug)]
 pub(crate) struct Shape {
+    /// The node that tells it reaches no other.
+    pub(crate) is_cut_off: bool,
     pub(crate) cluster: String,
     pub(crate) layout: Layout,
     pub(crate) addresses: Vec<(NodeId, SocketAddr)>,
@@ -155,7 +157,7 @@ impl Shape {
             members: addresses.iter().map(|(id, _)| Member::new(*id)).collect(),
         };
         let layout = Layout::plan(input, None).expect("a layout");
-        Shape { cluster: cluster.to_owned(), layout, addresses, model: None }
+        Shape { cluster: cluster.to_owned(), layout, addresses, model: None, is_cut_off: false }
     }
 
     fn topology(&self, node: NodeId) -> TopologyDone {
@@ -167,7 +169,7 @@ impl Shape {
             peer_address: address.to_string(),
             client_address: address.to_string(),
             admin_address: address.to_string(),
-            up: true,
+            up: !self.is_cut_off || *id == node,
         };
         let name = self.layout.name();
         TopologyDone {
