@@ -121,10 +121,10 @@ def test_a_form_is_bounded_and_follows_its_policy(s3, bucket):
 def test_a_refused_form_stores_nothing(s3, bucket, at):
     form = s3.generate_presigned_post(bucket, "key", Conditions=[["starts-with", "$success_action_redirect", ""]])
     for redirect, headers, expected in [
-        ("http://localhost/", {"if-none-match": "*"}, "NotImplemented"),
-        ("http://localhost/", {"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
-        ("http://localhost:99999/", {}, "InvalidArgument"),
-        ("http://localhost/a\tb", {}, "InvalidArgument"),
+        ("http://example.com/", {"if-none-match": "*"}, "NotImplemented"),
+        ("http://example.com/", {"x-amz-server-side-encryption": "AES256"}, "NotImplemented"),
+        ("http://example.com:99999/", {}, "InvalidArgument"),
+        ("http://example.com/a\tb", {}, "InvalidArgument"),
     ]:
         fields = form["fields"] | {"success_action_redirect": redirect, "file": ("a", b"hello")}
         body, kind = encode_multipart_formdata(fields)

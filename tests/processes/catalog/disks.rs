@@ -117,8 +117,8 @@ fn only_the_operator_starts_a_new_catalog_over_the_records_of_a_lost_one() {
     fs::remove_dir_all(site.directory("n1")).expect("removed");
     copy(&site, "n1.new", "n1");
     site.start_node("n1");
-    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
     site.is_healthy();
+    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
 }
 
 #[test]
