@@ -540,3 +540,13 @@ def test_an_export_without_keys_keeps_the_older_file(cluster):
         site.kv("export", "all.jsonl")
     [older] = site.dir.glob("all.jsonl.*")
     assert "only copy" in older.read_text()
+
+
+def test_a_prune_keeps_the_last_copies_of_siblings_that_were_lost_one_after_the_other(cluster):
+    site = cluster(1)
+    losses = [site.put_losable("film", "--sibling")[2] for _ in range(2)]
+    site.kv("backup", "create", "repo")
+    for lose in losses:
+        lose()
+        site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]

@@ -154,7 +154,9 @@ async fn oldest_with_last_copy(
                     let key = key_text(&now.key);
                     output.warn(&format!("backup {number} stays: it has a value of {key} of bucket {name} that the newest backup could not read."));
                     oldest = Some(oldest.map_or(*number, |it: u64| it.min(*number)));
-                } else if left_out.is_some_and(|keys| keys.binary_search(&now.key).is_ok()) {
+                }
+                // This backup lacks a value of the key too, which an older one may have.
+                if left_out.is_some_and(|keys| keys.binary_search(&now.key).is_ok()) {
                     open.push(now);
                 }
             }
