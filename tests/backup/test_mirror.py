@@ -303,6 +303,17 @@ def test_a_stopped_mirror_does_not_claim_the_writes_that_are_hints(cluster):
     assert "holds writes as hints" in (east.dir / "log").read_text()
 
 
+def test_nodes_that_leave_together_do_not_stop_a_running_mirror(cluster):
+    east, west = cluster(5), cluster(1)
+    east.kv("put", "before", "v")
+    mirror = east.start("mirror", *west.as_target())
+    until(lambda: "before" in west.values())
+    east.kv("cluster", "leave", "n4", "n5", "--yes", "--wait")
+    east.kv("put", "after", "v")
+    until(lambda: "after" in west.values())
+    mirror["process"].kill()
+
+
 def test_a_lost_file_of_the_log_counts_as_a_lost_disk(cluster):
     east, west = cluster(1), cluster(1)
     to = west.as_target()

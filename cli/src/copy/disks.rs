@@ -3,12 +3,13 @@
 //! Once tombstones are collected, a lost key looks like a deleted one. But a write is on W disks, so it can be lost only if that many are
 //! gone. Each node reports a random id of its disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
 use kvorum_protocol::BucketSettings;
 use kvorum_protocol::message::StatusDone;
-use kvorum_ring::NodeId;
+use kvorum_ring::{Layout, NodeId};
 
 /// The id of each node's disk, by the node's id.
 pub(super) type DiskIds = BTreeMap<String, u64>;
@@ -16,17 +17,32 @@ pub(super) type DiskIds = BTreeMap<String, u64>;
 /// The id of a disk whose node has not answered.
 const UNSEEN: u64 = 0;
 
+/// A node has left in order if it has answered this recently, and has not been down since.
+const LEFT_WITHIN: Duration = Duration::from_secs(30);
+
 /// The members' disks at one time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disks {
     /// The disks of the nodes that own partitions. Nodes of older releases report no id.
     pub(super) ids: DiskIds,
-    /// The disks of the other members. A node that leaves is among them once the new owners have its records.
+    /// The disks of the other members, and of the nodes that have left in order.
     others: DiskIds,
-    /// The members that have not answered.
-    silent: Vec<String>,
+    /// The members that have not answered, although another node reaches them.
+    silent: BTreeSet<String>,
+    /// The members that no node reaches.
+    down: BTreeSet<String>,
+    /// The machine of each owner.
+    machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
     pub(super) is_settled: bool,
+}
+
+/// The fewest copies that an acknowledged write to a bucket has.
+#[derive(Clone, Copy)]
+pub(super) struct Copies {
+    count: usize,
+    /// They are on different machines.
+    are_apart: bool,
 }
 
 /// Whether enough disks are gone to have taken a write with them.
@@ -38,94 +54,223 @@ pub(super) enum Loss {
     Possible,
 }
 
+fn name_of(node: NodeId) -> String {
+    format!("{:032x}", node.0)
+}
+
+fn machines(layout: &Layout) -> BTreeMap<String, String> {
+    let mut machines = BTreeMap::new();
+    for member in layout.members() {
+        let machine = match member.zone.machine() {
+            Some(_) => member.zone.as_str().to_owned(),
+            None => name_of(member.id),
+        };
+        machines.insert(name_of(member.id), machine);
+    }
+    machines
+}
+
 impl Disks {
     pub(super) fn of(client: &Client, statuses: &[(NodeId, Option<StatusDone>)]) -> Disks {
-        let topology = client.topology();
-        let mut disks = Disks { is_settled: true, ..Disks::default() };
+        let machines = machines(&client.topology().layout);
+        let mut disks = Disks { machines, is_settled: true, ..Disks::default() };
+        let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
         for (node, status) in statuses {
-            let name = format!("{:032x}", node.0);
-            let is_owner = topology.layout.members().iter().any(|member| member.id == *node);
-            let Some(status) = status else {
-                if is_owner {
-                    disks.ids.insert(name.clone(), UNSEEN);
-                }
-                disks.silent.push(name);
-                disks.is_settled = false;
-                continue;
-            };
-            disks.is_settled &=
-                !status.node.refilling && !status.large.is_some_and(|it| it.has_new_disk);
-            if status.node.store == 0 {
-                continue;
-            }
-            if is_owner {
-                disks.ids.insert(name, status.node.store);
-            } else {
-                disks.others.insert(name, status.node.store);
+            match status {
+                Some(status) => disks.add_answer(status),
+                None => disks.add_absent(*node, &answers),
             }
         }
         disks
     }
 
-    /// For a bucket whose writes are on at least `copies` disks.
-    pub(super) fn loss_since(&self, earlier: &DiskIds, copies: usize) -> Loss {
-        let mut gone = 0;
-        let mut silent = 0;
-        let mut unseen = 0;
+    fn add_answer(&mut self, status: &StatusDone) {
+        let name = name_of(status.node.node);
+        self.is_settled &=
+            !status.node.refilling && !status.large.is_some_and(|it| it.has_new_disk);
+        if status.node.store == 0 {
+            return;
+        }
+        if self.machines.contains_key(&name) {
+            self.ids.insert(name, status.node.store);
+        } else {
+            self.others.insert(name, status.node.store);
+        }
+    }
+
+    fn add_absent(&mut self, node: NodeId, answers: &[&StatusDone]) {
+        let mut is_down = !answers.is_empty();
+        for status in answers {
+            // The client's topology may still list a node that has left, or was declared lost.
+            let Some(peer) = status.peers.iter().find(|peer| peer.node == node) else { return };
+            is_down &= !peer.up;
+        }
+        let name = name_of(node);
+        self.is_settled = false;
+        if self.machines.contains_key(&name) {
+            self.ids.insert(name.clone(), UNSEEN);
+        }
+        if is_down {
+            self.down.insert(name);
+        } else {
+            self.silent.insert(name);
+        }
+    }
+
+    fn disk_of(&self, node: &str) -> Option<u64> {
+        self.ids.get(node).or(self.others.get(node)).copied()
+    }
+
+    pub(super) fn loss_since(&self, earlier: &DiskIds, copies: Copies) -> Loss {
+        let mut unseen = Vec::new();
+        let mut silent = Vec::new();
+        let mut down = Vec::new();
+        let mut gone = Vec::new();
         for (node, id) in earlier {
             if *id == UNSEEN {
-                unseen += 1;
+                unseen.push(node);
             } else if self.silent.contains(node) {
-                silent += 1;
-            } else if self.ids.get(node).or(self.others.get(node)) != Some(id) {
-                gone += 1;
+                silent.push(node);
+            } else if self.down.contains(node) {
+                down.push(node);
+            } else if self.disk_of(node) != Some(*id) {
+                gone.push(node);
             }
         }
         // An unseen disk may have been replaced too. But whatever was read at the earlier time was on a disk that was seen.
-        let may_lose = |lost: usize| lost > 0 && lost + unseen >= copies;
-        if may_lose(gone) {
-            Loss::Possible
-        } else if may_lose(gone + silent) {
-            Loss::Unknown
-        } else {
-            Loss::Impossible
+        let may_lose =
+            |lost: &[&String]| !lost.is_empty() && self.hold_all(&[lost, &unseen].concat(), copies);
+        if may_lose(&gone) {
+            return Loss::Possible;
+        }
+        // A read quorum includes a node that had the write. So a read shows no loss if only nodes that are down can have a new disk.
+        let mut doubted = [gone, silent].concat();
+        if !doubted.is_empty() {
+            doubted.extend(down);
+        }
+        if may_lose(&doubted) { Loss::Unknown } else { Loss::Impossible }
+    }
+
+    /// Whether these nodes can have had all copies of a write.
+    fn hold_all(&self, nodes: &[&String], copies: Copies) -> bool {
+        if !copies.are_apart {
+            return nodes.len() >= copies.count;
+        }
+        let machines = nodes.iter().map(|node| self.machines.get(*node).unwrap_or(node));
+        BTreeSet::from_iter(machines).len() >= copies.count
+    }
+}
+
+impl Copies {
+    /// They are at most a majority, because a request may lower the bucket's W.
+    pub(super) fn of(client: &Client, settings: &BucketSettings) -> Copies {
+        let machines = machines(&client.topology().layout);
+        let members = machines.len();
+        let n = settings.n().map_or(members, |n| members.min(n.into()));
+        let majority = n / 2 + 1;
+        Copies {
+            count: settings.w.map_or(majority, |w| usize::from(w).clamp(1, majority)),
+            are_apart: BTreeSet::from_iter(machines.values()).len() >= n,
         }
     }
 }
 
-/// The fewest disks that an acknowledged write to this bucket is on. It is at most a majority, because a request may lower the bucket's W.
-pub(super) fn least_copies(client: &Client, settings: &BucketSettings) -> usize {
-    let members = client.topology().layout.members().len();
-    let n = settings.n().map_or(members, |n| members.min(n.into()));
-    let majority = n / 2 + 1;
-    settings.w.map_or(majority, |w| usize::from(w).clamp(1, majority))
+/// Tells the nodes that leave in order from those that are declared lost, which the cluster does not record. A lost node is down first.
+#[derive(Default)]
+pub(super) struct Departures {
+    /// Each member's last answer, with the id of its disk.
+    answers: BTreeMap<String, (Instant, u64)>,
+    left: DiskIds,
+}
+
+impl Departures {
+    /// Takes each reading, and adds the disks of the nodes that have left. They have handed their records over.
+    pub(super) fn complete(&mut self, disks: &mut Disks) {
+        for (node, id) in disks.ids.iter().chain(&disks.others).filter(|(_, id)| **id != UNSEEN) {
+            self.answers.insert(node.clone(), (Instant::now(), *id));
+        }
+        for (node, (at, id)) in std::mem::take(&mut self.answers) {
+            if disks.down.contains(&node) {
+                continue;
+            }
+            if disks.silent.contains(&node) || disks.disk_of(&node).is_some() {
+                self.answers.insert(node, (at, id));
+            } else if at.elapsed() < LEFT_WITHIN {
+                self.left.insert(node, id);
+            }
+        }
+        disks.others.extend(self.left.clone());
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DiskIds, Disks, Loss, UNSEEN};
+    use super::{Copies, Departures, DiskIds, Disks, Loss, UNSEEN};
+
+    const TWO: Copies = Copies { count: 2, are_apart: true };
+
+    fn ids(list: &[(&str, u64)]) -> DiskIds {
+        list.iter().map(|(node, id)| (node.to_string(), *id)).collect()
+    }
+
+    fn disks(answers: &[(&str, u64)], silent: &[&str], down: &[&str]) -> Disks {
+        let names = |list: &[&str]| list.iter().map(ToString::to_string).collect();
+        Disks { ids: ids(answers), silent: names(silent), down: names(down), ..Disks::default() }
+    }
+
+    fn loss(disks: &Disks) -> Loss {
+        disks.loss_since(&ids(&[("a", 1), ("b", 2), ("c", 3)]), TWO)
+    }
 
     #[test]
     fn a_loss_needs_as_many_disks_as_a_write_has_copies() {
-        let ids = |list: &[(&str, u64)]| {
-            DiskIds::from_iter(list.iter().map(|(node, id)| (node.to_string(), *id)))
+        assert_eq!(
+            loss(&disks(&[("a", 1), ("b", 2), ("c", 9), ("d", 4)], &[], &[])),
+            Loss::Impossible
+        );
+        assert_eq!(loss(&disks(&[("a", 1), ("b", 2)], &["c"], &[])), Loss::Impossible);
+        assert_eq!(loss(&disks(&[("a", 1), ("b", 9)], &["c"], &[])), Loss::Unknown);
+        assert_eq!(
+            loss(&disks(&[("a", 1), ("b", 9)], &[], &[])),
+            Loss::Possible,
+            "c was declared lost"
+        );
+    }
+
+    #[test]
+    fn nodes_that_are_down_count_only_beside_another_doubt() {
+        assert_eq!(loss(&disks(&[("a", 1)], &[], &["b", "c"])), Loss::Impossible);
+        assert_eq!(loss(&disks(&[("a", 1)], &["b"], &["c"])), Loss::Unknown);
+        assert_eq!(loss(&disks(&[("a", 1), ("b", 9)], &[], &["c"])), Loss::Unknown);
+    }
+
+    #[test]
+    fn a_disk_that_was_not_seen_counts_only_beside_a_replaced_one() {
+        let earlier = ids(&[("a", 1), ("b", UNSEEN), ("c", UNSEEN)]);
+        let since = |a| disks(&[("a", a), ("b", 2), ("c", 3)], &[], &[]).loss_since(&earlier, TWO);
+        assert_eq!((since(1), since(9)), (Loss::Impossible, Loss::Possible));
+    }
+
+    #[test]
+    fn the_disks_of_one_machine_hold_one_copy() {
+        let mut now = disks(&[("a", 1), ("b", 8), ("c", 9)], &[], &[]);
+        now.machines = ["b", "c"].map(|node| (node.to_owned(), "m".to_owned())).into();
+        assert_eq!(loss(&now), Loss::Impossible);
+        let earlier = ids(&[("b", 2), ("c", 3)]);
+        assert_eq!(now.loss_since(&earlier, Copies { are_apart: false, ..TWO }), Loss::Possible);
+    }
+
+    #[test]
+    fn nodes_that_leave_are_no_loss_unless_they_were_down() {
+        let after = |between: Disks| {
+            let mut departures = Departures::default();
+            let all = disks(&[("a", 1), ("b", 2), ("c", 3)], &[], &[]);
+            let mut readings = [all, between, disks(&[("a", 1)], &[], &[])];
+            readings.iter_mut().for_each(|reading| departures.complete(reading));
+            loss(&readings[2])
         };
-        let earlier = ids(&[("a", 1), ("b", 2), ("c", 3)]);
-        let loss = |now: &[(&str, u64)], silent: &[&str]| {
-            let silent = silent.iter().map(ToString::to_string).collect();
-            Disks { ids: ids(now), silent, ..Disks::default() }.loss_since(&earlier, 2)
-        };
-        assert_eq!(loss(&[("a", 1), ("b", 2), ("c", 9), ("d", 4)], &[]), Loss::Impossible);
-        assert_eq!(loss(&[("a", 1), ("b", 2)], &["c"]), Loss::Impossible);
-        assert_eq!(loss(&[("a", 1), ("b", 9)], &["c"]), Loss::Unknown);
-        assert_eq!(loss(&[("a", 1), ("b", 9)], &[]), Loss::Possible, "c was declared lost");
-        let partly_seen = ids(&[("a", 1), ("b", UNSEEN), ("c", UNSEEN)]);
-        let since_then = |a| {
-            Disks { ids: ids(&[("a", a), ("b", 2), ("c", 3)]), ..Disks::default() }
-                .loss_since(&partly_seen, 2)
-        };
-        assert_eq!((since_then(1), since_then(9)), (Loss::Impossible, Loss::Possible));
-        let leaving = Disks { others: earlier.clone(), ..Disks::default() };
-        assert_eq!(leaving.loss_since(&earlier, 2), Loss::Impossible);
+        assert_eq!(after(disks(&[("a", 1)], &["b", "c"], &[])), Loss::Impossible);
+        assert_eq!(after(disks(&[("a", 1)], &[], &["b", "c"])), Loss::Possible);
+        assert_eq!(after(disks(&[("a", 1), ("b", 8), ("c", 9)], &[], &[])), Loss::Possible);
     }
 }

@@ -24,7 +24,7 @@ use crate::copy::backup::chain::{
 use crate::copy::backup::location::Location;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Source, Stored};
-use crate::copy::disks::{self, Disks, Loss};
+use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::{drop_expired, needs_versioning};
@@ -402,13 +402,9 @@ impl Backup {
             before = self.count_unexpired(previous, client.time_ms()).await?;
         }
         let missing = before.saturating_sub(self.surviving_keys);
-        let copies = previous
-            .buckets
-            .iter()
-            .map(|it| disks::least_copies(client, &it.bucket.settings))
-            .min();
         let disks = Disks::of(client, &statuses(client, options.connection.timeout).await);
-        let may_be_lost = disks.loss_since(&previous.disks, copies.unwrap_or(1)) == Loss::Possible;
+        let mut copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
+        let may_be_lost = copies.any(|it| disks.loss_since(&previous.disks, it) == Loss::Possible);
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied = self.surviving_keys == 0
             && before >= GUARDED_DELETES as u64

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::explain;
-use crate::copy::disks::{DiskIds, Disks, Loss, least_copies};
+use crate::copy::disks::{Copies, DiskIds, Disks, Loss};
 use crate::copy::mirror::MirrorArguments;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
@@ -52,7 +52,7 @@ pub(super) struct BucketMirror {
     pub(super) status: Arc<Status>,
     /// The target's disks that have all that was copied, and the fewest of them that a write is on.
     target_disks: Mutex<DiskIds>,
-    target_copies: usize,
+    target_copies: Copies,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
 }
@@ -97,9 +97,9 @@ impl BucketMirror {
     ) -> Outcome<BucketMirror> {
         let guard = LossGuard::open(
             pairs.with_extension("disks"),
-            least_copies(&source.client, settings[0]),
+            Copies::of(&source.client, settings[0]),
         )?;
-        let target_copies = least_copies(&target.client, settings[1]);
+        let target_copies = Copies::of(&target.client, settings[1]);
         let large_values = LargeValues::of_cluster(source.client.clone(), source.bucket.clone());
         let copier = Copier::new(
             target,

@@ -12,7 +12,7 @@ use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, BucketSettings, Versioning};
 use tokio::task::JoinSet;
 
-use crate::copy::disks::{Disks, least_copies};
+use crate::copy::disks::{Copies, Disks};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::bucket::BucketMirror;
 use crate::copy::mirror::losses::LossGuard;
@@ -130,7 +130,7 @@ impl Mirror<'_> {
 
     /// An S3 configuration has the default number of copies, and the catalog at least as many.
     fn settings_guard(&self, source: &Bucket) -> Outcome<LossGuard> {
-        let copies = least_copies(&self.source, &BucketSettings::default());
+        let copies = Copies::of(&self.source, &BucketSettings::default());
         LossGuard::open(self.state.catalog_disks(&source.name), copies)
     }
 

@@ -7,15 +7,14 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::copy::disks::{DiskIds, Disks, Loss};
+use crate::copy::disks::{Copies, DiskIds, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{read_state, write_state};
 
 pub(super) struct LossGuard {
     file: PathBuf,
-    /// The fewest disks that a write is on.
-    copies: usize,
+    copies: Copies,
     known: Mutex<Known>,
 }
 
@@ -27,7 +26,7 @@ struct Known {
 }
 
 impl LossGuard {
-    pub(super) fn open(file: PathBuf, copies: usize) -> Outcome<LossGuard> {
+    pub(super) fn open(file: PathBuf, copies: Copies) -> Outcome<LossGuard> {
         let complete =
             read_state(&file)?.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
         Ok(LossGuard {

@@ -8,7 +8,7 @@ use kvorum_protocol::{BucketName, Key};
 use tokio::sync::Mutex;
 
 use crate::connect::reports::{statuses, values_at_risk};
-use crate::copy::disks::Disks;
+use crate::copy::disks::{Departures, Disks};
 use crate::keys::transfer::failed;
 use crate::terminal::failure::Outcome;
 
@@ -23,6 +23,7 @@ pub(super) struct Nodes {
     target: Client,
     source_disks: Reading<Disks>,
     source_disks_quickly: Reading<Disks>,
+    departures: Mutex<Departures>,
     lost: Reading<Outcome<LostKeys>>,
 }
 
@@ -56,17 +57,24 @@ impl Nodes {
             target,
             source_disks: Mutex::default(),
             source_disks_quickly: Mutex::default(),
+            departures: Mutex::default(),
             lost: Mutex::default(),
         }
     }
 
     pub(super) async fn source_disks(&self, since: Instant) -> Disks {
-        shared(&self.source_disks, since, read_disks(&self.source, PATIENCE)).await
+        shared(&self.source_disks, since, self.read_source(PATIENCE)).await
     }
 
     /// Like [`Nodes::source_disks`], but a slow node counts as silent.
     pub(super) async fn source_disks_quickly(&self, since: Instant) -> Disks {
-        shared(&self.source_disks_quickly, since, read_disks(&self.source, SHORT_PATIENCE)).await
+        shared(&self.source_disks_quickly, since, self.read_source(SHORT_PATIENCE)).await
+    }
+
+    async fn read_source(&self, patience: Duration) -> Disks {
+        let mut disks = read_disks(&self.source, patience).await;
+        self.departures.lock().await.complete(&mut disks);
+        disks
     }
 
     /// The name of a node of the source that has undelivered hints.

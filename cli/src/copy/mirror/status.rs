@@ -250,7 +250,8 @@ impl Status {
         }
         if !keys.is_empty() {
             failure = failure
-                .advise("To bring lost keys back, export them from the target, and load them into the source with kv import --existing replace.")
+                .advise("The named keys include ordinary newer writes and deletes. Back up both clusters, and compare those keys.")
+                .advise("Export only the keys that were lost from the target, and load them into the source with kv import --existing replace.")
                 .advise("Then accept the source as it is: run the mirror with --once --overwrite.");
         }
         values.append(&mut keys);
