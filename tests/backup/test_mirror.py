@@ -221,6 +221,22 @@ def test_the_loss_of_the_newest_version_does_not_roll_the_target_back(cluster):
     assert target.history("plan", "docs") == [b"first", b"second"]
 
 
+def test_a_restored_null_version_is_copied_beside_a_lost_newest_one(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.kv("bucket", "create", "docs", "--rule", "consensus")
+    east.kv("put", "report", "good", "-b", "docs")
+    east.kv("backup", "create", "repo")
+    east.kv("put", "report", "bad", "-b", "docs")
+    east.kv("mirror", *to, "--once")
+    east.kv("restore", "repo", "--existing", "replace")
+    east.kv("bucket", "set", "docs", "--versioning", "enabled")
+    _, _, lose = east.put_losable("report", "-b", "docs")
+    lose()
+    east.kv("mirror", *to, "--once", exits=7)
+    assert west.history("report", "docs") == [b"good"]
+
+
 def test_the_copy_of_a_lost_sibling_stays(cluster):
     source, target = cluster(1), cluster(1)
     to = target.as_target()

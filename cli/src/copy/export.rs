@@ -139,6 +139,16 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
         let counts = json!({ "file": path.to_string_lossy(), "keys": keys, "values": values, "bytes": bytes, "left_out": left_out });
         output.report(&counts)?;
     }
+    conclude(left_out, code, older, output)
+}
+
+/// Reports the values that were left out with the exit `code`, and the `older` file if it was kept.
+fn conclude(
+    left_out: Vec<Value>,
+    code: ExitCode,
+    older: Option<PathBuf>,
+    output: Output,
+) -> Outcome<ExitCode> {
     if left_out.is_empty() {
         if let Some(older) = older {
             output.warn(&format!(

@@ -416,14 +416,20 @@ pub(crate) fn read(text: &str, buckets: &[Bucket], shows: Shows) -> Result<Body,
             return Err("the line has no value. Add value or value_base64".to_owned());
         }
         _ => {
-            let members = match rule.is_mergeable() {
-                true => "need state, and cannot have value",
-                false => "need value, and cannot have state or shows",
-            };
-            return Err(format!("lines of the {} bucket {} {members}", rule.name(), bucket.name));
+            return Err(wrong_members(bucket));
         }
     };
     Ok(Body::Holds(bucket.name.clone(), key, held))
+}
+
+/// Says which members the lines of a bucket must have.
+fn wrong_members(bucket: &Bucket) -> String {
+    let rule = bucket.settings.rule;
+    let members = match rule.is_mergeable() {
+        true => "need state, and cannot have value",
+        false => "need value, and cannot have state or shows",
+    };
+    format!("lines of the {} bucket {} {members}", rule.name(), bucket.name)
 }
 
 /// The key of a line or row.

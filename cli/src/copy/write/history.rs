@@ -82,10 +82,13 @@ impl KeyWrite<'_> {
             let mut plan =
                 self.plan(intact.clone(), &found, lost.iter().any(|it| it.is_null)).await?;
             let is_newest_lost = wanted.first().as_ref().is_some_and(is_lost);
+            // A key has one null version, so the source's has replaced the target's, whatever their times.
+            let is_replaced = |there: &Value| there.is_null && intact.iter().any(|it| it.is_null);
             match (found.first(), intact.first()) {
                 (Some(there), Some(newest))
                     if is_newest_lost
                         && plan.removes(there)
+                        && !is_replaced(there)
                         && there.about.written_ms > newest.about.written_ms =>
                 {
                     self.keep_on_top(&mut plan).await?
@@ -137,8 +140,7 @@ impl KeyWrite<'_> {
     /// Keeps the target's newest version, which the source has removed. Its successor is lost, and the intact versions are older.
     async fn keep_on_top(&self, plan: &mut Plan<'_>) -> Outcome<()> {
         let newest = plan.removals.pop().expect("the plan removes it");
-        let mut older = std::mem::take(&mut plan.appends);
-        older.retain(|it| !(it.is_null && newest.is_null));
+        let older = std::mem::take(&mut plan.appends);
         if !older.is_empty() && self.can_insert().await? {
             plan.insertions = older;
             plan.kept_newest = Some(newest);
