@@ -393,3 +393,18 @@ def test_a_state_directory_with_foreign_files_is_refused(cluster):
     foreign.write_text("mine")
     east.kv("mirror", *west.as_target(), "--once", exits=2)
     assert foreign.read_text() == "mine"
+
+
+def test_a_value_that_both_clusters_have_lost_is_reported(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    _, _, lose = east.put_losable("film")
+    east.kv("mirror", *to, "--once")
+    lose()
+    for file in west.dir.glob("cluster/*/log/fragments/*"):
+        file.unlink()
+    west.kv("repair", "key", "film", exits=7)
+    east.kv("mirror", *to, "--once", exits=7)
+    # Without its saved pairs, the scan reads the key after the attempt to replace it.
+    (east.dir / "mirror-state/default.pairs").write_bytes(b"")
+    east.kv("mirror", *to, "--once", exits=7)

@@ -324,13 +324,17 @@ impl BucketMirror {
     }
 
     fn finish(&self, key: &Key, lost: Option<Lost>) {
+        let is_complete = lost.is_none();
         match lost {
             Some(lost) => self.status.note_lost(&self.source.bucket, key, lost),
             None => self.status.note_complete(&self.source.bucket, key),
         }
         let mut marks = self.marks();
         marks.scanned.remove(key);
-        marks.damaged.remove(key);
+        // A copy that could not be replaced still compares as equal, so the next read must know of its damage too.
+        if is_complete {
+            marks.damaged.remove(key);
+        }
         self.changes.queue().finish(key, true);
     }
 
