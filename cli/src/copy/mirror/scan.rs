@@ -39,7 +39,7 @@ impl BucketMirror {
         let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
-        self.status.forget_losses(bucket);
+        self.status.begin_scan(bucket);
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
         let mut extra = self.compare().await.map_err(unwritable)?;
@@ -64,6 +64,7 @@ impl BucketMirror {
         if earlier.is_some() {
             fs::remove_file(&refusal).map_err(unwritable)?;
         }
+        self.status.end_scan(bucket);
         if self.overwrite {
             self.guard.accept(&disks)?;
         } else {

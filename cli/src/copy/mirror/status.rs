@@ -1,7 +1,7 @@
 //! How far the mirror is: its lag, counts and failures.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -64,11 +64,13 @@ pub(super) enum Lost {
     Key(String),
 }
 
-/// The losses of a bucket since its last scan began.
+/// The losses of a bucket.
 #[derive(Default)]
 struct Losses {
     keys: BTreeMap<Key, Lost>,
     further_keys: usize,
+    /// The keys that the running scan has not found lost again yet.
+    unconfirmed: BTreeSet<Key>,
     /// The bucket's settings differ, and the mirror does not copy the bucket at all.
     is_stopped: bool,
 }
@@ -110,7 +112,7 @@ impl Status {
 
     pub(super) fn remove(&self, bucket: &BucketName) {
         self.progress().buckets.remove(bucket);
-        self.forget_losses(bucket);
+        self.progress().lost.remove(bucket);
         self.output.warn(&format!(
             "the source no longer has bucket {bucket}. The target's bucket stays, but lacks the keys whose deletes were copied before."
         ));
@@ -148,15 +150,27 @@ impl Status {
         progress.failing = Some(Failing { first_at, latest_at: now, latest: failure });
     }
 
-    /// A scan finds the losses again.
-    pub(super) fn forget_losses(&self, bucket: &BucketName) {
-        self.progress().lost.remove(&bucket.plain());
+    /// A scan finds the losses again. They count until it ends, because the mirror may stop before that.
+    pub(super) fn begin_scan(&self, bucket: &BucketName) {
+        if let Some(losses) = self.progress().lost.get_mut(&bucket.plain()) {
+            losses.unconfirmed = losses.keys.keys().cloned().collect();
+            losses.further_keys = 0;
+        }
+    }
+
+    pub(super) fn end_scan(&self, bucket: &BucketName) {
+        if let Some(losses) = self.progress().lost.get_mut(&bucket.plain()) {
+            for key in std::mem::take(&mut losses.unconfirmed) {
+                losses.keys.remove(&key);
+            }
+        }
     }
 
     /// Records what the source has lost of a key, and warns of it.
     pub(super) fn note_lost(&self, bucket: &BucketName, key: &Key, lost: Lost) {
         let mut progress = self.progress();
         let losses = progress.lost.entry(bucket.plain().detached()).or_default();
+        losses.unconfirmed.remove(key);
         let known = losses.keys.remove(key);
         if known.as_ref() != Some(&lost) {
             match losses.keys.len().cmp(&WARNED_KEYS) {
