@@ -20,5 +20,5 @@ const GUARDED_DELETES: usize = 10;
 
 /// The ids of a cluster's nodes. Two clusters may have the same name, but they share no node.
 fn members(client: &kvorum_client::Client) -> std::collections::BTreeSet<String> {
-    client.topology().nodes.iter().map(|node| format!("{:032x}", node.id.0)).collect()
+    client.topology().nodes.iter().map(|node| disks::name_of(node.id)).collect()
 }

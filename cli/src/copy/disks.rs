@@ -54,7 +54,8 @@ pub(super) enum Loss {
     Possible,
 }
 
-fn name_of(node: NodeId) -> String {
+/// A node's id as manifests and the mirror's state spell it.
+pub(super) fn name_of(node: NodeId) -> String {
     format!("{:032x}", node.0)
 }
 
@@ -62,7 +63,7 @@ fn machines(layout: &Layout) -> BTreeMap<String, String> {
     let mut machines = BTreeMap::new();
     for member in layout.members() {
         let machine = match member.zone.machine() {
-            Some(_) => member.zone.as_str().to_owned(),
+            Some(machine) => machine.to_owned(),
             None => name_of(member.id),
         };
         machines.insert(name_of(member.id), machine);

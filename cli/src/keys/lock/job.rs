@@ -141,6 +141,10 @@ impl Job {
         group != self.caller.group
     }
 
+    fn command_if_running(&self) -> Vec<Pid> {
+        Vec::from_iter(self.code.is_none().then_some(self.command))
+    }
+
     fn attached(&self) -> Vec<Pid> {
         self.all().into_iter().filter(|it| self.is_attached(*it)).collect()
     }
@@ -168,10 +172,7 @@ impl Job {
         }
         // The probe ignores this one, so it cannot tell whether the terminal has sent it to the command already.
         if signal == Signal::WINCH {
-            return processes::signal(
-                &Vec::from_iter(self.code.is_none().then_some(self.command)),
-                signal,
-            );
+            return processes::signal(&self.command_if_running(), signal);
         }
         sleep(GROUP_SIGNAL_DELAY).await;
         self.relay.forget(signal);
@@ -185,7 +186,7 @@ impl Job {
         }
         let mut targets = match is_stopping {
             true => self.attached_outside_locks(),
-            false => Vec::from_iter(self.code.is_none().then_some(self.command)),
+            false => self.command_if_running(),
         };
         if has_reached_group {
             targets.retain(|process| self.has_left_group(*process));

@@ -59,9 +59,10 @@ pub(super) async fn create_bucket(
         _ => return Err(call.denied()),
     };
     if !is_new {
-        let existing = catalog.configuration(&bucket).await?;
-        let has_tags = tag_set.is_empty() || existing.tags == tag_set;
-        let is_same = region == FIRST_REGION && existing.public == public && has_tags;
+        let is_same = region == FIRST_REGION && {
+            let existing = catalog.configuration(&bucket).await?;
+            existing.public == public && (tag_set.is_empty() || existing.tags == tag_set)
+        };
         require!(is_same, BucketAlreadyOwnedByYou, "The bucket exists, and was not changed.");
     } else if public != Rights::NONE || !tag_set.is_empty() {
         let tagging = to_xml(&dto::Tagging { tag_set })?;
