@@ -26,8 +26,6 @@ class Store(Cluster):
         self.client = self.connect()
         self.gateways = [self.open_gateway() for _ in range(gateways)]
         self.down = None
-        # A stopped process would not handle the signal to exit.
-        self.callback(self.thaw)
         return self
 
     def open_gateway(self):
@@ -101,6 +99,8 @@ class Store(Cluster):
     def stop_node(self, name, how):
         os.kill(self.nodes[name]["pid"], how)
         self.down = name, how
+        # A stopped process would not handle the signal to exit. Callbacks run in reverse order, so this one precedes that signal.
+        self.callback(self.thaw)
 
     def thaw(self):
         if self.down and self.down[1] == signal.SIGSTOP:

@@ -1,5 +1,6 @@
 """Steps that put, copy and delete values, natively and through S3."""
 
+from http.client import IncompleteRead
 from urllib.parse import quote
 
 import botocore.exceptions
@@ -118,10 +119,16 @@ def copy_object(world):
         return
 
     def copy_it():
-        answer = raw(world.source, world.draw_s3(), "PUT", f"/{name}/{quote(new)}", "", {"x-amz-copy-source": source})
+        path, headers = f"/{name}/{quote(new)}", {"x-amz-copy-source": source}
+        try:
+            answer = raw(world.source, world.draw_s3(), "PUT", path, "", headers)
+        except IncompleteRead as cut:
+            # A copy that fails after its early 200 sends the error, and then closes the connection.
+            if b"<Error>" not in cut.partial:
+                raise
+            raise Unavailable from cut
         check_status(answer, {200} if version else {404})
-        if version and "<Error>" in answer.text:
-            raise Unavailable
+        assert not version or "<CopyObjectResult" in answer.text, answer.text
 
     bucket = world.buckets[name]
     write(world, name, {new: bucket.after_write(new, version.size) if version else bucket.keys.get(new, [])}, copy_it)
