@@ -307,6 +307,34 @@ def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_ac
     assert west.values("-b", "again") == {}
 
 
+def test_a_bucket_that_was_deleted_before_a_loss_can_be_created_again(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    for name in "before", "after", "unchosen":
+        east.kv("bucket", "create", name)
+        east.kv("put", "key", "old", "-b", name)
+    east.kv("mirror", *to, "--once")
+    east.kv("bucket", "delete", "before", "--force", "--yes")
+    east.kv("mirror", *to, "--once", "-b", "default", "-b", "before")
+
+    east.replace_disks(["n1"])
+    east.eventually("status")
+    # To the mirror, these two may have been lost with the disk.
+    for name in "after", "unchosen":
+        east.kv("bucket", "delete", name, "--force", "--yes")
+    east.kv("put", "anchor", "new")
+    east.kv("mirror", *to, "--once", "--overwrite")
+
+    east.kv("bucket", "create", "before")
+    east.kv("put", "key", "new", "-b", "before")
+    east.kv("mirror", *to, "--once")
+    assert west.values("-b", "before") == {"key": ["new"]}
+    for name in "after", "unchosen":
+        east.kv("bucket", "create", name)
+        assert f"bucket {name}" in east.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
+        assert west.values("-b", name) == {"key": ["old"]}
+
+
 def test_a_stopped_mirror_does_not_claim_the_writes_that_are_hints(cluster):
     east, west = cluster(4), cluster(1)
     east.kv("tasks", "pause", "hints")

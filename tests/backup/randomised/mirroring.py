@@ -20,7 +20,10 @@ def catch_up(world):
     else:
         world.kill("mirror")
         read_copies(world)
-        exit_code = world.source.run(KV, "mirror", *world.to, "--once", exits=None).returncode
+        ended = world.source.run(KV, "mirror", *world.to, "--once", exits=None)
+        exit_code = ended.returncode
+        if exit_code != 0:
+            world.note(ended.stderr.decode())
     check_target(world, exit_code)
     world.start_tools()
     expected = {key: [it.size for it in versions] for key, versions in world.buckets[SIBLINGS].keys.items()}

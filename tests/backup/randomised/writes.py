@@ -126,7 +126,7 @@ def copy_object(world):
             # A copy that fails after its early 200 sends the error, and then closes the connection.
             if b"<Error>" not in cut.partial:
                 raise
-            raise Unavailable from cut
+            raise Unavailable(cut.partial) from cut
         check_status(answer, {200} if version else {404})
         assert not version or "<CopyObjectResult" in answer.text, answer.text
 

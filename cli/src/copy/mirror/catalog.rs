@@ -3,6 +3,7 @@
 //! A task uses one generation of the source's bucket and one of the target's. When the source's is created again, so is the target's. New
 //! keys thus never fall under the old ACL or versioning, nor old keys under the new ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -67,6 +68,7 @@ impl Mirror<'_> {
         for (name, _) in self.tasks.borrow_mut().extract_if(.., is_gone) {
             self.status.remove(&name);
         }
+        self.confirm_deletions(&wanted).await?;
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             match self.copy_bucket(source, pinned, found, &disks).await? {
                 Some(target) => self.start_bucket(source, pinned, target)?,
@@ -80,6 +82,25 @@ impl Mirror<'_> {
             task.bucket.observe_disks(&disks, &target_disks)?;
         }
         self.status.note_buckets(began);
+        Ok(())
+    }
+
+    /// Records which of the mirrored buckets the source has deleted, and cannot have lost. The replacement of disks after that must not
+    /// stop the mirror when the name is used again. `listed` are the source's buckets.
+    async fn confirm_deletions(&self, listed: &[Bucket]) -> Outcome<()> {
+        let listed_at = Instant::now();
+        let listed = BTreeSet::from_iter(listed.iter().map(|bucket| &bucket.name));
+        let chosen = &self.options.buckets;
+        for name in self.state.buckets_with_catalog_disks()? {
+            let is_chosen = chosen.is_empty() || chosen.contains(&name);
+            if !is_chosen || listed.contains(&name) {
+                continue;
+            }
+            let disks = self.nodes.source_disks_quickly(listed_at).await;
+            if matches!(self.settings_guard(&name)?.may_have_lost_writes(&disks), Ok(false)) {
+                self.state.forget_catalog_disks(&name)?;
+            }
+        }
         Ok(())
     }
 
@@ -117,7 +138,7 @@ impl Mirror<'_> {
         if let Some(configuration) = configuration {
             buckets::set_s3_configuration(&self.target, &target, configuration).await?;
         }
-        let guard = self.settings_guard(source)?;
+        let guard = self.settings_guard(&source.name)?;
         guard.observe(disks)?;
         guard.end_comparison(disks, false)?;
         Ok(Some(target))
@@ -129,9 +150,9 @@ impl Mirror<'_> {
     }
 
     /// An S3 configuration has the default number of copies, and the catalog at least as many.
-    fn settings_guard(&self, source: &Bucket) -> Outcome<LossGuard> {
+    fn settings_guard(&self, bucket: &BucketName) -> Outcome<LossGuard> {
         let copies = Copies::of(&self.source, &BucketSettings::default());
-        LossGuard::open(self.state.catalog_disks(&source.name), copies)
+        LossGuard::open(self.state.catalog_disks(bucket), copies)
     }
 
     async fn may_have_lost_settings(&self, source: &Bucket) -> Outcome<bool> {
@@ -139,7 +160,7 @@ impl Mirror<'_> {
             return Ok(false);
         }
         let disks = self.nodes.source_disks(Instant::now()).await;
-        self.settings_guard(source)?.may_have_lost_writes(&disks)
+        self.settings_guard(&source.name)?.may_have_lost_writes(&disks)
     }
 
     /// An unknown name is a mistake, unless that bucket was mirrored before. Its deletion must not stop the others.

@@ -106,17 +106,27 @@ impl State {
         self.path(bucket).with_extension("catalog-disks")
     }
 
+    /// The buckets that have a file of [`State::catalog_disks`].
+    pub(super) fn buckets_with_catalog_disks(&self) -> Outcome<Vec<BucketName>> {
+        let files = bucket_files(&self.directory)
+            .map_err(|error| Failure::file("read", &self.directory, &error))?;
+        let mut buckets = Vec::new();
+        for file in files {
+            let name = file.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
+            buckets.extend(name.filter(|name| self.catalog_disks(name) == file));
+        }
+        Ok(buckets)
+    }
+
+    /// Call this once the source is known to have deleted a bucket, which then has no settings to lose.
+    pub(super) fn forget_catalog_disks(&self, bucket: &BucketName) -> Outcome<()> {
+        remove_if_present(&self.catalog_disks(bucket))
+    }
+
     /// Call this before a bucket is created in the target. An empty bucket needs no protection from the source's losses.
     pub(super) fn forget_disks(&self, bucket: &BucketName) -> Outcome<()> {
-        for file in [self.path(bucket).with_extension("disks"), self.catalog_disks(bucket)] {
-            match fs::remove_file(&file) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(Failure::file("remove", &file, &error));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
+        remove_if_present(&self.path(bucket).with_extension("disks"))?;
+        self.forget_catalog_disks(bucket)
     }
 
     /// The file of a bucket's pairs. It is created before the first write to the target.
@@ -145,6 +155,15 @@ fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// A bucket from before the catalog keeps the generation 0 when the upgrade is finished.
 fn generation_text(bucket: &BucketName) -> Vec<u8> {
     bucket.generation().unwrap_or(0).to_string().into_bytes()
+}
+
+fn remove_if_present(file: &Path) -> Outcome<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(Failure::file("remove", file, &error))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn write_if_changed(path: &Path, bytes: &[u8]) -> Outcome<()> {
