@@ -3,6 +3,8 @@
 //! `clippy.toml` and `[workspace.lints]` in `Cargo.toml` cover the others: long functions, glob imports, and clocks, threads and randomness
 //! in deterministic code.
 
+#[path = "tidy/client_api.rs"]
+mod client_api;
 #[path = "tidy/crates.rs"]
 mod crates;
 #[path = "tidy/documents.rs"]
@@ -20,6 +22,11 @@ fn every_file_keeps_the_house_rules() {
 #[test]
 fn crates_depend_only_as_the_design_allows() {
     none(crates::breaches(source::read));
+}
+
+#[test]
+fn new_types_of_the_client_can_grow() {
+    none(source::repository().iter().flat_map(client_api::breaches));
 }
 
 #[test]
