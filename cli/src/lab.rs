@@ -9,4 +9,5 @@ pub(crate) mod demo;
 pub(crate) mod dev;
 mod local;
 mod page;
+mod poll;
 pub(crate) mod sim;

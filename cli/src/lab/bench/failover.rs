@@ -34,6 +34,7 @@ use crate::lab::bench::worker::{KEY_MISSING, Load, NOT_CERTAIN, Phase, Running, 
 use crate::lab::bench::workload::Workload;
 use crate::lab::local::LocalCluster;
 use crate::lab::local::ready::wait_until_ready;
+use crate::lab::poll;
 use crate::terminal::args::{ConnectionArguments, duration};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -291,15 +292,11 @@ async fn watch(
     begun: Instant,
     patience: Duration,
 ) -> bool {
-    let deadline = Instant::now() + patience;
-    while Instant::now() < deadline {
-        if together.is_certain() {
-            return true;
-        }
-        sleep(POLL_INTERVAL).await;
+    let has_converged = async || {
         together.poll(client, begun.elapsed()).await;
-    }
-    false
+        if together.is_certain() { Ok(()) } else { Err(()) }
+    };
+    poll::until(patience, POLL_INTERVAL, has_converged).await.is_ok()
 }
 
 /// Removes a node's data, as if its disk had been replaced.

@@ -13,10 +13,11 @@ use kvorum_ring::NodeId;
 use kvorum_simulations::limits::{KEYS_WATCHED, LOOK_EVERY_US, SETTLED_US};
 use kvorum_simulations::scenario::{Look, Record, Work};
 use kvorum_simulations::violation::{Property, Violation};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::connect::request::together;
 use crate::lab::chaos::state::{NodeState, RunState, key};
+use crate::lab::poll;
 use crate::state::metrics::{Metrics, Moment};
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::Step;
@@ -181,16 +182,15 @@ impl ReplicaMonitor {
 
     /// Waits until the sampled keys are fully replicated after the initial load, then discards the measurements so far.
     pub(super) async fn settle(&mut self) -> Outcome<()> {
-        let end = Instant::now() + COMPLETE_WITHIN;
-        while self.look(KEYS_SAMPLED, FINAL_TIMEOUT).await.is_none_or(|look| !look.is_complete) {
-            if let Some(trouble) = self.trouble.as_ref().filter(|_| Instant::now() > end) {
-                return Err(Failure::unavailable(format!(
-                    "the new cluster did not become stable: {}",
-                    trouble.what
-                )));
+        let is_stable = async || {
+            let look = self.look(KEYS_SAMPLED, FINAL_TIMEOUT).await;
+            if look.is_some_and(|look| look.is_complete) {
+                return Ok(());
             }
-            sleep(INTERVAL).await;
-        }
+            let cause = self.trouble.as_ref().map_or("no key could be sampled", |it| &it.what);
+            Err(Failure::unavailable(format!("the new cluster did not become stable: {cause}")))
+        };
+        poll::until(COMPLETE_WITHIN, INTERVAL, is_stable).await?;
         self.count_work(FINAL_TIMEOUT).await;
         self.record = Record::default();
         Ok(())
@@ -230,16 +230,22 @@ impl ReplicaMonitor {
         let keys: Vec<u16> = (0..self.state.scenario.workload.keys).collect();
         let (end, mut replicas) = (Instant::now() + COMPLETE_WITHIN, Vec::new());
         for keys in keys.chunks(KEYS_SAMPLED).take_while(|_| !self.state.has_failed()) {
-            let mut reports = self.query(keys, FINAL_TIMEOUT).await;
-            while let Some(at) = reports.iter().position(|it| !it.has_converged()) {
-                if Instant::now() > end {
+            let converged = async || {
+                let reports = self.query(keys, FINAL_TIMEOUT).await;
+                match reports.iter().position(|report| !report.has_converged()) {
+                    Some(position) => Err(keys[position]),
+                    None => Ok(reports),
+                }
+            };
+            let time_left = end.saturating_duration_since(Instant::now());
+            let reports = match poll::until(time_left, INTERVAL, converged).await {
+                Ok(reports) => reports,
+                Err(key) => {
                     let what = "the replicas did not converge".to_owned();
-                    self.state.report(Violation::new(Property::P2, what).on_key(keys[at]));
+                    self.state.report(Violation::new(Property::P2, what).on_key(key));
                     return replicas;
                 }
-                sleep(INTERVAL).await;
-                reports = self.query(keys, FINAL_TIMEOUT).await;
-            }
+            };
             for (&key, report) in keys.iter().zip(&reports) {
                 let clocks = report.testimonies.iter().map(clock_of);
                 let all = clocks.fold(Clock::default(), |all, clock| all.merge(&clock));

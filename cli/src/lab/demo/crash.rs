@@ -12,12 +12,12 @@ use kvorum_ring::NodeId;
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
 
 use crate::connect::explain;
 use crate::lab::demo::client::{Demo, broken};
 use crate::lab::local::LocalCluster;
 use crate::lab::local::ready::wait_until_ready;
+use crate::lab::poll;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Step, units};
 
@@ -329,15 +329,9 @@ fn owned(demo: &Demo, node: NodeId, keys: &[Bytes]) -> u64 {
 
 /// The node's key count. Retries, because the node has just restarted.
 async fn held(demo: &Demo, node: NodeId) -> Outcome<u64> {
-    let begun = Instant::now();
-    loop {
-        match demo.client.status_of(node).await {
-            Ok(status) => return Ok(status.node.keys),
-            Err(error) if begun.elapsed() > TIMEOUT => {
-                return Err(explain::operation("ask the node", &error, &demo.client.topology()));
-            }
-            Err(_) => sleep(INTERVAL).await,
-        }
+    match poll::until(TIMEOUT, INTERVAL, async || demo.client.status_of(node).await).await {
+        Ok(status) => Ok(status.node.keys),
+        Err(error) => Err(explain::operation("ask the node", &error, &demo.client.topology())),
     }
 }
 
@@ -379,20 +373,15 @@ async fn read_all(demo: &Demo, crash: &Crash, files: &[Bytes], cart: &'static st
 }
 
 async fn wait_until_held(demo: &Demo, node: NodeId, owns: u64) -> Outcome<u64> {
-    let begun = Instant::now();
-    loop {
+    let holds_all = async || {
         let held = held(demo, node).await?;
         if held >= owns {
             return Ok(held);
         }
-        if begun.elapsed() > TIMEOUT {
-            let missing = units::count(owns - held);
-            return Err(broken(format!(
-                "after every key was read the node still lacks {missing} of them"
-            )));
-        }
-        sleep(INTERVAL).await;
-    }
+        let missing = units::count(owns - held);
+        Err(broken(format!("after every key was read the node still lacks {missing} of them")))
+    };
+    poll::until(TIMEOUT, INTERVAL, holds_all).await
 }
 
 /// Requests in flight: enough to keep every node's group commit busy.

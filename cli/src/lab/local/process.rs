@@ -13,9 +13,9 @@ use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, Command};
-use tokio::time::{Instant, sleep};
 
 use crate::lab::local::cluster_file::LocalNode;
+use crate::lab::poll;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// How clients connect.
@@ -201,16 +201,14 @@ pub(crate) fn fixed(first: u16, nodes: u16) -> Outcome<Vec<u16>> {
 /// # Errors
 /// A failure that names the taken port and the node that needs it.
 pub(crate) async fn await_free<'a>(nodes: impl Iterator<Item = &'a LocalNode>) -> Outcome<()> {
-    let end = Instant::now() + RELEASE_TIMEOUT;
-    for node in nodes {
-        while let Err(port) = hold(node.peer_port).map(drop) {
-            if Instant::now() >= end {
-                return Err(taken(port, &node.name));
-            }
-            sleep(PORT_INTERVAL).await;
+    let nodes: Vec<&LocalNode> = nodes.collect();
+    let all_are_free = async || {
+        for node in &nodes {
+            hold(node.peer_port).map_err(|port| taken(port, &node.name))?;
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    poll::until(RELEASE_TIMEOUT, PORT_INTERVAL, all_are_free).await
 }
 
 fn check_free(bases: &[u16]) -> Outcome<()> {
