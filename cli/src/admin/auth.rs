@@ -385,10 +385,17 @@ fn token_json(token: &ListedToken, now_ms: u64) -> Value {
 let (prefix, rights) = (String::from_utf8_lossy(it.prefix.as_bytes()), it.rights.to_string());
 json!({ "bucket": it.bucket.as_str(), "prefix": prefix, "rights": Vec::from_iter(rights.split(',')) }) }));
     json!({
-        "id": token.id.to_string(), "name": token.name.as_str(), "state": state(token, now_ms), "grants": grants,
-        "created_at_ms": token.created_at_ms, "expires_at_ms": token.expires_at_ms,
-        "revoked_at_ms": token.revoked_at_ms, "in_flight": token.in_flight, "rate": token.rate,
-        "prefix_grants": prefixes, "s3": s3_role(token),
+        "id": token.id.to_string(),
+        "name": token.name.as_str(),
+        "state": state(token, now_ms),
+        "grants": grants,
+        "created_at_ms": token.created_at_ms,
+        "expires_at_ms": token.expires_at_ms,
+        "revoked_at_ms": token.revoked_at_ms,
+        "in_flight": token.in_flight,
+        "rate": token.rate,
+        "prefix_grants": prefixes,
+        "s3": s3_role(token),
     })
 }
 

@@ -488,9 +488,15 @@ fn owners(bucket: &Bucket, topology: &Topology) -> Option<u8> {
 fn bucket_json(bucket: &Bucket, topology: &Topology) -> Value {
     let settings = &bucket.settings;
     json!({
-        "name": bucket.name.as_str(), "rule": settings.rule.name(), "class": settings.class.0,
-        "n": settings.n(), "owners": owners(bucket, topology), "r": settings.r, "w": settings.w,
-        "ttl_ms": settings.ttl_ms, "versioning": settings.versioning().name(),
+        "name": bucket.name.as_str(),
+        "rule": settings.rule.name(),
+        "class": settings.class.0,
+        "n": settings.n(),
+        "owners": owners(bucket, topology),
+        "r": settings.r,
+        "w": settings.w,
+        "ttl_ms": settings.ttl_ms,
+        "versioning": settings.versioning().name(),
     })
 }
 

@@ -191,7 +191,10 @@ fn show(directories: &[PathBuf], output: Output) -> Outcome<ExitCode> {
             if is_expired { output.style().bad(&format!("{until} EXPIRED")) } else { until };
         let file = path.display().to_string();
         documents.push(json!({
-            "whose": owner.who, "expires_at_ms": expires_at_ms, "expired": is_expired, "file": file,
+            "whose": owner.who,
+            "expires_at_ms": expires_at_ms,
+            "expired": is_expired,
+            "file": file,
         }));
         table.row(vec![owner.who, until, file]);
     }

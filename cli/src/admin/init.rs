@@ -198,7 +198,9 @@ pub(crate) fn run(options: &InitArguments, output: Output) -> Outcome<ExitCode> 
             })
             .collect();
         output.json(&json!({
-            "cluster": options.name, "partitions": options.partitions, "nodes": nodes,
+            "cluster": options.name,
+            "partitions": options.partitions,
+            "nodes": nodes,
             "client": options.out.join(CLIENT_DIRECTORY).display().to_string(),
             "authority": options.out.join(AUTHORITY_DIRECTORY).display().to_string(),
         }))?;

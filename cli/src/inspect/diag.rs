@@ -64,7 +64,9 @@ fn local(options: &DiagArguments) -> Report {
         Ok(found) => {
             let endpoints: Vec<String> = found.endpoints.iter().map(ToString::to_string).collect();
             json!({
-                "endpoints": endpoints, "from": found.origin.to_string(), "cluster": found.cluster,
+                "endpoints": endpoints,
+                "from": found.origin.to_string(),
+                "cluster": found.cluster,
                 "certificate": found.identity.is_some(),
             })
         }
@@ -82,17 +84,26 @@ async fn cluster(options: &DiagArguments, output: Output, report: &mut Report) -
         .iter()
         .map(|node| {
             json!({
-                "name": node.name, "id": node.id.to_string(), "zone": node.zone, "weight": node.weight,
-                "peers": node.peer_address, "clients": node.client_address, "admin": node.admin_address, "up": node.up,
+                "name": node.name,
+                "id": node.id.to_string(),
+                "zone": node.zone,
+                "weight": node.weight,
+                "peers": node.peer_address,
+                "clients": node.client_address,
+                "admin": node.admin_address,
+                "up": node.up,
             })
         })
         .collect();
     report.push((
         "topology",
         json!({
-            "cluster": topology.cluster, "told_by": topology.name_of(topology.told_by),
-            "layout": topology.layout.name().to_string(), "partitions": topology.layout.partitions().get(),
-            "buckets": topology.buckets.keys().map(ToString::to_string).collect::<Vec<_>>(), "nodes": nodes,
+            "cluster": topology.cluster,
+            "told_by": topology.name_of(topology.told_by),
+            "layout": topology.layout.name().to_string(),
+            "partitions": topology.layout.partitions().get(),
+            "buckets": topology.buckets.keys().map(ToString::to_string).collect::<Vec<_>>(),
+            "nodes": nodes,
         }),
     ));
     let health = Health::ask(&client).await;

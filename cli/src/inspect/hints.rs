@@ -202,16 +202,31 @@ fn reply_json(told: &NodeReply) -> Value {
             .iter()
             .map(|target| {
                 json!({
-                    "name": target.name, "id": target.node.to_string(), "up": target.up, "keys": target.keys,
-                    "bytes": target.bytes, "bearing": target.bearing, "oldest_ms": target.oldest_ms,
+                    "name": target.name,
+                    "id": target.node.to_string(),
+                    "up": target.up,
+                    "keys": target.keys,
+                    "bytes": target.bytes,
+                    "bearing": target.bearing,
+                    "oldest_ms": target.oldest_ms,
                 })
             })
             .collect();
         json!({
-            "paused": hints.paused, "keys": hints.keys, "unread": hints.unread, "bearing": hints.bearing,
-            "bearing_bytes": hints.bearing_bytes, "spare_bytes": hints.spare_bytes, "delivered": hints.delivered,
-            "dropped": hints.dropped, "refused": hints.refused, "damaged": hints.damaged, "for": targets,
-            "unreadable": hints.unreadable, "unread_bytes": hints.unread_bytes, "spare_refused": hints.spare_refused,
+            "paused": hints.paused,
+            "keys": hints.keys,
+            "unread": hints.unread,
+            "bearing": hints.bearing,
+            "bearing_bytes": hints.bearing_bytes,
+            "spare_bytes": hints.spare_bytes,
+            "delivered": hints.delivered,
+            "dropped": hints.dropped,
+            "refused": hints.refused,
+            "damaged": hints.damaged,
+            "for": targets,
+            "unreadable": hints.unreadable,
+            "unread_bytes": hints.unread_bytes,
+            "spare_refused": hints.spare_refused,
         })
     });
     let error = told.answer.as_ref().err().map(ToString::to_string);

@@ -174,15 +174,22 @@ async fn repair_key(
     if output.is_json() {
         let owner = |owner: &RepairedOwner| {
             json!({
-                "name": topology.name_of(owner.node), "id": owner.node.to_string(),
-                "before": owner.before.map(holding_json), "given": owner.given > 0, "bytes": owner.bytes,
-                "agrees": owner.cause.is_none(), "cause": owner.cause.map(|cause| cause.to_string()),
+                "name": topology.name_of(owner.node),
+                "id": owner.node.to_string(),
+                "before": owner.before.map(holding_json),
+                "given": owner.given > 0,
+                "bytes": owner.bytes,
+                "agrees": owner.cause.is_none(),
+                "cause": owner.cause.map(|cause| cause.to_string()),
             })
         };
         let owners: Vec<Value> = reply.owners.iter().map(owner).collect();
         let document = json!({
-            "bucket": key.bucket.to_string(), "led_by": topology.name_of(reply.node),
-            "agreed": agree, "after": reply.after.map(holding_json), "owners": owners,
+            "bucket": key.bucket.to_string(),
+            "led_by": topology.name_of(reply.node),
+            "agreed": agree,
+            "after": reply.after.map(holding_json),
+            "owners": owners,
             "large": values.map(|values| values_json(values, stored.as_ref(), &topology)),
         });
         output.json(&with_key(&key.key, document))?;
@@ -290,8 +297,11 @@ fn values_json(
         let silent: Vec<String> = value.silent.iter().map(|node| topology.name_of(*node)).collect();
         let mut document = stored.map_or(json!({}), |it| it.role(value.dot.actor).json());
         let fields = json!({
-            "dot": value.dot.to_string(), "parts": value.parts, "lacking": value.lacking,
-            "unreadable": value.unreadable, "silent": silent,
+            "dot": value.dot.to_string(),
+            "parts": value.parts,
+            "lacking": value.lacking,
+            "unreadable": value.unreadable,
+            "silent": silent,
         });
         merge(&mut document, fields);
         document
@@ -327,7 +337,10 @@ fn holding_json(holding: RepairHolding) -> Value {
         RepairHolding::Nothing => json!({ "kind": "nothing" }),
         RepairHolding::Damaged => json!({ "kind": "damaged" }),
         RepairHolding::Record { values, bytes, digest } => json!({
-            "kind": "record", "values": values, "bytes": bytes, "digest": format!("{:032x}", u128::from_be_bytes(digest.0)),
+            "kind": "record",
+            "values": values,
+            "bytes": bytes,
+            "digest": format!("{:032x}", u128::from_be_bytes(digest.0)),
         }),
     }
 }
@@ -720,16 +733,25 @@ impl Sums {
     pub(super) fn json(&self, topology: &Topology, agree: bool, resume: Option<&str>) -> Value {
         let owner = |(node, owner): (&NodeId, &Owner)| {
             json!({
-                "name": topology.name_of(*node), "id": node.to_string(), "given": owner.given,
-                "bytes": owner.bytes, "agrees": owner.cause.is_none(),
-                "cause": owner.cause.map(|cause| cause.to_string()), "partitions_left_out": owner.left_out,
+                "name": topology.name_of(*node),
+                "id": node.to_string(),
+                "given": owner.given,
+                "bytes": owner.bytes,
+                "agrees": owner.cause.is_none(),
+                "cause": owner.cause.map(|cause| cause.to_string()),
+                "partitions_left_out": owner.left_out,
             })
         };
         let owners: Vec<Value> = self.owners.iter().map(owner).collect();
         json!({
-            "agreed": agree, "partitions": self.partitions, "compared": self.compared,
-            "differing": self.differing, "left": self.left, "owners": owners,
-            "failures": self.failures, "go_on": resume,
+            "agreed": agree,
+            "partitions": self.partitions,
+            "compared": self.compared,
+            "differing": self.differing,
+            "left": self.left,
+            "owners": owners,
+            "failures": self.failures,
+            "go_on": resume,
         })
     }
 }

@@ -90,9 +90,13 @@ pub(crate) async fn show(connection: &ConnectionArguments, output: Output) -> Ou
     let names = |role| progress.as_ref().map(|progress| progress.names(role));
     if output.is_json() {
         output.json(&serde_json::json!({
-            "cluster": topology.cluster, "layout": name.to_string(),
-            "partitions": layout.partitions().get(), "classes": classes,
-            "change": progress.as_ref().map(Progress::phase), "doors": names(Role::Gateway), "lost": names(Role::Lost),
+            "cluster": topology.cluster,
+            "layout": name.to_string(),
+            "partitions": layout.partitions().get(),
+            "classes": classes,
+            "change": progress.as_ref().map(Progress::phase),
+            "doors": names(Role::Gateway),
+            "lost": names(Role::Lost),
         }))?;
         return Ok(ExitCode::Success);
     }
@@ -244,16 +248,22 @@ pub(crate) async fn locate(
         let nodes = |nodes: &[NodeId]| -> Vec<_> {
             let named = nodes.iter().map(|node| {
                 json!({
-                    "name": topology.name_of(*node), "id": node.to_string(), "lost": is_lost(*node),
+                    "name": topology.name_of(*node),
+                    "id": node.to_string(),
+                    "lost": is_lost(*node),
                     "clients": topology.node(*node).map(|node| &node.client_address),
                 })
             });
             named.collect()
         };
         let document = json!({
-            "bucket": key.bucket.to_string(), "hash": format!("{:032x}", place.hash.0),
-            "partition": place.partition.0, "class": place.class.0,
-            "owners": nodes(&place.owners), "fallbacks": nodes(&place.fallbacks), "next_owners": nodes(&next),
+            "bucket": key.bucket.to_string(),
+            "hash": format!("{:032x}", place.hash.0),
+            "partition": place.partition.0,
+            "class": place.class.0,
+            "owners": nodes(&place.owners),
+            "fallbacks": nodes(&place.fallbacks),
+            "next_owners": nodes(&next),
         });
         output.json(&with_key(&key.key, document))?;
         return Ok(ExitCode::Success);

@@ -533,9 +533,12 @@ pub(super) fn document(cluster: &str, stats: &Stats) -> Value {
 fn node(row: &Row) -> Value {
     let told = row.figures.as_ref().ok();
     json!({
-        "name": row.name, "id": row.node.to_string(), "answers": told.is_some(),
+        "name": row.name,
+        "id": row.node.to_string(),
+        "answers": told.is_some(),
         "error": row.figures.as_ref().err().map(ToString::to_string),
-        "version": told.map(|told| &told.version), "uptime_seconds": told.map(|told| told.uptime.as_secs_f64()),
+        "version": told.map(|told| &told.version),
+        "uptime_seconds": told.map(|told| told.uptime.as_secs_f64()),
         "figures": told.map(|told| &told.figures),
     })
 }

@@ -101,10 +101,14 @@ pub(super) fn document(topology: &Topology, health: &Health) -> Value {
     let nodes: Vec<Value> =
         health.nodes.iter().map(|node| node_json(node, role(health, node))).collect();
     json!({
-        "cluster": topology.cluster, "layout": topology.layout.name().to_string(),
-        "state": state(health.code()), "partitions": health.partitions, "nodes": nodes,
+        "cluster": topology.cluster,
+        "layout": topology.layout.name().to_string(),
+        "state": state(health.code()),
+        "partitions": health.partitions,
+        "nodes": nodes,
         "change": health.progress.as_ref().map(Progress::phase),
-        "large_values": health.large_values(), "large_value_tolerance": survival(topology, health),
+        "large_values": health.large_values(),
+        "large_value_tolerance": survival(topology, health),
         "machine_tolerance": machine_tolerance(topology, health),
         "catalog": health.catalog_state().map(catalog_name),
         "unmet_quorums": health.unmet_quorums.iter().map(UnmetQuorum::json).collect::<Vec<_>>(),
@@ -367,29 +371,48 @@ fn node_json(node: &NodeHealth, role: Option<Role>) -> Value {
         let figures = &status.node;
         let tasks: Vec<Value> = status.tasks.iter().map(task_json).collect();
         json!({
-            "version": figures.version, "run": figures.run, "uptime_ms": figures.uptime_ms, "keys": figures.keys,
-            "log_bytes": figures.log_bytes, "live_bytes": figures.live_bytes,
-            "index_backlog": figures.index_backlog, "refilling": figures.refilling, "requests": figures.requests,
-            "hinted_keys": figures.hinted_keys, "tasks": tasks,
+            "version": figures.version,
+            "run": figures.run,
+            "uptime_ms": figures.uptime_ms,
+            "keys": figures.keys,
+            "log_bytes": figures.log_bytes,
+            "live_bytes": figures.live_bytes,
+            "index_backlog": figures.index_backlog,
+            "refilling": figures.refilling,
+            "requests": figures.requests,
+            "hinted_keys": figures.hinted_keys,
+            "tasks": tasks,
             "certificate_expires_at_ms": figures.certificate_expires_at_ms,
-            "disk": disk_name(figures.disk), "disk_free_bytes": figures.disk_free_bytes,
-            "index_bytes": figures.index_bytes, "index_limit_bytes": figures.index_limit_bytes,
-            "clock_ahead_ms": figures.clock_ahead_ms, "clock_behind_ms": figures.clock_behind_ms,
-            "fragments": status.large.map(|it| it.fragments), "fragment_bytes": status.large.map(|it| it.bytes),
+            "disk": disk_name(figures.disk),
+            "disk_free_bytes": figures.disk_free_bytes,
+            "index_bytes": figures.index_bytes,
+            "index_limit_bytes": figures.index_limit_bytes,
+            "clock_ahead_ms": figures.clock_ahead_ms,
+            "clock_behind_ms": figures.clock_behind_ms,
+            "fragments": status.large.map(|it| it.fragments),
+            "fragment_bytes": status.large.map(|it| it.bytes),
             "peers": status.peers.iter().map(peer_json).collect::<Vec<_>>(),
         })
     });
     let error = node.status.as_ref().err().map(ToString::to_string);
     json!({
-        "name": node.name, "id": node.id.to_string(), "up": node.status.is_ok(), "error": error,
-        "role": role.map(Role::name), "believed_down_by": node.doubted_by, "figures": figures,
+        "name": node.name,
+        "id": node.id.to_string(),
+        "up": node.status.is_ok(),
+        "error": error,
+        "role": role.map(Role::name),
+        "believed_down_by": node.doubted_by,
+        "figures": figures,
         "troubles": node.troubles.iter().map(trouble_json).collect::<Vec<_>>(),
     })
 }
 
 fn task_json(task: &TaskStatus) -> Value {
     json!({
-        "name": task.name, "done": task.done, "total": task.total, "paused": task.paused,
+        "name": task.name,
+        "done": task.done,
+        "total": task.total,
+        "paused": task.paused,
         "waits_for": task.waits_for,
     })
 }
@@ -401,7 +424,10 @@ fn trouble_json(trouble: &Trouble) -> Value {
 /// A peer as the node sees it.
 fn peer_json(peer: &PeerStatus) -> Value {
     json!({
-        "name": peer.name, "id": peer.node.to_string(), "up": peer.up, "p95_us": peer.p95_us,
+        "name": peer.name,
+        "id": peer.node.to_string(),
+        "up": peer.up,
+        "p95_us": peer.p95_us,
         "hinted_keys": peer.hinted_keys,
     })
 }

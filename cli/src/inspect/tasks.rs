@@ -294,17 +294,27 @@ fn state(state: TaskState) -> &'static str {
 fn reply_json(told: &NodeReply<TasksDone>) -> Value {
     let task = |task: &Task| {
         json!({
-            "task": task.kind.name(), "with": task.peer.map(|peer| peer.to_string()), "with_name": task.peer_name,
-            "state": state(task.state), "done": task.done, "total": task.total, "steps": task.steps,
-            "per_s": task.per_s, "left_ms": task.left_ms,
+            "task": task.kind.name(),
+            "with": task.peer.map(|peer| peer.to_string()),
+            "with_name": task.peer_name,
+            "state": state(task.state),
+            "done": task.done,
+            "total": task.total,
+            "steps": task.steps,
+            "per_s": task.per_s,
+            "left_ms": task.left_ms,
         })
     };
     let done = told.answer.as_ref().ok();
     let tasks = done.map(|done| done.tasks.iter().map(task).collect::<Vec<Value>>());
     let error = told.answer.as_ref().err().map(ToString::to_string);
     json!({
-        "name": told.name, "id": told.id.to_string(), "error": error, "tasks": tasks,
-        "pace_per_s": done.map(|done| done.pace_per_s), "yields": done.map(|done| done.yields),
+        "name": told.name,
+        "id": told.id.to_string(),
+        "error": error,
+        "tasks": tasks,
+        "pace_per_s": done.map(|done| done.pace_per_s),
+        "yields": done.map(|done| done.yields),
         "floor_bytes_per_s": done.and_then(|done| done.floor_bytes_per_s),
     })
 }

@@ -180,13 +180,22 @@ fn reply_json(told: &NodeReply, topology: &Topology) -> Value {
             .map(|row| {
                 let (text, held_up) = describe(&row.state, name);
                 json!({
-                    "class": row.class.0, "partition": row.partition.0, "count": row.count, "more": row.more,
-                    "for_ms": row.for_ms, "state": text, "held_up": held_up, "held_up_by": held_up_by(&row.state).map(name),
+                    "class": row.class.0,
+                    "partition": row.partition.0,
+                    "count": row.count,
+                    "more": row.more,
+                    "for_ms": row.for_ms,
+                    "state": text,
+                    "held_up": held_up,
+                    "held_up_by": held_up_by(&row.state).map(name),
                 })
             })
             .collect();
         json!({
-            "paused": done.paused, "reclaimed": done.reclaimed, "rounds": done.rounds, "broken_off": done.broken_off,
+            "paused": done.paused,
+            "reclaimed": done.reclaimed,
+            "rounds": done.rounds,
+            "broken_off": done.broken_off,
             "partitions": partitions,
         })
     });

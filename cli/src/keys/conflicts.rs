@@ -213,7 +213,9 @@ fn print(found: &ConflictList, output: Output) -> Outcome<()> {
     if output.is_json() {
         let keys: Vec<Value> = found.keys.iter().map(conflict_json).collect();
         return output.json(&json!({
-            "conflicts": keys, "more": found.more, "uncovered_partitions": found.uncovered,
+            "conflicts": keys,
+            "more": found.more,
+            "uncovered_partitions": found.uncovered,
         }));
     }
     let style = output.style();
@@ -294,7 +296,8 @@ pub(super) async fn show(
             shown.read.values.iter().map(|value| sibling_json(&client, &shown, value)).collect();
         let mut document = key_json(&key.key);
         let more = json!({
-            "bucket": key.bucket.to_string(), "siblings": siblings,
+            "bucket": key.bucket.to_string(),
+            "siblings": siblings,
             "context": shown.read.context.as_ref().map(ToString::to_string),
         });
         merge(&mut document, more);

@@ -392,7 +392,8 @@ fn document(key: &Key, read: &Reply<MergedDone>) -> Value {
     let value = read.value.as_ref().map(shown).unwrap_or_default();
     let (owners, fallbacks, needed) = (read.owners, read.fallbacks, read.needed);
     let about = json!({
-        "context": read.context.as_ref().map(ToString::to_string), "complete": read.complete,
+        "context": read.context.as_ref().map(ToString::to_string),
+        "complete": read.complete,
         "answered": { "owners": owners, "fallbacks": fallbacks, "needed": needed },
     });
     merge(&mut document, about);
@@ -497,7 +498,9 @@ fn report(client: &Client, reply: &Reply<UpdateDone>, output: Output) -> Outcome
         document.insert(
             "acknowledged".to_owned(),
             json!({
-                "owners": reply.acked_owners, "fallbacks": reply.acked_fallbacks, "needed": reply.needed,
+                "owners": reply.acked_owners,
+                "fallbacks": reply.acked_fallbacks,
+                "needed": reply.needed,
             }),
         );
         document.insert("coordinator".to_owned(), json!(coordinator));

@@ -567,8 +567,10 @@ pub(super) fn value_json(value: &GetValue) -> Value {
     let bytes = Some(&value.value).filter(|_| value.large.is_none());
     let mut document = json!({
         "value": bytes.and_then(|bytes| std::str::from_utf8(bytes).ok()),
-        "value_base64": bytes.map(|bytes| base64(bytes)), "bytes": value.size(),
-        "dot": value.dot.to_string(), "expires_at_ms": value.expires_at_ms,
+        "value_base64": bytes.map(|bytes| base64(bytes)),
+        "bytes": value.size(),
+        "dot": value.dot.to_string(),
+        "expires_at_ms": value.expires_at_ms,
     });
     merge(&mut document, about_json(&value.about));
     document

@@ -225,8 +225,11 @@ fn end(options: &ListArguments, listed: Listed, output: Output) -> Outcome<()> {
             Err(_) => key_text(key),
         });
         let mut document = json!({
-            "bucket": options.bucket.to_string(), "keys": documents, "uncovered_partitions": uncovered,
-            "next": next, "next_base64": after.as_ref().map(|key| base64(key.as_bytes())),
+            "bucket": options.bucket.to_string(),
+            "keys": documents,
+            "uncovered_partitions": uncovered,
+            "next": next,
+            "next_base64": after.as_ref().map(|key| base64(key.as_bytes())),
         });
         if options.delimiter.is_some() {
             document["prefixes"] = prefixes.into();

@@ -232,11 +232,17 @@ pub(super) fn report(
 pub(super) fn report_json(client: &Client, bucket: &BucketName, reply: &Reply<PutDone>) -> Value {
     let replaced: Vec<String> = reply.replaced.iter().map(ToString::to_string).collect();
     json!({
-        "operation": reply.operation.to_string(), "context": reply.context.as_ref().map(ToString::to_string),
-        "dot": reply.dot.to_string(), "replaced": replaced, "acknowledged": {
-            "owners": reply.acked_owners, "fallbacks": reply.acked_fallbacks, "needed": reply.needed,
+        "operation": reply.operation.to_string(),
+        "context": reply.context.as_ref().map(ToString::to_string),
+        "dot": reply.dot.to_string(),
+        "replaced": replaced,
+        "acknowledged": {
+            "owners": reply.acked_owners,
+            "fallbacks": reply.acked_fallbacks,
+            "needed": reply.needed,
         },
-        "coordinator": client.topology().name_of(reply.node), "attempts": reply.attempts,
+        "coordinator": client.topology().name_of(reply.node),
+        "attempts": reply.attempts,
         "retry_checked": reply.retry_checked,
         "revision": client.topology().is_consensus(bucket).then(|| reply.revision()),
     })

@@ -182,7 +182,9 @@ fn row(key: &str, value: &GetValue) -> Vec<String> {
 /// A value without its bytes, as JSON.
 pub(super) fn known_json(value: &GetValue) -> Value {
     let mut document = json!({
-        "bytes": value.size(), "dot": value.dot.to_string(), "expires_at_ms": value.expires_at_ms,
+        "bytes": value.size(),
+        "dot": value.dot.to_string(),
+        "expires_at_ms": value.expires_at_ms,
     });
     merge(&mut document, about_json(&value.about));
     document
@@ -193,7 +195,8 @@ pub(super) fn about_json(about: &About) -> Value {
     let description = about.description.as_deref().cloned().unwrap_or_default();
     let tags = description.tags.into_iter().map(|tag| (tag.name, Value::String(tag.value)));
     json!({
-        "written_ms": about.written_ms, "content_type": description.content_type,
+        "written_ms": about.written_ms,
+        "content_type": description.content_type,
         "tags": tags.collect::<Map<String, Value>>(),
     })
 }

@@ -152,7 +152,9 @@ fn print(options: &UploadsArguments, found: &UploadList, output: Output) -> Outc
     if output.is_json() {
         let uploads: Vec<Value> = uploads.iter().map(upload_json).collect();
         return output.json(&json!({
-            "bucket": options.bucket.to_string(), "uploads": uploads, "more": more,
+            "bucket": options.bucket.to_string(),
+            "uploads": uploads,
+            "more": more,
             "uncovered_partitions": uncovered,
         }));
     }
@@ -194,7 +196,8 @@ fn print(options: &UploadsArguments, found: &UploadList, output: Output) -> Outc
 fn upload_json((open, parts): &(OpenUpload, Option<UploadedParts>)) -> Value {
     let mut document = key_json(&open.key);
     let about = json!({
-        "upload": open.upload.to_string(), "begun_ms": open.begun_ms,
+        "upload": open.upload.to_string(),
+        "begun_ms": open.begun_ms,
         "parts": parts.as_ref().map(|parts| parts.parts.len()),
         "bytes": parts.as_ref().map(bytes_of),
     });

@@ -188,7 +188,11 @@ pub(crate) fn conclude(
     let code = worst.map_or(ExitCode::Success, Answer::code);
     let overview = (answers.len() > 1).then(|| overview(answers));
     let document = json!({
-        "format": FORMAT, "result": code.name(), "findings": findings, "overview": overview, "answers": answers,
+        "format": FORMAT,
+        "result": code.name(),
+        "findings": findings,
+        "overview": overview,
+        "answers": answers,
     });
     if let Some(path) = html {
         let page = crate::lab::page::page(include_str!("answer/page.js"), &document);

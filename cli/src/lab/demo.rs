@@ -318,8 +318,14 @@ impl Summary {
         let Summary { nodes, files, siblings, killed, account, repair } = self;
         if output.is_json() {
             return output.json(&json!({
-                "ok": true, "seconds": (time.as_secs_f64() * 10.0).round() / 10.0, "nodes": nodes, "files": files,
-                "concurrent_writes": siblings, "killed": killed, "account": account, "repair": repair,
+                "ok": true,
+                "seconds": (time.as_secs_f64() * 10.0).round() / 10.0,
+                "nodes": nodes,
+                "files": files,
+                "concurrent_writes": siblings,
+                "killed": killed,
+                "account": account,
+                "repair": repair,
             }));
         }
         let style = output.style();

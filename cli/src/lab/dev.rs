@@ -142,15 +142,24 @@ fn print_ready(
         let nodes: Vec<_> = chosen
             .map(|(node, pid)| {
                 json!({
-                    "name": node.name, "id": node.id, "pid": pid, "client": node.endpoint().to_string(),
-                    "peer_port": node.peer_port, "client_port": node.client_port, "admin_port": node.admin_port,
+                    "name": node.name,
+                    "id": node.id,
+                    "pid": pid,
+                    "client": node.endpoint().to_string(),
+                    "peer_port": node.peer_port,
+                    "client_port": node.client_port,
+                    "admin_port": node.admin_port,
                 })
             })
             .collect();
         let directory = cluster.directory().display().to_string();
         return output.json(&json!({
-            "ready": true, "directory": directory, "temporary": cluster.is_temporary(),
-            "endpoints": endpoints, "nodes": nodes, "s3": gateway.map(Gateway::json),
+            "ready": true,
+            "directory": directory,
+            "temporary": cluster.is_temporary(),
+            "endpoints": endpoints,
+            "nodes": nodes,
+            "s3": gateway.map(Gateway::json),
         }));
     }
     let style = output.style();

@@ -108,8 +108,11 @@ pub(super) async fn run(options: &RevokeArguments, output: Output) -> Outcome<Ex
             |(name, error)| json!({ "name": name, "enforces": error.is_none(), "error": error }),
         );
         output.json(&json!({
-            "revoked": path.display().to_string(), "list": list.display().to_string(), "enforced": is_enforced,
-            "nodes": nodes.collect::<Vec<_>>(), "error": report.as_ref().err().map(Failure::message),
+            "revoked": path.display().to_string(),
+            "list": list.display().to_string(),
+            "enforced": is_enforced,
+            "nodes": nodes.collect::<Vec<_>>(),
+            "error": report.as_ref().err().map(Failure::message),
         }))?;
     } else {
         print((&path, &list), &report, output)?;

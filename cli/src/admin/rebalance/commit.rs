@@ -225,20 +225,34 @@ fn document(survey: &Survey, Plan { target, cost, warnings }: &Plan) -> Value {
     let node = |node: &NodeCost| {
         let member = target.member(node.id).or(survey.cluster.layout.member(node.id));
         json!({
-            "name": node.name, "id": node.id.to_string(), "lost": node.is_lost,
-            "zone": member.map(|member| member.zone.name()), "weight": member.map(|member| member.weight.get()),
+            "name": node.name,
+            "id": node.id.to_string(),
+            "lost": node.is_lost,
+            "zone": member.map(|member| member.zone.name()),
+            "weight": member.map(|member| member.weight.get()),
             "machine": member.and_then(|member| member.zone.machine()),
-            "partitions": node.partitions, "record_bytes": node.record_bytes, "fragment_bytes": node.fragment_bytes,
-            "incoming_bytes": node.incoming_bytes, "disk_free_bytes": node.free_bytes,
+            "partitions": node.partitions,
+            "record_bytes": node.record_bytes,
+            "fragment_bytes": node.fragment_bytes,
+            "incoming_bytes": node.incoming_bytes,
+            "disk_free_bytes": node.free_bytes,
         })
     };
     let Cost { nodes, moved_records, moved_bytes, time, rates, copies } = cost;
     json!({
-        "plan": id_of(target), "changes": true, "committed": false,
-        "layout": survey.cluster.layout.name().to_string(), "target": target.name().to_string(),
-        "nodes": nodes.iter().map(node).collect::<Vec<_>>(), "moved_records": moved_records, "moved_bytes": moved_bytes,
-        "seconds": time.as_secs(), "assumes": rates,
-        "copies": copies, "large_value_tolerance": Survival::of(target, &survey.buckets, |_| false), "warnings": warnings,
+        "plan": id_of(target),
+        "changes": true,
+        "committed": false,
+        "layout": survey.cluster.layout.name().to_string(),
+        "target": target.name().to_string(),
+        "nodes": nodes.iter().map(node).collect::<Vec<_>>(),
+        "moved_records": moved_records,
+        "moved_bytes": moved_bytes,
+        "seconds": time.as_secs(),
+        "assumes": rates,
+        "copies": copies,
+        "large_value_tolerance": Survival::of(target, &survey.buckets, |_| false),
+        "warnings": warnings,
         "machine_tolerance": MachineTolerance::of(target, &survey.buckets, |_| false),
     })
 }

@@ -118,10 +118,13 @@ fn known_damage(loss: &Loss, style: Style) -> Vec<String> {
 pub(super) fn document(survey: &Survey, loss: &Loss) -> Value {
     let bucket = |Missing { bucket, w, in_doubt, gone, .. }: &Missing| json!({ "bucket": bucket.as_str(), "w": w, "partitions_in_doubt": in_doubt, "partitions_gone": gone });
     json!({
-        "lost": survey.names(loss.nodes.iter().copied()), "partitions": survey.cluster.layout.partitions().get(),
+        "lost": survey.names(loss.nodes.iter().copied()),
+        "partitions": survey.cluster.layout.partitions().get(),
         "buckets": loss.buckets.iter().map(bucket).collect::<Vec<_>>(),
         "large_value_partitions_in_doubt": loss.large_value_partitions,
-        "large_values_in_doubt": loss.large_values, "corrupt_records": loss.corrupt_records,
-        "failing_disks": survey.names(loss.failing_disks.iter().copied()), "sloppy_writes_in_doubt": loss.includes_sloppy_quorum,
+        "large_values_in_doubt": loss.large_values,
+        "corrupt_records": loss.corrupt_records,
+        "failing_disks": survey.names(loss.failing_disks.iter().copied()),
+        "sloppy_writes_in_doubt": loss.includes_sloppy_quorum,
     })
 }

@@ -294,25 +294,44 @@ pub(crate) fn document(client: &Client, progress: &Progress) -> Value {
         let (zone, machine) = machines::split(&zone);
         let duty = member.duty.as_ref().map(|duty| {
             json!({
-                "done": duty.done, "partitions_done": duty.partitions_done, "partitions": duty.partitions,
-                "records": duty.records, "bytes": duty.bytes, "left_ms": node.left.map(|left| left.as_millis() as u64),
+                "done": duty.done,
+                "partitions_done": duty.partitions_done,
+                "partitions": duty.partitions,
+                "records": duty.records,
+                "bytes": duty.bytes,
+                "left_ms": node.left.map(|left| left.as_millis() as u64),
                 "fragments_held": duty.fragments.map(|left| left.held),
                 "fragments_to_move": duty.fragments.map(|left| left.to_move),
             })
         });
         json!({
-            "name": member.name, "id": member.id.to_string(), "role": node.role.name(), "up": member.up,
-            "zone": zone, "machine": machine, "weight": weight, "clients": member.client_address, "can_change": member.can_change,
-            "partitions": node.partitions, "waited_for": node.wait.map(Wait::name), "duty": duty,
+            "name": member.name,
+            "id": member.id.to_string(),
+            "role": node.role.name(),
+            "up": member.up,
+            "zone": zone,
+            "machine": machine,
+            "weight": weight,
+            "clients": member.client_address,
+            "can_change": member.can_change,
+            "partitions": node.partitions,
+            "waited_for": node.wait.map(Wait::name),
+            "duty": duty,
             "rebuilding": progress.rebuilding.contains(&member.id),
         })
     };
     let cluster = &progress.cluster;
     json!({
-        "cluster": client.topology().cluster, "epoch": cluster.epoch, "lineage": cluster.lineage,
-        "phase": progress.phase(), "settled": progress.is_settled(), "layout": cluster.layout.name().to_string(),
+        "cluster": client.topology().cluster,
+        "epoch": cluster.epoch,
+        "lineage": cluster.lineage,
+        "phase": progress.phase(),
+        "settled": progress.is_settled(),
+        "layout": cluster.layout.name().to_string(),
         "target": cluster.target().map(|target| target.name().to_string()),
-        "nodes": progress.nodes.iter().map(node).collect::<Vec<_>>(), "advice": progress.advice(),
-        "removed": progress.removed(), "endpoints": endpoints(progress),
+        "nodes": progress.nodes.iter().map(node).collect::<Vec<_>>(),
+        "advice": progress.advice(),
+        "removed": progress.removed(),
+        "endpoints": endpoints(progress),
     })
 }

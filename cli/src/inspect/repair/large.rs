@@ -184,7 +184,10 @@ pub(super) async fn list(connection: &ConnectionArguments, output: Output) -> Ou
     let unnamed = count_unnamed(&client, &health, damaged.0.len() as u64).await;
     if output.is_json() {
         output.json(&json!({
-            "values": damaged.json(), "unnamed": unnamed, "unchecked": unchecked, "silent": silent,
+            "values": damaged.json(),
+            "unnamed": unnamed,
+            "unchecked": unchecked,
+            "silent": silent,
             "corrupt_records": corrupt.json(),
         }))?;
     } else {

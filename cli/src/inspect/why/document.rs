@@ -27,8 +27,10 @@ pub(super) fn of(report: &KeyReport<'_>) -> Value {
     let document = json!({
         "bucket": report.key.bucket.to_string(),
         "partition": report.done.partition.0,
-        "owners": nodes(&report.done.owners), "fallbacks": nodes(&report.done.fallbacks),
-        "verdict": verdict(report.explanation.verdict), "says": why::verdict(report),
+        "owners": nodes(&report.done.owners),
+        "fallbacks": nodes(&report.done.fallbacks),
+        "verdict": verdict(report.explanation.verdict),
+        "says": why::verdict(report),
         "siblings": current.map(|one| sibling(report, one)).collect::<Vec<_>>(),
         "revision": report.history.and_then(|history| history.newest),
         "findings": report.explanation.findings.iter().map(|one| finding(report, one)).collect::<Vec<_>>(),
@@ -66,11 +68,13 @@ fn mode(mode: WriteMode) -> &'static str {
 
 fn sibling(report: &KeyReport<'_>, sibling: &Sibling) -> Value {
     json!({
-        "dot": sibling.version.dot.to_string(), "bytes": sibling.version.bytes,
+        "dot": sibling.version.dot.to_string(),
+        "bytes": sibling.version.bytes,
         "operation": sibling.version.operation.to_string(),
         "expires_at_ms": sibling.version.expires_at_ms,
         "writer": sibling.writer.map(|node| named(report, node)),
-        "written_at_ms": sibling.written_at_ms, "replaced": sibling.mode.map(mode),
+        "written_at_ms": sibling.written_at_ms,
+        "replaced": sibling.mode.map(mode),
         "owners": sibling.owners.iter().map(|node| named(report, *node)).collect::<Vec<_>>(),
     })
 }
@@ -79,7 +83,9 @@ fn finding(report: &KeyReport<'_>, finding: &Finding) -> Value {
     let node = |node: &NodeId| named(report, *node);
     match finding {
         Finding::Silent { node: silent, cause, seen } => json!({
-            "kind": "silent", "node": node(silent), "cause": cause.to_string(),
+            "kind": "silent",
+            "node": node(silent),
+            "cause": cause.to_string(),
             "seen": seen.as_ref().map(|seen| outage(report, seen)),
         }),
         Finding::Unread { node: unread, cause } => {
@@ -91,14 +97,19 @@ fn finding(report: &KeyReport<'_>, finding: &Finding) -> Value {
         }
         Finding::Behind(one) => behind(report, one),
         Finding::Contradiction { holder, other, dot } => json!({
-            "kind": "contradiction", "holder": node(holder), "other": node(other),
+            "kind": "contradiction",
+            "holder": node(holder),
+            "other": node(other),
             "dot": dot.to_string(),
         }),
         Finding::OtherLayout { node: other } => {
             json!({ "kind": "other_layout", "node": node(other) })
         }
         Finding::Hint(hint) => json!({
-            "kind": "hint", "node": node(&hint.node), "spare": hint.spare, "held_ms": hint.held_ms,
+            "kind": "hint",
+            "node": node(&hint.node),
+            "spare": hint.spare,
+            "held_ms": hint.held_ms,
             "for": hint.targets.iter().map(node).collect::<Vec<_>>(),
             "failed_deliveries": hint.failed.map_or(0, |(count, _)| count),
             "last_failure": hint.failed.map(|(_, cause)| cause.to_string()),
@@ -137,7 +148,9 @@ fn behind(report: &KeyReport<'_>, behind: &Behind) -> Value {
         }
     };
     json!({
-        "kind": "behind", "node": named(report, behind.node), "shows": behind.shows,
+        "kind": "behind",
+        "node": named(report, behind.node),
+        "shows": behind.shows,
         "lacks": behind.lacks.iter().map(|one| lack(report, one)).collect::<Vec<_>>(),
         "mending": behind.mending.iter().map(remedy).collect::<Vec<_>>(),
     })
@@ -146,8 +159,11 @@ fn behind(report: &KeyReport<'_>, behind: &Behind) -> Value {
 fn lack(report: &KeyReport<'_>, lack: &Lack) -> Value {
     let reason = match &lack.reason {
         Reason::LeftBehind { by, cause, ago_ms, outage: seen } => json!({
-            "kind": "left_behind", "by": named(report, *by), "cause": cause.to_string(),
-            "ago_ms": ago_ms, "outage": seen.as_ref().map(|seen| outage(report, seen)),
+            "kind": "left_behind",
+            "by": named(report, *by),
+            "cause": cause.to_string(),
+            "ago_ms": ago_ms,
+            "outage": seen.as_ref().map(|seen| outage(report, seen)),
         }),
         Reason::UnderWay { by, left_ms } => {
             json!({ "kind": "under_way", "by": named(report, *by), "left_ms": left_ms })
@@ -168,8 +184,11 @@ fn lack(report: &KeyReport<'_>, lack: &Lack) -> Value {
                     }
                 };
                 json!({
-                    "node": named(report, suspect.node), "why": why, "ago_ms": ago_ms,
-                    "is_writer": is_writer, "lacks": lacks,
+                    "node": named(report, suspect.node),
+                    "why": why,
+                    "ago_ms": ago_ms,
+                    "is_writer": is_writer,
+                    "lacks": lacks,
                 })
             });
             json!({ "kind": "writer_unknown", "suspects": suspects.collect::<Vec<_>>() })
@@ -179,7 +198,10 @@ fn lack(report: &KeyReport<'_>, lack: &Lack) -> Value {
         Reason::Unexplained => json!({ "kind": "unexplained" }),
     };
     json!({
-        "dot": lack.dot.to_string(), "live": lack.live, "ago_ms": lack.ago_ms, "reason": reason,
+        "dot": lack.dot.to_string(),
+        "live": lack.live,
+        "ago_ms": lack.ago_ms,
+        "reason": reason,
         "holders": lack.holders.iter().map(|node| named(report, *node)).collect::<Vec<_>>(),
     })
 }
@@ -187,15 +209,22 @@ fn lack(report: &KeyReport<'_>, lack: &Lack) -> Value {
 fn replica(report: &KeyReport<'_>, replica: &Testimony) -> Value {
     let peer = |sight: &PeerSight| {
         json!({
-            "node": named(report, sight.node), "up": sight.up, "fell_ms": sight.fell_ms,
-            "rose_ms": sight.rose_ms, "compared_ms": sight.compared_ms,
+            "node": named(report, sight.node),
+            "up": sight.up,
+            "fell_ms": sight.fell_ms,
+            "rose_ms": sight.rose_ms,
+            "compared_ms": sight.compared_ms,
         })
     };
     json!({
-        "node": named(report, replica.node), "now_ms": replica.now_ms, "up_ms": replica.up_ms,
-        "remembers_ms": replica.remembers_ms, "refilling": replica.refilling,
+        "node": named(report, replica.node),
+        "now_ms": replica.now_ms,
+        "up_ms": replica.up_ms,
+        "remembers_ms": replica.remembers_ms,
+        "refilling": replica.refilling,
         "layout": { "lineage": replica.layout.lineage, "version": replica.layout.version },
-        "owned": copy(report, &replica.owned), "hinted": copy(report, &replica.hinted),
+        "owned": copy(report, &replica.owned),
+        "hinted": copy(report, &replica.hinted),
         "leaf": replica.leaf.map(|leaf| format!("{:032x}", leaf.0)),
         "peers": replica.peers.iter().map(peer).collect::<Vec<_>>(),
         "events": replica.events.iter().map(|one| event(report, one)).collect::<Vec<_>>(),
@@ -222,8 +251,10 @@ fn place(place: LogPlace) -> Value {
 fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
     let versions = record.versions.iter().map(|version| {
         json!({
-            "dot": version.dot.to_string(), "operation": version.operation.to_string(),
-            "bytes": version.bytes, "expires_at_ms": version.expires_at_ms,
+            "dot": version.dot.to_string(),
+            "operation": version.operation.to_string(),
+            "bytes": version.bytes,
+            "expires_at_ms": version.expires_at_ms,
         })
     });
     let deletions = record.deletions.iter().map(|deletion| {
@@ -242,13 +273,21 @@ fn record_json(report: &KeyReport<'_>, record: &KeptRecord) -> Value {
     let clock = record.clock.iter().map(|(actor, counter)| format!("{actor}:{counter}"));
     json!({
         "kind": kind,
-        "versions": versions.collect::<Vec<_>>(), "live": record.live,
-        "deletions": deletions.collect::<Vec<_>>(), "clock": clock.collect::<Vec<_>>(), "ballots": ballots,
-        "digest": format!("{:032x}", record.digest.0), "sequence": record.sequence,
-        "synced": record.synced, "in_memory": record.in_memory, "indexed": record.indexed,
-        "log": record.place.map(place), "actor": record.actor.map(|actor| actor.to_string()),
+        "versions": versions.collect::<Vec<_>>(),
+        "live": record.live,
+        "deletions": deletions.collect::<Vec<_>>(),
+        "clock": clock.collect::<Vec<_>>(),
+        "ballots": ballots,
+        "digest": format!("{:032x}", record.digest.0),
+        "sequence": record.sequence,
+        "synced": record.synced,
+        "in_memory": record.in_memory,
+        "indexed": record.indexed,
+        "log": record.place.map(place),
+        "actor": record.actor.map(|actor| actor.to_string()),
         "held_for": record.held_for.iter().map(|node| named(report, *node)).collect::<Vec<_>>(),
-        "spare": record.spare, "held_ms": record.held_ms,
+        "spare": record.spare,
+        "held_ms": record.held_ms,
     })
 }
 
@@ -256,27 +295,41 @@ fn event(report: &KeyReport<'_>, event: &KeyEvent) -> Value {
     let mut document = match event.what {
         Happened::Minted { dot, operation, mode: how, replaced, live, within_ms, stands_in } => {
             json!({
-                "kind": "minted", "dot": dot.to_string(), "operation": operation.to_string(),
-                "replaces": mode(how), "replaced": replaced, "live": live,
-                "within_ms": within_ms, "stands_in": stands_in,
+                "kind": "minted",
+                "dot": dot.to_string(),
+                "operation": operation.to_string(),
+                "replaces": mode(how),
+                "replaced": replaced,
+                "live": live,
+                "within_ms": within_ms,
+                "stands_in": stands_in,
             })
         }
         Happened::Merged { from, way, live } => json!({
-            "kind": "merged", "from": named(report, from), "way": why::way(way), "live": live,
+            "kind": "merged",
+            "from": named(report, from),
+            "way": why::way(way),
+            "live": live,
         }),
         Happened::LeftBehind { node, cause, dot } => json!({
-            "kind": "left_behind", "node": named(report, node), "cause": cause.to_string(),
+            "kind": "left_behind",
+            "node": named(report, node),
+            "cause": cause.to_string(),
             "dot": dot.to_string(),
         }),
         Happened::Refused { from, way, cause } => json!({
-            "kind": "refused", "from": named(report, from), "way": why::way(way),
+            "kind": "refused",
+            "from": named(report, from),
+            "way": why::way(way),
             "cause": cause.to_string(),
         }),
         Happened::HintDelivered { to } => {
             json!({ "kind": "hint_delivered", "to": named(report, to) })
         }
         Happened::HintUndelivered { to, cause } => json!({
-            "kind": "hint_undelivered", "to": named(report, to), "cause": cause.to_string(),
+            "kind": "hint_undelivered",
+            "to": named(report, to),
+            "cause": cause.to_string(),
         }),
         Happened::HintDropped => json!({ "kind": "hint_dropped" }),
         Happened::FoundDamaged => json!({ "kind": "found_damaged" }),

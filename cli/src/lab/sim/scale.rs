@@ -50,7 +50,10 @@ pub(super) fn run(arguments: &ScaleArguments, output: Output) -> Outcome<ExitCod
     }
     if output.is_json() {
         output.json(&serde_json::json!({
-            "seed": seed, "loss_percent": loss_percent, "seconds": rest_s, "clusters": reports,
+            "seed": seed,
+            "loss_percent": loss_percent,
+            "seconds": rest_s,
+            "clusters": reports,
         }))?;
         return Ok(ExitCode::Success);
     }
