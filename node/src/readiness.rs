@@ -94,6 +94,8 @@ pub struct NodeCondition {
     pub has_fragments: bool,
     /// The result of [`Bulk::is_ready`](crate::bulk::Bulk::is_ready).
     pub has_passed_startup: bool,
+    /// The result of [`Engine::awaits_vote`](crate::engine::Engine::awaits_vote).
+    pub awaits_vote: bool,
 }
 
 /// Why a node is not ready.
@@ -117,6 +119,8 @@ pub enum Unready {
     CheckingFragments,
     /// Its lost disk may have left writes with a single copy.
     AwaitingFullSync,
+    /// Its votes do not count yet, so the catalog and `consensus` buckets may not survive the next node's outage.
+    AwaitingVote,
 }
 
 impl NodeCondition {
@@ -144,6 +148,8 @@ impl NodeCondition {
             Err(Unready::CheckingFragments)
         } else if !self.has_passed_startup {
             Err(Unready::AwaitingFullSync)
+        } else if self.awaits_vote && !Planted::ReadyWithoutVote.is_armed(planted) {
+            Err(Unready::AwaitingVote)
         } else {
             Ok(())
         }

@@ -202,6 +202,7 @@ impl Health {
         let member = |node: &NodeId| cluster.as_ref().and_then(|cluster| cluster.member(*node));
         let is_gone = |node: &NodeId| lost.contains(node) || member(node).is_some_and(is_gone);
         let is_unlisted = |node: &NodeId| member(node).is_some_and(|member| member.is_unlisted);
+        let has_chosen_epoch = cluster.as_ref().is_some_and(|cluster| cluster.epoch > 0);
         add_unasked(&mut answers, topology, lost);
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
@@ -246,7 +247,9 @@ impl Health {
             let is_relevant = has_data || answers.values().all(Result::is_ok);
             let has_new_disk = is_relevant && large.is_some_and(|it| it.has_new_disk);
             troubles.extend(has_new_disk.then_some(Trouble::NewDisk));
-            troubles.extend(is_unlisted(node).then_some(Trouble::UnlistedVoter));
+            if is_unlisted(node) {
+                troubles.push(Trouble::UnlistedVoter { will_be_listed: has_chosen_epoch });
+            }
             let catalog = answers[node].as_ref().ok().and_then(|status| status.catalog.as_ref());
             if let Some(catalog) = catalog.filter(|catalog| !catalog.conflicts.is_empty()) {
                 troubles.push(Trouble::OtherCatalog { than: names(catalog.conflicts.clone()) });
@@ -287,6 +290,7 @@ impl Health {
                 Trouble::CatchingUp { .. }
                     | Trouble::CheckingValues { .. }
                     | Trouble::MayLackFragments
+                    | Trouble::UnlistedVoter { .. }
             )
         };
         let troubles = self.nodes.iter().flat_map(|node| &node.troubles);
@@ -436,7 +440,7 @@ fn open_pairs(answers: &Answers) -> Vec<OpenPair> {
     open
 }
 
-/// A problem that `kv status` reports for a node. All except clock skew and unlisted stores degrade the cluster. Node names are sorted.
+/// A problem that `kv status` reports for a node. [`Trouble::degrades`] says whether it affects the verdict. Node names are sorted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Trouble {
     /// It answers neither this client nor any node.
@@ -456,7 +460,10 @@ pub(crate) enum Trouble {
     /// It lost records and is being rebuilt from the other replicas.
     Refilling,
     /// The epoch does not list its store, so it does not count towards the majority that a change needs.
-    UnlistedVoter,
+    UnlistedVoter {
+        /// The node proposes an epoch that lists it. Before the cluster's first change it does not, and waiting would not help.
+        will_be_listed: bool,
+    },
     /// It may lack what was written while it was down or its disk was full.
     CatchingUp {
         /// The peers with which anti-entropy is pending.
@@ -597,7 +604,9 @@ impl Trouble {
     pub(crate) fn degrades(&self) -> bool {
         !matches!(
             self,
-            Trouble::ClockAhead { .. } | Trouble::ClockBehind { .. } | Trouble::UnlistedVoter
+            Trouble::ClockAhead { .. }
+                | Trouble::ClockBehind { .. }
+                | Trouble::UnlistedVoter { will_be_listed: false }
         )
     }
 
@@ -612,7 +621,7 @@ impl Trouble {
             Trouble::Stalled => "stalled",
             Trouble::CatalogLost => "catalog_lost",
             Trouble::Refilling => "refilling",
-            Trouble::UnlistedVoter => "unlisted_voter",
+            Trouble::UnlistedVoter { .. } => "unlisted_voter",
             Trouble::CatchingUp { .. } => "catching_up",
             Trouble::NotHandedOver { .. } => "not_handed_over",
             Trouble::MayLackFragments => "may_lack_fragments",
@@ -646,7 +655,7 @@ impl Trouble {
             Trouble::Stalled => "cannot save the catalog",
             Trouble::CatalogLost => "catalog lost",
             Trouble::Refilling => "rebuilding",
-            Trouble::UnlistedVoter => "no vote on changes",
+            Trouble::UnlistedVoter { .. } => "no vote on changes",
             Trouble::CatchingUp { .. } => "catching up",
             Trouble::NotHandedOver { .. } => "waiting for hints",
             Trouble::MayLackFragments => "may lack fragments",
@@ -692,7 +701,9 @@ impl Trouble {
             }
             Trouble::CatalogLost => "has lost the catalog of its records".to_owned(),
             Trouble::Refilling => "rebuilding".to_owned(),
-            Trouble::UnlistedVoter => "no vote on changes: its store is not listed yet".to_owned(),
+            Trouble::UnlistedVoter { .. } => {
+                "no vote on changes: its store is not listed yet".to_owned()
+            }
             Trouble::CatchingUp { with } => {
                 format!("catching up: anti-entropy pending with {}", with.join(", "))
             }
@@ -970,12 +981,18 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_voter_with_an_unlisted_store_is_named_and_takes_no_quorum_away() {
-        let mut survey = survey(3, 0);
-        member(&mut survey, 2).is_unlisted = true;
-        let health = Health::evaluate(&topology(), Some(survey.cluster), &[], whole());
-        assert_eq!(health.nodes[1].troubles, [Trouble::UnlistedVoter]);
-        assert_eq!(health.code(), ExitCode::Success);
+    fn a_voter_with_an_unlisted_store_degrades_a_cluster_that_will_list_it() {
+        for (epoch, code) in [(0, ExitCode::Success), (1, ExitCode::Degraded)] {
+            let mut survey = survey(3, 0);
+            survey.cluster.epoch = epoch;
+            member(&mut survey, 2).is_unlisted = true;
+            let health = Health::evaluate(&topology(), Some(survey.cluster), &[], whole());
+            assert_eq!(
+                health.nodes[1].troubles,
+                [Trouble::UnlistedVoter { will_be_listed: epoch > 0 }]
+            );
+            assert_eq!(health.code(), code);
+        }
     }
 
     #[test]

@@ -355,6 +355,16 @@ impl Engine {
         &self.view
     }
 
+    /// Whether this node is a voter that counts towards no majority until the next epoch names its store.
+    ///
+    /// Before the cluster's first epoch this is false, because no such epoch is proposed.
+    pub fn awaits_vote(&self) -> bool {
+        let epoch = &self.view.epoch;
+        epoch.number > 0
+            && !epoch.names_store(self.me, self.epochs.kept.store)
+            && epoch.voters().contains(&self.me)
+    }
+
     /// This node's migration progress in the current phase.
     pub fn duty(&self) -> Duty {
         let (epochs, epoch) = (&self.epochs, &self.view.epoch);

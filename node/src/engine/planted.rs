@@ -454,6 +454,8 @@ planted_bugs! {
     FailedRepairsCount = "374-failed-repairs-count",
     /// Bug 388: a node that has lost its epoch file accepts the tokens of whichever catalog a peer supplies.
     OlderCatalogTrusted = "388-older-catalog-trusted",
+    /// Bug 390: a node with a new disk is ready before its votes count.
+    ReadyWithoutVote = "390-ready-without-vote",
 }
 
 impl Planted {

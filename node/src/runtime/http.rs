@@ -223,6 +223,7 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         quorums: snapshot.quorums,
         has_fragments: snapshot.large().has_fragments,
         has_passed_startup: snapshot.large().is_ready,
+        awaits_vote: snapshot.awaits_vote,
     };
     let Quorums { reached, partitions } = snapshot.quorums;
     let Err(unready) = condition.decide(handicap::planted()) else {
@@ -259,6 +260,9 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         Unready::AwaitingFullSync => {
             "new disk: it waits until all nodes have delivered their hints and run anti-entropy"
                 .to_owned()
+        }
+        Unready::AwaitingVote => {
+            "new disk: it has no vote until a majority has listed its store".to_owned()
         }
         Unready::CheckingFragments => {
             "checking fragments: its large values are not known to have their full redundancy"

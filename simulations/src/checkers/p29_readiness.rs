@@ -1,7 +1,7 @@
 //! P29: a node that reports itself ready after the loss of its disk lacks nothing.
 //!
 //! Its records are rebuilt, every write on the lost disk has two copies again, and every large value that had fragments there has its
-//! guaranteed redundancy without them.
+//! guaranteed redundancy without them. Its votes count again.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,11 @@ pub type CheckRequests = BTreeMap<u64, u64>;
 /// Checks that a ready node is not rebuilding its records.
 pub fn check_records(is_rebuilding: bool) -> Result<(), Violation> {
     Property::P29.check(!is_rebuilding, || "the node is ready while it lacks records".to_owned())
+}
+
+/// Checks a voter whose store the epoch does not list. If it were ready, an operator could stop a node that the majority needs.
+pub fn check_unlisted_voter(is_ready: bool) -> Result<(), Violation> {
+    Property::P29.check(!is_ready, || "the node is ready, but its votes do not count".to_owned())
 }
 
 /// Checks that a ready node can serve at least half of the partitions.

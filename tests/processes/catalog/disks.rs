@@ -62,6 +62,22 @@ fn a_node_that_cannot_save_the_catalog_uses_no_old_settings_and_blocks_no_change
     site.is_healthy();
 }
 
+#[test]
+fn once_a_new_disk_is_ready_the_catalog_survives_the_outage_of_another_node() {
+    let mut site = Site::start(3);
+    run(&site, "bucket create jobs --rule consensus").expect(0);
+    site.is_healthy();
+    site.stop("n1");
+    for folder in ["log", "index"] {
+        fs::remove_dir_all(site.directory("n1").join(folder)).expect("removed");
+    }
+    site.start_node("n1");
+    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
+    site.kill("n2");
+    site.patiently(&["bucket", "ls"]);
+    site.patiently(&["put", "lock", "ann", "--bucket", "jobs"]);
+}
+
 /// Starts three nodes with logs at this path, which is relative to a node's directory, and stores a value. Then gives all nodes new
 /// directories with their old logs.
 fn lose_directories(log: &str) -> Site {

@@ -101,6 +101,8 @@ pub(crate) struct Snapshot {
     pub(crate) is_stalled_behind: bool,
     /// The node has records of buckets that it no longer knows.
     pub(crate) has_lost_catalog: bool,
+    /// The node's votes count only once an epoch names its store.
+    pub(crate) awaits_vote: bool,
     /// A graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
 }
@@ -189,6 +191,7 @@ impl Snapshot {
             is_serving: true,
             is_stalled_behind: false,
             has_lost_catalog: false,
+            awaits_vote: false,
             is_stopping: false,
         }
     }

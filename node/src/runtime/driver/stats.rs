@@ -83,6 +83,7 @@ impl Driver {
             is_serving: *self.parts.serves.borrow(),
             is_stalled_behind: engine.is_stalled_behind(now),
             has_lost_catalog: engine.has_lost_catalog(),
+            awaits_vote: engine.awaits_vote(),
             is_stopping: self.stopping.is_some(),
         }
     }

@@ -198,6 +198,7 @@ impl World {
                 self.has_safe_values(*number)
                     && self.nodes[usize::from(*number)].is_awake()
                     && !self.is_rebuilding(*number)
+                    && !self.is_unlisted_voter(*number)
                     && self.epoch_of(*number).number == self.view.epoch.number
                     && self.peers_of(*number).len() + 1 >= present.len()
             })

@@ -189,6 +189,7 @@ impl World {
             self.feed_bulk(observer, BulkInput::PeerDown(node));
             self.step_metadata(observer, |facts| facts.peer_down(node));
             self.check_ready_quorum(observer);
+            self.check_ready_vote(observer);
         }
         if up && (!was_up || broke) {
             self.feed(observer, Input::PeerUp { node });

@@ -35,6 +35,7 @@ impl World {
             quorums: Quorums::count(&view, state),
             has_fragments: bulk.is_none_or(|bulk| bulk.machine.has_its_fragments()),
             has_passed_startup: bulk.is_none_or(|bulk| bulk.machine.is_ready()),
+            awaits_vote: process.engine.awaits_vote(),
         };
         condition.decide(self.plan.planted.as_deref().and_then(Planted::named)).is_ok()
     }
@@ -69,6 +70,7 @@ impl World {
             self.report(p29_readiness::check_records(is_rebuilding), Some(number), None);
             self.check_restored(number);
             self.check_wiped_writes(number);
+            self.check_ready_vote(number);
         }
     }
 
@@ -79,6 +81,22 @@ impl World {
         let Some(lost_ns) = bulk.records_lost_ns.take() else { return };
         if bulk.view.layout().member(me).is_some() && bulk.view.members.len() > 1 {
             let checked = p29_readiness::check_sync_since(lost_ns, &bulk.sync_requests);
+            self.report(checked, Some(number), None);
+        }
+    }
+
+    /// Whether a node is a voter whose chosen epoch lists another store than the one on its disk, or none.
+    pub(crate) fn is_unlisted_voter(&self, number: u16) -> bool {
+        let epoch = self.epoch_of(number);
+        let node = &self.nodes[usize::from(number)];
+        let is_listed = epoch.stores.get(&node.id) == node.store.as_ref();
+        epoch.number > 0 && !is_listed && epoch.voters().contains(&node.id)
+    }
+
+    /// Checks that a ready voter counts towards a majority.
+    pub(crate) fn check_ready_vote(&mut self, number: u16) {
+        if self.is_unlisted_voter(number) {
+            let checked = p29_readiness::check_unlisted_voter(self.is_ready(number));
             self.report(checked, Some(number), None);
         }
     }
