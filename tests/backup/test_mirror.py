@@ -296,9 +296,13 @@ def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_ac
     east.kv("bucket", "create", "again")
     said = east.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
     assert all(it in said for it in ("home of bucket hits", "page of bucket default", "bucket tagged", "bucket again"))
+    assert "key of bucket tagged" in said, "the keys are compared although a setting differs"
     assert west.export() == before
     assert west.s3().get_bucket_tagging(Bucket="tagged")["TagSet"]
     assert b"Do not prune backup 1" in east.run(KV, "backup", "create", "repo", "-b", "hits").stderr
+    east.kv("backup", "create", "repo", "-b", "hits", "--full")
+    assert east.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
+    assert east.doc("backup", "prune", "repo", "--keep-full", 1, "--accept-loss")["kept"] == [3]
 
     east.kv("mirror", *to, "--once", "--overwrite")
     east.kv("put", "page", "newer")
@@ -322,6 +326,8 @@ def test_a_bucket_that_was_deleted_before_a_loss_can_be_created_again(cluster):
     # To the mirror, these two may have been lost with the disk.
     for name in "after", "unchosen":
         east.kv("bucket", "delete", name, "--force", "--yes")
+    error = json.loads(east.run(KV, "mirror", *to, "--once", "--json", exits=7).stderr.splitlines()[-1])["error"]
+    assert error["lost"] == ["bucket after", "bucket unchosen"]
     east.kv("put", "anchor", "new")
     east.kv("mirror", *to, "--once", "--overwrite")
 
@@ -371,6 +377,44 @@ def test_a_lost_file_of_the_log_counts_as_a_lost_disk(cluster):
     east.kv("put", "page", "new")
     east.kv("mirror", *to, "--once", exits=7)
     assert west.values() == {"page": ["old"]}
+
+
+def test_a_single_run_waits_for_the_hints_of_nodes_that_are_up(cluster):
+    east, west = cluster(4), cluster(1)
+    to = west.as_target()
+    east.kv("tasks", "pause", "hints")
+    os.kill(east.nodes["n1"]["pid"], signal.SIGKILL)
+    until(lambda: len(east.doc("status", exits=None)["nodes"][0]["believed_down_by"]) == 3)
+    east.load("default", range(40))
+    east.kv("mirror", *to, "--once")
+
+    east.start_node("n1")
+    until(lambda: not east.doc("status", exits=None)["nodes"][0]["believed_down_by"])
+    assert b"holds writes as hints" in east.run(KV, "mirror", *to[:-1], "2s", "--once", exits=6).stderr
+    east.kv("tasks", "resume", "hints")
+    east.kv("mirror", *to, "--once")
+
+
+def test_the_advice_after_a_loss_brings_back_all_versions(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    for draft in "first", "second":
+        east.kv("put", "contract", draft, "-b", "docs")
+    east.kv("mirror", *to, "--once")
+    history = west.history("contract", "docs")
+
+    east.replace_disks(["n1"])
+    east.eventually("status")
+    east.kv("put", "offer", "new", "-b", "docs")
+    assert (
+        b"kv restore --bucket B --prefix P --existing replace" in east.run(KV, "mirror", *to, "--once", exits=7).stderr
+    )
+    west.kv("backup", "create", "repo")
+    east.kv("restore", west.dir / "repo", "--bucket", "docs", "--prefix", "contract", "--existing", "replace")
+    east.kv("mirror", *to, "--once", "--overwrite")
+    assert east.history("contract", "docs") == west.history("contract", "docs") == history
+    assert west.values("-b", "docs")["offer"] == ["new"]
 
 
 def test_a_running_mirror_copies_what_the_target_has_lost_with_its_disk(cluster):

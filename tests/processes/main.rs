@@ -40,6 +40,7 @@ mod machines;
 mod memory;
 mod merging;
 mod metrics;
+mod mirror;
 mod outages;
 mod overload;
 #[cfg(target_os = "linux")]

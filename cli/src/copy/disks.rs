@@ -2,6 +2,8 @@
 //!
 //! Once tombstones are collected, a lost key looks like a deleted one. But a write is on W disks, so it can be lost only if that many are
 //! gone. Each node reports a random id of its disk.
+//!
+//! A disk that held records only between the two points has no known id. It counts as gone, unless the caller has watched it arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,21 +12,41 @@ use kvorum_client::Client;
 use kvorum_protocol::BucketSettings;
 use kvorum_protocol::message::StatusDone;
 use kvorum_ring::{Layout, NodeId};
+use serde::{Deserialize, Serialize};
 
 /// The id of each node's disk, by the node's id.
-pub(super) type DiskIds = BTreeMap<String, u64>;
+type DiskIds = BTreeMap<String, u64>;
+
+/// What a backup or a mirror remembers of a cluster, to detect a loss later.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct OwnerDisks {
+    layout_version: Option<u64>,
+    #[serde(flatten)]
+    ids: DiskIds,
+}
+
+impl OwnerDisks {
+    pub(super) fn is_empty(&self) -> bool {
+        self.ids.is_empty()
+    }
+}
 
 /// The id of a disk whose node has not answered.
 const UNSEEN: u64 = 0;
 
-/// A node has left in order if it has answered this recently, and has not been down since.
-const LEFT_WITHIN: Duration = Duration::from_secs(30);
+/// Readings that are at most this far apart count as one uninterrupted observation.
+const LONGEST_GAP: Duration = Duration::from_secs(30);
 
 /// The members' disks at one time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disks {
     /// The disks of the nodes that own partitions. Nodes of older releases report no id.
-    pub(super) ids: DiskIds,
+    ids: DiskIds,
+    layout_version: u64,
+    /// The layout changes after this version have been observed.
+    observed_since_version: u64,
+    /// The nodes that became owners in those changes.
+    arrivals: BTreeMap<String, Arrival>,
     /// The disks of the other members, and of the nodes that have left in order.
     others: DiskIds,
     /// The members that have not answered, although another node reaches them.
@@ -35,6 +57,13 @@ pub(super) struct Disks {
     machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
     pub(super) is_settled: bool,
+}
+
+/// How a node became an owner.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    layout_version: u64,
+    disk: u64,
 }
 
 /// The fewest copies that an acknowledged write to a bucket has.
@@ -73,8 +102,14 @@ fn machines(layout: &Layout) -> BTreeMap<String, String> {
 
 impl Disks {
     pub(super) fn of(client: &Client, statuses: &[(NodeId, Option<StatusDone>)]) -> Disks {
-        let machines = machines(&client.topology().layout);
-        let mut disks = Disks { machines, is_settled: true, ..Disks::default() };
+        let layout = &client.topology().layout;
+        let mut disks = Disks {
+            machines: machines(layout),
+            layout_version: layout.name().version,
+            observed_since_version: layout.name().version,
+            is_settled: true,
+            ..Disks::default()
+        };
         let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
         for (node, status) in statuses {
             match status {
@@ -122,7 +157,43 @@ impl Disks {
         self.ids.get(node).or(self.others.get(node)).copied()
     }
 
-    pub(super) fn loss_since(&self, earlier: &DiskIds, copies: Copies) -> Loss {
+    pub(super) fn of_owners(&self) -> OwnerDisks {
+        OwnerDisks { layout_version: Some(self.layout_version), ids: self.ids.clone() }
+    }
+
+    pub(super) fn loss_since(&self, earlier: &OwnerDisks, copies: Copies) -> Loss {
+        if earlier.is_empty() {
+            return Loss::Impossible;
+        }
+        let earlier_version = earlier.layout_version.unwrap_or(self.layout_version);
+        let mut known = earlier.ids.clone();
+        for (node, arrival) in &self.arrivals {
+            if arrival.layout_version > earlier_version {
+                known.entry(node.clone()).or_insert(arrival.disk);
+            }
+        }
+        let unobserved_changes = self.observed_since_version.saturating_sub(earlier_version);
+        let may_hide_loss = match unobserved_changes {
+            0 => false,
+            1 => self.hold_all(&self.owners_with_other_disks(&known), copies),
+            // Nodes may have joined, failed and been removed again.
+            _ => true,
+        };
+        if may_hide_loss { Loss::Possible } else { self.loss_among(&known, copies) }
+    }
+
+    /// The owners that are new or have a new disk. The nodes that they replaced do not add to them, because no quorum had both.
+    fn owners_with_other_disks(&self, known: &DiskIds) -> Vec<&String> {
+        let mut owners = Vec::new();
+        for (node, id) in &self.ids {
+            if known.get(node).is_none_or(|known_id| *id != UNSEEN && id != known_id) {
+                owners.push(node);
+            }
+        }
+        owners
+    }
+
+    fn loss_among(&self, earlier: &DiskIds, copies: Copies) -> Loss {
         let mut unseen = Vec::new();
         let mut silent = Vec::new();
         let mut down = Vec::new();
@@ -176,17 +247,44 @@ impl Copies {
     }
 }
 
-/// Tells the nodes that leave in order from those that are declared lost, which the cluster does not record. A lost node is down first.
+/// Follows the nodes that join and leave, so that an orderly layout change does not look like a loss.
 #[derive(Default)]
-pub(super) struct Departures {
+pub(super) struct LayoutHistory {
+    /// The last reading that a node answered, with its time.
+    previous: Option<(Instant, Disks)>,
     /// Each member's last answer, with the id of its disk.
     answers: BTreeMap<String, (Instant, u64)>,
     left: DiskIds,
 }
 
-impl Departures {
-    /// Takes each reading, and adds the disks of the nodes that have left. They have handed their records over.
+impl LayoutHistory {
+    /// Takes each reading, and adds what the earlier ones have shown.
     pub(super) fn complete(&mut self, disks: &mut Disks) {
+        self.add_arrivals(disks);
+        self.add_departures(disks);
+    }
+
+    fn add_arrivals(&mut self, disks: &mut Disks) {
+        if let Some((at, previous)) = &self.previous
+            && (at.elapsed() < LONGEST_GAP || previous.layout_version == disks.layout_version)
+        {
+            disks.observed_since_version = previous.observed_since_version;
+            disks.arrivals = previous.arrivals.clone();
+            for (node, id) in &disks.ids {
+                if !previous.ids.contains_key(node) {
+                    let arrival = Arrival { layout_version: disks.layout_version, disk: *id };
+                    disks.arrivals.insert(node.clone(), arrival);
+                }
+            }
+        }
+        if disks.ids.values().any(|id| *id != UNSEEN) {
+            self.previous = Some((Instant::now(), disks.clone()));
+        }
+    }
+
+    /// Adds the disks of the nodes that have left in order, and so have handed their records over. The cluster does not record whether a
+    /// node has left or was declared lost, but a lost node is down first.
+    fn add_departures(&mut self, disks: &mut Disks) {
         for (node, id) in disks.ids.iter().chain(&disks.others).filter(|(_, id)| **id != UNSEEN) {
             self.answers.insert(node.clone(), (Instant::now(), *id));
         }
@@ -196,7 +294,7 @@ impl Departures {
             }
             if disks.silent.contains(&node) || disks.disk_of(&node).is_some() {
                 self.answers.insert(node, (at, id));
-            } else if at.elapsed() < LEFT_WITHIN {
+            } else if at.elapsed() < LONGEST_GAP {
                 self.left.insert(node, id);
             }
         }
@@ -206,7 +304,7 @@ impl Departures {
 
 #[cfg(test)]
 mod tests {
-    use super::{Copies, Departures, DiskIds, Disks, Loss, UNSEEN};
+    use super::{Copies, DiskIds, Disks, LayoutHistory, Loss, OwnerDisks, UNSEEN};
 
     const TWO: Copies = Copies { count: 2, are_apart: true };
 
@@ -219,8 +317,20 @@ mod tests {
         Disks { ids: ids(answers), silent: names(silent), down: names(down), ..Disks::default() }
     }
 
+    fn owners(list: &[(&str, u64)]) -> OwnerDisks {
+        disks(list, &[], &[]).of_owners()
+    }
+
+    fn in_layout(version: u64, answers: &[(&str, u64)]) -> Disks {
+        Disks {
+            layout_version: version,
+            observed_since_version: version,
+            ..disks(answers, &[], &[])
+        }
+    }
+
     fn loss(disks: &Disks) -> Loss {
-        disks.loss_since(&ids(&[("a", 1), ("b", 2), ("c", 3)]), TWO)
+        disks.loss_since(&owners(&[("a", 1), ("b", 2), ("c", 3)]), TWO)
     }
 
     #[test]
@@ -247,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_was_not_seen_counts_only_beside_a_replaced_one() {
-        let earlier = ids(&[("a", 1), ("b", UNSEEN), ("c", UNSEEN)]);
+        let earlier = owners(&[("a", 1), ("b", UNSEEN), ("c", UNSEEN)]);
         let since = |a| disks(&[("a", a), ("b", 2), ("c", 3)], &[], &[]).loss_since(&earlier, TWO);
         assert_eq!((since(1), since(9)), (Loss::Impossible, Loss::Possible));
     }
@@ -257,17 +367,50 @@ mod tests {
         let mut now = disks(&[("a", 1), ("b", 8), ("c", 9)], &[], &[]);
         now.machines = ["b", "c"].map(|node| (node.to_owned(), "m".to_owned())).into();
         assert_eq!(loss(&now), Loss::Impossible);
-        let earlier = ids(&[("b", 2), ("c", 3)]);
+        let earlier = owners(&[("b", 2), ("c", 3)]);
         assert_eq!(now.loss_since(&earlier, Copies { are_apart: false, ..TWO }), Loss::Possible);
+    }
+
+    #[test]
+    fn nodes_that_joined_unobserved_may_have_lost_their_first_disks() {
+        let all = [("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)];
+        assert_eq!(loss(&in_layout(1, &all[..4])), Loss::Impossible, "d has joined");
+        assert_eq!(loss(&in_layout(1, &all[1..4])), Loss::Impossible, "d has replaced a");
+        assert_eq!(loss(&in_layout(1, &all)), Loss::Possible);
+        assert_eq!(loss(&in_layout(1, &[("a", 9), ("b", 2), ("c", 3), ("d", 4)])), Loss::Possible);
+        assert_eq!(loss(&in_layout(2, &all[..3])), Loss::Possible, "layout 1 had unknown owners");
+    }
+
+    #[test]
+    fn observed_joins_are_no_loss_until_their_disks_are_gone() {
+        let mut all = [("a", 1), ("b", 2), ("c", 3), ("d", 4), ("e", 5)];
+        let mut history = LayoutHistory::default();
+        let mut observe = |mut reading: Disks| {
+            history.complete(&mut reading);
+            loss(&reading)
+        };
+        for (version, count) in [(0, 3), (1, 4), (2, 5)] {
+            assert_eq!(observe(in_layout(version, &all[..count])), Loss::Impossible);
+        }
+        all[3..].copy_from_slice(&[("d", 8), ("e", 9)]);
+        assert_eq!(observe(in_layout(2, &all)), Loss::Possible);
+    }
+
+    #[test]
+    fn saved_disks_are_read_with_and_without_a_layout_version() {
+        let saved = owners(&[("a", u64::MAX)]);
+        let read = |text: &str| serde_json::from_str::<OwnerDisks>(text).unwrap();
+        assert_eq!(read(&serde_json::to_string(&saved).unwrap()), saved);
+        assert_eq!(read(r#"{"a":1}"#), OwnerDisks { layout_version: None, ids: ids(&[("a", 1)]) });
     }
 
     #[test]
     fn nodes_that_leave_are_no_loss_unless_they_were_down() {
         let after = |between: Disks| {
-            let mut departures = Departures::default();
+            let mut history = LayoutHistory::default();
             let all = disks(&[("a", 1), ("b", 2), ("c", 3)], &[], &[]);
             let mut readings = [all, between, disks(&[("a", 1)], &[], &[])];
-            readings.iter_mut().for_each(|reading| departures.complete(reading));
+            readings.iter_mut().for_each(|reading| history.complete(reading));
             loss(&readings[2])
         };
         assert_eq!(after(disks(&[("a", 1)], &["b", "c"], &[])), Loss::Impossible);

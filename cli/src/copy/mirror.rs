@@ -38,7 +38,7 @@ mod state;
 mod status;
 
 use catalog::Task;
-use nodes::Nodes;
+use nodes::{Hints, Nodes};
 use state::State;
 use status::Status;
 
@@ -102,6 +102,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
         stop,
         tasks: Default::default(),
     };
+    let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
     mirror.copy_buckets_within(patience).await?;
     mirror.warn_of_extra_buckets(output).await;
     let mut signals = Signals::watch()?;
@@ -124,6 +125,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
         output.report(&status.counts())?;
     }
     status.check_complete()?;
+    handoff?;
     Ok(ExitCode::Success)
 }
 
@@ -143,7 +145,9 @@ async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Cli
         return Err(Failure::usage("the mirror needs an access token for the target, so that revoking it can stop the mirror at a fail-over")
             .advise("Create one there with kv auth create mirror --bucket '*:read,write,admin', and give it as --to-token-file."));
     }
-    Ok((connect_with(&options.connection, output, adjust).await?, target))
+    // The mirror neither polls a new node nor knows its disk until the topology lists it.
+    let adjust_source = |config| adjust(config).topology_age(BUCKETS_EVERY);
+    Ok((connect_with(&options.connection, output, adjust_source).await?, target))
 }
 
 struct Mirror<'a> {
@@ -182,6 +186,22 @@ impl Mirror<'_> {
             .advise("Start it again before you move applications to the target."))
     }
 
+    /// Waits until a scan can find the writes that the source stores as hints. After a failure, the other writes are still worth copying.
+    async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
+        let began = Instant::now();
+        while let Some(node) = self.nodes.hint_holder(Hints::Deliverable).await {
+            if began.elapsed() >= patience {
+                let message = format!(
+                    "The copy may be incomplete: node {node} of the source holds writes as hints."
+                );
+                return Err(Failure::new(ExitCode::Unknown, message)
+                    .advise("Run kv hints drain against the source, and then the mirror again."));
+            }
+            sleep(CHECK_EVERY).await;
+        }
+        Ok(())
+    }
+
     /// Ends only with `--once`.
     async fn watch_progress(&self, step: &Step) -> Outcome<()> {
         while !(self.options.once && self.status.has_caught_up()) {
@@ -207,8 +227,12 @@ impl Mirror<'_> {
     /// A write that is stored as a hint can be read only after its delivery. So this first waits while there is a `hint_holder`, and moves
     /// `asked` forward.
     async fn drain(&self, asked: &mut Instant, hint_holder: &mut Option<String>) -> Outcome<()> {
+        // A node that has just joined may be the only owner of a write.
+        while self.source.refresh_topology().await.is_err() {
+            sleep(CHECK_EVERY).await;
+        }
         loop {
-            *hint_holder = self.nodes.hint_holder().await;
+            *hint_holder = self.nodes.hint_holder(Hints::All).await;
             *asked = Instant::now();
             if hint_holder.is_none() {
                 break;
@@ -240,7 +264,8 @@ impl Mirror<'_> {
         for Bucket { name, .. } in found {
             if !self.tasks.borrow().contains_key(&name) {
                 output.warn(&format!(
-                    "the source has no bucket {name}, so the target's stays as it is. Delete it there, or a mirror in the other direction copies it back."
+                    "the source has no bucket {name}, so the target's stays as it is. If the source has lost it, that may be the last copy. \
+                     If it was deleted on purpose, delete it in the target too, or a mirror in the other direction copies it back."
                 ));
             }
         }

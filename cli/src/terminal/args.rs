@@ -184,7 +184,8 @@ pub(crate) struct WriteArguments {
 pub(crate) struct ConnectionArguments {
     /// A node to connect to; may be given several times [default: KVORUM_ENDPOINTS, then the config file, then the ports of kv dev]
     ///
-    /// The form is [quic://|tls://|plain://][ID@]HOST:PORT. With an id, only that node is accepted. Without one, any node certified by the
+    /// The form is [quic://|tls://|plain://][ID@]HOST:PORT; quic:// and tls:// need the id.
+    /// With an id, only that node is accepted. Without one, any node certified by the
     /// config file's authority is accepted. The other nodes are discovered automatically.
     #[arg(long = "endpoint", value_name = "ENDPOINT", value_delimiter = ',')]
     pub(crate) endpoints: Vec<Endpoint>,

@@ -29,7 +29,9 @@ def backup_command(is_full, reuses):
     return ["backup", "create", "repo", *["--full"] * is_full, *["--no-reuse"] * (not reuses)]
 
 
-def add_backup(world, backup):
+def add_backup(world, backup, reuses):
+    # A node that is down cannot show its new disk.
+    backup.follows_loss = reuses and len(world.replaced_disks) >= 2 and not world.source.down
     world.repository.backups.append(backup)
     world.replaced_disks.clear()
 
@@ -41,7 +43,7 @@ def kill_backup(world, is_full, reuses):
     process.wait()
     backup = world.repository.next_backup(world.buckets, is_full, reuses)
     if (world.source.dir / f"repo/manifests/{backup.number}").exists():
-        add_backup(world, backup)
+        add_backup(world, backup, reuses)
 
 
 def try_backup(world, is_full, reuses):
@@ -55,7 +57,7 @@ def try_backup(world, is_full, reuses):
     assert printed, "no backup was made"
     done = json.loads(printed)
     assert (done["backup"], done["keys"]) == (backup.number, len(backup.keys()))
-    add_backup(world, backup)
+    add_backup(world, backup, reuses)
     return True
 
 
@@ -64,7 +66,10 @@ def prune(world):
         return
     keep_full = world.dice.choice([1, 1, 2])
     verify = world.source.spawn(KV, "backup", "verify", "repo")
-    kept = world.source.doc("backup", "prune", "repo", "--keep-full", keep_full)["kept"]
+    command = ["backup", "prune", "repo", "--keep-full", keep_full]
+    before_losses = {it.number - 1 for it in world.repository.backups[1:] if it.follows_loss}
+    assert before_losses <= set(world.source.doc(*command)["kept"]), "the backup from before a loss was pruned"
+    kept = world.source.doc(*command, "--accept-loss")["kept"]
     world.note(keep_full, kept)
     assert verify.wait() == 0, "a verify beside the prune has failed"
     assert world.repository.must_stay(keep_full) <= set(kept), "a backup that must stay was pruned"

@@ -84,6 +84,8 @@ class Backup:
     buckets: dict
     left_out: set
     """The bucket, key and size of each value that it could not read."""
+    follows_loss: bool = False
+    """Since the previous backup, enough disks were replaced to lose a write."""
 
     def has(self, name, key, size):
         return any((name, key, size) == (bucket, at, it.size) for bucket, at, it in versions_of(self.buckets))

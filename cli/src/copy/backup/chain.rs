@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::copy::backup::repository::Repository;
-use crate::copy::disks::DiskIds;
+use crate::copy::disks::OwnerDisks;
 use crate::copy::scan::ABSENT;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -27,7 +27,10 @@ pub(super) struct Manifest {
     pub(super) members: BTreeSet<String>,
     /// Missing in the backups of earlier releases.
     #[serde(default)]
-    pub(super) disks: DiskIds,
+    pub(super) disks: OwnerDisks,
+    /// The cluster may have lost writes since the previous backup, which a prune therefore keeps.
+    #[serde(default)]
+    pub(super) follows_loss: bool,
     /// For an incremental backup: when the previous one began. Earlier releases do not write it.
     #[serde(default)]
     pub(super) base_began_ms: Option<u64>,

@@ -91,6 +91,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         None => repository.check_can_commit().await?,
     }
     let statuses = statuses(&client, options.connection.timeout).await;
+    let disks = Disks::of(&client, &statuses).of_owners();
     warn_of_nodes(&client, &statuses, output);
     if options.buckets.is_empty() && found.token.is_some() && !output.is_json() {
         name_buckets(&buckets, output);
@@ -110,7 +111,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             return Err(failure);
         }
     };
-    let Backup { chain, is_full, counts, progress, worst, .. } = backup;
+    let Backup { chain, is_full, follows_loss, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
@@ -121,7 +122,8 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         began_ms,
         ended_ms: client.time_ms(),
         members: members(&client),
-        disks: Disks::of(&client, &statuses).ids,
+        disks,
+        follows_loss,
         counts,
         buckets: saved,
     };
@@ -312,6 +314,8 @@ struct Backup {
     chain: Chain,
     number: u64,
     is_full: bool,
+    /// See [`Manifest::follows_loss`].
+    follows_loss: bool,
     /// This attempt's folder, so that overlapping runs do not overwrite each other's files.
     folder: String,
     files: u64,
@@ -343,6 +347,7 @@ impl Backup {
             chain,
             number,
             folder: format!("{number}/{:016x}", rand::random::<u64>()),
+            follows_loss: false,
             files: 0,
             counts: Counts::default(),
             surviving_keys: 0,
@@ -390,7 +395,11 @@ impl Backup {
     }
 
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
-    async fn check_missing_keys(&self, client: &Client, options: &CreateArguments) -> Outcome<()> {
+    async fn check_missing_keys(
+        &mut self,
+        client: &Client,
+        options: &CreateArguments,
+    ) -> Outcome<()> {
         let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
         if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
@@ -415,7 +424,7 @@ impl Backup {
             units::plural(before, "key")
         );
         if may_be_lost {
-            what += ", and enough disks were replaced since then to lose writes";
+            what += ", and enough disks or nodes have changed since then to lose writes";
         }
         if is_emptied || (may_be_lost && missing * 2 > before) {
             return Err(Failure::new(ExitCode::Refused, format!("no backup was made: {what}"))
@@ -428,9 +437,10 @@ impl Backup {
             self.output.warn(&format!("{what}. If they were not deleted, run kv restore --backup {number} --existing keep."));
         }
         if may_be_lost {
+            self.follows_loss = true;
             self.output.warn(&format!(
-                "enough disks were replaced since backup {number} to lose writes, so this backup may have older values than that one. \
-                 Do not prune backup {number} before you have checked the data."
+                "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
+                 Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
             ));
         }
         Ok(())

@@ -9,7 +9,7 @@ use kvorum_protocol::message::{KeyVersion, KeyVersions};
 use kvorum_protocol::{BucketName, Key};
 use serde_json::json;
 
-use crate::copy::backup::chain::Chain;
+use crate::copy::backup::chain::{Chain, Manifest};
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::check;
 use crate::copy::backup::repository::{Repository, backup_of};
@@ -35,6 +35,9 @@ pub(crate) struct PruneArguments {
     /// Remove old backups without reading all files of the newest one first
     #[arg(long)]
     no_verify: bool,
+    /// Also remove a backup after which the cluster may have lost writes with its disks
+    #[arg(long)]
+    accept_loss: bool,
 }
 
 pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()> {
@@ -45,13 +48,16 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     if !dry_run {
         repository.check_owner(newest)?;
     }
-    let last_copy = oldest_with_last_copy(repository, &pruned, output).await?;
+    let mut last_copies = Vec::from_iter(oldest_with_last_copy(repository, &pruned, output).await?);
+    if !options.accept_loss {
+        last_copies.extend(oldest_before_loss(repository, &pruned, output).await?);
+    }
     let mut files = repository.list_backups().await?;
     let mut needed = BTreeSet::new();
     let mut kept = Vec::new();
     let mut chains = 0;
     while let Some(&last) = pruned.last()
-        && (chains < keep_full || last_copy.is_some_and(|number| number <= last))
+        && (chains < keep_full || last_copies.iter().any(|number| *number <= last))
     {
         // Nothing is removed unless the backups that stay have all their files.
         let chain = Chain::read(repository, last).await?;
@@ -113,6 +119,28 @@ async fn remove(
         repository.remove_leftovers(number);
     }
     Ok(())
+}
+
+/// The oldest backup that must stay, because the cluster may have lost writes before the next one.
+async fn oldest_before_loss(
+    repository: &Repository,
+    numbers: &[u64],
+    output: Output,
+) -> Outcome<Option<u64>> {
+    for (number, next) in numbers.iter().zip(&numbers[1..]) {
+        let next = match Manifest::read(repository, *next).await {
+            // A prune is the way to remove damaged backups.
+            Err(failure) if failure.code() == ExitCode::Damaged => continue,
+            manifest => manifest?,
+        };
+        if next.follows_loss {
+            output.warn(&format!(
+                "backup {number} stays: the cluster may have lost writes after it. Check the data, and then prune with --accept-loss."
+            ));
+            return Ok(Some(*number));
+        }
+    }
+    Ok(None)
 }
 
 /// The oldest backup that must stay, because it has a value of a key that the newest one could not read in full.

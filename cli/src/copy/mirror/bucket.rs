@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::explain;
-use crate::copy::disks::{Copies, DiskIds, Disks, Loss};
+use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks};
 use crate::copy::mirror::MirrorArguments;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
@@ -47,11 +47,13 @@ pub(super) struct BucketMirror {
     pub(super) changes: Arc<Changes>,
     pub(super) pairs: PathBuf,
     pub(super) overwrite: bool,
+    /// The source may have lost the bucket's settings. The keys that differ are named, but not copied under other settings.
+    pub(super) only_compares: bool,
     pub(super) guard: LossGuard,
     pub(super) nodes: Arc<Nodes>,
     pub(super) status: Arc<Status>,
     /// The target's disks that have all that was copied, and the fewest of them that a write is on.
-    target_disks: Mutex<DiskIds>,
+    target_disks: Mutex<OwnerDisks>,
     target_copies: Copies,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
@@ -115,6 +117,7 @@ impl BucketMirror {
             changes,
             pairs,
             overwrite: options.overwrite,
+            only_compares: false,
             guard,
             nodes,
             status,
@@ -192,7 +195,7 @@ impl BucketMirror {
             self.changes.queue().request_scan();
         }
         if target.is_settled || known.is_empty() {
-            known.clone_from(&target.ids);
+            *known = target.of_owners();
         }
         Ok(())
     }
@@ -298,7 +301,7 @@ impl BucketMirror {
         if is_equal && !is_damaged {
             return Ok(Step::Skip([ours.digest, theirs.digest]));
         }
-        if !is_equal && self.may_have_lost_writes(read_at).await? {
+        if !is_equal && (self.only_compares || self.may_have_lost_writes(read_at).await?) {
             return Ok(Step::Keep(Lost::Key(name())));
         }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };

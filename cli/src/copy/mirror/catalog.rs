@@ -17,6 +17,7 @@ use crate::copy::disks::{Copies, Disks};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::bucket::BucketMirror;
 use crate::copy::mirror::losses::LossGuard;
+use crate::copy::mirror::status::Stopped;
 use crate::copy::scan::KeyRange;
 use crate::copy::{GUARDED_DELETES, buckets, export};
 use crate::terminal::exit_code::ExitCode;
@@ -37,6 +38,13 @@ enum InTarget {
     Copy(Bucket),
     /// The copy of an earlier bucket of that name.
     Outdated(Bucket),
+}
+
+/// The target's bucket after [`Mirror::copy_bucket`]. It differs from the source's only after a possible loss.
+enum BucketCopy {
+    Equal(Bucket),
+    OtherSettings(Bucket),
+    Outdated,
 }
 
 fn pinned_name(bucket: &Bucket) -> BucketName {
@@ -71,10 +79,13 @@ impl Mirror<'_> {
         self.confirm_deletions(&wanted).await?;
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             match self.copy_bucket(source, pinned, found, &disks).await? {
-                Some(target) => self.start_bucket(source, pinned, target)?,
-                None => {
+                BucketCopy::Equal(target) => self.start_bucket(source, pinned, target, None)?,
+                BucketCopy::OtherSettings(target) => {
+                    self.start_bucket(source, pinned, target, Some(Stopped::OtherSettings))?;
+                }
+                BucketCopy::Outdated => {
                     self.tasks.borrow_mut().remove(&source.name);
-                    self.status.note_stopped(&source.name);
+                    self.status.note_stopped(&source.name, Stopped::Recreated);
                 }
             }
         }
@@ -86,7 +97,7 @@ impl Mirror<'_> {
     }
 
     /// Records which of the mirrored buckets the source has deleted, and cannot have lost. The replacement of disks after that must not
-    /// stop the mirror when the name is used again. `listed` are the source's buckets.
+    /// stop the mirror when the name is used again. The other missing buckets are reported. `listed` are the source's buckets.
     async fn confirm_deletions(&self, listed: &[Bucket]) -> Outcome<()> {
         let listed_at = Instant::now();
         let listed = BTreeSet::from_iter(listed.iter().map(|bucket| &bucket.name));
@@ -97,28 +108,33 @@ impl Mirror<'_> {
                 continue;
             }
             let disks = self.nodes.source_disks_quickly(listed_at).await;
-            if matches!(self.settings_guard(&name)?.may_have_lost_writes(&disks), Ok(false)) {
-                self.state.forget_catalog_disks(&name)?;
+            match self.settings_guard(&name)?.may_have_lost_writes(&disks) {
+                Ok(false) => self.state.forget_catalog_disks(&name)?,
+                Ok(true) if self.options.overwrite => self.state.accept_absence(&name)?,
+                Ok(true) if !self.state.is_absence_accepted(&name)? => {
+                    self.status.note_stopped(&name, Stopped::Missing);
+                }
+                // If a node has not answered, the next comparison decides.
+                Ok(true) | Err(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Makes the target's bucket like the source's, and returns it. Returns `None` instead if they differ, and the source may have lost
-    /// its settings. `disks` were read before the buckets.
+    /// Makes the target's bucket like the source's, unless the source may have lost its settings. `disks` were read before the buckets.
     async fn copy_bucket(
         &self,
         source: &Bucket,
         pinned: &BucketName,
         found: InTarget,
         disks: &Disks,
-    ) -> Outcome<Option<Bucket>> {
+    ) -> Outcome<BucketCopy> {
         let mut target = match found {
             InTarget::Copy(found) => found,
             InTarget::Nothing => self.create_bucket(source).await?,
             InTarget::Outdated(outdated) => {
                 if self.may_have_lost_settings(source).await? {
-                    return Ok(None);
+                    return Ok(BucketCopy::Outdated);
                 }
                 self.tasks.borrow_mut().remove(&source.name);
                 buckets::delete(&self.target, pinned_name(&outdated)).await?;
@@ -132,7 +148,7 @@ impl Mirror<'_> {
         let is_equal = configuration.is_none()
             && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
         if !is_equal && self.may_have_lost_settings(source).await? {
-            return Ok(None);
+            return Ok(BucketCopy::OtherSettings(target));
         }
         buckets::update(&self.target, &mut target, &source.settings).await?;
         if let Some(configuration) = configuration {
@@ -141,7 +157,7 @@ impl Mirror<'_> {
         let guard = self.settings_guard(&source.name)?;
         guard.observe(disks)?;
         guard.end_comparison(disks, false)?;
-        Ok(Some(target))
+        Ok(BucketCopy::Equal(target))
     }
 
     async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {
@@ -214,7 +230,14 @@ impl Mirror<'_> {
         Ok(InTarget::Outdated(outdated))
     }
 
-    fn start_bucket(&self, source: &Bucket, pinned: &BucketName, target: Bucket) -> Outcome<()> {
+    /// Starts the task for a bucket, unless the running one fits. The task of a `stopped` bucket only compares.
+    fn start_bucket(
+        &self,
+        source: &Bucket,
+        pinned: &BucketName,
+        target: Bucket,
+        stopped: Option<Stopped>,
+    ) -> Outcome<()> {
         let ranges = [
             Mirror::range(&self.source, pinned),
             Mirror::range(&self.target, &pinned_name(&target)),
@@ -223,14 +246,17 @@ impl Mirror<'_> {
         let keeps_history = source.settings.versioning() == Versioning::Off
             && target.settings.versioning() != Versioning::Off;
         let settings = [source.settings.clone(), target.settings];
-        if tasks.get(&source.name).is_none_or(|task| task.settings != settings) {
-            if keeps_history {
+        let only_compares = stopped.is_some();
+        let fits =
+            |task: &Task| task.settings == settings && task.bucket.only_compares == only_compares;
+        if !tasks.get(&source.name).is_some_and(fits) {
+            if keeps_history && !only_compares {
                 self.status.warn(&format!(
                     "the target's bucket {} keeps its versioning and its old versions, which the source's lacks. To drop them, delete it there.",
                     source.name
                 ));
             }
-            let bucket = BucketMirror::new(
+            let mut bucket = BucketMirror::new(
                 ranges,
                 settings.each_ref(),
                 self.options,
@@ -238,6 +264,10 @@ impl Mirror<'_> {
                 self.nodes.clone(),
                 self.status.clone(),
             )?;
+            bucket.only_compares = only_compares;
+            if let Some(stopped) = stopped {
+                self.status.note_stopped(&source.name, stopped);
+            }
             let bucket = Arc::new(bucket);
             let run = bucket.clone().run();
             let stop = self.stop.clone();

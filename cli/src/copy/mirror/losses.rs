@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::copy::disks::{Copies, DiskIds, Disks, Loss};
+use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks};
 use crate::copy::planted::Planted;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{read_state, write_state};
@@ -20,9 +20,9 @@ pub(super) struct LossGuard {
 
 struct Known {
     /// The disks that had everything that the target has.
-    complete: DiskIds,
+    complete: OwnerDisks,
     /// The disks at the start of the last scan that found them all rebuilt.
-    scanned: DiskIds,
+    scanned: OwnerDisks,
 }
 
 impl LossGuard {
@@ -32,7 +32,7 @@ impl LossGuard {
         Ok(LossGuard {
             file,
             copies,
-            known: Mutex::new(Known { complete, scanned: DiskIds::new() }),
+            known: Mutex::new(Known { complete, scanned: OwnerDisks::default() }),
         })
     }
 
@@ -64,7 +64,7 @@ impl LossGuard {
                 self.accept(disks)?;
                 Ok(false)
             }
-            Loss::Possible => Ok(disks.is_settled && self.known().scanned != disks.ids),
+            Loss::Possible => Ok(disks.is_settled && self.known().scanned != disks.of_owners()),
             _ => Ok(false),
         }
     }
@@ -74,16 +74,17 @@ impl LossGuard {
         if !disks.is_settled {
             return Ok(());
         }
-        self.known().scanned = disks.ids.clone();
+        self.known().scanned = disks.of_owners();
         if has_differences { Ok(()) } else { self.accept(disks) }
     }
 
     /// Takes the source as complete with these disks.
     pub(super) fn accept(&self, disks: &Disks) -> Outcome<()> {
         let mut known = self.known();
-        if known.complete != disks.ids {
-            write_state(&self.file, &serde_json::to_vec(&disks.ids).expect("its keys are text"))?;
-            known.complete = disks.ids.clone();
+        let owners = disks.of_owners();
+        if known.complete != owners {
+            write_state(&self.file, &serde_json::to_vec(&owners).expect("its keys are text"))?;
+            known.complete = owners;
         }
         Ok(())
     }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
+use kvorum_protocol::message::StatusDone;
 use kvorum_protocol::{BucketName, Key};
 use tokio::sync::Mutex;
 
 use crate::connect::reports::{statuses, values_at_risk};
-use crate::copy::disks::{Departures, Disks};
+use crate::copy::disks::{Disks, LayoutHistory};
 use crate::keys::transfer::failed;
 use crate::terminal::failure::Outcome;
 
@@ -23,8 +24,30 @@ pub(super) struct Nodes {
     target: Client,
     source_disks: Reading<Disks>,
     source_disks_quickly: Reading<Disks>,
-    departures: Mutex<Departures>,
+    history: Mutex<LayoutHistory>,
     lost: Reading<Outcome<LostKeys>>,
+}
+
+/// The hints that the mirror waits for.
+#[derive(Clone, Copy)]
+pub(super) enum Hints {
+    All,
+    /// Those whose delivery could change what a scan finds. A scan does not read the owners that are down.
+    Deliverable,
+}
+
+impl Hints {
+    fn are_held_by(self, status: &StatusDone) -> bool {
+        match self {
+            Hints::All => status.node.hinted_keys > 0,
+            Hints::Deliverable => {
+                // After a restart, a node has hints whose owners it has not read yet.
+                let with_known_owner: u64 = status.peers.iter().map(|peer| peer.hinted_keys).sum();
+                status.node.hinted_keys > with_known_owner
+                    || status.peers.iter().any(|peer| peer.up && peer.hinted_keys > 0)
+            }
+        }
+    }
 }
 
 /// The latest result, with the time at which its reading began.
@@ -57,7 +80,7 @@ impl Nodes {
             target,
             source_disks: Mutex::default(),
             source_disks_quickly: Mutex::default(),
-            departures: Mutex::default(),
+            history: Mutex::default(),
             lost: Mutex::default(),
         }
     }
@@ -73,14 +96,16 @@ impl Nodes {
 
     async fn read_source(&self, patience: Duration) -> Disks {
         let mut disks = read_disks(&self.source, patience).await;
-        self.departures.lock().await.complete(&mut disks);
+        self.history.lock().await.complete(&mut disks);
         disks
     }
 
-    /// The name of a node of the source that has undelivered hints.
-    pub(super) async fn hint_holder(&self) -> Option<String> {
-        let answered = statuses(&self.source, PATIENCE).await.into_iter().filter_map(|(_, it)| it);
-        answered.map(|status| status.node).find(|node| node.hinted_keys > 0).map(|node| node.name)
+    /// The name of a node of the source that has undelivered hints of this kind.
+    pub(super) async fn hint_holder(&self, hints: Hints) -> Option<String> {
+        let answers = statuses(&self.source, PATIENCE).await;
+        let mut answered = answers.into_iter().filter_map(|(_, status)| status);
+        let holder = answered.find(|status| hints.are_held_by(status))?;
+        Some(holder.node.name)
     }
 
     pub(super) async fn target_disks(&self) -> Disks {

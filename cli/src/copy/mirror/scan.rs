@@ -48,6 +48,7 @@ impl BucketMirror {
         let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
         extra.of = extra.of.min(earlier.unwrap_or(usize::MAX)).max(extra.keys);
         if !self.overwrite
+            && !self.only_compares
             && extra.keys * 2 > extra.of
             && (extra.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
             && self.count_deletes(&extra).await.map_err(unwritable)? * 2 > extra.of

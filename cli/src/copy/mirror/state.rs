@@ -5,6 +5,7 @@
 //! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
 //! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings.
 //! `BUCKET.refused` has the number of the target's keys when a scan last refused to delete most of them.
+//! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -120,7 +121,17 @@ impl State {
 
     /// Call this once the source is known to have deleted a bucket, which then has no settings to lose.
     pub(super) fn forget_catalog_disks(&self, bucket: &BucketName) -> Outcome<()> {
+        remove_if_present(&self.path(bucket).with_extension("absent"))?;
         remove_if_present(&self.catalog_disks(bucket))
+    }
+
+    /// Records that the operator has accepted a source that may have lost this bucket.
+    pub(super) fn accept_absence(&self, bucket: &BucketName) -> Outcome<()> {
+        write_if_changed(&self.path(bucket).with_extension("absent"), b"accepted")
+    }
+
+    pub(super) fn is_absence_accepted(&self, bucket: &BucketName) -> Outcome<bool> {
+        Ok(read_state(&self.path(bucket).with_extension("absent"))?.is_some())
     }
 
     /// Call this before a bucket is created in the target. An empty bucket needs no protection from the source's losses.
@@ -140,8 +151,8 @@ impl State {
 
 /// The files that have the extension of a bucket's state.
 fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    const EXTENSIONS: [&str; 6] =
-        ["pairs", "generation", "target", "disks", "catalog-disks", "refused"];
+    const EXTENSIONS: [&str; 7] =
+        ["pairs", "generation", "target", "disks", "catalog-disks", "refused", "absent"];
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
         let file = entry?.path();

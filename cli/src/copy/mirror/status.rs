@@ -64,6 +64,15 @@ pub(super) enum Lost {
     Key(String),
 }
 
+/// Why a whole bucket is not copied after a possible loss in the source.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Stopped {
+    /// Its keys are still compared.
+    OtherSettings,
+    Recreated,
+    Missing,
+}
+
 /// The losses of a bucket.
 #[derive(Default)]
 struct Losses {
@@ -71,7 +80,7 @@ struct Losses {
     further_keys: usize,
     /// The keys that the running scan has not found lost again yet.
     unconfirmed: BTreeSet<Key>,
-    /// The bucket's settings differ, and the mirror does not copy the bucket at all.
+    /// The mirror does not copy the bucket at all.
     is_stopped: bool,
 }
 
@@ -99,13 +108,20 @@ impl Status {
     }
 
     /// Records that a bucket is no longer copied, because the source may have lost its settings, and warns of it.
-    pub(super) fn note_stopped(&self, bucket: &BucketName) {
+    pub(super) fn note_stopped(&self, bucket: &BucketName, stopped: Stopped) {
         let mut progress = self.progress();
-        progress.buckets.remove(bucket);
+        if stopped != Stopped::OtherSettings {
+            progress.buckets.remove(bucket);
+        }
+        let difference = match stopped {
+            Stopped::OtherSettings => "its TTL, versioning or S3 configuration differs",
+            Stopped::Recreated => "all its keys are of an earlier bucket of that name",
+            Stopped::Missing => "it is missing in the source",
+        };
         let losses = progress.lost.entry(bucket.clone()).or_default();
         if !std::mem::replace(&mut losses.is_stopped, true) {
             self.output.warn(&format!(
-                "the target keeps bucket {bucket} as it is: its settings differ, and the source may have lost writes with its replaced disks"
+                "the target keeps bucket {bucket} as it is: {difference}, and the source may have lost writes with its replaced disks"
             ));
         }
     }
@@ -176,8 +192,9 @@ impl Status {
             match losses.keys.len().cmp(&WARNED_KEYS) {
                 Ordering::Less => self.warn_of(&lost),
                 Ordering::Equal => self.output.warn(&format!(
-                    "further keys of bucket {} cannot be copied, and are not named",
-                    bucket.plain()
+                    "further keys of bucket {} cannot be copied. With --once --json, the field error.lost names up to {}.",
+                    bucket.plain(),
+                    units::count(INCOMPLETE_KEYS as u64)
                 )),
                 Ordering::Greater => {}
             }
@@ -242,9 +259,8 @@ impl Status {
                 keys.push(format!("bucket {bucket}"));
             }
         }
-        let count = values.len()
-            + keys.len()
-            + progress.lost.values().map(|it| it.further_keys).sum::<usize>();
+        let unnamed: usize = progress.lost.values().map(|it| it.further_keys).sum();
+        let count = values.len() + keys.len() + unnamed;
         if count == 0 {
             let Some(failure) = &progress.unchecked else { return Ok(()) };
             return Err(Failure::new(ExitCode::Damaged, format!("The target has lost large values, but the mirror {failure}"))
@@ -255,17 +271,24 @@ impl Status {
                 "The copy is complete except for {} that the source has lost.",
                 units::plural(count as u64, "value")
             ),
-            false => "The copy is incomplete: enough disks of the source were replaced to lose writes, so the target stays as it was.".into(),
+            false => "The copy is incomplete: enough disks or nodes of the source have changed to lose writes, so the target stays as it was.".into(),
         };
         let mut failure = Failure::new(ExitCode::Damaged, message);
         if !values.is_empty() {
             failure = failure
                 .advise("kv repair ls, run against the source, says how to remove a lost value.");
         }
+        if unnamed > 0 {
+            let unnamed = units::plural(unnamed as u64, "key");
+            failure = failure.advise(format!(
+                "Even --json omits {unnamed}. Compare exports of both clusters to find them."
+            ));
+        }
         if !keys.is_empty() {
             failure = failure
                 .advise("The named keys include ordinary newer writes and deletes. Back up both clusters, and compare those keys.")
-                .advise("Export only the keys that were lost from the target, and load them into the source with kv import --existing replace.")
+                .advise("Bring back what was lost from the target's backup, with all versions: kv restore --bucket B --prefix P --existing replace.")
+                .advise("That replaces every key with the prefix. --existing keep adds only what the source lacks, deleted keys too.")
                 .advise("Then accept the source as it is: run the mirror with --once --overwrite.");
         }
         values.append(&mut keys);
