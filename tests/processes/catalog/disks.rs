@@ -72,6 +72,7 @@ fn once_a_new_disk_is_ready_the_catalog_survives_the_outage_of_another_node() {
         fs::remove_dir_all(site.directory("n1").join(folder)).expect("removed");
     }
     site.start_node("n1");
+    site.is_logged("n1", "ready");
     until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
     site.kill("n2");
     site.patiently(&["bucket", "ls"]);
