@@ -27,7 +27,7 @@ lint:
 
 # etcd and Redis beside us on the same work in one run (needs etcd-server and redis-server).
 compare *args:
-    cargo bench -p kvorum-cli --bench compare -- {{args}}
+    cargo bench --profile dist -p kvorum-cli --bench compare -- {{args}}
 
 # Random seeds through the simulator.
 swarm seconds="60":

@@ -12,8 +12,7 @@
 //! - **Redis** gets one plaintext connection per worker. A put is `SET` and `WAIT 1` in one write: synced to the master's append-only
 //!   file (`appendfsync always`) and received by one replica. A get reads one copy.
 //!
-//! So etcd and Redis do not pay for TLS. `cargo bench -p kvorum-cli --bench compare -- --seconds 30` measures longer; `--json` prints one
-//! document.
+//! So etcd and Redis do not pay for TLS. `just compare --seconds 30` measures longer; `--json` prints one document.
 
 #![allow(clippy::disallowed_methods, reason = "a benchmark reads clocks and starts processes")]
 
