@@ -31,12 +31,13 @@ def site():
 
 
 def start(site, *words, **options):
-    # The background jobs of a script ignore SIGINT, and their children inherit that unless there is a handler.
-    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The background jobs of a script ignore SIGINT, and nohup ignores SIGHUP. Children inherit that unless there is a handler.
+    previous = {number: signal.signal(number, signal.default_int_handler) for number in (signal.SIGINT, signal.SIGHUP)}
     try:
         return subprocess.Popen(list(map(str, words)), cwd=site.dir, env=site.environment, **options)
     finally:
-        signal.signal(signal.SIGINT, previous)
+        for number, handler in previous.items():
+            signal.signal(number, handler)
 
 
 def lines(site, name, count):
