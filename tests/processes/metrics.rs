@@ -267,7 +267,11 @@ fn a_node_that_has_lost_its_whole_directory_is_not_ready_without_its_fragments()
     site.start_node("n1");
     site.is_logged("n1", "rebuild finished");
     let reason = || readiness(&site, "n1");
-    assert!(reason().starts_with("checking fragments"), "{}", reason());
+    until("n1 waits for its fragments", || {
+        let reason = reason();
+        assert!(!reason.starts_with("ready"), "reconstruction is paused");
+        reason.starts_with("checking fragments").then_some(())
+    });
     site.patiently(&["tasks", "resume"]);
     until("n1 is ready", || reason().starts_with("ready").then_some(()));
 }
