@@ -229,6 +229,12 @@ impl Machine for DropStep {
         self.drop_more(turn)
     }
 
+    fn on_epoch(&mut self, _turn: &mut Turn<'_>) -> Progress {
+        // The new epoch may add owners that have not confirmed these tombstones. A later round removes them.
+        self.tombstones.clear();
+        Progress::Waiting
+    }
+
     fn carries_records(&self) -> bool {
         false
     }
