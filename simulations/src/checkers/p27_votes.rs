@@ -86,10 +86,10 @@ impl Votes {
     }
 
     /// Checks that a coordinator has synced an acknowledged write. A voter that was wiped during the round recovers it from there.
-    pub fn acknowledge(&self, fits: impl Fn(u64, &State) -> bool) -> Result<(), Violation> {
-        let synced = self.proposed.intersection(&self.synced);
-        let mut states = synced.filter_map(|(_, at)| self.states.get_key_value(&at.rank));
-        Property::P27.check(states.any(|(rank, state)| fits(rank.1, state)), || {
+    /// `ranks` are those of the states with which coordinators have applied the write, or have recognised its retry.
+    pub fn acknowledge(&self, ranks: &BTreeSet<(Ballot, u64)>) -> Result<(), Violation> {
+        let mut synced = self.proposed.intersection(&self.synced);
+        Property::P27.check(synced.any(|(_, at)| ranks.contains(&at.rank)), || {
             "a write is acknowledged before its coordinator has synced it".to_owned()
         })
     }

@@ -269,13 +269,11 @@ impl World {
             let remembers = |state: &State| state.operations.contains(&id);
             match answer {
                 Ok(Answer::Applied(revision)) => {
-                    let last_count = revision + u64::from(self.registers.is_insertion(id));
-                    let fits = |count, it: &State| count == last_count || remembers(it);
                     // The state itself need not name the write: one with a full list forgets an old operation at once.
                     let ranks = self.acceptors.applications.get(&(id, revision));
                     let ranks = ranks.cloned().unwrap_or_default();
                     self.check_ranks(*key, epoch, |_, _| true, |rank| ranks.contains(&rank));
-                    self.report(self.acceptors.votes[key].acknowledge(fits), None, Some(*key));
+                    self.report(self.acceptors.votes[key].acknowledge(&ranks), None, Some(*key));
                 }
                 Ok(Answer::Saw(0)) if !operation.is_write() => {
                     let known = self.registers.known[&id];
