@@ -631,9 +631,6 @@ impl Engine {
             PeerMessage::Fetched { handovers, .. } => {
                 self.peers.note_handovers(from, *handovers, now.mono_ns);
             }
-            PeerMessage::Forwarded { stamp, .. } | PeerMessage::Stamped { stamp, .. } => {
-                self.peers.take_stamp(from, *stamp);
-            }
             PeerMessage::Delivered { credit, .. } | PeerMessage::Answered { credit, .. } => {
                 self.peers.grant(from, *credit);
             }

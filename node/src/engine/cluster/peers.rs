@@ -8,6 +8,7 @@ use kvorum_store::clock::NS_PER_MS;
 use crate::engine::cluster::breaker::Breaker;
 use crate::engine::kernel::stats::PeerStats;
 use crate::engine::random_number;
+use crate::engine::request::replay_guard::NO_STAMP;
 use crate::limits;
 
 /// The kind of request sent to a peer. Latencies are tracked separately, because only a coordinated read waits for a quorum.
@@ -116,6 +117,7 @@ impl Peers {
     pub(crate) fn on_peer_down(&mut self, node: NodeId) {
         self.up.remove(&node);
         self.credits.remove(&node);
+        self.stamps.remove(&node);
     }
 
     /// Records that a peer was sent a message that needs a reply.
@@ -127,14 +129,15 @@ impl Peers {
         *last_ns = now_ns;
     }
 
-    /// Stores the stamp to attach to requests that are forwarded to this peer.
+    /// Stores the stamp to attach to requests that are forwarded to this peer. It must come from an awaited reply, because any other
+    /// may be from a process that was already reported down.
     pub(crate) fn take_stamp(&mut self, node: NodeId, stamp: u64) {
         self.stamps.insert(node, stamp);
     }
 
-    /// The latest stamp received from a peer; 0 if there is none.
+    /// The latest stamp received from a peer since it came up, or [`NO_STAMP`].
     pub(crate) fn stamp(&self, node: NodeId) -> u64 {
-        self.stamps.get(&node).copied().unwrap_or(0)
+        self.stamps.get(&node).copied().unwrap_or(NO_STAMP)
     }
 
     /// Records that a peer has sent any message, which ends its silence.

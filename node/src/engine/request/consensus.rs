@@ -21,12 +21,14 @@ use kvorum_store::StoreEvent;
 
 use self::paxos::{Chosen, Ended, Paxos};
 use crate::catalog::intent::unavailable;
+use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms, small};
 use crate::engine::planted::{self, Planted};
 use crate::engine::request::forward::Relay;
 use crate::engine::request::put::Write;
+use crate::engine::request::replay_guard::{NO_STAMP, has_restarted};
 use crate::engine::request::resolve;
 use crate::engine::sync::anti_entropy::AntiEntropy;
 use crate::limits;
@@ -42,6 +44,8 @@ pub(crate) struct Consensus {
     untried: Owners,
     /// The peer that coordinates, if this node does not.
     asked: Option<NodeId>,
+    /// The stamp with which the request was last sent to that peer.
+    sent_stamp: u64,
     /// A peer got the write and may have applied it.
     is_in_doubt: bool,
     /// The most informative error so far.
@@ -57,6 +61,7 @@ impl Consensus {
             untried: place.coordinators().into(),
             paxos: Paxos::new(place, deadline_ns),
             asked: None,
+            sent_stamp: NO_STAMP,
             is_in_doubt: false,
             error: None,
         }
@@ -141,8 +146,9 @@ impl Consensus {
         self.follow(turn, ended)
     }
 
-    fn forward(&self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+    fn forward(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
         let (request, stamp) = (Box::new(self.repeated()), turn.peers.stamp(node));
+        self.sent_stamp = stamp;
         let deadline_ms = remaining_ms(turn.now, self.paxos.deadline_ns);
         turn.send(node, PeerMessage::Forward { hops: 1, request, deadline_ms, stamp });
         self.wait(turn)
@@ -368,6 +374,7 @@ fn revision_of(decision: Decision, wall_ms: u64) -> Result<u64, RequestError> {
 }
 
 impl Writes<AntiEntropy> for Consensus {}
+impl Writes<Peers> for Consensus {}
 
 impl Machine for Consensus {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -394,14 +401,23 @@ impl Machine for Consensus {
         let is_asked = self.asked == Some(from);
         let is_expected = is_asked || planted::is_early_answer(turn.planted, &message);
         match message {
-            PeerMessage::Stamped { .. } if is_asked => self.forward(turn, from),
-            PeerMessage::Forwarded { response, .. } if is_expected => match *response {
-                Response::Error { error } => self.handle_error(turn, error),
-                response => {
-                    turn.answer(response);
-                    Progress::Done
+            PeerMessage::Stamped { stamp } if is_asked => {
+                turn.peers.write(self).take_stamp(from, stamp);
+                if has_restarted(self.sent_stamp, stamp) {
+                    return self.abandon(turn);
                 }
-            },
+                self.forward(turn, from)
+            }
+            PeerMessage::Forwarded { response, stamp } if is_expected => {
+                turn.peers.write(self).take_stamp(from, stamp);
+                match *response {
+                    Response::Error { error } => self.handle_error(turn, error),
+                    response => {
+                        turn.answer(response);
+                        Progress::Done
+                    }
+                }
+            }
             message => {
                 let ended = self.paxos.on_reply(turn, from, message);
                 self.follow(turn, ended)

@@ -24,6 +24,7 @@ use crate::engine::cluster::breaker;
 use crate::engine::cluster::peers::{Asking, Peers};
 use crate::engine::cluster::quorum::Owners;
 use crate::engine::kernel::machine::{Machine, Progress, Turn, Writes, remaining_ms};
+use crate::engine::request::replay_guard::{NO_STAMP, has_restarted};
 use crate::limits;
 use crate::peer_message::PeerMessage;
 
@@ -60,6 +61,8 @@ pub(crate) struct Forward {
     fallbacks: Owners,
     /// The owners that are working on the request, oldest first. At most one for a write.
     asked: Vec<Asked>,
+    /// The stamp with which the request was last sent.
+    sent_stamp: u64,
     /// When the next owner is tried regardless of the hedging budget.
     patience_ns: u64,
     failures: Vec<OwnerFailure>,
@@ -87,6 +90,7 @@ impl Forward {
             untried: owners.iter().copied().collect(),
             fallbacks,
             asked: Vec::new(),
+            sent_stamp: NO_STAMP,
             patience_ns: deadline_ns,
             failures: Vec::new(),
             refusal: None,
@@ -177,20 +181,29 @@ impl Forward {
         turn.wake_at(wake_ns);
     }
 
-    fn send(&self, turn: &mut Turn<'_>, node: NodeId) {
+    fn send(&mut self, turn: &mut Turn<'_>, node: NodeId) {
         let deadline_ms = remaining_ms(turn.now, self.deadline_ns);
         let Relay { request, hops } = &self.relay;
         let (hops, request) = (*hops, Box::new(request.clone()));
         let stamp = turn.peers.stamp(node);
+        self.sent_stamp = stamp;
         turn.send(node, PeerMessage::Forward { hops, request, deadline_ms, stamp });
     }
 
-    /// Resends the request with a fresh stamp, after the owner rejected the old stamp without executing it.
-    fn send_again(&self, turn: &mut Turn<'_>, node: NodeId) {
-        let is_wanted = !self.answered && turn.now.mono_ns < self.deadline_ns;
-        if is_wanted && self.asked.iter().any(|asked| asked.node == node) {
+    /// Resends a write with a fresh stamp, after the owner has rejected the old one.
+    fn send_again(&mut self, turn: &mut Turn<'_>, node: NodeId, stamp: u64) -> Progress {
+        turn.peers.write(self).take_stamp(node, stamp);
+        if has_restarted(self.sent_stamp, stamp) {
+            return self.lose(turn, node);
+        }
+        if !self.answered && turn.now.mono_ns < self.deadline_ns {
             self.send(turn, node);
         }
+        Progress::Waiting
+    }
+
+    fn awaits(&self, node: NodeId) -> bool {
+        self.asked.iter().any(|asked| asked.node == node)
     }
 
     /// Handles an owner's response. Responses after the first success only update its latency and breaker.
@@ -329,18 +342,21 @@ impl Machine for Forward {
     }
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
+        if !self.awaits(from) {
+            return Progress::Waiting;
+        }
         match message {
-            PeerMessage::Forwarded { response, .. } => self.receive(turn, from, *response),
-            PeerMessage::Stamped { .. } => {
-                self.send_again(turn, from);
-                Progress::Waiting
+            PeerMessage::Forwarded { response, stamp } => {
+                turn.peers.write(self).take_stamp(from, stamp);
+                self.receive(turn, from, *response)
             }
+            PeerMessage::Stamped { stamp } => self.send_again(turn, from, stamp),
             _ => Progress::Waiting,
         }
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
-        match self.asked.iter().any(|asked| asked.node == node) {
+        match self.awaits(node) {
             true => self.lose(turn, node),
             false => Progress::Waiting,
         }

@@ -13,6 +13,10 @@
 //! So a forwarded write carries the latest *stamp* that the sender got from the receiver. A stamp is a reading of the receiver's clock, so
 //! it bounds the message's age regardless of the sender's clock. The receiver answers an expired stamp with a new one, and the sender
 //! resends the write if its client is still waiting. The tombstone grace period is longer than a write with a valid stamp can take.
+//!
+//! # Restarts
+//! A stamp is valid only in the process that issued it, so only one process can execute the copies of a write. If another process rejects
+//! a copy, the receiver has restarted and may have applied an earlier copy. The sender handles that like a lost connection.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -47,6 +51,17 @@ impl SeenRequests {
         }
         true
     }
+}
+
+/// The stamp of a sender that has none from the receiver.
+pub(crate) const NO_STAMP: u64 = 0;
+
+/// Whether the peer that issued the stamp `sent` has restarted, given the stamp in its reply.
+pub(crate) fn has_restarted(sent: u64, received: u64) -> bool {
+    // About 35 years. The stamps of two processes differ by a random 64-bit offset.
+    const LONGEST_UPTIME_MS: u64 = 1 << 40;
+    let distance = received.wrapping_sub(sent).min(sent.wrapping_sub(received));
+    sent != NO_STAMP && distance > LONGEST_UPTIME_MS
 }
 
 /// Issues and validates this node's stamps.
@@ -89,7 +104,7 @@ mod tests {
     use kvorum_ring::NodeId;
     use kvorum_store::Now;
 
-    use super::{SeenRequests, Stamps};
+    use super::{NO_STAMP, SeenRequests, Stamps, has_restarted};
     use crate::engine::options::EngineOptions;
     use crate::limits::HEARD_FORWARDS;
 
@@ -104,6 +119,17 @@ mod tests {
         }
         assert_eq!(heard.known.len(), HEARD_FORWARDS);
         assert!(heard.first_time(NodeId(1), 7), "the oldest are forgotten");
+    }
+
+    #[test]
+    fn stamps_show_a_restart() {
+        let first_stamp = |seed| Stamps::new(seed, &EngineOptions::default()).latest();
+        let (old, new) = (first_stamp(7), first_stamp(8));
+        assert!(has_restarted(old, new) && has_restarted(new, old));
+        assert!(!has_restarted(old, old + 86_400_000), "a day later");
+        assert!(!has_restarted(old + 5, old), "a delayed reply");
+        assert!(!has_restarted(u64::MAX, 5), "stamps wrap around");
+        assert!(!has_restarted(NO_STAMP, new), "no process has executed the write");
     }
 
     #[test]
