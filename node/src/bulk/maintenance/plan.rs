@@ -119,7 +119,7 @@ impl Plan {
         }
         let is_own = |(index, _): &Move| source(&targets, held, *index) == Some(turn.me);
         plan.copies = copies.iter().copied().filter(is_own).collect();
-        let lacks_some = margin.is_some() && (need == Need::Yes || targets.has_duplicates());
+        let lacks_some = margin.is_some() && !may_leave_incomplete(turn, &row, need, &targets);
         let ignores_away = Planted::DropsSparesInOutage.is_armed(turn.options.planted);
         let is_planned = (away.is_empty() || ignores_away) && (!is_blocked || plan.is_retry);
         let is_last = is_planned && plan.copies == copies && !lacks_some;
@@ -136,6 +136,13 @@ impl Plan {
         }
         plan
     }
+}
+
+/// Whether this node may remove its spares of a part that lacks fragments. An upload that no owner knows stays undecided during a layout
+/// change, and must not keep a node from leaving.
+fn may_leave_incomplete(turn: &Turn<'_>, row: &[NodeId], need: Need, targets: &Targets) -> bool {
+    let must_leave = !row.contains(&turn.me) && !turn.view.epoch.is_resting();
+    need == Need::Perhaps && must_leave && !targets.has_duplicates()
 }
 
 /// Whether a part is below full redundancy.
