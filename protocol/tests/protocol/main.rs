@@ -25,3 +25,4 @@ mod specification;
 mod uploads;
 mod vectors;
 mod versioning;
+mod watch;
