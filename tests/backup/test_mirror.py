@@ -302,6 +302,8 @@ def test_after_the_loss_of_a_disk_nothing_in_the_target_changes_until_that_is_ac
     assert b"Do not prune backup 1" in east.run(KV, "backup", "create", "repo", "-b", "hits").stderr
     east.kv("backup", "create", "repo", "-b", "hits", "--full")
     assert east.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
+    (east.dir / "repo/manifests/2").write_text("the only record of the loss is damaged")
+    assert b"after backup 1" in east.run(KV, "backup", "prune", "repo", "--keep-full", 1, exits=7).stderr
     assert east.doc("backup", "prune", "repo", "--keep-full", 1, "--accept-loss")["kept"] == [3]
 
     east.kv("mirror", *to, "--once", "--overwrite")
@@ -339,6 +341,23 @@ def test_a_bucket_that_was_deleted_before_a_loss_can_be_created_again(cluster):
         east.kv("bucket", "create", name)
         assert f"bucket {name}" in east.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
         assert west.values("-b", name) == {"key": ["old"]}
+
+
+def test_a_node_that_is_down_does_not_hide_a_loss(cluster):
+    east, west = cluster(3), cluster(1)
+    to = west.as_target()
+    east.kv("bucket", "create", "gone")
+    east.kv("mirror", *to, "--once")
+    east.kv("backup", "create", "repo")
+    east.kv("bucket", "delete", "gone")
+    east.replace_disks(["n1"])
+    east.eventually("status")
+    # Its disk may have been replaced too.
+    os.kill(east.nodes["n2"]["pid"], signal.SIGKILL)
+
+    assert b"does not answer" in east.run(KV, "mirror", *to[:-1], "5s", "--once", exits=3).stderr
+    east.kv("backup", "create", "repo", "--full")
+    assert east.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
 
 
 def test_a_stopped_mirror_does_not_claim_the_writes_that_are_hints(cluster):

@@ -21,7 +21,7 @@ const DEGRADED: i32 = 10;
 const BELOW_QUORUM: i32 = 11;
 
 /// Runs `kv` with these space-separated arguments, and enough time for a busy machine.
-fn run(site: &Site, words: &str) -> Run {
+pub(crate) fn run(site: &Site, words: &str) -> Run {
     site.kv(&Vec::from_iter(words.split(' ').chain(["--timeout", "60s"])))
 }
 

@@ -2,17 +2,13 @@
 
 use std::fs;
 
-use crate::kv::Run;
+use crate::catalog::run;
 use crate::site::Site;
 use crate::until::until;
 
 const DAMAGED: i32 = 7;
 const KEYS: usize = 60;
 const MIRROR: &str = "mirror --to west/config.toml --to-token-file token --state state";
-
-fn run(site: &Site, words: &str) -> Run {
-    site.kv(&Vec::from_iter(words.split(' ').chain(["--timeout", "60s"])))
-}
 
 /// A source and a target of one node each. The source has a bucket with one copy of each key.
 fn clusters() -> (Site, Site) {

@@ -30,8 +30,7 @@ def backup_command(is_full, reuses):
 
 
 def add_backup(world, backup, reuses):
-    # A node that is down cannot show its new disk.
-    backup.follows_loss = reuses and len(world.replaced_disks) >= 2 and not world.source.down
+    backup.follows_loss = reuses and len(world.replaced_disks) >= 2
     world.repository.backups.append(backup)
     world.replaced_disks.clear()
 

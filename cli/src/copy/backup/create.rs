@@ -412,8 +412,9 @@ impl Backup {
         }
         let missing = before.saturating_sub(self.surviving_keys);
         let disks = Disks::of(client, &statuses(client, options.connection.timeout).await);
-        let mut copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
-        let may_be_lost = copies.any(|it| disks.loss_since(&previous.disks, it) == Loss::Possible);
+        let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
+        let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
+        let may_be_lost = losses.contains(&Loss::Possible);
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied = self.surviving_keys == 0
             && before >= GUARDED_DELETES as u64
@@ -441,6 +442,13 @@ impl Backup {
             self.output.warn(&format!(
                 "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
                  Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
+            ));
+        } else if losses.contains(&Loss::Unknown) {
+            // The next backup compares the disks with this one's, so it could not find the loss either.
+            self.follows_loss = true;
+            self.output.warn(&format!(
+                "if the nodes that do not answer have new disks, the cluster may have lost writes since backup {number}. \
+                 kv backup prune keeps that backup until you give --accept-loss."
             ));
         }
         Ok(())

@@ -127,18 +127,37 @@ async fn oldest_before_loss(
     numbers: &[u64],
     output: Output,
 ) -> Outcome<Option<u64>> {
-    for (number, next) in numbers.iter().zip(&numbers[1..]) {
-        let next = match Manifest::read(repository, *next).await {
+    let mut previous: Option<Manifest> = None;
+    let mut damage = None;
+    for number in numbers {
+        let manifest = match Manifest::read(repository, *number).await {
             // A prune is the way to remove damaged backups.
-            Err(failure) if failure.code() == ExitCode::Damaged => continue,
+            Err(failure) if failure.code() == ExitCode::Damaged => {
+                damage = Some(failure);
+                continue;
+            }
             manifest => manifest?,
         };
-        if next.follows_loss {
-            output.warn(&format!(
-                "backup {number} stays: the cluster may have lost writes after it. Check the data, and then prune with --accept-loss."
-            ));
-            return Ok(Some(*number));
+        let damage_between = damage.take();
+        if let Some(Manifest { number: earlier, disks, .. }) = previous {
+            let advice = "Check the data, and then prune with --accept-loss.";
+            // The damaged manifest may have recorded a loss.
+            let have_disks_changed = !disks.is_empty() && disks != manifest.disks;
+            if let Some(failure) = damage_between
+                && (have_disks_changed || manifest.follows_loss)
+            {
+                return Err(failure.advise_only(format!(
+                    "Nothing was removed: the cluster may have lost writes after backup {earlier}. {advice}"
+                )));
+            }
+            if manifest.follows_loss {
+                output.warn(&format!(
+                    "backup {earlier} stays: the cluster may have lost writes after it. {advice}"
+                ));
+                return Ok(Some(earlier));
+            }
         }
+        previous = Some(manifest);
     }
     Ok(None)
 }

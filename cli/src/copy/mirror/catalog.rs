@@ -114,6 +114,10 @@ impl Mirror<'_> {
                 Ok(true) if !self.state.is_absence_accepted(&name)? => {
                     self.status.note_stopped(&name, Stopped::Missing);
                 }
+                // A single run has no next comparison, so it repeats this one.
+                Err(failure) if self.options.once && !self.options.overwrite => {
+                    return Err(failure);
+                }
                 // If a node has not answered, the next comparison decides.
                 Ok(true) | Err(_) => {}
             }
@@ -256,15 +260,15 @@ impl Mirror<'_> {
                     source.name
                 ));
             }
-            let mut bucket = BucketMirror::new(
+            let bucket = BucketMirror::new(
                 ranges,
                 settings.each_ref(),
                 self.options,
+                only_compares,
                 self.state.pairs(&source.name)?,
                 self.nodes.clone(),
                 self.status.clone(),
             )?;
-            bucket.only_compares = only_compares;
             if let Some(stopped) = stopped {
                 self.status.note_stopped(&source.name, stopped);
             }
