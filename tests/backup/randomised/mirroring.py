@@ -1,6 +1,7 @@
 """Lets the mirror and the watch catch up, and compares everything with the model."""
 
 import json
+from collections import Counter
 
 import model
 from harness import KV
@@ -52,14 +53,15 @@ def check_target(world, exit_code):
         for key in {*bucket.keys, *found[name].keys}:
             source, copied = bucket.keys.get(key, []), found[name].keys.get(key, [])
             model.check_mirrored(source, before.keys.get(key, []), copied, world.are_copies_current)
-            is_complete &= {it.size for it in source} <= {it.size for it in copied if not it.is_lost}
+            # After a restore, a key can have the same value in two versions, and each needs its copy.
+            is_complete &= Counter(it.size for it in source) <= Counter(it.size for it in copied if not it.is_lost)
         if name != SIBLINGS:
             equal_soon(
                 lambda name=name: world.target.read_configuration(name), bucket.configuration, "it is not mirrored"
             )
         found[name].generation = bucket.generation
     assert set(world.copies) <= set(found), "the mirror has deleted a bucket"
-    assert exit_code == (0 if is_complete else 7)
+    assert exit_code == (0 if is_complete else 7), f"the source has {world.buckets}, and the target {found}"
     world.copies = found
 
 
