@@ -354,6 +354,16 @@ impl ClusterView {
         list.is_some_and(|list| list.is_owner(node)) && !self.owns(node, class, partition)
     }
 
+    /// Whether any member may have the last copies of a partition during a copy: all its owners are gone, so the new owners of a cancelled
+    /// change could not hand their records back.
+    pub(crate) fn is_orphaned(&self, (class, partition): ClassPartition) -> bool {
+        let Some(target) = self.epoch.target() else { return false };
+        // A cancelled layout uses up its version.
+        let follows_cancel = target.name().version > self.layout().name().version + 1;
+        let is_gone = |owner: &NodeId| self.epoch.gone.contains(owner);
+        follows_cancel && owners_in(self.layout(), class, partition).iter().all(is_gone)
+    }
+
     /// All partitions of all classes.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = ClassPartition> + '_ {
         self.layout().classes().flat_map(|class| {

@@ -106,10 +106,17 @@ impl Engine {
         // A checkpoint is void if one of its sources was declared lost since.
         let has_sources = kept.walked.iter().all(|walked| sources.contains_key(&walked.node))
             || Planted::CountsIncompleteSource.is_armed(self.options.planted);
-        let walked = if is_same_copy && has_sources { &kept.walked[..] } else { &[] };
+        let resumes = is_same_copy && has_sources && self.has_fixed_sources();
+        let walked = if resumes { &kept.walked[..] } else { &[] };
         self.rebuild.answers.clear();
         self.rebuild.streams.reset();
         self.rebuild.begin(now, reason, (sources, walked), &self.peers.all_up());
+    }
+
+    /// Whether each source's list of partitions is the same after a restart. A checkpoint is a position in that list, which each orphaned
+    /// partition extends.
+    fn has_fixed_sources(&self) -> bool {
+        !self.view.partitions().any(|partition| self.view.is_orphaned(partition))
     }
 
     /// Reads all sources again from the start, but remembers the rebuilds that they have reported.
@@ -142,7 +149,9 @@ impl Engine {
                 Kind::Background,
             );
         }
-        if let Some(walked) = self.rebuild.take_checkpoint(now, self.options.planted) {
+        if let Some(walked) = self.rebuild.take_checkpoint(now, self.options.planted)
+            && self.has_fixed_sources()
+        {
             let checkpoint = Checkpoint { attempt: self.rebuild.attempt, walked };
             self.start(now, Box::new(checkpoint), None, Kind::Background);
         }

@@ -53,7 +53,9 @@ fn is_shared(turn: &Turn<'_>, asker: NodeId, (class, partition): ClassPartition)
 }
 
 fn is_stored(turn: &Turn<'_>, (class, partition): ClassPartition) -> bool {
-    turn.view.owns(turn.me, class, partition) || turn.view.has_owned(turn.me, class, partition)
+    turn.view.owns(turn.me, class, partition)
+        || turn.view.has_owned(turn.me, class, partition)
+        || turn.view.is_orphaned((class, partition))
 }
 
 /// Whether reading the whole log costs the disk less than reading each record of these partitions.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kvorum_protocol::message::Features;
 use kvorum_ring::NodeId;
 
 use crate::engine::cluster::quorum::Owners;
@@ -48,6 +49,15 @@ pub(super) fn sources(
             }
             Reason::Lost => replicas.owners(),
         };
+        if view.is_orphaned((class, partition)) {
+            // Earlier releases serve only the partitions that they own.
+            let members = view.members.iter().filter(|it| it.features.contains(Features::CATALOG));
+            for member in members {
+                if !nodes.contains(&member.id) {
+                    nodes.push(member.id);
+                }
+            }
+        }
         nodes.retain(|node| *node != me && !view.epoch.gone.contains(node));
         nodes
             .into_iter()
