@@ -108,12 +108,16 @@ class Repository:
         return chains
 
     def next_backup(self, cluster, is_full, reuses):
-        """A lost value is in a backup only if the previous chain has it. A key without any intact value keeps its previous state."""
+        """A lost value is in a backup only if its bytes are stored already, by the previous chain or for an intact version.
+
+        Keys are stored in order, the newest version first. A key without any intact value keeps its previous state.
+        """
         chain = self.chains()[-1] if self.backups and reuses else []
         stored = {(name, it.size) for backup in chain for name, _, it in versions_of(backup.buckets)}
         buckets, left_out = copy.deepcopy(cluster), set()
         for name, bucket in buckets.items():
-            for key, versions in list(bucket.keys.items()):
+            for key, versions in sorted(bucket.keys.items()):
+                stored |= {(name, it.size) for it in versions if not it.is_lost}
                 unread = [it for it in versions if it.is_lost and (name, it.size) not in stored]
                 left_out |= {(name, key, it.size) for it in unread}
                 previous = chain[-1].buckets.get(name, Bucket()).keys.get(key) if chain else None
