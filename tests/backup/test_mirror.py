@@ -358,6 +358,8 @@ def test_a_node_that_is_down_does_not_hide_a_loss(cluster):
     assert b"does not answer" in east.run(KV, "mirror", *to[:-1], "5s", "--once", exits=3).stderr
     east.kv("backup", "create", "repo", "--full")
     assert east.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
+    (east.dir / "repo/manifests/1").write_text("the backup from before the loss is damaged")
+    assert b"after backup 1" in east.run(KV, "backup", "prune", "repo", "--keep-full", 1, exits=7).stderr
 
 
 def test_a_stopped_mirror_does_not_claim_the_writes_that_are_hints(cluster):

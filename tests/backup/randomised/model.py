@@ -110,7 +110,7 @@ class Repository:
     def next_backup(self, cluster, is_full, reuses):
         """A lost value is in a backup only if its bytes are stored already, by the previous chain or for an intact version.
 
-        Keys are stored in order, the newest version first. A key without any intact value keeps its previous state.
+        Keys are stored in order. A key without any intact value keeps its previous state.
         """
         chain = self.chains()[-1] if self.backups and reuses else []
         stored = {(name, it.size) for backup in chain for name, _, it in versions_of(backup.buckets)}

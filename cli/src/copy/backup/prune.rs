@@ -127,6 +127,7 @@ async fn oldest_before_loss(
     numbers: &[u64],
     output: Output,
 ) -> Outcome<Option<u64>> {
+    let advice = "Check the data, and then prune with --accept-loss.";
     let mut previous: Option<Manifest> = None;
     let mut damage = None;
     for number in numbers {
@@ -138,24 +139,22 @@ async fn oldest_before_loss(
             }
             manifest => manifest?,
         };
-        let damage_between = damage.take();
-        if let Some(Manifest { number: earlier, disks, .. }) = previous {
-            let advice = "Check the data, and then prune with --accept-loss.";
-            // The damaged manifest may have recorded a loss.
-            let have_disks_changed = !disks.is_empty() && disks != manifest.disks;
-            if let Some(failure) = damage_between
-                && (have_disks_changed || manifest.follows_loss)
-            {
-                return Err(failure.advise_only(format!(
-                    "Nothing was removed: the cluster may have lost writes after backup {earlier}. {advice}"
-                )));
-            }
-            if manifest.follows_loss {
-                output.warn(&format!(
-                    "backup {earlier} stays: the cluster may have lost writes after it. {advice}"
-                ));
-                return Ok(Some(earlier));
-            }
+        let earlier = previous.as_ref().map_or(numbers[0], |it| it.number);
+        // A damaged manifest in between may have recorded a loss.
+        let have_disks_changed =
+            previous.is_some_and(|it| !it.disks.is_empty() && it.disks != manifest.disks);
+        if let Some(failure) = damage.take()
+            && (have_disks_changed || manifest.follows_loss)
+        {
+            return Err(failure.advise_only(format!(
+                "Nothing was removed: the cluster may have lost writes after backup {earlier}. {advice}"
+            )));
+        }
+        if manifest.follows_loss && earlier < *number {
+            output.warn(&format!(
+                "backup {earlier} stays: the cluster may have lost writes after it. {advice}"
+            ));
+            return Ok(Some(earlier));
         }
         previous = Some(manifest);
     }

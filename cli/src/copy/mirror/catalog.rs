@@ -111,15 +111,14 @@ impl Mirror<'_> {
             match self.settings_guard(&name)?.may_have_lost_writes(&disks) {
                 Ok(false) => self.state.forget_catalog_disks(&name)?,
                 Ok(true) if self.options.overwrite => self.state.accept_absence(&name)?,
-                Ok(true) if !self.state.is_absence_accepted(&name)? => {
-                    self.status.note_stopped(&name, Stopped::Missing);
-                }
+                Ok(true) | Err(_) if self.state.is_absence_accepted(&name)? => {}
+                Ok(true) => self.status.note_stopped(&name, Stopped::Missing),
                 // A single run has no next comparison, so it repeats this one.
                 Err(failure) if self.options.once && !self.options.overwrite => {
                     return Err(failure);
                 }
                 // If a node has not answered, the next comparison decides.
-                Ok(true) | Err(_) => {}
+                Err(_) => {}
             }
         }
         Ok(())
