@@ -556,8 +556,8 @@ impl Engine {
             | PeerMessage::ScanDeleted { .. } => self.serve(now, (from, token), revision, message),
             PeerMessage::Confirm { bucket } => self.confirm((from, token), &bucket, revision),
             PeerMessage::AskPosition => self.report_position(now, (from, token)),
-            PeerMessage::AskFloor { bucket } => {
-                self.report_floor(now, (from, token), &bucket, revision)
+            PeerMessage::AskFloor { bucket, absent } => {
+                self.report_floor(now, (from, token), &bucket, absent, revision)
             }
             PeerMessage::Ask { number, question } => {
                 self.answer_question(now, from, (token, number), *question);

@@ -360,6 +360,8 @@ wire_enum! {
         85 = AskFloor {
             /// The bucket.
             bucket: BucketName,
+            /// The node that the sender cannot reach. Hints for it do not count.
+            absent: Option<NodeId>,
         },
         /// The answer to [`PeerMessage::AskFloor`].
         86 = Floor {

@@ -11,7 +11,7 @@
 //! | `keys` | puts, gets and deletes |
 //! | `default_bucket` | requests that only a node which serves may get |
 //! | `versions` | follows when versioning is enabled, and checks that versions survive |
-//! | `deletions` | follows the deletions of buckets: what their clients were told, and which could see every hint |
+//! | `deletions` | follows the deletions of buckets: what their clients were told, and which writes they must notice |
 //! | `admin` | requests about buckets, tokens and members |
 //! | `gossip` | models the cluster metadata: revocations, and the buckets of an earlier release |
 //! | `adoptions` | checks the epochs and catalogs that nodes adopt |

@@ -456,6 +456,12 @@ planted_bugs! {
     OlderCatalogTrusted = "388-older-catalog-trusted",
     /// Bug 390: a node with a new disk is ready before its votes count.
     ReadyWithoutVote = "390-ready-without-vote",
+    /// Bug 391: a deletion ignores the hints for owners that their holder cannot reach.
+    HintCheckByOwnLinks = "391-hint-check-by-own-links",
+    /// Bug 392: a deletion lists only a quorum of the owners, although one node's hints are unchecked.
+    DeletionListsQuorum = "392-deletion-lists-quorum",
+    /// Bug 393: a deletion continues without a node that went down before it had checked its hints.
+    DeletionOutlivesPeer = "393-deletion-outlives-peer",
 }
 
 impl Planted {

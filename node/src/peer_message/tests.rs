@@ -243,7 +243,7 @@ fn cataloguing() -> Vec<PeerFrame> {
         PeerMessage::Position { report },
         PeerMessage::Confirm { bucket: bucket.clone() },
         PeerMessage::Confirmed { refusal: Some(ReplicaRefusal::Outdated) },
-        PeerMessage::AskFloor { bucket },
+        PeerMessage::AskFloor { bucket, absent: None },
         PeerMessage::Floor { count: Some(8), revision: 2 },
         PeerMessage::Stalled,
     ];

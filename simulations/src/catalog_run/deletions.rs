@@ -1,8 +1,7 @@
 //! Follows the deletions of buckets: which may still take effect, and which must have noticed the writes with a sloppy quorum.
 //!
-//! Such a write may be only on fallbacks. A deletion can find it if all nodes are connected from the closing of the bucket to its removal.
-//! It must then fail for every write that was acknowledged before the closing, unless a wipe has taken one of that write's copies.
-//! After any removal, no such write may be acknowledged in the removed bucket.
+//! Such a write may be only on fallbacks. A deletion must fail for every write that was acknowledged before the bucket was closed, unless a
+//! wipe has taken one of that write's copies. After a removal, no such write may be acknowledged in the removed bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -11,7 +10,6 @@ use kvorum_node::catalog::Catalog;
 use kvorum_protocol::Response;
 
 use super::admin::AdminRequest;
-use super::node::Node;
 use super::{Asked, CatalogRun, OpenRequest};
 use crate::checkers::p26_linearizability::Call;
 use crate::violation::{Property, Violation};
@@ -21,7 +19,7 @@ pub(super) struct Deletions {
     /// The buckets with a deletion whose client has not learned its outcome.
     undecided: BTreeSet<u8>,
     last_wipe_ns: i64,
-    /// For each closed bucket since whose closing all nodes were connected, by generation: the times of the writes that count.
+    /// For each closed bucket without a wipe since its closing, by generation: the times of the writes that count.
     closed: BTreeMap<u64, Range<i64>>,
     /// The same for those that were then removed.
     removed: BTreeMap<u64, Range<i64>>,
@@ -41,12 +39,8 @@ impl Deletions {
         }
     }
 
-    pub(super) const fn note_wipe(&mut self, now_ns: u64) {
+    pub(super) fn note_wipe(&mut self, now_ns: u64) {
         self.last_wipe_ns = now_ns as i64;
-    }
-
-    /// Records that a node has crashed, or takes a peer for down.
-    pub(super) fn note_outage(&mut self) {
         self.closed.clear();
     }
 
@@ -58,7 +52,7 @@ impl Deletions {
         })
     }
 
-    /// Whether this generation was removed by a deletion that could see the put's hints.
+    /// Whether this generation was removed while all copies of the put existed.
     pub(super) fn could_see(&self, generation: u64, put: &Call) -> bool {
         let times = self.removed.get(&generation);
         times.is_some_and(|times| times.contains(&put.began) && times.contains(&put.ended))
@@ -81,7 +75,7 @@ impl CatalogRun<'_> {
 
     /// Call when the first node adopts a catalog.
     pub(super) fn follow_deletions(&mut self, catalog: &Catalog) {
-        let (is_connected, now_ns) = (self.is_connected(), self.now_ns() as i64);
+        let now_ns = self.now_ns() as i64;
         let Deletions { last_wipe_ns, closed, removed, removed_at_ns, .. } = &mut self.deletions;
         removed_at_ns.values_mut().for_each(|at_ns| _ = at_ns.get_or_insert(now_ns));
         let mut before = std::mem::take(closed);
@@ -90,22 +84,11 @@ impl CatalogRun<'_> {
             let earlier = before.remove(&revision.generation);
             let is_changed = revision.number == catalog.position.revision;
             let times = match is_changed {
-                true => (revision.is_closed && is_connected).then_some(*last_wipe_ns..now_ns),
+                true => revision.is_closed.then_some(*last_wipe_ns..now_ns),
                 false => earlier,
             };
             closed.extend(times.map(|times| (revision.generation, times)));
         }
         removed.append(&mut before);
-    }
-
-    /// Whether all nodes of the cluster run, and each takes all others for up.
-    fn is_connected(&self) -> bool {
-        let members = || self.nodes.iter().enumerate().filter(|(_, node)| !node.is_off);
-        let reaches_all = |(number, node): (usize, &Node)| {
-            node.process.as_ref().is_some_and(|process| {
-                members().all(|(peer, _)| peer == number || process.peers[peer].is_some())
-            })
-        };
-        members().all(reaches_all)
     }
 }

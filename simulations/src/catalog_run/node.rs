@@ -350,7 +350,6 @@ impl CatalogRun<'_> {
             node.note_saved(kept);
         }
         self.log(Some(number), || "dies".to_owned());
-        self.deletions.note_outage();
         self.network.process_died(now_ns, number);
         let lost = self.requests.iter().filter(|(_, open)| open.node == number);
         for request_id in lost.map(|(id, _)| *id).collect::<Vec<u64>>() {

@@ -223,7 +223,6 @@ impl CatalogRun<'_> {
         }
         self.log(Some(observer), || format!("node {target} is up: {}", actual.is_some()));
         if believed.is_some() {
-            self.deletions.note_outage();
             self.feed(observer, Input::PeerDown { node });
         }
         if actual.is_some() {

@@ -215,6 +215,9 @@ const SEEDS: &[(&str, u64)] = &[
     ("374-failed-repairs-count", 373),
     ("389-old-version-current", 1),
     ("390-ready-without-vote", 96),
+    ("391-hint-check-by-own-links", 365),
+    ("392-deletion-lists-quorum", 797),
+    ("393-deletion-outlives-peer", 1661),
 ];
 
 /// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154, 171 and 388. Bug 112 needs a single-member cluster and a
@@ -299,7 +302,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 231, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 234, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -9,20 +9,27 @@
 //! the second listing is conclusive. The last edit applies only if the bucket's revision is still the one that closed it. Two nodes can
 //! therefore finish one deletion at once, and the change coordinator finishes one that was interrupted (`upkeep.rs`).
 //!
-//! Outside `consensus` buckets, one stale node may remain. It can still acknowledge a write with W = 1, which is dropped with the bucket.
+//! Outside `consensus` buckets, the fence also checks that quorum hints are delivered. One node may be *absent*, which means unreachable
+//! from here. It accounts for at most one of a write's copies: its own, or a hint for it. So a write with W = 2 may be on a single other
+//! owner, and the second listing scans all of them. If a further node goes down, the deletion fails.
+//!
+//! The absent node can still acknowledge a write with W = 1, which is dropped with the bucket.
 
-use kvorum_protocol::message::{List, ListVersions, MergeRule, Nothing, RequestOptions};
+use kvorum_protocol::message::{
+    List, ListVersions, MergeRule, Nothing, OwnerCause, RequestOptions,
+};
 use kvorum_protocol::{
     BucketName, BucketSettings, Key, OperationId, Request, RequestError, Response, limits as bounds,
 };
+use kvorum_ring::{NodeId, PartitionId};
 use kvorum_store::Now;
 
-use crate::catalog::intent::{Intent, bucket_closed, check_deletable};
+use crate::catalog::intent::{Intent, bucket_closed, check_deletable, unavailable};
 use crate::catalog::{find_bucket, revision_of};
 use crate::engine::catalog::fence::{self, Fence};
 use crate::engine::catalog::stall::stalled;
 use crate::engine::catalog::{OUTCOME_UNKNOWN, editor, fail};
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, SubRequest, Turn};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, SubRequest, Turn, small};
 use crate::engine::planted::Planted;
 use crate::limits;
 
@@ -49,6 +56,10 @@ pub(super) struct Deletion {
     closed: u64,
     /// The highest revision of the bucket's keys.
     floor: u64,
+    /// The node that was unreachable when the check of the hints began.
+    absent: Option<NodeId>,
+    /// Another node that has gone down since.
+    went_down: Option<NodeId>,
     step: Step,
     /// The deadline for the checks. Each edit has its own.
     deadline_ns: u64,
@@ -63,7 +74,15 @@ impl Deletion {
     /// With a revision `closed` above 0, continues the deletion that closed the bucket then.
     pub(super) fn new(now: Now, name: BucketName, closed: u64) -> Deletion {
         let deadline_ns = now.after_ms(limits::BUCKET_DELETION_MS);
-        Deletion { name, closed, floor: 0, step: Step::Barrier, deadline_ns }
+        Deletion {
+            name,
+            closed,
+            floor: 0,
+            absent: None,
+            went_down: None,
+            step: Step::Barrier,
+            deadline_ns,
+        }
     }
 
     fn begin_checks(&mut self, turn: &mut Turn<'_>) -> Progress {
@@ -85,12 +104,22 @@ impl Deletion {
     fn list(&mut self, turn: &mut Turn<'_>, step: Step, after: Option<Key>) -> Progress {
         self.step = step;
         let deadline_ms = limits::CATALOG_CHANGE_MS as u32;
-        let options = RequestOptions { deadline_ms, ..RequestOptions::new(OperationId(0)) };
+        let r = self.owners_to_list(turn);
+        let options = RequestOptions { deadline_ms, r, ..RequestOptions::new(OperationId(0)) };
         let limit = turn.shrink.size(bounds::LIST_PAGE_ITEMS) as u32;
         let list = List { after, limit, ..List::new(self.name.clone(), options) };
         let request = Request::ListVersions(ListVersions { list, history: true });
         turn.begin(SubRequest { index: 0, request, deadline_ns: self.deadline_ns });
         Progress::Waiting
+    }
+
+    /// The listing's R: all owners if a node is absent, and otherwise the default.
+    fn owners_to_list(&self, turn: &Turn<'_>) -> Option<u8> {
+        if self.absent.is_none() || Planted::DeletionListsQuorum.is_armed(turn.planted) {
+            return None;
+        }
+        let class = turn.view.buckets.get(&self.name)?.class;
+        Some(small(turn.view.replica_sets(class, PartitionId(0)).serving.len()))
     }
 
     fn edit(&mut self, turn: &mut Turn<'_>, step: Step, intent: Intent) -> Progress {
@@ -114,12 +143,23 @@ impl Deletion {
                 fence.begin(turn)
             }
             MergeRule::Consensus => fence.with_floor_of(self.name.clone()).begin(turn),
-            _ => fence.with_hints_of(self.name.clone()).begin(turn),
+            _ => {
+                if let Err(error) = fence::check_no_sloppy_quorum(turn) {
+                    return self.reopen(turn, error);
+                }
+                self.absent = turn.view.epoch.people().into_iter().find(|it| !turn.reaches(*it));
+                fence.with_hints_of(self.name.clone(), self.absent).begin(turn);
+            }
         }
         Progress::Waiting
     }
 
     fn remove(&mut self, turn: &mut Turn<'_>) -> Progress {
+        if let Some(node) = self.went_down
+            && !Planted::DeletionOutlivesPeer.is_armed(turn.planted)
+        {
+            return self.reopen(turn, unavailable(node, OwnerCause::Unreachable));
+        }
         let (name, closed, floor) = (self.name.clone(), self.closed, self.floor);
         self.edit(turn, Step::Removing, Intent::RemoveBucket { name, closed, floor })
     }
@@ -203,6 +243,15 @@ impl Machine for Deletion {
             (_, ChildOutcome::Stalled(node)) => self.reopen(turn, stalled(node)),
             _ => self.reopen(turn, RequestError::DeadlineExceeded),
         }
+    }
+
+    fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        let is_checking = matches!(self.step, Step::Fence | Step::SecondListing);
+        let may_have_hints = !turn.view.is_consensus(&self.name);
+        if is_checking && may_have_hints && Some(node) != self.absent {
+            self.went_down = Some(node);
+        }
+        Progress::Waiting
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {

@@ -147,6 +147,8 @@ pub(super) struct Fence {
     floor: u64,
     /// Every reachable member must confirm, because any of them may hold hints of that bucket. At most one may be unreachable.
     needs_all: bool,
+    /// Hints for this node do not count.
+    absent: Option<NodeId>,
     confirmed: BTreeSet<NodeId>,
     /// Nodes that could not read that bucket, or hold hints of it.
     failed: BTreeSet<NodeId>,
@@ -166,6 +168,7 @@ impl Fence {
             floor_of: None,
             floor: 0,
             needs_all: false,
+            absent: None,
             confirmed: BTreeSet::new(),
             failed: BTreeSet::new(),
             stalled: BTreeMap::new(),
@@ -179,9 +182,9 @@ impl Fence {
         Fence { floor_of: Some(bucket), ..self }
     }
 
-    /// Also has every reachable member check its hints of a closed bucket.
-    pub(super) fn with_hints_of(self, bucket: BucketName) -> Fence {
-        Fence { needs_all: true, ..self.with_floor_of(bucket) }
+    /// Also has every reachable member check its hints of a closed bucket, except those for the `absent` node.
+    pub(super) fn with_hints_of(self, bucket: BucketName, absent: Option<NodeId>) -> Fence {
+        Fence { needs_all: true, absent, ..self.with_floor_of(bucket) }
     }
 
     pub(super) fn begin(self, turn: &mut Turn<'_>) {
@@ -197,7 +200,7 @@ impl Fence {
 
     fn ask(&mut self, turn: &mut Turn<'_>) -> Progress {
         let message = match self.floor_of.clone() {
-            Some(bucket) => PeerMessage::AskFloor { bucket },
+            Some(bucket) => PeerMessage::AskFloor { bucket, absent: self.absent },
             None => PeerMessage::AskPosition,
         };
         for member in &turn.view.members {

@@ -1,7 +1,7 @@
-//! Checks that this node holds no quorum hint of a closed bucket for a reachable owner.
+//! Checks that this node holds no quorum hint of a closed bucket.
 //!
-//! Such a hint may be an acknowledged write that no owner has yet, so a listing would call the bucket empty. Hints for unreachable owners do
-//! not count: they would block every deletion during an outage, and the write has a hint for one of the other owners too.
+//! Such a hint may be an acknowledged write that no owner has yet, so a listing would call the bucket empty. Hints for lost nodes and for
+//! the deletion's absent node do not count: they would block every deletion during an outage. `deletion.rs` says why that is safe.
 //!
 //! During a layout change, such a write may also have become a record of a node that listings do not ask: a future or a former owner. So
 //! the node then checks next that it holds no value of the bucket at all.
@@ -20,6 +20,8 @@ use crate::peer_message::PeerMessage;
 pub(super) struct HintCheck {
     pub(super) bucket: BucketName,
     pub(super) class: ClassId,
+    /// The node that the deletion's coordinator cannot reach.
+    pub(super) absent: Option<NodeId>,
     /// The node that has asked, and its machine.
     pub(super) asker: (NodeId, u64),
 }
@@ -29,6 +31,14 @@ impl HintCheck {
         let (token, limit) = (turn.token, turn.shrink.size(limits::HINT_PAGE));
         turn.store(StoreRequest::AllHints { token, after, limit });
         Progress::Waiting
+    }
+
+    /// Whether a hint for this owner must be delivered before the bucket is listed.
+    fn must_deliver_to(&self, turn: &Turn<'_>, owner: NodeId) -> bool {
+        if Planted::HintCheckByOwnLinks.is_armed(turn.planted) {
+            return turn.reaches(owner);
+        }
+        Some(owner) != self.absent && !turn.view.epoch.gone.contains(&owner)
     }
 
     fn report(&self, turn: &mut Turn<'_>, is_clear: bool) -> Progress {
@@ -50,7 +60,8 @@ impl Machine for HintCheck {
         };
         let is_due = |(key, targets): &(RecordKey, Vec<NodeId>)| {
             // A hint lists no targets until the store has read it.
-            let may_be_due = targets.is_empty() || targets.iter().any(|it| turn.reaches(*it));
+            let may_be_due =
+                targets.is_empty() || targets.iter().any(|it| self.must_deliver_to(turn, *it));
             key.bucket == self.bucket && !best_effort.contains(key) && may_be_due
         };
         if hints.iter().any(is_due) && !Planted::DeletionIgnoresHints.is_armed(turn.planted) {

@@ -31,6 +31,7 @@ impl Engine {
         now: Now,
         (node, token): (NodeId, u64),
         bucket: &BucketName,
+        absent: Option<NodeId>,
         revision: u64,
     ) {
         if self.catalog.floor_walks.get(&node).is_some_and(|walk| self.machines.has(*walk)) {
@@ -58,7 +59,7 @@ impl Engine {
         let walk: Box<dyn Machine> = if settings.rule == MergeRule::Consensus {
             Box::new(Walk::new(bucket, settings.class, Purpose::Floor { node, token, count: 0 }))
         } else {
-            Box::new(HintCheck { bucket, class: settings.class, asker: (node, token) })
+            Box::new(HintCheck { bucket, class: settings.class, absent, asker: (node, token) })
         };
         let walk = self.start(now, walk, None, Kind::Background);
         self.catalog.floor_walks.insert(node, walk);

@@ -27,7 +27,7 @@ use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionId};
 use kvorum_store::{StoreEvent, StoreRequest, Wanted};
 
 use self::merge::Pages;
-use self::page::{NoCursor, Page};
+use self::page::{LiveKey, NoCursor, Page};
 use crate::engine::cluster::quorum::{Owners, Quorum};
 use crate::engine::epochs::survey::Survey;
 use crate::engine::kernel::machine::{Machine, Progress, SubRequest, Turn, remaining_ms, small};
@@ -53,6 +53,8 @@ pub(crate) struct Listing {
     pub(crate) is_quorum: bool,
     /// The number of owners to scan per partition.
     pub(crate) r: usize,
+    /// Whether to scan the other reachable owners too, so that a value on any of them is found.
+    pub(crate) scans_all_owners: bool,
     pub(crate) detail: Detail,
 }
 
@@ -69,6 +71,21 @@ pub(crate) enum Detail {
 impl Listing {
     fn rollup(&self) -> Rollup {
         Rollup::new(&self.prefix, &self.delimiter, self.after.as_ref())
+    }
+
+    /// The number of a partition's owners that must answer.
+    fn needed(&self, turn: &Turn<'_>, partition: PartitionId) -> usize {
+        if !self.scans_all_owners {
+            return self.r;
+        }
+        let owners = turn.view.replica_sets(self.class, partition).serving;
+        owners.iter().filter(|node| turn.reaches(**node)).count().max(self.r)
+    }
+
+    /// Whether a key's get may have missed a value that fewer than R owners have. A forwarded get can reach other owners than this node.
+    /// If the value was only stale, the get's read repair lets the next listing succeed.
+    fn may_have_missed(&self, key: &LiveKey) -> bool {
+        self.scans_all_owners && key.entry.siblings == 0 && key.agreeing < self.r
     }
 
     fn partition_of(&self, turn: &Turn<'_>, key: &Key) -> PartitionId {
@@ -164,8 +181,11 @@ impl List {
         };
         if may_exist {
             let all = turn.view.layout().partitions().partitions();
-            let each = all.flat_map(|partition| std::iter::repeat_n(partition, self.listing.r));
-            self.cover(turn, each.collect(), self.listing.after.clone());
+            let each = all.flat_map(|partition| {
+                std::iter::repeat_n(partition, self.listing.needed(turn, partition))
+            });
+            let partitions = each.collect();
+            self.cover(turn, partitions, self.listing.after.clone());
         }
         self.advance(turn)
     }
@@ -343,11 +363,6 @@ impl List {
         if page.detail_bytes > limits::LIST_DETAIL_BYTES {
             page.truncate(self.checked);
         }
-        let options = RequestOptions {
-            r: Some(small(self.listing.r)),
-            strict: true,
-            ..RequestOptions::new(OperationId(turn.token.0.into()))
-        };
         let disputes_all = self.listing.detail != Detail::Sizes
             || self.listing.is_quorum && self.listing.rule == MergeRule::Consensus;
         while gets < turn.shrink.size(limits::LIST_GETS)
@@ -364,7 +379,11 @@ impl List {
             }
             if !self.uncovered.contains(&partition) {
                 let (bucket, key) = (self.listing.bucket.clone(), found.entry.key.clone());
-                let options = options.clone();
+                let options = RequestOptions {
+                    r: Some(small(self.listing.needed(turn, partition))),
+                    strict: true,
+                    ..RequestOptions::new(OperationId(turn.token.0.into()))
+                };
                 let request = match self.listing.detail {
                     Detail::History => {
                         Request::GetVersions(GetVersions { bucket, key, revision: None, options })
@@ -484,7 +503,7 @@ impl Machine for List {
     fn on_response(&mut self, turn: &mut Turn<'_>, index: usize, response: Response) -> Progress {
         let Some((mut page, gets)) = self.disputed.take() else { return Progress::Waiting };
         let found = &mut page.entries[index];
-        if found.correct(response).is_err() {
+        if found.correct(response).is_err() || self.listing.may_have_missed(found) {
             self.uncovered.insert(self.listing.partition_of(turn, &found.entry.key));
         }
         match self.listing.detail {

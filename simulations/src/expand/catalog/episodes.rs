@@ -53,7 +53,7 @@ impl Draft {
             Self::stalled_coordinator,
             Self::stalled_owner_of_closed_bucket,
             Self::deleted_keys_before_live_one,
-            Self::hint_on_later_page,
+            Self::hidden_hint,
             Self::edge_of_recent_edits,
             Self::slow_clock_after_restart,
             Self::lost_directories,
@@ -331,6 +331,33 @@ impl Draft {
         self.add(ms(400), CatalogStep::DeleteBucket { bucket: 0 }).at(0);
         self.add(ms(1_000), CatalogStep::Delete { key: CatalogKey { number: LIVE, ..KEY } }).at(0);
         self.add(ms(1_200), CatalogStep::DeleteBucket { bucket: 0 });
+    }
+
+    /// A deletion could overlook the hint of an acknowledged write.
+    fn hidden_hint(&mut self) {
+        match self.below(4) {
+            0 => self.hint_on_later_page(),
+            1 => self.hint_behind_cut_links(&[0, 1], ms(450)),
+            2 => self.hint_behind_cut_links(&[4], ms(450)),
+            _ => {
+                // The link fails while the deletion waits for node 3.
+                self.add(ms(490), stall(200)).at(3);
+                self.hint_behind_cut_links(&[4], ms(580));
+            }
+        }
+    }
+
+    /// One owner and node 3 have an acknowledged write. Node 3 is cut off from these peers while node 4 deletes the bucket.
+    fn hint_behind_cut_links(&mut self, peers: &[u16], cut_us: u32) {
+        (self.plan.members, self.plan.detect_us) = (5, 1_000);
+        self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
+        self.add(ms(0), CatalogStep::PauseHints { paused: true }).at(3);
+        self.add(ms(0), partition(&[3], 400)).at(2);
+        self.add(ms(100), CatalogStep::DefaultPut { key: SIBLINGS_KEY }).at(2);
+        for peer in peers {
+            self.add(cut_us, cut(*peer, 2_000)).at(3);
+        }
+        self.add(ms(500), CatalogStep::DeleteBucket { bucket: 2 }).at(4).repeated(2, 200_000);
     }
 
     /// Only fallbacks have an acknowledged write when its bucket is to be deleted. Its hint follows a page of another bucket's.

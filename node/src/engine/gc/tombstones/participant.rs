@@ -94,8 +94,8 @@ impl Engine {
             | PeerMessage::Propose { .. }
             | PeerMessage::AskDuty => self.handle_epoch_message(now, (to, token), message),
             PeerMessage::AskPosition => self.report_position(now, (to, token)),
-            PeerMessage::AskFloor { bucket } => {
-                self.report_floor(now, (to, token), &bucket, self.view.position().revision)
+            PeerMessage::AskFloor { bucket, absent } => {
+                self.report_floor(now, (to, token), &bucket, absent, self.view.position().revision)
             }
             message => {
                 self.turn(now, Token(token), |machine, turn| machine.on_reply(turn, to, message));
