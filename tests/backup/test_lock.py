@@ -257,3 +257,46 @@ def test_the_lock_stays_held_for_a_process_that_cannot_be_killed(site, end):
         os.kill(survivor, signal.SIGKILL)
     holder.communicate()
     until(lambda: not is_held(site, end))
+
+
+def test_a_stopped_job_ends_with_its_shell(site):
+    script = """set -m; "$0" lock orphan -- sh -c 'echo $$ >orphan; exec sleep 900'; read line"""
+    with terminal(site, script) as (shell, type_keys):
+        [command] = lines(site, "orphan", 1)
+        type_keys(b"\x1a")
+        until(lambda: state(command) == "T")
+        # The guard has noticed the stop once it has renewed the lease.
+        before = site.doc("get", "orphan", "-b", "locks")["revision"]
+        until(lambda: site.doc("get", "orphan", "-b", "locks")["revision"] > before)
+        shell.kill()
+        shell.wait()
+    site.kv("lock", "orphan", "--wait", "60s", "--", "true")
+
+
+def test_ctrl_z_has_no_effect_without_a_shell(site):
+    script = """exec "$0" lock leader -- sh -c 'echo >leader; read line; exit 42' """
+    with terminal(site, script) as (holder, type_keys):
+        lines(site, "leader", 1)
+        type_keys(b"\x1aline\n")
+        assert holder.wait(60) == 42
+
+
+@pytest.mark.skipif(os.getuid() != 0, reason="it needs a user without other processes")
+def test_a_job_at_its_limit_of_processes_is_still_stopped(site):
+    job = """
+import os, time
+try:
+    while child := os.fork():
+        print(child, end=" ", flush=True)
+except OSError:
+    print(flush=True)
+time.sleep(900)
+"""
+    # The other user may still read all files.
+    user = "setpriv", "--reuid=54321", "--inh-caps=+dac_override", "--ambient-caps=+dac_override"
+    words = "prlimit", "--nproc=40", *user, KV, "lock", "limit", "--", sys.executable, "-c", job
+    with start(site, *words, stdout=subprocess.PIPE) as holder:
+        workers = holder.stdout.readline().decode().split()
+        holder.terminate()
+        assert holder.wait() == 128 + signal.SIGTERM
+    assert {state(pid) for pid in workers} == {"Z"}

@@ -9,6 +9,7 @@ mod job;
 mod lease;
 mod processes;
 mod relay;
+mod suspension;
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use clap::Args;
 use kvorum_client::{Client, ErrorKind, OperationError};
 use kvorum_protocol::{BucketName, ErrorClass, RequestError, Versioning};
-use rustix::process::{Pid, getppid};
+use rustix::process::{Pid, Signal, getpid, getppid};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::job::Job;
@@ -83,6 +84,7 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     let Some(caller) = caller else { return caller::run().await };
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_name(caller::GUARD_NAME);
+    die_on_panic();
     let (mut lease, relay) = tokio::select! {
         taken = take_lease(options, caller, output) => taken?,
         () = end_of(caller) => return Ok(ExitCode::Unknown),
@@ -102,6 +104,15 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     }
     // The command's exit code need not be one of kv's.
     std::process::exit(code)
+}
+
+/// The caller would take a panic's exit code for the command's, and leave the command's processes running.
+fn die_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        processes::signal(&[getpid()], Signal::KILL);
+    }));
 }
 
 /// Returns when the caller has been killed.
@@ -221,7 +232,7 @@ async fn supervise(
                 "the lock stays held until these processes end, which cannot be stopped: {ids}"
             );
             // Standard error may be a full pipe, which must not hold up the renewals.
-            std::thread::spawn(move || output.warn(&warning));
+            let _ = std::thread::Builder::new().spawn(move || output.warn(&warning));
             job.await_end().await;
         }
         code

@@ -15,16 +15,20 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
-use tokio::task::spawn_blocking;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::caller::{CALLER_VARIABLE, GUARD_NAME};
 use super::processes::{self, Membership, membership};
 use super::relay::{Relay, STOPPING};
+use super::suspension::Suspension;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// How long the processes that the command leaves behind get for each step: to handle an interrupt, and to handle `SIGTERM`.
 const GRACE: Duration = Duration::from_secs(10);
+
+/// How long they may run on after a normal end. A process substitution may still be writing the command's output.
+const LINGER: Duration = Duration::from_secs(2);
 
 /// `timeout` and some service managers signal a process first, and its group a moment later.
 const GROUP_SIGNAL_DELAY: Duration = Duration::from_millis(20);
@@ -44,6 +48,7 @@ pub(super) struct Job {
     group_signal: Option<i32>,
     /// `SIGTERM`, or else the last signal that has asked the command to end.
     stopped_by: Option<Signal>,
+    suspension: Suspension,
 }
 
 impl Job {
@@ -64,7 +69,16 @@ impl Job {
                 rejoin(caller.group);
                 Failure::file("run", words[0].as_ref(), &error)
             })?);
-        Ok(Job { relay, caller, command, code: None, probe, group_signal: None, stopped_by: None })
+        Ok(Job {
+            relay,
+            caller,
+            command,
+            code: None,
+            probe,
+            group_signal: None,
+            stopped_by: None,
+            suspension: Suspension::new(caller),
+        })
     }
 
     /// Passes signals on until the command and its background processes have ended. Returns the command's exit code, and the processes
@@ -93,7 +107,7 @@ impl Job {
             // Its sender decides when the time for cleaning up is over.
             Some(Signal::TERM) => self.await_end().await,
             Some(_) => drop(timeout(GRACE, self.await_end()).await),
-            None => {}
+            None => drop(timeout(LINGER, self.await_end()).await),
         }
         terminate(&self.attached());
         let _ = timeout(GRACE, self.await_end()).await;
@@ -168,7 +182,8 @@ impl Job {
 
     async fn handle(&mut self, signal: Signal) {
         if signal == Signal::CHILD {
-            return self.reap();
+            self.reap();
+            return self.suspension.check_shell();
         }
         // The probe ignores this one, so it cannot tell whether the terminal has sent it to the command already.
         if signal == Signal::WINCH {
@@ -199,7 +214,14 @@ impl Job {
 
     /// Collects the children that have ended, adopted orphans included.
     fn reap(&mut self) {
-        while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
+        let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
+        while let Ok(Some((child, status))) = wait(options) {
+            if child == self.command {
+                self.suspension.note(status.stopping_signal());
+            }
+            if status.stopped() || status.continued() {
+                continue;
+            }
             if child == self.command && self.code.is_none() {
                 self.code = status.exit_status().or(status.terminating_signal().map(|it| 128 + it));
             } else if self.probe.take_if(|it| Pid::from_child(it) == child).is_some() {
@@ -210,12 +232,16 @@ impl Job {
 
     /// Ends the probe, and notes the signal that it had received before.
     ///
-    /// Ctrl-Z may stop the probe at any time. Waiting for it would then hold up the renewals, so another thread does that.
+    /// Ctrl-Z may stop the probe at any time. A blocking wait would then hold up the renewals.
     async fn end_probe(&mut self) {
         let Some(mut probe) = self.probe.take() else { return };
         // It ends when its input does, unless Ctrl-Z has stopped it.
-        processes::signal(&[Pid::from_child(&probe)], Signal::CONT);
-        if let Ok(Ok(status)) = spawn_blocking(move || probe.wait()).await {
+        drop(probe.stdin.take());
+        while let Ok(None) = probe.try_wait() {
+            processes::signal(&[Pid::from_child(&probe)], Signal::CONT);
+            sleep(Duration::from_millis(1)).await;
+        }
+        if let Ok(Some(status)) = probe.try_wait() {
             self.group_signal = status.signal().or(self.group_signal);
         }
     }
@@ -264,7 +290,11 @@ async fn start_probe(group: i32) -> Option<Child> {
     if group == 0 {
         return None;
     }
-    spawn_blocking(move || probe_command().process_group(group).spawn()).await.ok()?.ok()
+    let (sender, probe) = oneshot::channel();
+    let start = move || sender.send(probe_command().process_group(group).spawn());
+    // `spawn_blocking` would panic if the command has used up the user's limit of processes.
+    std::thread::Builder::new().spawn(start).ok()?;
+    probe.await.ok()?.ok()
 }
 
 fn probe_command() -> Command {

@@ -78,6 +78,12 @@ pub(super) fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
     running_ids(&tree(except))
 }
 
+/// The parents of a process group's members.
+pub(super) fn parents_of_group(group: i32) -> Vec<Pid> {
+    let is_member = |process: &Process| membership(process.id).is_some_and(|it| it.group == group);
+    all().into_iter().filter(is_member).filter_map(|it| Pid::from_raw(it.parent)).collect()
+}
+
 fn running_ids(processes: &[Process]) -> Vec<Pid> {
     let running = processes.iter().filter(|process| !process.has_ended);
     running.map(|process| process.id).collect()
