@@ -7,6 +7,9 @@ import urllib.request
 from urllib.parse import urlsplit
 
 import pytest
+from botocore.auth import S3SigV4QueryAuth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 from harness import MIB, Site, client, code, raw, until
 
 
@@ -263,3 +266,27 @@ def test_a_call_with_a_parameter_that_would_be_ignored_changes_nothing(site, s3,
     assert s3.get_object_tagging(**at)["TagSet"]
     assert "Parts" not in s3.list_parts(**at, UploadId=upload)
     assert keys(s3, bucket) == ["key"]
+
+
+def test_the_habits_of_s3fs_bun_and_fog_are_accepted(site, s3, bucket, at):
+    empty_file = {"x-amz-metadata-directive": "REPLACE", "x-amz-meta-mode": "33152"}
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "", empty_file).status == 200
+    assert raw(site, s3, "PUT", f"/{bucket}/key?response-content-type=a%2Fb", "x").status == 200
+    assert s3.head_object(**at, ResponseContentType="a/b")["ContentType"] == "a/b"
+    tagged = s3.put_bucket_tagging(Bucket=bucket, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    assert tagged["ResponseMetadata"]["HTTPStatusCode"] == 204
+
+
+def test_an_unset_date_expires_nothing(s3, bucket):
+    rules = {"Rules": [{"Status": "Enabled", "Filter": {}, "Expiration": {"Date": "1970-01-01T00:00:00Z"}}]}
+    assert code(s3.put_bucket_lifecycle_configuration, Bucket=bucket, LifecycleConfiguration=rules) == "InvalidArgument"
+
+
+def test_a_presigned_put_uses_the_headers_in_its_query(site, s3, bucket, at):
+    query = "Content-MD5=XUFAKrxLKna5cZ2REBfFkg%3D%3D&Cache-Control=no-store"
+    request = AWSRequest("PUT", f"{s3.meta.endpoint_url}/{bucket}/key?{query}")
+    S3SigV4QueryAuth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", "us-east-1").add_auth(request)
+    with pytest.raises(urllib.error.HTTPError, match="400"):
+        urllib.request.urlopen(urllib.request.Request(request.url, b"other", method="PUT"))
+    urllib.request.urlopen(urllib.request.Request(request.url, b"hello", method="PUT")).close()
+    assert s3.head_object(**at)["CacheControl"] == "no-store"

@@ -104,10 +104,11 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
     let expiration = rule.expiration.clone().unwrap_or_default();
     let mut dates =
         rule.transitions.iter().flatten().flat_map(|it| &it.date).chain(&expiration.date);
+    // A program's unset time would otherwise expire every object.
     require!(
-        dates.all(|it| date_ms(it).is_multiple_of(DAY_MS)),
+        dates.all(|it| date_ms(it) > 0 && date_ms(it).is_multiple_of(DAY_MS)),
         InvalidArgument,
-        "A date must be midnight UTC."
+        "A date must be midnight UTC, and after 1970-01-01."
     );
     require!(
         rule.transitions.is_none() && rule.noncurrent_version_transitions.is_none(),

@@ -262,7 +262,10 @@ pub(super) async fn put_object(
     let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
     let content = Content::of_body(&call, input.body, input.content_length, None)?;
     let stored = target.store(&call, content, about).await?;
-    // `s3s` leaves it out of its answer to a form.
+    // `s3s` leaves these out of its answer to a form.
+    if let Some(id) = target.version_id(&stored) {
+        call.tracked.set_header("x-amz-version-id", id);
+    }
     call.tracked.set_header("etag", format!("\"{}\"", object::etag(&stored).value()));
     let checksum = object::checksum(&stored);
     Ok(with_checksum!(

@@ -55,6 +55,10 @@ pub(super) fn complete(
     if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
+    // Amazon's model, which `s3s` follows, differs here from Amazon's answer.
+    if response.status() == StatusCode::OK && progress.call.as_deref() == Some("PutBucketTagging") {
+        *response.status_mut() = StatusCode::NO_CONTENT;
+    }
     (response, code)
 }
 

@@ -199,7 +199,12 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
     let has_algorithm =
         query.keys().any(|it| it.eq_ignore_ascii_case("x-amz-sdk-checksum-algorithm"));
     for (name, value) in query {
-        let is_header = name.to_ascii_lowercase().starts_with("x-amz-");
+        let lowercase = name.to_ascii_lowercase();
+        let describes_content =
+            lowercase == "content-md5" || object::CONTENT_HEADERS.contains(&&*lowercase);
+        // A V2 signature does not cover those parameters, and its `Expires` is its own.
+        let is_header = lowercase.starts_with("x-amz-")
+            || describes_content && !query.contains_key("Signature");
         if !is_header || SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
             continue;
         }
@@ -249,11 +254,6 @@ pub(super) fn check_call(
             "The header {name} must be a whole number."
         );
     }
-    require!(
-        header(headers, "x-amz-tagging").is_none_or(is_encoded_text),
-        InvalidArgument,
-        "The header x-amz-tagging is not percent-encoded UTF-8."
-    );
     check_features(headers)
 }
 
@@ -271,7 +271,9 @@ fn takes_parameter(call: &str, method: &Method, name: &str) -> bool {
         "CreateMultipartUpload" => &["uploads"],
         "UploadPart" | "UploadPartCopy" => &["uploadId", "partNumber"],
         "CompleteMultipartUpload" | "AbortMultipartUpload" => &["uploadId"],
-        "PutObject" | "CopyObject" | "CreateBucket" | "DeleteBucket" => &[],
+        // Bun adds these to every presigned URL with a type. They concern only a download.
+        "PutObject" => &["response-content-type", "response-content-disposition"],
+        "CopyObject" | "CreateBucket" | "DeleteBucket" => &[],
         _ => &["acl", "cors", "lifecycle", "tagging", "versioning"],
     };
     is_neutral(name) || known.contains(&name)
@@ -290,10 +292,12 @@ fn check_is_meant(call: &str, query: &Query<'_>, headers: &HeaderMap) -> S3Resul
     if matches!(call, "PutObject" | "UploadPart" | "CreateBucket") {
         let is_empty = header(headers, "content-length").is_none_or(|it| it == "0")
             && !headers.contains_key("transfer-encoding");
+        // s3fs sends a copy's directive with its puts of empty files, which have a mode.
+        let may_be_copy = is_empty && !headers.contains_key("x-amz-meta-mode");
         let mut names = headers.keys().map(HeaderName::as_str).chain(query.keys().map(|it| &**it));
         let is_copy = names.any(|name| {
             let name = name.to_ascii_lowercase();
-            name.starts_with("x-amz-copy-source") || is_empty && name.ends_with("-directive")
+            name.starts_with("x-amz-copy-source") || may_be_copy && name.ends_with("-directive")
         });
         require!(!is_copy, InvalidRequest, "A copy needs a key, and the header x-amz-copy-source.");
     }
@@ -326,6 +330,11 @@ pub(super) fn check_form_headers(headers: &HeaderMap) -> S3Result<()> {
 
 /// Checks headers, or the fields of a form.
 pub(super) fn check_features(headers: &HeaderMap) -> S3Result<()> {
+    require!(
+        header(headers, "x-amz-tagging").is_none_or(is_encoded_text),
+        InvalidArgument,
+        "x-amz-tagging is not percent-encoded UTF-8."
+    );
     for (name, value) in headers {
         let Some(rest) = name.as_str().strip_prefix("x-amz-") else { continue };
         let is_other = |harmless: &[&str]| {
