@@ -26,3 +26,12 @@ def test_a_forced_delete_asks_unless_it_is_told_yes(cluster):
         assert site.kv("get", "order", "-b", "shop") == b"paid"
         assert delete(typed, *options) == 0
         site.kv("bucket", "show", "shop", exits=1)
+
+
+def test_a_forced_delete_admits_the_keys_that_it_has_deleted(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "shop")
+    site.load("shop", ["eu/1", "us/1"])
+    token = site.kv("auth", "create", "eu", "--bucket", "shop:admin,read", "--bucket", "shop/eu/:write")
+    (site.dir / "token").write_bytes(token)
+    site.kv("bucket", "delete", "shop", "--force", "--yes", "--token-file", "token", exits=6)

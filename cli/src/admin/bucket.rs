@@ -253,11 +253,20 @@ fn confirm_delete(options: &DeleteArguments, output: Output) -> Outcome<()> {
     Err(Failure::new(ExitCode::Refused, "nothing was deleted"))
 }
 
+/// A node reports the hints that block a deletion as an exceeded deadline.
+fn advice_on_hints(error: &OperationError) -> Option<&'static str> {
+    (error.refusal() == Some(&RequestError::DeadlineExceeded)).then_some(
+        "Undelivered hints or a layout change can block a deletion. Check kv hints and kv cluster status.",
+    )
+}
+
 async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> {
     let (name, force) = (&options.name, options.force);
     let client = &connect(&options.connection, output).await?;
     check_not_s3_state(client, options)?;
-    let (failure, mut keys) = (|error| failed(client, &format!("delete bucket {name}"), &error), 0);
+    let doing = format!("delete bucket {name}");
+    let failure = |error| failed(client, &doing, &error).advise_all(advice_on_hints(&error));
+    let mut keys = 0;
     let exact = match force {
         true => {
             let shown = client.show_bucket(name.clone()).await.map_err(failure)?;
@@ -292,7 +301,10 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
                 let message =
                     format!("bucket {name} is not deleted, but some of its keys may be: {error}");
                 let causes = explain::causes(&error, &client.topology());
-                Failure::new(ExitCode::Unknown, message).advise_all(causes).advise(repeat)
+                Failure::new(ExitCode::Unknown, message)
+                    .advise_all(causes)
+                    .advise_all(advice_on_hints(&error))
+                    .advise(repeat)
             };
             cleared.map_err(unfinished)?;
             progress.end(&units::plural(keys, "key"));

@@ -220,10 +220,14 @@ impl Bucket {
         while let Some(page) = pages.next(fetch).await? {
             for items in page.items.chunks(limits::DELETES_AT_ONCE) {
                 let deletes = items.iter().map(|item| self.clone().clear_key(rule, item.clone()));
+                let mut outcome = Ok(());
                 for result in JoinSet::from_iter(deletes).join_all().await {
-                    result?;
-                    progress();
+                    if result.is_ok() {
+                        progress();
+                    }
+                    outcome = outcome.and(result);
                 }
+                outcome?;
             }
         }
         Ok(())
