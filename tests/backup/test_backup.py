@@ -550,3 +550,19 @@ def test_a_prune_keeps_the_last_copies_of_siblings_that_were_lost_one_after_the_
         lose()
         site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
+
+
+def test_a_restore_replaces_a_corrupt_record(cluster):
+    site = cluster(1)
+    site.kv("put", "first", "PRECIOUS")
+    site.load("default", range(1000, 1100))
+    site.kv("backup", "create", "repo", "--prefix", "f")
+    os.kill(site.nodes["n1"]["pid"], signal.SIGTERM)
+    until(lambda: site.has_ended("n1"))
+    for file in site.dir.glob("cluster/n1/log/**/*"):
+        if file.is_file() and b"PRECIOUS" in (content := file.read_bytes()):
+            file.write_bytes(content.replace(b"PRECIOUS", b"XRECIOUS"))
+    site.start_node("n1")
+    site.eventually("get", "first", exits=7)
+    site.kv("restore", "repo", "--existing", "replace")
+    assert site.kv("get", "first") == b"PRECIOUS"

@@ -356,7 +356,7 @@ def test_a_node_that_is_down_does_not_hide_a_loss(cluster):
     os.kill(east.nodes["n2"]["pid"], signal.SIGKILL)
 
     assert b"does not answer" in east.run(KV, "mirror", *to[:-1], "5s", "--once", exits=3).stderr
-    east.kv("backup", "create", "repo", "--full")
+    east.kv("backup", "create", "repo", "--full", "--no-reuse")
     assert east.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2]
     (east.dir / "repo/manifests/1").write_text("the backup from before the loss is damaged")
     assert b"after backup 1" in east.run(KV, "backup", "prune", "repo", "--keep-full", 1, exits=7).stderr
@@ -501,3 +501,23 @@ def test_a_value_that_both_clusters_have_lost_is_reported(cluster):
     # Without its saved pairs, the scan reads the key after the attempt to replace it.
     (east.dir / "mirror-state/default.pairs").write_bytes(b"")
     east.kv("mirror", *to, "--once", exits=7)
+
+
+def test_new_tags_of_a_lost_value_arrive_and_a_damaged_state_is_refused(cluster):
+    east, west = cluster(1), cluster(1)
+    to, s3 = west.as_target(), east.s3()
+    s3.create_bucket(Bucket="films")
+    value, _, lose = east.put_losable("film", "-b", "films")
+    east.kv("mirror", *to, "--once")
+    lose()
+    s3.put_object_tagging(Bucket="films", Key="film", Tagging={"TagSet": [{"Key": "seen", "Value": "yes"}]})
+    east.kv("mirror", *to, "--once")
+    copy = west.s3().get_object(Bucket="films", Key="film")
+    assert (copy["TagCount"], copy["Body"].read()) == (1, value)
+
+    for name in "films.disks", "films.generation":
+        file = east.dir / "mirror-state" / name
+        file.write_text("")
+        assert b"is damaged" in east.run(KV, "mirror", *to, "--once", exits=5).stderr
+        file.unlink()
+        east.kv("mirror", *to, "--once")

@@ -82,7 +82,9 @@ def store(site):
         server.shutdown()
 
 
-@pytest.mark.parametrize("answer", [(503, b""), (400, b"<Error><Code>RequestTimeout</Code></Error>")])
+@pytest.mark.parametrize(
+    "answer", [(503, b""), (400, b"<Error><Code>RequestTimeout</Code></Error>"), (404, b"no route")]
+)
 def test_a_backup_repeats_the_requests_that_the_store_fails(site, store, answer):
     failed = set()
 

@@ -22,6 +22,7 @@ mod repository;
 pub(crate) mod restore;
 mod s3;
 mod source;
+mod store_error;
 
 use choice::Choice;
 use location::Location;

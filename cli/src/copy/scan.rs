@@ -84,6 +84,14 @@ impl KeyRange {
         .await
     }
 
+    /// Confirms a listed key, whose deletion a replica may have missed. A corrupt record counts as a value.
+    pub(crate) async fn exists(&self, key: &Key) -> Outcome<bool> {
+        match self.read_one(key).await {
+            Err(failure) if failure.code() == ExitCode::Damaged => Ok(true),
+            state => Ok(state?.digest != ABSENT),
+        }
+    }
+
     fn explained(&self, key: &Key, state: Result<KeyState, OperationError>) -> Outcome<KeyState> {
         state.map_err(|error| {
             explain::read(
@@ -118,8 +126,7 @@ impl KeyRange {
         while count < limit
             && let Some(key) = scan.peek().await?
         {
-            // A replica may have missed the key's deletion.
-            if self.read_one(&key).await?.digest != ABSENT {
+            if self.exists(&key).await? {
                 count += 1;
             }
             scan.take(&key);

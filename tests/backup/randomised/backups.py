@@ -29,8 +29,8 @@ def backup_command(is_full, reuses):
     return ["backup", "create", "repo", *["--full"] * is_full, *["--no-reuse"] * (not reuses)]
 
 
-def add_backup(world, backup, reuses):
-    backup.follows_loss = reuses and len(world.replaced_disks) >= 2
+def add_backup(world, backup):
+    backup.follows_loss = len(world.replaced_disks) >= 2
     world.repository.backups.append(backup)
     world.replaced_disks.clear()
 
@@ -42,7 +42,7 @@ def kill_backup(world, is_full, reuses):
     process.wait()
     backup = world.repository.next_backup(world.buckets, is_full, reuses)
     if (world.source.dir / f"repo/manifests/{backup.number}").exists():
-        add_backup(world, backup, reuses)
+        add_backup(world, backup)
 
 
 def try_backup(world, is_full, reuses):
@@ -56,7 +56,7 @@ def try_backup(world, is_full, reuses):
     assert printed, "no backup was made"
     done = json.loads(printed)
     assert (done["backup"], done["keys"]) == (backup.number, len(backup.keys()))
-    add_backup(world, backup, reuses)
+    add_backup(world, backup)
     return True
 
 

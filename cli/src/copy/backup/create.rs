@@ -82,7 +82,9 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         buckets: Vec::from_iter(named),
         prefix: options.prefix.clone().into_vec().into(),
     };
-    let (number, chain) = previous(&repository, &scope, options.no_reuse).await?;
+    let numbers = repository.numbers().await?;
+    let last_readable = check_scope(&repository, &numbers, &scope).await?;
+    let (number, chain) = previous(&repository, &numbers, options.no_reuse).await?;
     repository.check_owner(number - 1)?;
     repository.close_folders(number)?;
     let buckets = chosen_buckets(&client, options, number).await?;
@@ -100,7 +102,9 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let mut backup = Backup::new(chain, number, options, output);
     let saving = async {
         let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
-        backup.check_missing_keys(&client, options).await?;
+        if let Some(previous) = &last_readable {
+            backup.check_loss(&client, previous, options).await?;
+        }
         repository.check_written(number).await?;
         Ok(saved)
     };
@@ -194,17 +198,21 @@ fn report(
         .advise("kv repair ls names lost values. kv backup prune keeps an older backup that has one."))
 }
 
-/// The number of the new backup, and the chain that it may use.
-async fn previous(repository: &Repository, scope: &Scope, no_reuse: bool) -> Outcome<(u64, Chain)> {
-    let numbers = repository.numbers().await?;
+/// Refuses a repository with another scope. Returns the newest manifest that is readable.
+async fn check_scope(
+    repository: &Repository,
+    numbers: &[u64],
+    scope: &Scope,
+) -> Outcome<Option<Manifest>> {
     for number in numbers.iter().rev() {
-        let theirs = match Manifest::read(repository, *number).await {
+        let manifest = match Manifest::read(repository, *number).await {
             Err(failure) if failure.code() == ExitCode::Damaged => continue,
-            manifest => manifest?.scope,
+            manifest => manifest?,
         };
-        if theirs == *scope {
-            break;
+        if manifest.scope == *scope {
+            return Ok(Some(manifest));
         }
+        let theirs = manifest.scope;
         let mut flags = String::new();
         for bucket in &theirs.buckets {
             flags += &format!(" --bucket {bucket}");
@@ -221,6 +229,15 @@ async fn previous(repository: &Repository, scope: &Scope, no_reuse: bool) -> Out
         ))
         .advise("Use the same cluster and options, or another repository."));
     }
+    Ok(None)
+}
+
+/// The number of the new backup, and the chain that it may use.
+async fn previous(
+    repository: &Repository,
+    numbers: &[u64],
+    no_reuse: bool,
+) -> Outcome<(u64, Chain)> {
     let newest = numbers.last().copied().unwrap_or(0);
     let chain = async {
         let chain = Chain::read(repository, if no_reuse { 0 } else { newest }).await?;
@@ -238,7 +255,7 @@ async fn unless_overtaken<T>(
     number: u64,
     result: Outcome<T>,
 ) -> Outcome<T> {
-    if result.is_err() && Manifest::read(repository, number).await.is_ok() {
+    if result.is_err() && repository.has_manifest(number).await == Ok(true) {
         return Err(Failure::unavailable(format!(
             "another run has created backup {number} meanwhile"
         ))
@@ -394,12 +411,42 @@ impl Backup {
         Ok(saved)
     }
 
-    /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
-    async fn check_missing_keys(
+    /// Records whether the cluster may have lost writes since the `previous` backup, even if this one reuses nothing of it.
+    async fn check_loss(
         &mut self,
         client: &Client,
+        previous: &Manifest,
         options: &CreateArguments,
     ) -> Outcome<()> {
+        let is_new_cluster = options.no_reuse && previous.members.is_disjoint(&members(client));
+        if is_new_cluster {
+            return Ok(());
+        }
+        let number = previous.number;
+        let disks = Disks::of(client, &statuses(client, options.connection.timeout).await);
+        let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
+        let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
+        let may_be_lost = losses.contains(&Loss::Possible);
+        self.check_missing_keys(client, may_be_lost).await?;
+        if may_be_lost {
+            self.follows_loss = true;
+            self.output.warn(&format!(
+                "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
+                 Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
+            ));
+        } else if losses.contains(&Loss::Unknown) {
+            // The next backup compares the disks with this one's, so it could not find the loss either.
+            self.follows_loss = true;
+            self.output.warn(&format!(
+                "if the nodes that do not answer have new disks, the cluster may have lost writes since backup {number}. \
+                 kv backup prune keeps that backup until you give --accept-loss."
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
+    async fn check_missing_keys(&self, client: &Client, may_be_lost: bool) -> Outcome<()> {
         let Some(previous) = self.chain.manifests.first() else { return Ok(()) };
         if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
@@ -411,10 +458,6 @@ impl Backup {
             before = self.count_unexpired(previous, client.time_ms()).await?;
         }
         let missing = before.saturating_sub(self.surviving_keys);
-        let disks = Disks::of(client, &statuses(client, options.connection.timeout).await);
-        let copies = previous.buckets.iter().map(|it| Copies::of(client, &it.bucket.settings));
-        let losses = Vec::from_iter(copies.map(|it| disks.loss_since(&previous.disks, it)));
-        let may_be_lost = losses.contains(&Loss::Possible);
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied = self.surviving_keys == 0
             && before >= GUARDED_DELETES as u64
@@ -436,20 +479,6 @@ impl Backup {
         }
         if may_be_lost && missing > 0 {
             self.output.warn(&format!("{what}. If they were not deleted, run kv restore --backup {number} --existing keep."));
-        }
-        if may_be_lost {
-            self.follows_loss = true;
-            self.output.warn(&format!(
-                "enough disks or nodes have changed since backup {number} to lose writes, so this backup may have older values than that one. \
-                 Do not prune backup {number} before you have checked the data. kv backup prune keeps it until you give --accept-loss."
-            ));
-        } else if losses.contains(&Loss::Unknown) {
-            // The next backup compares the disks with this one's, so it could not find the loss either.
-            self.follows_loss = true;
-            self.output.warn(&format!(
-                "if the nodes that do not answer have new disks, the cluster may have lost writes since backup {number}. \
-                 kv backup prune keeps that backup until you give --accept-loss."
-            ));
         }
         Ok(())
     }

@@ -141,10 +141,12 @@ async fn oldest_before_loss(
         };
         let earlier = previous.as_ref().map_or(numbers[0], |it| it.number);
         // A damaged manifest in between may have recorded a loss.
-        let have_disks_changed =
-            previous.is_some_and(|it| !it.disks.is_empty() && it.disks != manifest.disks);
+        let may_hide_loss = match previous {
+            Some(previous) => !previous.disks.is_empty() && previous.disks != manifest.disks,
+            None => earlier + 1 < *number,
+        };
         if let Some(failure) = damage.take()
-            && (have_disks_changed || manifest.follows_loss)
+            && (may_hide_loss || manifest.follows_loss)
         {
             return Err(failure.advise_only(format!(
                 "Nothing was removed: the cluster may have lost writes after backup {earlier}. {advice}"
@@ -158,7 +160,10 @@ async fn oldest_before_loss(
         }
         previous = Some(manifest);
     }
-    Ok(None)
+    match damage {
+        Some(failure) => Err(failure.advise("Nothing was removed.")),
+        None => Ok(None),
+    }
 }
 
 /// The oldest backup that must stay, because it has a value of a key that the newest one could not read in full.

@@ -28,6 +28,9 @@ use rustix::fs::getxattr;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::copy::backup::store_error::{
+    is_bad_sector, is_full, is_missing, may_pass, root_cause, status_of,
+};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
@@ -49,9 +52,6 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
 /// How long the first conditional put may fail. Some stores refuse it with a status that would be repeated for minutes.
 const PROBE_PATIENCE: Duration = Duration::from_secs(45);
-
-/// The HTTP status of a full store.
-const INSUFFICIENT_STORAGE: u16 = 507;
 
 #[derive(Clone)]
 pub(super) struct Repository {
@@ -281,12 +281,27 @@ impl Repository {
     pub(super) async fn read(&self, file: &str) -> Outcome<Bytes> {
         let get = || async { self.store.get(&file.into()).await?.bytes().await };
         let packed = match self.request(get).await {
-            Err(Error::NotFound { .. }) => return Err(self.damaged(file, "is missing")),
+            Err(error) if is_missing(&error) => return Err(self.damaged(file, "is missing")),
+            Err(error) if self.directory.is_some() && is_bad_sector(&error) => {
+                return Err(self.damaged(file, &format!("is unreadable: {}", root_cause(&error))));
+            }
             read => read.map_err(|error| self.failure("read", file, &error))?,
         };
         let content =
             spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic");
         content.map(Bytes::from).ok_or_else(|| self.damaged(file, "has a wrong checksum"))
+    }
+
+    /// Whether an intact manifest has appeared. None is expected, so any answer with the status 404 means no.
+    pub(super) async fn has_manifest(&self, number: u64) -> Outcome<bool> {
+        let file = format!("manifests/{number}");
+        let get = || async {
+            match self.store.get(&file.as_str().into()).await {
+                Err(Error::NotFound { .. }) => Ok(false),
+                found => Ok(unpack(&found?.bytes().await?).is_some()),
+            }
+        };
+        self.request(get).await.map_err(|error| self.failure("read", &file, &error))
     }
 
     /// The files below a folder, with their sizes.
@@ -354,12 +369,8 @@ impl Repository {
         let mut newest = self.highest("completed").await?.max(self.highest("manifests").await?);
         // The library takes the first page of a listing in the old form for the whole, and any other document for an empty listing.
         newest = newest.max(pruned);
-        while self.directory.is_none() {
-            match self.read(&format!("manifests/{}", newest + 1)).await {
-                Ok(_) => newest += 1,
-                Err(failure) if failure.code() == ExitCode::Damaged => break,
-                Err(failure) => return Err(failure),
-            }
+        while self.directory.is_none() && self.has_manifest(newest + 1).await? {
+            newest += 1;
         }
         // A prune always keeps a backup.
         if pruned > 0 {
@@ -433,8 +444,8 @@ impl Repository {
     pub(super) async fn remove(&self, file: &str) -> Outcome<()> {
         let path = file.into();
         match self.request(|| self.store.delete(&path)).await {
-            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failure("remove", file, &error)),
+            Err(error) if !is_missing(&error) => Err(self.failure("remove", file, &error)),
+            _ => Ok(()),
         }
     }
 
@@ -456,40 +467,6 @@ impl Repository {
             clean(root, &number.to_string());
         }
     }
-}
-
-fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
-}
-
-pub(super) fn root_cause(error: &Error) -> String {
-    causes(error).last().map(|it| it.to_string().replace('\n', " ")).unwrap_or_default()
-}
-
-/// The HTTP status of the store's answer. The library has it only in the error's text.
-fn status_of(error: &Error) -> Option<u16> {
-    let text = error.to_string();
-    let (_, rest) = text.split_once("status code: ")?;
-    rest.get(..3)?.parse().ok()
-}
-
-/// Whether a request has failed in the network, or because the store is busy or down.
-fn may_pass(error: &Error) -> bool {
-    let text = error.to_string();
-    match status_of(error) {
-        None => matches!(error, Error::Generic { .. }),
-        Some(400) => text.contains("<Code>RequestTimeout</Code>"),
-        Some(409) => text.contains("<Code>ConditionalRequestConflict</Code>"),
-        // Not implemented, and a full store.
-        Some(501 | INSUFFICIENT_STORAGE) => false,
-        Some(status) => matches!(status, 408 | 429 | 500..),
-    }
-}
-
-fn is_full(error: &Error) -> bool {
-    let mut kinds = causes(error).filter_map(|it| Some(it.downcast_ref::<io::Error>()?.kind()));
-    kinds.any(|it| matches!(it, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
-        || status_of(error) == Some(INSUFFICIENT_STORAGE)
 }
 
 fn identity_of(directory: &Path) -> Option<(u64, u64)> {

@@ -340,8 +340,7 @@ impl Restore<'_> {
         while let Some(key) = scan.peek().await? {
             scan.take(&key);
             let (digest, _) = cursor.seek_entry(key.clone()).await?;
-            // A replica may have missed the key's deletion.
-            if digest == ABSENT && range.read_one(&key).await?.digest != ABSENT {
+            if digest == ABSENT && range.exists(&key).await? {
                 return Ok(true);
             }
         }

@@ -10,7 +10,8 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
-use crate::copy::backup::repository::{Repository, root_cause};
+use crate::copy::backup::repository::Repository;
+use crate::copy::backup::store_error::root_cause;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// The default time for one request: enough for a part of 64 MiB at 1 Mbit/s.
@@ -52,13 +53,28 @@ fn is_set(name: &&str) -> bool {
     variable(name).is_some_and(|it| !it.is_empty())
 }
 
+/// Leaves out empty variables. The library would take them as set, and choose other credentials than those that were checked.
+fn builder_from_variables() -> AmazonS3Builder {
+    let mut builder = AmazonS3Builder::new();
+    for (name, value) in env::vars_os() {
+        let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else { continue };
+        if name.starts_with("AWS_")
+            && !value.is_empty()
+            && let Ok(setting) = name.to_ascii_lowercase().parse()
+        {
+            builder = builder.with_config(setting, value);
+        }
+    }
+    builder
+}
+
 pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     check_credentials(name)?;
     let endpoint = check_urls(name, bucket)?;
     // This fails only if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     // Plain HTTP is used only if the endpoint's URL says so. Some stores lack DeleteObjects, which would not save a request here.
-    let mut builder = AmazonS3Builder::from_env()
+    let mut builder = builder_from_variables()
         .with_bucket_name(bucket)
         .with_allow_http(true)
         .with_disable_bulk_delete(true);
@@ -70,7 +86,7 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
             builder = builder.with_virtual_hosted_style_request(false);
         }
     }
-    if variable("AWS_TIMEOUT").is_none() {
+    if !is_set(&"AWS_TIMEOUT") {
         builder = builder.with_config(
             AmazonS3ConfigKey::Client(ClientConfigKey::Timeout),
             format!("{}s", TIMEOUT.as_secs()),
@@ -114,6 +130,14 @@ fn check_credentials(name: &str) -> Outcome<()> {
     let content_type = "AWS_DEFAULT_CONTENT_TYPE";
     if variable(content_type).is_some_and(|it| it.contains(char::is_control)) {
         return Err(Failure::usage(format!("{content_type} contains a line end")));
+    }
+    if !CREDENTIALS[0].iter().all(is_set)
+        && let Some(file) = variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE")
+        && std::fs::read_to_string(&file).is_ok_and(|token| token.contains(char::is_control))
+    {
+        return Err(
+            Failure::usage(format!("the token in {file} contains a line end")).advise("Remove it.")
+        );
     }
     if CREDENTIALS.iter().any(|set| set.iter().all(is_set)) {
         return Ok(());

@@ -8,9 +8,10 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks};
+use crate::copy::mirror::state::read_json;
 use crate::copy::planted::Planted;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{read_state, write_state};
+use crate::terminal::files::write_state;
 
 pub(super) struct LossGuard {
     file: PathBuf,
@@ -27,8 +28,7 @@ struct Known {
 
 impl LossGuard {
     pub(super) fn open(file: PathBuf, copies: Copies) -> Outcome<LossGuard> {
-        let complete =
-            read_state(&file)?.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
+        let complete = read_json(&file)?.unwrap_or_default();
         Ok(LossGuard {
             file,
             copies,

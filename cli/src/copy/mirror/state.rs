@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 
 use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
+use serde::de::DeserializeOwned;
 
 use crate::copy::members;
 use crate::terminal::exit_code::ExitCode;
@@ -85,8 +86,8 @@ impl State {
 
     /// Whether the target has a copy of another generation of this bucket. The name is a pinned one.
     pub(super) fn is_replaced(&self, bucket: &BucketName) -> Outcome<bool> {
-        let saved = read_state(&self.generation_path(bucket))?;
-        Ok(saved.is_some_and(|saved| saved != generation_text(bucket)))
+        let saved = read_json::<u64>(&self.generation_path(bucket))?;
+        Ok(saved.is_some_and(|saved| saved != bucket.generation().unwrap_or(0)))
     }
 
     /// Whether this bucket of the target is the one that was mirrored to, and no later one of its name. The name is a pinned one.
@@ -147,6 +148,16 @@ impl State {
         }
         Ok(self.path(bucket))
     }
+}
+
+/// Reads a file that protects the target's keys. A damaged one must not pass for a first run, or for a new bucket.
+pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> {
+    let Some(bytes) = read_state(file)? else { return Ok(None) };
+    let content = serde_json::from_slice(&bytes).map_err(|_| {
+        Failure::new(ExitCode::Refused, format!("{} is damaged", file.display()))
+            .advise("Check that the source has lost no data. Then delete this file, and run the mirror again.")
+    })?;
+    Ok(Some(content))
 }
 
 /// The files that have the extension of a bucket's state.

@@ -11,7 +11,7 @@ use kvorum_protocol::limits::{INLINE_VALUE_BYTES, SIBLING_BYTES, SIBLINGS};
 use kvorum_protocol::{ErrorClass, MergeRule};
 
 use crate::copy::planted::Planted;
-use crate::copy::write::compare::{Comparison, Difference, Expiry, has_seen, joined};
+use crate::copy::write::compare::{Comparison, Difference, Expiry, Metadata, has_seen, joined};
 use crate::copy::write::value::Value;
 use crate::copy::write::{Done, Existing, KeyWrite, Put, TargetValues};
 use crate::terminal::exit_code::ExitCode;
@@ -34,7 +34,14 @@ impl KeyWrite<'_> {
             if live.is_empty() && !wanted.is_empty() {
                 return Ok(Done::Expired);
             }
-            let found = self.read(Existing::Replace).await?;
+            let may_repair = attempt == 0 && !wanted.is_empty();
+            let found = match self.read(Existing::Replace).await {
+                // Only a put repairs a record that is corrupt on all owners. It replaces nothing, and the next read shows the result.
+                Err(failure) if may_repair && failure.code() == ExitCode::Damaged => {
+                    TargetValues { values: Vec::new(), context: None }
+                }
+                found => found?,
+            };
             let (difference, spared) = self.differ(live, &found, now_ms).await?;
             let has_no_room = self.rule() == MergeRule::Consensus && !spared.is_empty();
             // A value that was just written and is absent has expired by the nodes' clocks.
@@ -107,7 +114,10 @@ impl KeyWrite<'_> {
         for (value, _) in &present {
             value.skip();
         }
-        let mut puts = Vec::from_iter(missing.into_iter().map(|value| (value, None)));
+        let mut puts = Vec::new();
+        for value in missing {
+            puts.push((value, self.copy_with_other_tags(value, &extra).await?));
+        }
         // A large value may turn out to be lost, which must be known before anything is removed.
         puts.sort_by_key(|(value, _)| !value.is_large());
         if !extra.is_empty() {
@@ -147,6 +157,21 @@ impl KeyWrite<'_> {
             }
         }
         Ok(expired_ms)
+    }
+
+    /// The target's copy of a large value whose tags have changed. With it, a new ACL arrives even if the source has lost the bytes.
+    async fn copy_with_other_tags<'v>(
+        &self,
+        value: &Value,
+        found: &[&'v Value],
+    ) -> Outcome<Option<&'v Value>> {
+        // A value of an import has no dot, and its bytes must be read in their turn.
+        if !value.is_large() || value.dot.is_none() {
+            return Ok(None);
+        }
+        let comparison = Comparison { metadata: Metadata::ContentType, ..Comparison::EXACT };
+        let index = comparison.find(value, found).await.map_err(|it| self.unread(it))?;
+        Ok(index.map(|index| found[index]))
     }
 
     /// Refuses to remove the target's large values before their turn, unless the source still has them.

@@ -1,0 +1,85 @@
+//! Classifies the errors of a repository's store.
+
+use std::io;
+
+use object_store::Error;
+use rustix::io::Errno;
+
+/// The HTTP status of a full store.
+const INSUFFICIENT_STORAGE: u16 = 507;
+
+/// S3's codes for a request that was cut off, changed on its way, or has met another one.
+const PASSING_CODES: [&str; 5] = [
+    "RequestTimeout",
+    "IncompleteBody",
+    "XAmzContentSHA256Mismatch",
+    "ConditionalRequestConflict",
+    "OperationAborted",
+];
+
+fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
+}
+
+pub(super) fn root_cause(error: &Error) -> String {
+    causes(error).last().map(|it| it.to_string().replace('\n', " ")).unwrap_or_default()
+}
+
+/// The HTTP status of the store's answer. The library has it only in the error's text.
+pub(super) fn status_of(error: &Error) -> Option<u16> {
+    let text = error.to_string();
+    let (_, rest) = text.split_once("status code: ")?;
+    rest.get(..3)?.parse().ok()
+}
+
+/// Whether a request has failed in the network, or because the store is busy or down.
+pub(super) fn may_pass(error: &Error) -> bool {
+    let text = error.to_string();
+    match status_of(error) {
+        None => matches!(error, Error::Generic { .. }),
+        Some(400 | 409) => {
+            PASSING_CODES.iter().any(|code| text.contains(&format!("<Code>{code}</Code>")))
+        }
+        Some(404) => is_page_of_proxy(error),
+        // Not implemented, and a full store.
+        Some(501 | INSUFFICIENT_STORAGE) => false,
+        Some(status) => matches!(status, 408 | 429 | 500..),
+    }
+}
+
+pub(super) fn is_full(error: &Error) -> bool {
+    let mut kinds = causes(error).filter_map(|it| Some(it.downcast_ref::<io::Error>()?.kind()));
+    kinds.any(|it| matches!(it, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
+        || status_of(error) == Some(INSUFFICIENT_STORAGE)
+}
+
+/// Whether the store itself says that a file does not exist.
+pub(super) fn is_missing(error: &Error) -> bool {
+    matches!(error, Error::NotFound { .. }) && !is_page_of_proxy(error)
+}
+
+/// Whether a 404 has a body that is no S3 error. A proxy answers so while it has no route to the store.
+fn is_page_of_proxy(error: &Error) -> bool {
+    let text = error.to_string();
+    let Some((_, body)) = text.split_once("status code: 404 Not Found:") else { return false };
+    !body.trim().is_empty() && !body.contains("<Code>")
+}
+
+/// File systems report their own checksum errors in the same way.
+pub(super) fn is_bad_sector(error: &Error) -> bool {
+    let mut numbers = causes(error).filter_map(|it| Errno::from_io_error(it.downcast_ref()?));
+    numbers.any(|it| matches!(it, Errno::IO | Errno::BADMSG))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_of_the_medium_is_damage() {
+        let error =
+            |number| Error::Generic { store: "local", source: Box::new(io::Error::from(number)) };
+        assert!(is_bad_sector(&error(Errno::IO)));
+        assert!(!is_bad_sector(&error(Errno::ACCESS)));
+    }
+}
