@@ -43,7 +43,7 @@ pub(crate) struct Registers {
     pub(crate) parts: BTreeMap<WriteId, Vec<Part>>,
     /// The deadline of the latest lookup of an upload.
     pub(crate) lookup_deadline_ns: u64,
-    /// For each operation: when it began, and the oldest epoch that a running node was in.
+    /// For each operation: when it began, and the oldest epoch in which it could still find a majority.
     pub(crate) began: BTreeMap<WriteId, (i64, u64)>,
     /// For each key, the listings that covered it, and whether they included it.
     listings: BTreeMap<u16, Vec<(Call, bool)>>,
@@ -161,9 +161,8 @@ pub(crate) fn answers(response: &Response) -> Vec<Result<Answer, &RequestError>>
 impl World {
     /// Chooses the condition of an operation that begins now.
     pub(super) fn begin_calls(&mut self, operation: &Operation) {
-        let running =
-            (0..self.plan.topology.nodes).filter(|it| self.nodes[usize::from(*it)].is_up());
-        let epoch = running.map(|node| self.epoch_of(node).number).min().unwrap_or(0);
+        let epochs = operation.keys().iter().map(|key| self.oldest_serving_epoch(*key));
+        let epoch = epochs.min().unwrap_or(0);
         self.registers.began.insert(operation.id, (self.schedule.now_ns() as i64, epoch));
         for (key, id) in operation.keys().iter().zip(operation.id..) {
             let known = self.registers.told.get(key).and_then(|told| told.iter().max());

@@ -331,6 +331,20 @@ impl World {
         self.report(checked, None, Some(key));
     }
 
+    /// The oldest epoch that a majority of each of a key's replica sets has not left. A node that is down returns in its saved epoch.
+    pub(crate) fn oldest_serving_epoch(&self, key: u16) -> u64 {
+        for (number, epoch) in &self.epochs.chosen {
+            let has_majority = |set: &Vec<u16>| {
+                let remaining = set.iter().filter(|node| self.epoch_of(**node).number <= *number);
+                2 * remaining.count() > set.len()
+            };
+            if self.replica_sets(epoch, key).iter().all(has_majority) {
+                return *number;
+            }
+        }
+        unreachable!("no node has left the newest epoch")
+    }
+
     pub(super) fn replica_sets(&self, epoch: &Epoch, key: u16) -> Vec<Vec<u16>> {
         let layouts = std::iter::once(&epoch.layout).chain(epoch.target());
         layouts.map(|layout| self.preference_list(layout, key).0).collect()

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvorum_node::engine::Input;
 use kvorum_protocol::message::{
-    AtRiskPage, List, ListAtRisk, Repair, RepairTarget, RepairedValue, Request, RequestOptions,
-    Response, UploadRequest,
+    AtRiskPage, List, ListAtRisk, Repair, RepairDone, RepairTarget, RepairedValue, Request,
+    RequestOptions, Response, UploadRequest,
 };
 use kvorum_protocol::{Actor, OperationId};
 
@@ -179,7 +179,8 @@ impl World {
     pub(super) fn check_inspection(&mut self, number: u32, response: &Response) {
         self.log(None, None, || format!("an operator receives {response:?}"));
         match (self.transfers.inspections[number as usize].clone(), response) {
-            (Asked::Repair { expected, stored }, Response::Repair(done)) => {
+            (Asked::Repair { mut expected, stored }, Response::Repair(done)) => {
+                expected.retain(|upload| !self.is_only_on_failed_owners(*upload, done));
                 if let Some(values) = &done.large {
                     self.check_repaired_values(values, &expected, &stored);
                 }
@@ -204,6 +205,21 @@ impl World {
             }
             _ => {}
         }
+    }
+
+    /// Whether a value was written with a W below a majority, and the repair names every node that has it as failed.
+    fn is_only_on_failed_owners(&self, upload: Actor, done: &RepairDone) -> bool {
+        let Some((key, version)) = self.value_of_upload(upload.0) else { return false };
+        let write = self.oracle[usize::from(key)].versions()[version].write;
+        let row = self.history.row(write);
+        let is_of_minority = row.is_some_and(|row| 2 * usize::from(row.quorum) <= self.copies());
+        let has_failed = |node: u16| {
+            let id = self.nodes[usize::from(node)].id;
+            done.owners.iter().any(|owner| owner.node == id && owner.cause.is_some())
+        };
+        let nodes = 0..self.plan.topology.nodes;
+        let mut holders = nodes.filter(|node| self.holders.now(*node, key).contains(version));
+        is_of_minority && holders.all(has_failed)
     }
 
     fn check_repaired_values(
