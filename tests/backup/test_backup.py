@@ -552,7 +552,8 @@ def test_a_prune_keeps_the_last_copies_of_siblings_that_were_lost_one_after_the_
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
 
 
-def test_a_restore_replaces_a_corrupt_record(cluster):
+@pytest.mark.parametrize("command", ["restore", "mirror"])
+def test_a_corrupt_record_is_replaced(cluster, command):
     site = cluster(1)
     site.kv("put", "first", "PRECIOUS")
     site.load("default", range(1000, 1100))
@@ -564,5 +565,10 @@ def test_a_restore_replaces_a_corrupt_record(cluster):
             file.write_bytes(content.replace(b"PRECIOUS", b"XRECIOUS"))
     site.start_node("n1")
     site.eventually("get", "first", exits=7)
-    site.kv("restore", "repo", "--existing", "replace")
+    if command == "restore":
+        site.kv("restore", "repo", "--existing", "replace")
+    else:
+        source = cluster(1)
+        source.kv("put", "first", "PRECIOUS")
+        source.kv("mirror", *site.as_target(), "--once", "--overwrite")
     assert site.kv("get", "first") == b"PRECIOUS"

@@ -264,7 +264,7 @@ impl Mirror<'_> {
         for Bucket { name, .. } in found {
             if !self.tasks.borrow().contains_key(&name) {
                 output.warn(&format!(
-                    "the source has no bucket {name}, so the target's stays as it is. If the source has lost it, that may be the last copy. \
+                    "the source has no bucket {name}, or its access token hides it, so the target's stays as it is. If the source has lost it, that may be the last copy. \
                      If it was deleted on purpose, delete it in the target too, or a mirror in the other direction copies it back."
                 ));
             }

@@ -291,22 +291,27 @@ impl BucketMirror {
             (Err(failure), _) if failure.code() == ExitCode::Damaged => {
                 return Ok(Step::Keep(Lost::Values(vec![name()])));
             }
-            (ours, theirs) => (ours?, theirs.map_err(|failure| failure.prefix("in the target: "))?),
+            // The target's record is corrupt, so it is replaced.
+            (ours, Err(failure)) if failure.code() == ExitCode::Damaged => (ours?, None),
+            (ours, theirs) => (ours?, Some(theirs.map_err(|it| it.prefix("in the target: "))?)),
         };
         if !with_large && has_large(&ours.versions) {
             return Ok(Step::Wait);
         }
         let is_damaged = self.marks().damaged.contains(key);
         let entry = KeyVersions { key: key.clone(), versions: ours.versions };
-        let is_equal = self.copier.is_equal(&entry, &theirs).await == Ok(true);
-        if is_equal && !is_damaged {
-            return Ok(Step::Skip([ours.digest, theirs.digest]));
+        let mut is_equal = false;
+        if let Some(theirs) = &theirs {
+            is_equal = self.copier.is_equal(&entry, theirs).await == Ok(true);
+            if is_equal && !is_damaged {
+                return Ok(Step::Skip([ours.digest, theirs.digest]));
+            }
         }
         if !is_equal && (self.only_compares || self.may_have_lost_writes(read_at).await?) {
             return Ok(Step::Keep(Lost::Key(name())));
         }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };
-        Ok(Step::Write(Box::new(Wanted { entry, found: Some(theirs), doubts }), ours.digest))
+        Ok(Step::Write(Box::new(Wanted { entry, found: theirs, doubts }), ours.digest))
     }
 
     async fn may_have_lost_writes(&self, read_at: Instant) -> Outcome<bool> {
