@@ -290,3 +290,16 @@ def test_a_presigned_put_uses_the_headers_in_its_query(site, s3, bucket, at):
         urllib.request.urlopen(urllib.request.Request(request.url, b"other", method="PUT"))
     urllib.request.urlopen(urllib.request.Request(request.url, b"hello", method="PUT")).close()
     assert s3.head_object(**at)["CacheControl"] == "no-store"
+
+
+def test_a_form_gets_its_location_and_version(s3, bucket, at):
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    form = s3.generate_presigned_post(**at)
+    fields = form["fields"] | {"x-ignore-note": "two\r\nlines", "file": "hello"}
+    body = "".join(
+        f'--b\r\nContent-Disposition: form-data; name="{name}"\r\n\r\n{it}\r\n' for name, it in fields.items()
+    )
+    headers = {"Content-Type": "multipart/form-data; boundary=b"}
+    with urllib.request.urlopen(urllib.request.Request(form["url"], f"{body}--b--\r\n".encode(), headers)) as answer:
+        assert answer.headers["Location"].endswith(f"/{bucket}/key")
+        assert answer.headers["x-amz-version-id"] == s3.head_object(**at)["VersionId"]

@@ -51,7 +51,7 @@ pub(super) async fn normalise(
     let (fields, file) = parsed.ok_or_else(|| {
         s3_error!(
             MalformedPOSTRequest,
-            "A form has up to 20 KiB of distinct fields, and then the field `file`."
+            "A form has up to 20 KiB of distinct fields of one line each, and then the field `file`."
         )
     })?;
     screen::check_features(&fields)?;
@@ -136,7 +136,9 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
     let filename = filename.rsplit(['/', '\\']).next()?;
     for (name, value) in fields {
         let value = match name.as_str() {
-            "tagging" => value.replace(['\r', '\n'], " "),
+            name if name == "tagging" || name.starts_with("x-ignore-") => {
+                value.replace(['\r', '\n'], " ")
+            }
             _ => value.replacen(
                 "${filename}",
                 filename.get(..filename.len().min(limits::KEY_BYTES + 1))?,
@@ -246,6 +248,11 @@ fn check_policy(fields: &HeaderMap) -> S3Result<()> {
 pub(super) fn correct(mut response: HttpResponse, tracked: &Tracked) -> S3Result<HttpResponse> {
     if let Some(location) = header(response.headers(), "location").and_then(with_quoted_etag) {
         response.headers_mut().insert("location", location);
+    }
+    if response.status().is_success()
+        && let Some(Ok(url)) = tracked.lock().url.as_ref().map(HeaderValue::try_from)
+    {
+        response.headers_mut().insert("location", url);
     }
     let xml = response.body().bytes().unwrap_or_default();
     if response.status() == hyper::StatusCode::CREATED
