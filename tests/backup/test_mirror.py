@@ -521,3 +521,22 @@ def test_new_tags_of_a_lost_value_arrive_and_a_damaged_state_is_refused(cluster)
         assert b"is damaged" in east.run(KV, "mirror", *to, "--once", exits=5).stderr
         file.unlink()
         east.kv("mirror", *to, "--once")
+
+
+def test_a_new_acl_and_new_rules_wait_for_the_deletes_before_them(cluster):
+    east, west = cluster(1), cluster(1)
+    to, source, target = west.as_target(), east.s3("--public-acls"), west.s3("--public-acls")
+    source.create_bucket(Bucket="site")
+    east.load("site", range(100, 130))
+    east.kv("mirror", *to, "--once")
+    east.kv("delete", "--prefix", "1", "-b", "site", "--yes")
+    source.put_bucket_acl(Bucket="site", ACL="public-read")
+    rules = [{"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}]
+    source.put_bucket_lifecycle_configuration(Bucket="site", LifecycleConfiguration={"Rules": rules})
+
+    east.kv("mirror", *to, "--once", exits=5)
+    assert len(target.get_bucket_acl(Bucket="site")["Grants"]) == 1
+    assert code(target.get_bucket_lifecycle_configuration, Bucket="site") == "NoSuchLifecycleConfiguration"
+    east.kv("mirror", *to, "--once", "--overwrite")
+    until(lambda: len(target.get_bucket_acl(Bucket="site")["Grants"]) == 2)
+    assert len(target.get_bucket_lifecycle_configuration(Bucket="site")["Rules"]) == 1

@@ -204,7 +204,8 @@ impl Mirror<'_> {
 
     /// Ends only with `--once`.
     async fn watch_progress(&self, step: &Step) -> Outcome<()> {
-        while !(self.options.once && self.status.has_caught_up()) {
+        let is_complete = || self.status.has_caught_up() && !self.has_postponed_configuration();
+        while !(self.options.once && is_complete()) {
             step.reach_saying(
                 0,
                 format!("{}, lag {}", self.status.summary(), units::duration(self.status.lag())),
@@ -242,6 +243,10 @@ impl Mirror<'_> {
         self.copy_buckets_within(Duration::MAX).await?;
         while self.status.behind(*asked).is_some() {
             sleep(CHECK_EVERY).await;
+        }
+        while self.has_postponed_configuration() {
+            sleep(CHECK_EVERY).await;
+            self.copy_buckets_within(Duration::MAX).await?;
         }
         Ok(())
     }

@@ -109,6 +109,20 @@ pub fn configuration_key(name: &BucketName, settings: &BucketSettings) -> String
     format!("bucket/{name}/{}", settings.state.unwrap_or_default().created_ms)
 }
 
+/// The stored configuration for the time in which a bucket has objects from under both the `old` and the `new` one. It is the new one, but
+/// has an ACL and lifecycle rules only if both agree on them.
+pub fn interim_configuration(old: &[u8], new: &Bytes) -> Bytes {
+    let (before, after) = (decode(Some(old)), decode(Some(new)));
+    let mut interim = after.clone();
+    if before.public != after.public {
+        interim.public = Rights::default();
+    }
+    if before.lifecycle != after.lifecycle {
+        interim.lifecycle.clear();
+    }
+    if interim == after { new.clone() } else { codec::encode(&interim) }
+}
+
 kvorum_protocol::wire_struct! {
     /// A bucket's configuration as it is stored. The documents are S3's XML, and empty if they are not set.
     #[derive(Default)]

@@ -118,9 +118,14 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     let mut progress =
         KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total));
     let mut tally = Tally { backup, ..Tally::default() };
-    for (saved, target) in chosen.iter().zip(targets) {
+    for (saved, (target, postponed)) in chosen.iter().zip(targets) {
         tally.left_out += restore.left_out(saved).count() as u64;
-        let written = restore.write(saved, &target, &mut progress, &mut tally).await;
+        let earlier_failures = tally.failures.len();
+        let mut written = restore.write(saved, &target, &mut progress, &mut tally).await;
+        let is_complete = written.is_ok() && tally.failures.len() == earlier_failures;
+        if is_complete && let Some(configuration) = postponed {
+            written = buckets::set_s3_configuration(&restore.client, &target, configuration).await;
+        }
         if let Err(failure) = repository.unless_pruned(backup, written).await {
             tally.failures.push(failure);
             break;
@@ -272,7 +277,12 @@ impl Restore<'_> {
         Ok(keys)
     }
 
-    async fn prepare(&self, saved: &SavedBucket, found: Option<Bucket>) -> Outcome<Bucket> {
+    /// Also returns the S3 configuration to set once the keys are restored.
+    async fn prepare(
+        &self,
+        saved: &SavedBucket,
+        found: Option<Bucket>,
+    ) -> Outcome<(Bucket, Option<Bytes>)> {
         let is_new = found.is_none();
         let mut bucket = match found {
             Some(found) => found,
@@ -282,8 +292,13 @@ impl Restore<'_> {
         if takes_settings {
             buckets::update(&self.client, &mut bucket, &saved.bucket.settings).await?;
         }
-        self.restore_s3_configuration(saved, &bucket, takes_settings).await?;
-        Ok(bucket)
+        let postponed = self.restore_s3_configuration(saved, &bucket, takes_settings).await?;
+        if is_new && let Some(configuration) = postponed {
+            // A repeated restore with `--existing keep` would not set it.
+            buckets::set_s3_configuration(&self.client, &bucket, configuration).await?;
+            return Ok((bucket, None));
+        }
+        Ok((bucket, postponed))
     }
 
     async fn restore_s3_configuration(
@@ -291,7 +306,7 @@ impl Restore<'_> {
         saved: &SavedBucket,
         bucket: &Bucket,
         takes_settings: bool,
-    ) -> Outcome<()> {
+    ) -> Outcome<Option<Bytes>> {
         let Some(found) = buckets::s3_configuration(&self.client, bucket).await? else {
             if saved.s3_configuration.as_ref().is_some_and(|it| !it.is_empty()) {
                 self.output.warn(&format!(
@@ -299,7 +314,7 @@ impl Restore<'_> {
                     bucket.name
                 ));
             }
-            return Ok(());
+            return Ok(None);
         };
         // A copy under another name must not become public, or expire its objects.
         let takes_configuration = takes_settings && bucket.name == saved.bucket.name;
@@ -315,10 +330,11 @@ impl Restore<'_> {
                 ));
             }
             Some(wanted) => {
-                buckets::set_s3_configuration(&self.client, bucket, wanted).await?;
+                let postponed = buckets::begin_s3_configuration(&self.client, bucket, wanted).await?;
                 if !found.is_empty() {
                     tokio::time::sleep(GATEWAY_DELAY).await;
                 }
+                return Ok(postponed);
             }
             None if !found.is_empty() && saved.s3_configuration.as_ref() != Some(&found) => self.output.warn(&format!(
                 "bucket {} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects.",
@@ -326,7 +342,7 @@ impl Restore<'_> {
             )),
             _ => {}
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Whether the bucket will have keys that are not from the backup.

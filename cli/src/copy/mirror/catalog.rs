@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::future::{join, try_join_all};
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::message::Bucket;
@@ -28,8 +29,25 @@ pub(super) struct Task {
     /// The settings of source and target that it was started for.
     settings: [BucketSettings; 2],
     bucket: Arc<BucketMirror>,
+    /// An S3 configuration that is set once the target has the changes up to this time.
+    next_configuration: Option<(Bytes, u64)>,
     /// Dropping it ends the task.
     _running: JoinSet<()>,
+}
+
+impl Task {
+    /// Remembers when this configuration was first wanted. Returns it once the target has the changes from before that time.
+    fn postpone(&mut self, wanted: Option<Bytes>) -> Option<Bytes> {
+        let changes = &self.bucket.changes;
+        let earlier = self.next_configuration.take();
+        let wanted = wanted?;
+        let since_ms = match earlier {
+            Some((configuration, since_ms)) if configuration == wanted => since_ms,
+            _ => changes.now_ms(),
+        };
+        self.next_configuration = Some((wanted.clone(), since_ms));
+        (changes.queue().complete_ms() > since_ms).then_some(wanted)
+    }
 }
 
 /// The target's bucket of a name.
@@ -42,7 +60,8 @@ enum InTarget {
 
 /// The target's bucket after [`Mirror::copy_bucket`]. It differs from the source's only after a possible loss.
 enum BucketCopy {
-    Equal(Bucket),
+    /// With the S3 configuration that must wait for the keys, if any.
+    Equal(Bucket, Option<Bytes>),
     OtherSettings(Bucket),
     Outdated,
 }
@@ -79,7 +98,10 @@ impl Mirror<'_> {
         self.confirm_deletions(&wanted).await?;
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
             match self.copy_bucket(source, pinned, found, &disks).await? {
-                BucketCopy::Equal(target) => self.start_bucket(source, pinned, target, None)?,
+                BucketCopy::Equal(target, configuration) => {
+                    self.start_bucket(source, pinned, target.clone(), None)?;
+                    self.finish_configuration(&target, configuration).await?;
+                }
                 BucketCopy::OtherSettings(target) => {
                     self.start_bucket(source, pinned, target, Some(Stopped::OtherSettings))?;
                 }
@@ -132,6 +154,7 @@ impl Mirror<'_> {
         found: InTarget,
         disks: &Disks,
     ) -> Outcome<BucketCopy> {
+        let may_have_keys = matches!(found, InTarget::Copy(_));
         let mut target = match found {
             InTarget::Copy(found) => found,
             InTarget::Nothing => self.create_bucket(source).await?,
@@ -154,13 +177,37 @@ impl Mirror<'_> {
             return Ok(BucketCopy::OtherSettings(target));
         }
         buckets::update(&self.target, &mut target, &source.settings).await?;
-        if let Some(configuration) = configuration {
-            buckets::set_s3_configuration(&self.target, &target, configuration).await?;
+        let mut postponed = None;
+        match configuration {
+            Some(wanted) if may_have_keys => {
+                postponed = buckets::begin_s3_configuration(&self.target, &target, wanted).await?;
+            }
+            Some(wanted) => buckets::set_s3_configuration(&self.target, &target, wanted).await?,
+            None => {}
         }
         let guard = self.settings_guard(&source.name)?;
         guard.observe(disks)?;
         guard.end_comparison(disks, false)?;
-        Ok(BucketCopy::Equal(target))
+        Ok(BucketCopy::Equal(target, postponed))
+    }
+
+    /// Sets a postponed S3 configuration once the changes that preceded it are copied.
+    async fn finish_configuration(&self, target: &Bucket, wanted: Option<Bytes>) -> Outcome<()> {
+        let name = &target.name;
+        // Keys that the target keeps after a possible loss must not come under the new rules.
+        let wanted = wanted.filter(|_| !self.status.keeps_keys(name));
+        let due = self.tasks.borrow_mut().get_mut(name).and_then(|task| task.postpone(wanted));
+        let Some(configuration) = due else { return Ok(()) };
+        buckets::set_s3_configuration(&self.target, target, configuration).await?;
+        if let Some(task) = self.tasks.borrow_mut().get_mut(name) {
+            task.next_configuration = None;
+        }
+        Ok(())
+    }
+
+    /// Whether a further [`Mirror::copy_buckets`] has an S3 configuration to set.
+    pub(super) fn has_postponed_configuration(&self) -> bool {
+        self.tasks.borrow().values().any(|task| task.next_configuration.is_some())
     }
 
     async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {
@@ -278,7 +325,12 @@ impl Mirror<'_> {
                 // The receiver is gone if the mirror is ending already.
                 let _ = stop.send(run.await).await;
             };
-            let task = Task { settings, bucket, _running: JoinSet::from_iter([task]) };
+            let task = Task {
+                settings,
+                bucket,
+                next_configuration: None,
+                _running: JoinSet::from_iter([task]),
+            };
             tasks.insert(source.name.clone(), task);
         }
         Ok(())
