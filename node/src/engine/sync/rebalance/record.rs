@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use kvorum_protocol::message::{Happened, TaskKind, Way};
 use kvorum_protocol::{EncodedSet, RecordKey, SetDigest, Space};
 use kvorum_ring::NodeId;
-use kvorum_store::{ReadError, RecordDigest, StoreEvent, StoreRequest};
+use kvorum_store::{ReadError, RecordDigest, StoreEvent, StoreRefusal, StoreRequest};
 
 use crate::engine::cluster::peers::Peers;
 use crate::engine::cluster::quorum::Owners;
@@ -16,7 +16,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::sync::rebalance::removal::RemovalBatch;
 use crate::limits;
-use crate::peer_message::{PeerMessage, ReplicateOutcome};
+use crate::peer_message::{PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
 /// The handovers of one page, which run as children of the machine that listed it.
 #[derive(Clone, Default)]
@@ -86,6 +86,9 @@ pub(super) struct RecordHandover {
     is_sent: bool,
     /// The owners that have not acknowledged the record yet.
     awaited: Owners,
+    /// The owners that get the record again after a pause, and the time until which that is tried.
+    overloaded: Owners,
+    retries_until_ns: u64,
     /// An owner has failed, so the local copy must stay.
     has_failed: bool,
     /// The local copy stays even after all owners have stored the record.
@@ -101,6 +104,8 @@ impl RecordHandover {
             bytes: 0,
             is_sent: false,
             awaited: to,
+            overloaded: Owners::new(),
+            retries_until_ns: 0,
             has_failed: false,
             is_kept: false,
         }
@@ -152,12 +157,42 @@ impl RecordHandover {
         self.advance(turn)
     }
 
-    fn advance(&self, turn: &mut Turn<'_>) -> Progress {
+    /// Whether an overloaded store is asked again. The next pass might not do better for a hint: each pass sends all kept hints anew, and
+    /// so causes the same overload.
+    fn may_retry(&self, turn: &Turn<'_>) -> bool {
+        self.key.space == Space::Hinted && turn.now.mono_ns < self.retries_until_ns
+    }
+
+    fn receive_overload(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
+        if !self.is_sent || !self.awaited.contains(&node) {
+            return Progress::Waiting;
+        }
+        self.awaited.retain(|other| *other != node);
+        self.overloaded.push(node);
+        self.advance(turn)
+    }
+
+    fn read(&self, turn: &mut Turn<'_>) -> Progress {
+        turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
+        Progress::Waiting
+    }
+
+    fn read_later(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.is_sent = false;
+        turn.wake_at(turn.now.after_ms(limits::RETRY_AFTER_MS.into()));
+        Progress::Waiting
+    }
+
+    fn advance(&mut self, turn: &mut Turn<'_>) -> Progress {
         let Some(digest) = self.digest.filter(|_| self.awaited.is_empty()) else {
             return Progress::Waiting;
         };
         if self.has_failed || turn.is_behind() {
             return turn.finish(ChildOutcome::Failed);
+        }
+        if !self.overloaded.is_empty() {
+            self.awaited = std::mem::take(&mut self.overloaded);
+            return self.read_later(turn);
         }
         if self.is_kept {
             return turn.finish(ChildOutcome::Done);
@@ -183,8 +218,8 @@ impl Writes<Epochs> for RecordHandover {}
 
 impl Machine for RecordHandover {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.store(StoreRequest::Read { token: turn.token, key: self.key.clone() });
-        Progress::Waiting
+        self.retries_until_ns = turn.now.after_ms(limits::DELIVERY_DEADLINE_MS.into());
+        self.read(turn)
     }
 
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
@@ -207,6 +242,14 @@ impl Machine for RecordHandover {
             }
             StoreEvent::Durable { .. } if self.awaited.is_empty() => self.removed(turn),
             StoreEvent::Durable { .. } => self.receive(turn, turn.me, true),
+            StoreEvent::Refused { reason: StoreRefusal::Overloaded { .. }, .. }
+                if !self.awaited.is_empty() && self.may_retry(turn) =>
+            {
+                match self.is_sent {
+                    true => self.receive_overload(turn, turn.me),
+                    false => self.read_later(turn),
+                }
+            }
             StoreEvent::Read { result: Err(_), .. }
             | StoreEvent::Refused { .. }
             | StoreEvent::Poisoned { .. } => turn.finish(ChildOutcome::Failed),
@@ -216,7 +259,14 @@ impl Machine for RecordHandover {
 
     fn on_reply(&mut self, turn: &mut Turn<'_>, from: NodeId, message: PeerMessage) -> Progress {
         let PeerMessage::Delivered { outcome, .. } = message else { return Progress::Waiting };
-        self.receive(turn, from, outcome == ReplicateOutcome::Durable)
+        match outcome {
+            ReplicateOutcome::Refused { reason: ReplicaRefusal::Overloaded { .. } }
+                if self.may_retry(turn) =>
+            {
+                self.receive_overload(turn, from)
+            }
+            outcome => self.receive(turn, from, outcome == ReplicateOutcome::Durable),
+        }
     }
 
     fn on_peer_down(&mut self, turn: &mut Turn<'_>, node: NodeId) -> Progress {
@@ -224,6 +274,6 @@ impl Machine for RecordHandover {
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.finish(ChildOutcome::Failed)
+        if self.is_sent { turn.finish(ChildOutcome::Failed) } else { self.read(turn) }
     }
 }
