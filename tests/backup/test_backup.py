@@ -572,3 +572,20 @@ def test_a_corrupt_record_is_replaced(cluster, command):
         source.kv("put", "first", "PRECIOUS")
         source.kv("mirror", *site.as_target(), "--once", "--overwrite")
     assert site.kv("get", "first") == b"PRECIOUS"
+
+
+def test_a_restore_into_a_full_cluster_deletes_nothing():
+    with Cluster() as site:
+        disk = site.dir / "disk"
+        disk.mkdir()
+        if site.run("mount", "-t", "tmpfs", "-o", "size=200m", "tmpfs", disk, exits=None).returncode != 0:
+            pytest.skip("it needs the right to mount")
+        site.callback(site.run, "umount", "--lazy", disk)
+        site.cluster(1, directory="disk/cluster").kv("bucket", "create", "last", "--rule", "lossy-lww")
+        site.load("last", ["key"], "old")
+        site.kv("backup", "create", "repo")
+        site.load("last", ["key"], "new")
+        site.run("cp", "/dev/zero", disk / "filler", exits=1)
+        until(lambda: site.run(KV, "put", os.urandom(4).hex(), stdin=os.urandom(MIB // 2), exits=None).returncode != 0)
+        site.kv("restore", "repo", "--existing", "replace", "--timeout", "1s", exits=6)
+        assert site.kv("get", "key", "-b", "last") == b"new"

@@ -88,8 +88,8 @@ class Site(contextlib.ExitStack):
         self.log = self.enter_context((self.dir / "log").open("a"))
         self.environment = dict(os.environ)
 
-    def cluster(self, nodes=3, *options):
-        self.ready = self.start("dev", "--nodes", nodes, "--port-base", 0, "--dir", "cluster", *options)
+    def cluster(self, nodes=3, *options, directory="cluster"):
+        self.ready = self.start("dev", "--nodes", nodes, "--port-base", 0, "--dir", directory, *options)
         self.nodes = {node["name"]: node for node in self.ready["nodes"]}
         self.environment["KVORUM_ENDPOINTS"] = ",".join(self.ready["endpoints"])
         self.key = self.new_key(EVERYTHING)

@@ -8,7 +8,7 @@
 //! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
@@ -39,11 +39,12 @@ impl State {
         let unusable = |error| Failure::file("use", directory, &error);
         let lock =
             fs::create_dir_all(directory).and_then(|()| File::open(directory)).map_err(unusable)?;
-        lock.try_lock().map_err(|_| {
-            Failure::new(
+        lock.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => Failure::new(
                 ExitCode::Refused,
                 format!("another mirror is using {}", directory.display()),
-            )
+            ),
+            TryLockError::Error(error) => Failure::file("lock", directory, &error),
         })?;
         let saved = read_state(&directory.join(MEMBERS))?;
         let [from, to]: [BTreeSet<String>; 2] =

@@ -203,6 +203,17 @@ impl KeyWrite<'_> {
         Ok(())
     }
 
+    /// Merges the key's own value into it, which leaves it equal. A full cluster refuses that, although it would accept a delete.
+    async fn check_takes_writes(&mut self, found: &TargetValues) -> Outcome<()> {
+        let Some(own) = found.values.iter().find(|it| it.stored.len() <= INLINE_VALUE_BYTES) else {
+            return Ok(());
+        };
+        let had_written = self.has_written;
+        self.join(own).await?;
+        self.has_written = had_written;
+        Ok(())
+    }
+
     /// Writes a CRDT state or timestamped value, deleting the key first if a merge would give another result. It always deletes after a
     /// failed attempt, because an expired value is invisible to reads but its timestamp still wins the merge. Returns false if the value
     /// has expired.
@@ -220,7 +231,10 @@ impl KeyWrite<'_> {
         // The cluster rejects an oversized state, so the key must not be deleted for it.
         let fits = !rule.is_mergeable() || value.stored.len() <= INLINE_VALUE_BYTES;
         if fits && (is_in_the_way || has_failed) {
-            self.delete(found).await?;
+            self.check_takes_writes(found).await?;
+            // That merge is a new version, which the delete must cover too.
+            let found = self.read(Existing::Replace).await?;
+            self.delete(&found).await?;
         }
         self.join(value).await
     }
