@@ -32,6 +32,8 @@ pub(crate) enum Need {
 pub(crate) struct Plan {
     /// Fragments to reconstruct.
     pub(crate) reconstructs: Vec<Move>,
+    /// The other holder that has to reconstruct fragments.
+    pub(crate) reconstructor: Option<NodeId>,
     /// How many more fragments the part can lose. `None` unless there are missing fragments to reconstruct.
     pub(crate) margin: Option<usize>,
     /// Local fragments to copy.
@@ -110,8 +112,11 @@ impl Plan {
         if away.iter().any(is_expected) {
             return plan;
         }
-        if held.keys().nth(part.id.0 as usize % held.len().max(1)) == Some(&turn.me) {
+        let reconstructor = held.keys().nth(part.id.0 as usize % held.len().max(1)).copied();
+        if reconstructor == Some(turn.me) {
             plan.reconstructs = reconstructs;
+        } else if !reconstructs.is_empty() && plan.left > 0 {
+            plan.reconstructor = reconstructor;
         }
         plan.is_awaited = true;
         if is_narrow || turn.view.epoch.target().is_some() && plan.risk == Risk::None {

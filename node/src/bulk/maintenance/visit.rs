@@ -359,8 +359,14 @@ impl VisitUpload {
             }
             findings.left += plan.left;
             findings.awaits.extend(&plan.awaits);
+            if !self.is_value && *need == Need::Yes {
+                // An open upload need not be in that holder's backlog, because its parts also lack fragments while they are being sealed.
+                findings.awaits.extend(plan.reconstructor);
+            }
             let Plan { mut reconstructs, margin, copies, spares, .. } = plan;
-            if plan.is_retry && !self.visit.retries {
+            // A part that has to leave this node holds up a layout change, which must not wait for the next round.
+            let must_leave = plan.left > 0 && self.visit.is_repeated();
+            if plan.is_retry && !self.visit.retries && !must_leave {
                 continue;
             }
             reconstructs.retain(|_| *need == Need::Yes);
