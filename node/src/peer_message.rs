@@ -361,7 +361,7 @@ wire_enum! {
             /// The bucket.
             bucket: BucketName,
             /// The node that the sender cannot reach. Hints for it do not count.
-            absent: Option<NodeId>,
+            absent: Option<NodeId> = None,
         },
         /// The answer to [`PeerMessage::AskFloor`].
         86 = Floor {

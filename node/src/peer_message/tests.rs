@@ -399,10 +399,11 @@ fn messages_have_the_bytes_of_the_first_release() {
         if let PeerMessage::Fetched { .. } = frame.message {
             // `transient` was appended: the array is longer by one `false`.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
-        } else if let PeerMessage::Replicate { .. } | PeerMessage::Propose { catalog: None, .. } =
-            frame.message
+        } else if let PeerMessage::Replicate { .. }
+        | PeerMessage::Propose { catalog: None, .. }
+        | PeerMessage::AskFloor { .. } = frame.message
         {
-            // Likewise `base` and `catalog`, as a nil.
+            // Likewise `base`, `catalog` and `absent`, as a nil.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc0]].concat());
         } else if let PeerMessage::Lacking { .. } = frame.message {
             // Likewise `fingerprints`, as an empty array.
