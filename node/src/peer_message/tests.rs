@@ -399,11 +399,10 @@ fn messages_have_the_bytes_of_the_first_release() {
         if let PeerMessage::Fetched { .. } = frame.message {
             // `transient` was appended: the array is longer by one `false`.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc2]].concat());
-        } else if let PeerMessage::Replicate { .. }
-        | PeerMessage::Propose { catalog: None, .. }
-        | PeerMessage::AskFloor { .. } = frame.message
+        } else if let PeerMessage::Replicate { .. } | PeerMessage::Propose { catalog: None, .. } =
+            frame.message
         {
-            // Likewise `base`, `catalog` and `absent`, as a nil.
+            // Likewise `base` and `catalog`, as a nil.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc0]].concat());
         } else if let PeerMessage::Lacking { .. } = frame.message {
             // Likewise `fingerprints`, as an empty array.
@@ -414,6 +413,11 @@ fn messages_have_the_bytes_of_the_first_release() {
                 encode(&frame)[..],
                 [&bytes[..4], &[bytes[4] + 1], &bytes[5..], &[0x90]].concat()
             );
+        } else if let PeerMessage::AskFloor { .. } = frame.message {
+            // Likewise `absent`, before the catalog's position.
+            let (fields, position) = bytes[5..].split_last_chunk::<2>().unwrap();
+            let grown = [&bytes[..4], &[bytes[4] + 1], fields, &[0xc0], position].concat();
+            assert_eq!(encode(&frame)[..], grown);
         } else if !has_grown {
             assert_eq!(encode(&frame)[..], bytes, "{kind}");
         }
