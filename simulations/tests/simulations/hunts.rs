@@ -213,7 +213,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("372-ready-after-lost-records", 939),
     ("373-equal-edit-is-own", 97),
     ("374-failed-repairs-count", 373),
-    ("389-old-version-current", 1),
+    ("389-old-version-current", 837),
     ("390-ready-without-vote", 96),
     ("391-hint-check-by-own-links", 365),
     ("392-deletion-lists-quorum", 797),
