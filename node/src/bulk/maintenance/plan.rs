@@ -112,12 +112,7 @@ impl Plan {
         if away.iter().any(is_expected) {
             return plan;
         }
-        let reconstructor = held.keys().nth(part.id.0 as usize % held.len().max(1)).copied();
-        if reconstructor == Some(turn.me) {
-            plan.reconstructs = reconstructs;
-        } else if !reconstructs.is_empty() && plan.left > 0 {
-            plan.reconstructor = reconstructor;
-        }
+        plan.assign_reconstruction(turn.me, part, held, reconstructs);
         plan.is_awaited = true;
         if is_narrow || turn.view.epoch.target().is_some() && plan.risk == Risk::None {
             return plan;
@@ -140,6 +135,22 @@ impl Plan {
             plan.awaits = sources.filter(|node| *node != turn.me).collect();
         }
         plan
+    }
+
+    /// Gives the missing fragments to the holder that the part selects.
+    fn assign_reconstruction(
+        &mut self,
+        me: NodeId,
+        part: &Part,
+        held: &Holdings,
+        missing: Vec<Move>,
+    ) {
+        let reconstructor = held.keys().nth(part.id.0 as usize % held.len().max(1)).copied();
+        if reconstructor == Some(me) {
+            self.reconstructs = missing;
+        } else if !missing.is_empty() && self.left > 0 {
+            self.reconstructor = reconstructor;
+        }
     }
 }
 
