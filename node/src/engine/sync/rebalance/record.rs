@@ -157,7 +157,7 @@ impl RecordHandover {
         self.advance(turn)
     }
 
-    /// Whether an overloaded store is asked again. The next pass might not do better for a hint: each pass sends all kept hints anew, and
+    /// Whether an overloaded store is asked again. The next pass might not do better for a hint: each pass resends all kept hints, and
     /// so causes the same overload.
     fn may_retry(&self, turn: &Turn<'_>) -> bool {
         self.key.space == Space::Hinted && turn.now.mono_ns < self.retries_until_ns
