@@ -1,7 +1,7 @@
 //! Creates the files of a cluster: an authority, an identity for each node, and a directory to copy to each node.
 //!
-//! All files are written to a new directory beside the target, which is renamed at the end: a cluster is created whole or not at all. Nothing
-//! is overwritten, because with a second authority the nodes would reject each other.
+//! All files are written to a temporary directory, and moved to the target at the end: a failure leaves no part of a cluster. Nothing is
+//! overwritten, because with a second authority the nodes would reject each other.
 //!
 //! ```text
 //! OUT/n1/kvorum.toml           every setting of the node, commented
@@ -12,7 +12,9 @@
 //! OUT/authority/               the CA's key (0600): keep it off the nodes
 //! ```
 
+use std::ffi::OsString;
 use std::fs;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::SystemTime;
@@ -190,35 +192,53 @@ fn write_client_config(
         .map_err(|error| Failure::file("write", &path, &error))
 }
 
-/// Checks that `out` is empty or absent, and creates a temporary directory beside it, which is removed when dropped.
+/// Checks that `out` is empty or absent, and creates a temporary directory on its file system, which is removed when dropped. An existing
+/// `out` may be a mount point, with a `lost+found`.
 fn empty_place(out: &Path) -> Outcome<TempDir> {
-    match fs::read_dir(out) {
-        Ok(mut entries) => {
-            if entries.next().is_some() {
-                let failure =
-                    Failure::new(ExitCode::Refused, format!("{} is not empty", out.display()));
-                return Err(failure.advise(
-                    "Nothing is overwritten: choose another directory, or remove this one.",
-                ));
-            }
+    let parent = match entry_names(out) {
+        Ok(names) if names.iter().all(|name| name == "lost+found") => out,
+        Ok(_) => {
+            let failure =
+                Failure::new(ExitCode::Refused, format!("{} is not empty", out.display()));
+            return Err(failure
+                .advise("Nothing is overwritten: choose another directory, or remove this one."));
         }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        Err(error) if error.kind() == io::ErrorKind::NotFound => match out.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        },
         Err(error) => return Err(Failure::file("open", out, &error)),
-    }
-    let parent = match out.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
     };
     fs::create_dir_all(parent).map_err(|error| Failure::file("create", parent, &error))?;
     let place = tempfile::Builder::new().prefix(".kvorum-").tempdir_in(parent);
     place.map_err(|error| Failure::file("create a directory in", parent, &error))
 }
 
-/// Renames the new directory to `out`, which replaces an empty directory.
+fn entry_names(directory: &Path) -> io::Result<Vec<OsString>> {
+    fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name())).collect()
+}
+
+/// Renames the temporary directory to `out`. If it is inside `out`, its entries are moved instead, because a mount point or a working
+/// directory cannot be replaced.
 fn put_in_place(place: TempDir, out: &Path) -> Outcome<()> {
-    fs::rename(place.path(), out).map_err(|error| Failure::file("create", out, &error))?;
-    // Disable the cleanup: the temporary path no longer exists.
-    let _ = place.keep();
+    let failed = |error| Failure::file("create", out, &error);
+    if !out.exists() {
+        fs::rename(place.path(), out).map_err(failed)?;
+        // Disable the cleanup: the temporary path no longer exists.
+        let _ = place.keep();
+        return Ok(());
+    }
+    let mut names = entry_names(place.path()).map_err(failed)?;
+    // Of two simultaneous commands, the second fails at this directory, before it has moved a node.
+    names.sort_by_key(|name| name != AUTHORITY_DIRECTORY);
+    for (moved, name) in names.iter().enumerate() {
+        if let Err(error) = fs::rename(place.path().join(name), out.join(name)) {
+            for name in &names[..moved] {
+                let _ = fs::remove_dir_all(out.join(name));
+            }
+            return Err(failed(error));
+        }
+    }
     Ok(())
 }
 
@@ -237,7 +257,7 @@ fn not_issued(error: IssueError) -> Failure {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
     use kvorum_node::config::{Config, StoreConfig};
     use kvorum_node::identity::Credentials;
@@ -309,6 +329,19 @@ mod tests {
         let failure =
             create(&creation(&["n1=h:1"], false), directory.path()).expect_err("not empty");
         assert_eq!(failure.code(), ExitCode::Refused);
+    }
+
+    #[test]
+    fn a_mount_point_is_filled_and_not_replaced() {
+        let mount = tempfile::tempdir().expect("a temporary directory");
+        fs::create_dir(mount.path().join("lost+found")).expect("created");
+        let inode = || fs::metadata(mount.path()).expect("there").ino();
+        let before = inode();
+        create(&creation(&["n1=h:1"], false), mount.path()).expect("made");
+        let mut names = super::entry_names(mount.path()).expect("listed");
+        names.sort();
+        assert_eq!(names, ["authority", "client", "lost+found", "n1"]);
+        assert_eq!(inode(), before);
     }
 
     #[test]
