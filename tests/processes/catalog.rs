@@ -152,6 +152,7 @@ fn a_node_that_has_missed_changes_neither_undoes_nor_denies_them() {
         "bucket set docs --ttl 3650d",
         "bucket set site --versioning enabled",
         "bucket create orders --rule counter",
+        "bucket delete docs",
         "get order/1 --bucket orders -r 1",
         "backup create backups",
     ] {
@@ -317,7 +318,11 @@ fn a_bucket_whose_only_key_is_in_hints_is_not_empty() {
     site.patiently(&["put", "ann", "milk", "--bucket", "carts"]);
     site.start_node(owner);
     site.patiently(&["ls", "--bucket", "carts", "--quorum"]);
-    assert_ne!(run(&site, "bucket delete carts").code, Some(0));
+    until("the deletion names the node with the hint", || {
+        let refused = run(&site, "bucket delete carts");
+        assert_ne!(refused.code, Some(0));
+        refused.stderr.contains("kv hints drain").then_some(())
+    });
     run(&site, "hints resume").expect(0);
     until("the hints are delivered", || {
         (run(&site, "get ann --bucket carts").text() == "milk").then_some(())

@@ -253,11 +253,8 @@ fn confirm_delete(options: &DeleteArguments, output: Output) -> Outcome<()> {
     Err(Failure::new(ExitCode::Refused, "nothing was deleted"))
 }
 
-/// A node reports the hints that block a deletion as an exceeded deadline.
-fn advice_on_hints(error: &OperationError) -> Option<&'static str> {
-    (error.refusal() == Some(&RequestError::DeadlineExceeded)).then_some(
-        "Undelivered hints or a layout change can block a deletion. Check kv hints and kv cluster status.",
-    )
+fn is_forbidden(error: &OperationError) -> bool {
+    matches!(error.refusal(), Some(RequestError::Forbidden { .. }))
 }
 
 async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> {
@@ -265,14 +262,14 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
     let client = &connect(&options.connection, output).await?;
     check_not_s3_state(client, options)?;
     let doing = format!("delete bucket {name}");
-    let failure = |error| failed(client, &doing, &error).advise_all(advice_on_hints(&error));
+    let failure = |error| failed(client, &doing, &error);
     let mut keys = 0;
-    let exact = match force {
-        true => {
-            let shown = client.show_bucket(name.clone()).await.map_err(failure)?;
-            pinned_names(&shown.buckets).pop().unwrap_or_else(|| name.clone())
-        }
-        false => name.clone(),
+    // The deletion itself may take a minute. Without a majority, this read fails within --timeout.
+    let exact = match client.show_bucket(name.clone()).await {
+        Ok(shown) => pinned_names(&shown.buckets).pop().unwrap_or_else(|| name.clone()),
+        // The deletion's refusal names the right that is missing.
+        Err(error) if is_forbidden(&error) => name.clone(),
+        Err(error) => return Err(failure(error)),
     };
     // The first try shows that the caller may delete this bucket, before any key is deleted.
     match client.delete_bucket(exact.clone()).await {
@@ -287,9 +284,8 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
                 })
                 .await;
             let unfinished = |error: OperationError| {
-                let is_forbidden = matches!(error.refusal(), Some(RequestError::Forbidden { .. }));
-                if keys == 0 && is_forbidden || error.refusal() == Some(&RequestError::NoSuchBucket)
-                {
+                let is_gone = error.refusal() == Some(&RequestError::NoSuchBucket);
+                if keys == 0 && is_forbidden(&error) || is_gone {
                     return failure(error);
                 }
                 let repeat = match error.refusal() {
@@ -301,10 +297,7 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
                 let message =
                     format!("bucket {name} is not deleted, but some of its keys may be: {error}");
                 let causes = explain::causes(&error, &client.topology());
-                Failure::new(ExitCode::Unknown, message)
-                    .advise_all(causes)
-                    .advise_all(advice_on_hints(&error))
-                    .advise(repeat)
+                Failure::new(ExitCode::Unknown, message).advise_all(causes).advise(repeat)
             };
             cleared.map_err(unfinished)?;
             progress.end(&units::plural(keys, "key"));

@@ -22,6 +22,8 @@ use crate::terminal::output::units;
 /// The advice when a node rejects the client's credentials.
 pub(crate) const CREDENTIALS_ADVICE: &str = "Provide a valid access token (--token-file, KVORUM_TOKEN) or the operator's certificate (--config).";
 
+const UNDELIVERED_ADVICE: &str = "Deliver the hints with kv hints drain, or wait until kv cluster status shows no layout change.";
+
 /// The exit code of a class of errors.
 pub(crate) fn code_of(class: ErrorClass) -> ExitCode {
     match class {
@@ -91,6 +93,9 @@ pub(crate) fn causes(error: &OperationError, topology: &Topology) -> Vec<String>
     causes.sort();
     causes.dedup();
     causes.extend(too_few_members(error, topology));
+    if owner_failures(error).iter().any(|failure| failure.cause == OwnerCause::Undelivered) {
+        causes.push(UNDELIVERED_ADVICE.to_owned());
+    }
     causes
 }
 

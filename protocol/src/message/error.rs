@@ -472,6 +472,9 @@ crate::wire_enum! {
         /// It has lost the catalog of its records, and no member has supplied it.
         #[error("has lost the catalog")]
         17 = CatalogLost,
+        /// It may have writes of a bucket that a deletion's listing would miss: in hints, or in records that a layout change is moving.
+        #[error("may have writes of the bucket that have yet to reach their owners")]
+        18 = Undelivered,
     } else {
         /// A cause that a later version added.
         #[error("cause {0}")]

@@ -21,15 +21,14 @@ use kvorum_protocol::message::{
 use kvorum_protocol::{
     BucketName, BucketSettings, Key, OperationId, Request, RequestError, Response, limits as bounds,
 };
-use kvorum_ring::{NodeId, PartitionId};
+use kvorum_ring::NodeId;
 use kvorum_store::Now;
 
 use crate::catalog::intent::{Intent, bucket_closed, check_deletable, unavailable};
 use crate::catalog::{find_bucket, revision_of};
 use crate::engine::catalog::fence::{self, Fence};
-use crate::engine::catalog::stall::stalled;
 use crate::engine::catalog::{OUTCOME_UNKNOWN, editor, fail};
-use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, SubRequest, Turn, small};
+use crate::engine::kernel::machine::{ChildOutcome, Machine, Progress, SubRequest, Turn};
 use crate::engine::planted::Planted;
 use crate::limits;
 
@@ -104,22 +103,14 @@ impl Deletion {
     fn list(&mut self, turn: &mut Turn<'_>, step: Step, after: Option<Key>) -> Progress {
         self.step = step;
         let deadline_ms = limits::CATALOG_CHANGE_MS as u32;
-        let r = self.owners_to_list(turn);
-        let options = RequestOptions { deadline_ms, r, ..RequestOptions::new(OperationId(0)) };
+        // A strict listing of a closed bucket scans all owners.
+        let strict = self.absent.is_some() && !Planted::DeletionListsQuorum.is_armed(turn.planted);
+        let options = RequestOptions { deadline_ms, strict, ..RequestOptions::new(OperationId(0)) };
         let limit = turn.shrink.size(bounds::LIST_PAGE_ITEMS) as u32;
         let list = List { after, limit, ..List::new(self.name.clone(), options) };
         let request = Request::ListVersions(ListVersions { list, history: true });
         turn.begin(SubRequest { index: 0, request, deadline_ns: self.deadline_ns });
         Progress::Waiting
-    }
-
-    /// The listing's R: all owners if a node is absent, and otherwise the default.
-    fn owners_to_list(&self, turn: &Turn<'_>) -> Option<u8> {
-        if self.absent.is_none() || Planted::DeletionListsQuorum.is_armed(turn.planted) {
-            return None;
-        }
-        let class = turn.view.buckets.get(&self.name)?.class;
-        Some(small(turn.view.replica_sets(class, PartitionId(0)).serving.len()))
     }
 
     fn edit(&mut self, turn: &mut Turn<'_>, step: Step, intent: Intent) -> Progress {
@@ -240,7 +231,9 @@ impl Machine for Deletion {
                 self.floor = floor;
                 self.list(turn, Step::SecondListing, None)
             }
-            (_, ChildOutcome::Stalled(node)) => self.reopen(turn, stalled(node)),
+            (_, ChildOutcome::Blocked { node, cause }) => {
+                self.reopen(turn, unavailable(node, cause))
+            }
             _ => self.reopen(turn, RequestError::DeadlineExceeded),
         }
     }

@@ -135,7 +135,7 @@ fn too_few_reachable(turn: &Turn<'_>, nodes: &[NodeId], needed: usize) -> Reques
     RequestError::Unavailable { needed, got, causes }
 }
 
-/// Waits until the members have adopted a revision. It ends with [`ChildOutcome::Fenced`], [`ChildOutcome::Stalled`] or
+/// Waits until the members have adopted a revision. It ends with [`ChildOutcome::Fenced`], [`ChildOutcome::Blocked`] or
 /// [`ChildOutcome::Failed`].
 #[derive(Clone)]
 pub(super) struct Fence {
@@ -220,15 +220,18 @@ impl Fence {
         let members = turn.view.members.iter().map(|member| member.id);
         let awaited: Vec<NodeId> = members.filter(|node| self.is_awaited(turn, *node)).collect();
         let is_late = turn.now.mono_ns >= self.deadline_ns;
-        let has_failed =
-            !self.failed.is_empty() && !Planted::FenceIgnoresFailure.is_armed(turn.planted);
-        if self.needs_all && (has_failed || is_late && !awaited.is_empty()) {
-            return turn.finish(ChildOutcome::Failed);
-        }
-        if self.needs_all
-            && let Some((node, _)) = self.stalled.iter().find(|(_, is_checked)| !**is_checked)
-        {
-            return turn.finish(ChildOutcome::Stalled(*node));
+        if self.needs_all {
+            if let Some(node) = self.failed.first()
+                && !Planted::FenceIgnoresFailure.is_armed(turn.planted)
+            {
+                return blocked(turn, *node, OwnerCause::Undelivered);
+            }
+            if is_late && !awaited.is_empty() {
+                return turn.finish(ChildOutcome::Failed);
+            }
+            if let Some((node, _)) = self.stalled.iter().find(|(_, is_checked)| !**is_checked) {
+                return blocked(turn, *node, OwnerCause::Stalled);
+            }
         }
         let is_patient = turn.now.mono_ns < self.patience_ns;
         if awaited.iter().any(|node| self.needs_all || is_patient && turn.prefers(*node)) {
@@ -245,9 +248,15 @@ impl Fence {
         if !is_late && suffice(&can_confirm) {
             return Progress::Waiting;
         }
-        let stalled = self.stalled.keys().find(|node| !self.confirmed.contains(node));
-        turn.finish(stalled.map_or(ChildOutcome::Failed, |node| ChildOutcome::Stalled(*node)))
+        match self.stalled.keys().find(|node| !self.confirmed.contains(node)) {
+            Some(node) => blocked(turn, *node, OwnerCause::Stalled),
+            None => turn.finish(ChildOutcome::Failed),
+        }
     }
+}
+
+fn blocked(turn: &mut Turn<'_>, node: NodeId, cause: OwnerCause) -> Progress {
+    turn.finish(ChildOutcome::Blocked { node, cause })
 }
 
 impl Machine for Fence {

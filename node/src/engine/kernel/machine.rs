@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::ops::Deref;
 
 use kvorum_protocol::message::{
-    Happened, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
+    Happened, OwnerCause, PeerSight, RepairHolding, Request, RequestError, Response, TaskKind,
 };
 use kvorum_protocol::version::Floor;
 use kvorum_protocol::{BucketName, EncodedSet, RecordKey, Space};
@@ -69,8 +69,8 @@ pub(crate) enum ChildOutcome {
     Repaired { merged: RepairHolding, lacking: Option<NodeId>, floor: Floor },
     /// Enough owners have synced a change of a bucket. `floor` is the highest revision of its keys, if that was asked for.
     Fenced { floor: u64 },
-    /// A fence needs this node, which cannot save the change.
-    Stalled(NodeId),
+    /// A fence needs a node that cannot confirm it.
+    Blocked { node: NodeId, cause: OwnerCause },
 }
 
 /// The state machine of one request or background job. Any event may be late, duplicated, or meant for an earlier phase.

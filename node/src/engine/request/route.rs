@@ -576,8 +576,8 @@ impl RequestContext<'_> {
             }
             self.view.knows(Features::LISTINGS)?;
         }
-        // Only a deletion lists a closed bucket. Other listings ignore their R.
-        let scans_all_owners = list.options.r.is_some() && self.view.is_ending(&list.bucket);
+        // Only a deletion lists a closed bucket. Other listings ignore `strict`.
+        let scans_all_owners = list.options.strict && self.view.is_ending(&list.bucket);
         let ListRequest { bucket, prefix, delimiter, after, partial, quorum, .. } = list;
         let quorum = quorum || rule == MergeRule::Consensus && wanted == Wanted::Keys;
         // Any n - W + 1 owners include one of the W that have a write. A W above a majority may have been raised since that write.
