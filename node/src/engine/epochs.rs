@@ -207,7 +207,9 @@ impl Epochs {
                     || is_joining && Planted::JoinerVotesUnnamed.is_armed(planted)
             }
         };
-        epoch.consensus.is_some() && is_trusted
+        // Tombstone GC has continued without a lost node, so its floor is outdated even before it adopts the epoch that says so.
+        let is_gone = self.kept.epoch.gone.contains(&me);
+        epoch.consensus.is_some() && is_trusted && !is_gone
     }
 
     /// Whether this node has accepted or learned a decree that follows the adopted ones.
