@@ -218,8 +218,9 @@ impl World {
             done.owners.iter().any(|owner| owner.node == id && owner.cause.is_some())
         };
         let nodes = 0..self.plan.topology.nodes;
-        let mut holders = nodes.filter(|node| self.holders.now(*node, key).contains(version));
-        is_of_minority && holders.all(has_failed)
+        let holders: Vec<u16> =
+            nodes.filter(|node| self.holders.now(*node, key).contains(version)).collect();
+        is_of_minority && !holders.is_empty() && holders.into_iter().all(has_failed)
     }
 
     fn check_repaired_values(
