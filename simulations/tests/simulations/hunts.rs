@@ -175,14 +175,14 @@ const SEEDS: &[(&str, u64)] = &[
     ("321-floor-not-raised", 65),
     ("322-recovery-drops-accepted", 77),
     ("323-stores-unknown-bucket", 85),
-    ("324-stores-removed-bucket", 949),
+    ("324-stores-removed-bucket", 85),
     ("325-deletion-ignores-hints", 93),
     ("326-stale-delete-unmarked", 101),
     ("327-created-by-own-clock", 457),
-    ("328-deletion-ignores-moves", 741),
+    ("328-deletion-ignores-moves", 1253),
     ("329-serves-alone", 109),
     ("330-serves-behind", 109),
-    ("331-replaced-store-unnoticed", 333),
+    ("331-replaced-store-unnoticed", 349),
     ("332-put-unversioned", 33),
     ("340-read-error-ignored", 1191),
     ("341-late-seal-unchecked", 69),
@@ -200,7 +200,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("359-lost-votes-keep-id", 49),
     ("360-lost-log-keeps-id", 9),
     ("361-promises-outlive-edit", 49),
-    ("362-closed-deletion-fails", 405),
+    ("362-closed-deletion-fails", 421),
     ("363-damage-unreported", 72),
     ("364-drops-by-any-manifest", 53),
     ("365-one-full-sync", 14),
@@ -209,25 +209,27 @@ const SEEDS: &[(&str, u64)] = &[
     ("368-fails-while-stepping", 1114),
     ("369-failed-fence-acknowledged", 5),
     ("370-ballot-forgets-proposal", 213),
-    ("371-deletion-leaves-sloppy-quorum", 285),
+    ("371-deletion-leaves-sloppy-quorum", 765),
     ("372-ready-after-lost-records", 939),
     ("373-equal-edit-is-own", 97),
     ("374-failed-repairs-count", 373),
+    ("388-older-catalog-trusted", 221),
     ("389-old-version-current", 837),
     ("390-ready-without-vote", 96),
-    ("391-hint-check-by-own-links", 365),
-    ("392-deletion-lists-quorum", 797),
-    ("393-deletion-outlives-peer", 1661),
+    ("391-hint-check-by-own-links", 1309),
+    ("392-deletion-lists-quorum", 381),
+    ("393-deletion-outlives-peer", 381),
+    ("394-forgotten-deletion-ignored", 229),
+    ("395-drops-while-ending", 14),
 ];
 
-/// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154, 171 and 388. Bug 112 needs a single-member cluster and a
+/// Bugs that random seeds hardly ever expose. Saved plans cover 91, 154 and 171. Bug 112 needs a single-member cluster and a
 /// precisely timed wipe, and is scripted in `changes.rs`.
 const BY_HAND: &[&str] = &[
     "91-old-row-drops",
     "112-refill-own-row",
     "154-asks-keeper-alone",
     "171-handoff-joins-copies",
-    "388-older-catalog-trusted",
 ];
 
 /// The maximum number of events in a plan that counts as readable.
@@ -302,7 +304,7 @@ fn next_find(bug: &str, start_seed: u64, seeds: u64) -> Option<(u64, bool)> {
 fn each_planted_bug_is_found_and_shrunk() {
     let bugs = planted_bugs();
     // Raise this count when you plant a bug, so that none can vanish unnoticed.
-    assert!(bugs.len() >= 234, "planted bugs are missing: {bugs:?}");
+    assert!(bugs.len() >= 236, "planted bugs are missing: {bugs:?}");
     for name in SEEDS.iter().map(|(name, _)| name).chain(BY_HAND) {
         assert!(bugs.contains(name), "{name} is not a planted bug");
     }

@@ -455,6 +455,9 @@ impl Task for VisitUpload {
         let Phase::LookingUp { thoroughly } = self.phase else { return Progress::Waiting };
         self.is_value = matches!(verdict, Verdict::Value { .. });
         self.is_ending = matches!(verdict, Verdict::Ending);
+        if self.is_ending && Planted::DropsWhileEnding.is_armed(turn.options.planted) {
+            return self.on_verdict(turn, Verdict::Replaced);
+        }
         match verdict {
             Verdict::Replaced | Verdict::Unknown => {
                 turn.drop_fragments(self.visit.upload, |_| true);

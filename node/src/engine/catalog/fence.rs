@@ -57,6 +57,7 @@ impl Engine {
             _ => return false,
         };
         self.epochs.may_have_forgotten_deletion(self.me, &self.view.epoch, &key.bucket)
+            && !Planted::ForgottenDeletionIgnored.is_armed(self.options.planted)
     }
 
     /// Answers [`PeerMessage::Confirm`].

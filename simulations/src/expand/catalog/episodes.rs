@@ -62,6 +62,8 @@ impl Draft {
             Self::epoch_among_edits,
             Self::deletion_with_old_versions,
             Self::preempted_proposer,
+            Self::forgotten_revocation,
+            Self::forgotten_deletion,
         ];
         self.add(20_000, CatalogStep::CreateBucket { bucket: 0, copies: 3 }).at(0);
         self.add(200_000, PUT).at(0);
@@ -210,7 +212,7 @@ impl Draft {
     /// and crashes at about the moment at which the hint's record is synced.
     fn late_hint(&mut self) {
         (self.plan.members, self.plan.detect_us, self.plan.sync_us) = (4, 1_000, 3_000);
-        for round in 0..3 {
+        for round in 0..8 {
             let at = |after_ms: u32| ms(round * 2_000 + after_ms);
             self.add(at(0), CatalogStep::Crash { down_us: 800_000 }).at(0);
             self.add(at(100), CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
@@ -455,6 +457,33 @@ impl Draft {
             let delay_us = self.below(2 * vote_us);
             self.add(at_us, partition(&[], 4_500)).after(Accepted, delay_us);
         }
+    }
+
+    /// A node has retired a revoked token, and loses its epoch file. It then reaches only a node for which that token is still valid.
+    fn forgotten_revocation(&mut self) {
+        (self.plan.detect_us, self.plan.shrink) = (1_000, 0);
+        // Node 0 revokes the token once it has saved its creation. By then, node 1 is cut off.
+        self.add(ms(0), stall(200)).at(0).after(Accepted, 0);
+        self.add(ms(0), CatalogStep::RotateToken).at(0);
+        self.add(ms(100), cut(0, 2_400)).at(1);
+        self.add(ms(100), cut(2, 4_000)).at(1);
+        self.add(ms(2_400), cut(2, 1_500)).at(0);
+        self.add(ms(2_400), CatalogStep::LoseEpochFile { down_us: 1_000 }).at(0);
+        self.add(ms(2_600), CatalogStep::ListBuckets).at(0).repeated(2, 200_000);
+    }
+
+    /// An owner or a fallback has confirmed a bucket's deletion, and loses its disk. It then reaches only the owner that missed the deletion.
+    fn forgotten_deletion(&mut self) {
+        (self.plan.members, self.plan.detect_us) = (4, 1_000);
+        let wiped = self.stream.pick(&[1, 3]);
+        self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(2);
+        self.add(ms(0), partition(&[], 900)).at(0);
+        self.add(ms(300), CatalogStep::DeleteBucket { bucket: 2 }).at(2);
+        self.add(ms(800), WIPE).at(wiped);
+        self.add(ms(800), partition(&[wiped], 2_000)).at(0);
+        self.add(ms(1_200), CatalogStep::DefaultPut { key: SIBLINGS_KEY })
+            .at(0)
+            .repeated(4, 200_000);
     }
 
     /// All nodes get new directories, and keep their logs.

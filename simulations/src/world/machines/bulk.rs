@@ -173,7 +173,10 @@ fn forget_visited(unvisited: &mut BTreeSet<u64>, job: &FragmentJob) {
 const fn is_conclusive(verdict: &Verdict) -> bool {
     !matches!(
         verdict,
-        Verdict::Unsure | Verdict::Postponed | Verdict::Value { is_agreed: false, .. }
+        Verdict::Unsure
+            | Verdict::Ending
+            | Verdict::Postponed
+            | Verdict::Value { is_agreed: false, .. }
     )
 }
 
