@@ -748,6 +748,8 @@ wire_enum! {
         10 = HintsFull,
         /// The bucket has changed since the position of the sender's catalog.
         11 = Outdated,
+        /// Its record of the key is corrupt or awaits its repair, so it does not vote.
+        12 = Damaged,
     } else {
         /// A reason that a later version added.
         Other

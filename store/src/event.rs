@@ -37,6 +37,8 @@ pub enum StoreEvent {
         decision: Option<Decision>,
         /// The store may have lost earlier votes for the key. So this one does not count, and nothing was proposed.
         abstains: bool,
+        /// The key's record is corrupt or awaits its repair, which is one reason to abstain.
+        in_doubt: bool,
     },
     /// The applied write is durable, with everything it depends on.
     Durable {

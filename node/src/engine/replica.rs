@@ -399,11 +399,11 @@ impl Machine for Replica {
             {
                 reply.refused(ReplicaRefusal::Outdated)
             }
-            (reply, StoreEvent::Voted { abstains, .. })
+            (reply, StoreEvent::Voted { abstains, in_doubt, .. })
                 if (abstains || !turn.may_vote())
                     && !Planted::RebuildingVotes.is_armed(turn.planted) =>
             {
-                reply.refused(ReplicaRefusal::Rebuilding)
+                reply.refused(abstention(in_doubt))
             }
             (Reply::Accepted { round }, StoreEvent::Voted { set, .. })
                 if Planted::PromiseBeforeSync.is_armed(turn.planted)
@@ -466,6 +466,11 @@ impl Machine for Replica {
         // No timer is set: the store answers every request, and a merge is never abandoned.
         Progress::Waiting
     }
+}
+
+/// Why an owner does not vote. `in_doubt` says that its record of the key is corrupt or awaits its repair.
+pub(crate) fn abstention(in_doubt: bool) -> ReplicaRefusal {
+    if in_doubt { ReplicaRefusal::Damaged } else { ReplicaRefusal::Rebuilding }
 }
 
 /// Converts a peer's scan request for the store.
@@ -564,6 +569,7 @@ pub(crate) fn cause_of(refusal: ReplicaRefusal) -> OwnerCause {
         ReplicaRefusal::Late => OwnerCause::TimedOut,
         ReplicaRefusal::Stopping => OwnerCause::Stopping,
         ReplicaRefusal::Rebuilding => OwnerCause::Refilling,
+        ReplicaRefusal::Damaged => OwnerCause::Damaged,
         ReplicaRefusal::Oversized => OwnerCause::Oversized,
         ReplicaRefusal::Other(reason) => OwnerCause::Other(reason),
     }

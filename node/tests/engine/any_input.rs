@@ -839,7 +839,8 @@ impl World {
         match write {
             StoreWrite::Vote { set, .. } => {
                 let set = set.map_or(held.clone(), |set| EncodedSet::new(&held.merge(&set)));
-                StoreEvent::Voted { token, set, decision: None, abstains: self.dice.one_in(4) }
+                let abstains = self.dice.one_in(4);
+                StoreEvent::Voted { token, set, decision: None, abstains, in_doubt: abstains }
             }
             StoreWrite::Merge { set }
             | StoreWrite::Copy { set }

@@ -57,7 +57,7 @@ impl Shard {
             };
             slot = Some(self.append(slot, EntryBody::Record(record.into())));
         }
-        self.events.push_back(StoreEvent::Voted { token, set, decision, abstains });
+        self.events.push_back(StoreEvent::Voted { token, set, decision, abstains, in_doubt });
         self.await_sync(token, slot);
     }
 

@@ -435,7 +435,7 @@ impl Machine for Consensus {
 
     fn on_loss(&mut self, turn: &mut Turn<'_>, key: Option<&RecordKey>) -> Progress {
         let is_affected = key.is_none_or(|key| *key == self.paxos.place.key);
-        let ended = if is_affected { self.paxos.abstain(turn) } else { None };
+        let ended = if is_affected { self.paxos.abstain(turn, key.is_some()) } else { None };
         self.follow(turn, ended)
     }
 

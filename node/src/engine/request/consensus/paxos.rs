@@ -29,14 +29,14 @@ use kvorum_protocol::message::{OwnerCause, RequestError};
 use kvorum_protocol::version::{Agreement, Ballot, ConditionalWrite, Decision};
 use kvorum_protocol::{EncodedSet, VersionSet};
 use kvorum_ring::NodeId;
-use kvorum_store::{Proposal, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
+use kvorum_store::{Proposal, ReadError, StoreEvent, StoreRefusal, StoreRequest, StoreWrite};
 
 use crate::engine::cluster::quorum::{Owners, Quorum};
 use crate::engine::cluster::view::Place;
 use crate::engine::kernel::machine::{Turn, remaining_ms, small};
 use crate::engine::planted::Planted;
 use crate::engine::random_number;
-use crate::engine::replica::cause_of;
+use crate::engine::replica::{abstention, cause_of};
 use crate::engine::request::put::refusal_of;
 use crate::epoch::CatalogPhase;
 use crate::limits;
@@ -145,7 +145,7 @@ impl Paxos {
         self.votes = Quorum::new(0, &self.place.owners, |node| turn.reaches(node));
         // The store also abstains during a rebuild. But it may apply a step only afterwards, with the floor from before the rebuild.
         if !turn.may_vote() || proposes && turn.rebuild.is_rebuilding() {
-            return self.abstain(turn);
+            return self.abstain(turn, false);
         }
         if !self.is_possible(turn) && !Planted::FallbackVotes.is_armed(turn.planted) {
             return self.fail();
@@ -357,13 +357,13 @@ impl Paxos {
         Some(Ended::Failed(RequestError::Unavailable { needed, got, causes }))
     }
 
-    /// Stops coordinating, because the local store may have lost votes.
-    pub(super) fn abstain(&mut self, turn: &Turn<'_>) -> Option<Ended> {
+    /// Stops coordinating, because the local store may have lost votes: with `in_doubt`, only those in the key's corrupt record.
+    pub(super) fn abstain(&mut self, turn: &Turn<'_>, in_doubt: bool) -> Option<Ended> {
         if matches!(self.phase, Phase::Idle) {
             return None;
         }
         self.votes = Quorum::new(0, &self.place.owners, |node| turn.reaches(node));
-        self.votes.fail(turn.me, OwnerCause::Refilling);
+        self.votes.fail(turn.me, cause_of(abstention(in_doubt)));
         self.fail()
     }
 
@@ -459,11 +459,13 @@ impl Paxos {
                 true => self.compare(turn, own),
                 false => self.step(turn),
             },
-            (Phase::Reading, StoreEvent::Read { .. })
-            | (Phase::Stepping, StoreEvent::Voted { abstains: true, .. }) => {
+            (Phase::Reading, StoreEvent::Read { result, .. }) => {
+                self.abstain(turn, matches!(result, Err(ReadError::Damaged)))
+            }
+            (Phase::Stepping, StoreEvent::Voted { abstains: true, in_doubt, .. }) => {
                 // The store has proposed nothing.
                 self.phase = Phase::Reading;
-                self.abstain(turn)
+                self.abstain(turn, in_doubt)
             }
             (Phase::Stepping, StoreEvent::Voted { set, decision, .. }) => {
                 self.offer(turn, set, decision)
