@@ -462,10 +462,14 @@ planted_bugs! {
     DeletionListsQuorum = "392-deletion-lists-quorum",
     /// Bug 393: a deletion continues without a node that went down before it had checked its hints.
     DeletionOutlivesPeer = "393-deletion-outlives-peer",
-    /// Bug 394: a node with a new disk stores a write or a hint of a bucket whose deletion it may have forgotten.
+    /// Bug 394: a node with a new disk counts for the quorums of a bucket whose deletion it may have forgotten.
     ForgottenDeletionIgnored = "394-forgotten-deletion-ignored",
     /// Bug 395: a holder drops the fragments of an upload that is ending, although its completion may still win.
     DropsWhileEnding = "395-drops-while-ending",
+    /// Bug 396: the end of an upload counts a confirmed fragment although its holder has answered without it.
+    EmptyHolderCounts = "396-empty-holder-counts",
+    /// Bug 397: a node with a new disk answers reads of a bucket whose deletion it may have forgotten.
+    ReadsForgottenBucket = "397-reads-forgotten-bucket",
 }
 
 impl Planted {

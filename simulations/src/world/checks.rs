@@ -21,6 +21,7 @@ pub(super) mod replies;
 pub(super) mod responses;
 pub(super) mod sources;
 pub(super) mod store;
+pub(super) mod surveys;
 pub(super) mod tombstone_gc;
 pub(super) mod transitions;
 pub(super) mod votes;

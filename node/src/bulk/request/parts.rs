@@ -96,7 +96,9 @@ impl FindParts {
         let indexes = left(&holdings(found.iter().copied()), &[]);
         let counts_lost = Planted::LostHolderCounts.is_armed(turn.options.planted);
         let is_gone = |node: &NodeId| turn.view.epoch.gone.contains(node) && !counts_lost;
-        let is_silent = |node: &NodeId| !self.heard.contains(node) && !is_gone(node);
+        let counts_empty = Planted::EmptyHolderCounts.is_armed(turn.options.planted);
+        let has_answered = |node: &NodeId| self.heard.contains(node) && !counts_empty;
+        let is_silent = |node: &NodeId| !has_answered(node) && !is_gone(node);
         // A fragment that was found may have been moved since it was confirmed.
         let counts = |(index, node): &&Move| is_silent(node) && !indexes.contains(index);
         let mut held: Vec<Move> =

@@ -131,6 +131,10 @@ impl Episode<'_> {
         let nodes = self.own.between(3, 6) as u16;
         (self.plan.topology.nodes, self.plan.network.mean_us) = (nodes, 1_000);
         let (node, kind) = (self.own.between(1, u64::from(nodes) - 1) as u16, self.own.below(4));
+        if kind == 3 && node < 3 {
+            // Only on three nodes does one wipe take a part below its minimum tolerance.
+            self.plan.topology.nodes = 3;
+        }
         self.at_us = 200_000;
         for turn in 0..8 {
             let after_us = 200_000 + turn * 15_000;

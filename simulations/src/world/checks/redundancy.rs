@@ -74,8 +74,14 @@ impl World {
     }
 
     /// Records and checks the guarantee when a node allows an upload to finish. `gone` are the removed nodes that it knew when the request
-    /// arrived.
-    pub(crate) fn promise(&mut self, number: u16, finish: &FinishUpload, gone: &BTreeSet<NodeId>) {
+    /// arrived, and `empty` those that have just told it that they have no fragment.
+    pub(crate) fn promise(
+        &mut self,
+        number: u16,
+        finish: &FinishUpload,
+        gone: &BTreeSet<NodeId>,
+        empty: &BTreeSet<NodeId>,
+    ) {
         let zones = self.zones_in(self.view.layout());
         for part in finish.parts.iter().map(|part| (finish.upload.0, part.id.0)) {
             let (held, full) =
@@ -86,9 +92,14 @@ impl World {
             if self.promise_of(part).is_none() {
                 continue;
             }
-            // Wiped fragments still count: that wipe is the failure that the value must survive. This node knows of its own wipe, though.
+            // Wiped fragments still count: that wipe is the failure that the value must survive. This node may know of the wipe, though.
             let mut held = self.fragments.holdings(part, Count::Ever(Some(number)));
-            held.retain(|node, _| !gone.contains(&self.nodes[usize::from(*node)].id));
+            let unwiped = self.fragments.holdings(part, Count::Believed);
+            held.retain(|node, _| {
+                let id = self.nodes[usize::from(*node)].id;
+                let is_known_lost = empty.contains(&id) && !unwiped.contains_key(node);
+                !gone.contains(&id) && !is_known_lost
+            });
             let (promise, when) = ((self.minimum(), &zones), "when its upload ends");
             let checked = p15_large_values::check_redundancy(part.1, &held, needed, promise, when);
             self.report(checked, Some(number), None);

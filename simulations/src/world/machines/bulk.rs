@@ -31,6 +31,7 @@ use crate::plan::{LargePlan, Operation, Plan, Rule};
 use crate::streams::Purpose;
 use crate::violation::{Property, Violation};
 use crate::world::checks::fragments::Unable;
+use crate::world::checks::surveys::Surveys;
 use crate::world::{Event, World};
 
 /// The directory of the fragments on a node's disk.
@@ -81,6 +82,7 @@ pub(crate) struct BulkProcess {
     pub(crate) view: Arc<ClusterView>,
     /// The view at the arrival of each `FinishUpload`, by request id.
     ending: BTreeMap<u64, Arc<ClusterView>>,
+    surveys: Surveys,
     /// The peers that the machine considers up.
     up: BTreeSet<NodeId>,
     /// For each upload, the peers that were up at some time since the machine first asked about it.
@@ -265,6 +267,7 @@ impl World {
             checks: BTreeSet::new(),
             view,
             ending: BTreeMap::new(),
+            surveys: Surveys::default(),
             up: BTreeSet::new(),
             seen: BTreeMap::new(),
             partitions: BTreeMap::new(),
@@ -318,6 +321,7 @@ impl World {
         let me = self.nodes[usize::from(number)].id;
         self.note_check(number, &input);
         let Some(bulk) = self.bulk(number) else { return };
+        bulk.surveys.note_input(&input);
         let earlier = match &input {
             BulkInput::View(_) if bulk.is_stale => return,
             BulkInput::View(view) => Some(std::mem::replace(&mut bulk.view, Arc::clone(view))),
@@ -440,10 +444,13 @@ impl World {
                 self.respond(number, client, request_id, response);
             }
             BulkEffect::Pass { client, request_id, request } => {
-                if let Request::FinishUpload(finish) = &request {
-                    let view = self.bulk(number).and_then(|it| it.ending.get(&request_id).cloned());
+                if let Request::FinishUpload(finish) = &request
+                    && let Some(bulk) = self.bulk(number)
+                {
+                    let view = bulk.ending.get(&request_id);
                     let gone = view.map(|view| view.epoch.gone.clone()).unwrap_or_default();
-                    self.promise(number, finish, &gone);
+                    let empty = bulk.surveys.known_empty(finish.upload, &bulk.view);
+                    self.promise(number, finish, &gone, &empty);
                 }
                 self.give_input(number, Input::Client { client, request_id, request });
             }
@@ -465,6 +472,9 @@ impl World {
             BulkEffect::Fragments(count) => self.give_input(number, count.into()),
             BulkEffect::Send { to, frame } => {
                 self.check_bulk_frame(number, &frame);
+                if let Some(bulk) = self.bulk(number) {
+                    bulk.surveys.note_sent(to, &frame);
+                }
                 let to = self.number_of(to);
                 self.log(Some(number), None, || {
                     format!("sends to node {to}: {:.200}", format!("{:?}", frame.message))
