@@ -649,7 +649,7 @@ impl Engine {
         let room = match self.is_fenced_off(from, token, &message) {
             true => Err(ReplicaRefusal::Late),
             false if self.is_outdated(&message, revision) => Err(ReplicaRefusal::Outdated),
-            false if self.may_write_to_deleted(&message) => Err(ReplicaRefusal::Rebuilding),
+            false if self.may_serve_deleted(&message) => Err(ReplicaRefusal::Rebuilding),
             false => self.replica_room(),
         };
         let foreground = Foreground::of_message(&message);

@@ -180,7 +180,7 @@ impl Epochs {
 
     /// Whether this node's earlier store may have confirmed the deletion of a bucket. The epoch that names the new store includes that.
     ///
-    /// Until then, this node acknowledges no write to the bucket. It could form a quorum with the one node that a deletion may miss.
+    /// Until then, this node counts for no write or read of the bucket. It could form a quorum with the one node that a deletion may miss.
     pub(crate) fn may_have_forgotten_deletion(
         &self,
         me: NodeId,

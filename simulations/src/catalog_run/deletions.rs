@@ -1,7 +1,8 @@
 //! Follows the deletions of buckets: which may still take effect, and which must have noticed the writes with a sloppy quorum.
 //!
 //! Such a write may be only on fallbacks. A deletion must fail for every write that was acknowledged before the bucket was closed, unless a
-//! wipe has taken one of that write's copies. After a removal, no such write may be acknowledged in the removed bucket.
+//! wipe has taken one of that write's copies. After a removal, no such write may be acknowledged in the removed bucket, and no get may return a
+//! value of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -44,11 +45,11 @@ impl Deletions {
         self.closed.clear();
     }
 
-    /// Checks a put that a sloppy quorum has acknowledged in this generation.
-    pub(super) fn check_not_late(&self, generation: u64, put: &Call) -> Result<(), Violation> {
+    /// Checks a request that a quorum has answered in this generation.
+    pub(super) fn check_not_late(&self, generation: u64, call: &Call) -> Result<(), Violation> {
         let removed_ns = self.removed_at_ns.get(&generation).copied().flatten();
-        Property::P34.check(removed_ns.is_none_or(|removed_ns| put.began <= removed_ns), || {
-            format!("{put:?} is acknowledged in a bucket that had been deleted before")
+        Property::P34.check(removed_ns.is_none_or(|removed_ns| call.began <= removed_ns), || {
+            format!("{call:?} succeeds in a bucket that had been deleted before")
         })
     }
 

@@ -176,7 +176,11 @@ impl CatalogRun<'_> {
         let (began, ended) = (open.began_ns as i64, self.now_ns() as i64);
         let is_read = matches!(action, KeyAction::Get | KeyAction::GetVersions);
         let answer = match response.map(Response::bare) {
-            Some(Response::Get(done)) => self.receive_values(request, done)?,
+            Some(Response::Get(done)) => {
+                let call = Call { id, began, ended, write: None, answer: Answer::Unknown };
+                self.check_not_of_deleted(&call, done)?;
+                self.receive_values(request, done)?
+            }
             Some(Response::Put(done)) => {
                 self.note_acknowledged(request, done.dot);
                 Answer::Applied(done.revision())
@@ -246,6 +250,16 @@ impl CatalogRun<'_> {
 
     fn history_of(&mut self, key: CatalogKey) -> &mut KeyHistory {
         self.keys.histories.entry(key).or_default()
+    }
+
+    /// Checks that a get has returned no value of a bucket that was removed before it began.
+    fn check_not_of_deleted(&self, get: &Call, done: &GetDone) -> Result<(), Violation> {
+        for value in &done.values {
+            if let Some(written) = self.history.origin(settings_of_expiry(value.expires_at_ms)) {
+                self.deletions.check_not_late(written.generation, get)?;
+            }
+        }
+        Ok(())
     }
 
     fn receive_values(&mut self, request: KeyRequest, done: &GetDone) -> Result<Answer, Violation> {

@@ -49,15 +49,19 @@ impl Engine {
         bucket.is_some_and(|bucket| view.has_changed_since(bucket, revision))
     }
 
-    /// Whether the message is a client's write to a bucket whose deletion this node may have forgotten.
-    pub(in crate::engine) fn may_write_to_deleted(&self, message: &PeerMessage) -> bool {
-        let key = match message {
-            PeerMessage::Replicate { key, way: Way::Write, .. } => key,
-            PeerMessage::Hold { held, .. } => &held.key,
+    /// Whether the message asks for a part in a client's quorum, in a bucket whose deletion this node may have forgotten.
+    pub(in crate::engine) fn may_serve_deleted(&self, message: &PeerMessage) -> bool {
+        let planted = self.options.planted;
+        let bucket = match message {
+            PeerMessage::Replicate { key, way: Way::Write, .. } => &key.bucket,
+            PeerMessage::Hold { held, .. } => &held.key.bucket,
+            _ if Planted::ReadsForgottenBucket.is_armed(planted) => return false,
+            PeerMessage::Fetch { key, .. } => &key.bucket,
+            PeerMessage::Scan { range, .. } => &range.bucket,
             _ => return false,
         };
-        self.epochs.may_have_forgotten_deletion(self.me, &self.view.epoch, &key.bucket)
-            && !Planted::ForgottenDeletionIgnored.is_armed(self.options.planted)
+        self.epochs.may_have_forgotten_deletion(self.me, &self.view.epoch, bucket)
+            && !Planted::ForgottenDeletionIgnored.is_armed(planted)
     }
 
     /// Answers [`PeerMessage::Confirm`].

@@ -47,7 +47,7 @@ use crate::engine::request::resolve;
 use crate::engine::request::route::RequestContext;
 use crate::engine::request::session::KeySession;
 use crate::engine::sync::read_repair::Holdings;
-use crate::peer_message::{FetchOutcome, PeerMessage, ReplicateOutcome};
+use crate::peer_message::{FetchOutcome, PeerMessage, ReplicaRefusal, ReplicateOutcome};
 
 /// The form in which a get returns the record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -337,7 +337,10 @@ impl Machine for Get {
             StoreEvent::Read { result, rebuilding, synced, .. } => {
                 self.is_volatile |= !synced;
                 self.note_proof(turn.me, synced && !rebuilding);
-                let outcome = fetch_outcome(result);
+                let outcome = match turn.may_have_forgotten_deletion(&self.read.place.key.bucket) {
+                    true => FetchOutcome::Refused { reason: ReplicaRefusal::Rebuilding },
+                    false => fetch_outcome(result),
+                };
                 let own = match &outcome {
                     FetchOutcome::Held { set } => Own::Holds(set.clone()),
                     _ => Own::Nothing,

@@ -474,7 +474,8 @@ impl Machine for List {
         };
         match event {
             StoreEvent::Scanned { result, rebuilding, .. } => {
-                self.receive(turn, scan, scan_outcome(result, rebuilding))
+                let is_unfit = rebuilding || turn.may_have_forgotten_deletion(&self.listing.bucket);
+                self.receive(turn, scan, scan_outcome(result, is_unfit))
             }
             StoreEvent::Refused { .. } | StoreEvent::Poisoned { .. } => {
                 self.receive(turn, scan, ScanOutcome::Damaged)

@@ -477,13 +477,17 @@ impl Draft {
         (self.plan.members, self.plan.detect_us) = (4, 1_000);
         let wiped = self.stream.pick(&[1, 3]);
         self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(2);
+        let key = SIBLINGS_KEY;
+        self.add(200_000, CatalogStep::DefaultPut { key }).at(0);
         self.add(ms(0), partition(&[], 900)).at(0);
+        self.add(ms(100), CatalogStep::Delete { key }).at(2);
         self.add(ms(300), CatalogStep::DeleteBucket { bucket: 2 }).at(2);
         self.add(ms(800), WIPE).at(wiped);
         self.add(ms(800), partition(&[wiped], 2_000)).at(0);
-        self.add(ms(1_200), CatalogStep::DefaultPut { key: SIBLINGS_KEY })
-            .at(0)
-            .repeated(4, 200_000);
+        for node in [0, wiped] {
+            self.add(ms(1_100), CatalogStep::Get { key }).at(node).repeated(3, 100_000);
+        }
+        self.add(ms(1_600), CatalogStep::DefaultPut { key }).at(0).repeated(4, 150_000);
     }
 
     /// All nodes get new directories, and keep their logs.
