@@ -77,6 +77,16 @@ impl KeyReport<'_> {
         self.history.is_none() && self.explanation.siblings.are_several()
     }
 
+    /// Whether any owner has answered, and could read its store.
+    fn knows_any_owner(&self) -> bool {
+        let mut reports = self.done.testimonies.iter();
+        reports.any(|report| {
+            let is_read =
+                !matches!(report.owned, KeptCopy::Unread { .. } | KeptCopy::Damaged { .. });
+            is_read && self.done.owners.contains(&report.node)
+        })
+    }
+
     /// Whether an owner has reported this version.
     fn holds(&self, node: NodeId, dot: Dot) -> bool {
         let report = self.done.testimonies.iter().find(|report| report.node == node);
@@ -203,6 +213,9 @@ fn known(report: &KeyReport<'_>) -> String {
         Verdict::AgreeOnLive => format!(
             "all {owners} owners agree on the live values: {what}; some have not seen every replaced version"
         ),
+        Verdict::AgreeAsFarAsKnown if !report.knows_any_owner() => {
+            "no owner's state is known".to_owned()
+        }
         Verdict::AgreeAsFarAsKnown => format!("the owners whose state is known agree: {what}"),
         Verdict::Behind { owners: 1 } if siblings == 1 => first_behind(report).unwrap_or_default(),
         Verdict::Behind { owners: 1 } => {
@@ -278,8 +291,13 @@ fn sentence(report: &KeyReport<'_>, finding: &Finding) -> String {
             format!("{} could not read its record: {cause}", report.name(*node))
         }
         Finding::Damaged { node } => {
+            // An owner with a corrupt record does not vote, so a put may find no majority.
+            let otherwise = match report.history {
+                Some(_) => "follow the advice of kv repair ls",
+                None => "by the next put",
+            };
             format!(
-                "{} cannot read its record; it is repaired if another node has a copy, and otherwise by the next put",
+                "{} cannot read its record; it is repaired if another node has a copy, and otherwise {otherwise}",
                 report.name(*node)
             )
         }

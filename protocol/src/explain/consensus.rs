@@ -58,11 +58,14 @@ impl Reports<'_> {
     }
 }
 
-/// The versions that an owner lacks, marked as live. If it lacks none, the versions whose removal it has missed. Both are sorted by revision.
+/// The versions that an owner lacks, marked as live, and those whose removal it has missed, sorted by revision.
 fn missed(owned: Option<&KeptRecord>, newest: &KeptRecord) -> Vec<(Dot, bool)> {
     let lacked = shown(&newest.versions).filter(|it| !owned.is_some_and(|own| holds(own, it.dot)));
     let mut missed = Vec::from_iter(lacked.map(|version| (version.dot, true)));
-    if let Some(owned) = owned.filter(|_| missed.is_empty()) {
+    let has_one = |record: &KeptRecord| shown(&record.versions).count() == 1;
+    // A value that a put has replaced is not worth naming.
+    let is_overwrite = has_one(newest) && owned.is_some_and(has_one);
+    if let Some(owned) = owned.filter(|_| !is_overwrite) {
         let removed = shown(&owned.versions).filter(|version| !holds(newest, version.dot));
         missed.extend(removed.map(|version| (version.dot, false)));
     }

@@ -378,6 +378,7 @@ fn a_stale_owner_of_a_history_is_told_by_the_revisions_that_differ() {
     assert_eq!(missed(&[1, 2, 3], &[1, 3]), [(2, false)]);
     assert_eq!(missed(&[1], &[1, 2, 3]), [(2, true), (3, true)]);
     assert_eq!(missed(&[1], &[2]), [(2, true)]);
+    assert_eq!(missed(&[1, 2], &[2, 4]), [(1, false), (4, true)]);
 }
 
 #[test]
