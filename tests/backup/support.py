@@ -90,6 +90,17 @@ class Cluster(Site):
         for name in names:
             self.start_node(name)
 
+    def corrupt_records(self, text):
+        """Restarts all nodes with one byte changed in each record that contains this text."""
+        for node in self.nodes.values():
+            os.kill(node["pid"], signal.SIGTERM)
+        until(lambda: all(self.has_ended(name) for name in self.nodes))
+        for file in self.dir.glob("cluster/*/log/**/*"):
+            if file.is_file() and text in (content := file.read_bytes()):
+                file.write_bytes(content.replace(text, b"X" + text[1:]))
+        for name in list(self.nodes):
+            self.start_node(name)
+
     def s3(self, *options):
         return client(self.gateway(*options)["endpoint"], self.key)
 

@@ -558,12 +558,7 @@ def test_a_corrupt_record_is_replaced(cluster, command):
     site.kv("put", "first", "PRECIOUS")
     site.load("default", range(1000, 1100))
     site.kv("backup", "create", "repo", "--prefix", "f")
-    os.kill(site.nodes["n1"]["pid"], signal.SIGTERM)
-    until(lambda: site.has_ended("n1"))
-    for file in site.dir.glob("cluster/n1/log/**/*"):
-        if file.is_file() and b"PRECIOUS" in (content := file.read_bytes()):
-            file.write_bytes(content.replace(b"PRECIOUS", b"XRECIOUS"))
-    site.start_node("n1")
+    site.corrupt_records(b"PRECIOUS")
     site.eventually("get", "first", exits=7)
     if command == "restore":
         site.kv("restore", "repo", "--existing", "replace")
@@ -572,6 +567,38 @@ def test_a_corrupt_record_is_replaced(cluster, command):
         source.kv("put", "first", "PRECIOUS")
         source.kv("mirror", *site.as_target(), "--once", "--overwrite")
     assert site.kv("get", "first") == b"PRECIOUS"
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_consensus_key_that_is_corrupt_on_all_owners_does_not_stop_a_backup(cluster, nodes):
+    site, target = cluster(nodes), cluster(1)
+    site.kv("bucket", "create", "names", "--rule", "consensus")
+    site.kv("put", "first", "PRECIOUS", "-b", "names")
+    site.kv("repair", "key", "first", "-b", "names")
+    site.load("names", range(1000, 1100))
+    site.kv("backup", "create", "repo")
+    site.corrupt_records(b"PRECIOUS")
+    site.eventually("put", "later", "new", "-b", "names")
+
+    told = site.kv("key", "why", "first", "-b", "names", exits=None).decode()
+    assert told.startswith("no owner's state is known") and "kv repair ls" in told
+    assert site.doc("backup", "create", "repo", "--full", exits=7)["left_out"] == 1
+    target.kv("restore", site.dir / "repo", exits=7)
+    assert [target.kv("get", key, "-b", "names") for key in ["first", "later"]] == [b"PRECIOUS", b"new"]
+
+
+@pytest.mark.parametrize("damage", [lambda it: it[:-100], lambda it: it[:100] + b"damage" + it[106:]])
+def test_a_full_backup_stores_a_damaged_part_again(cluster, damage):
+    site = cluster(1)
+    site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    [part] = site.dir.glob("repo/1/parts/default/*")
+    part.write_bytes(damage(part.read_bytes()))
+
+    assert site.doc("backup", "create", "repo", "--full", "--no-verify")["bytes"] < MIB
+    site.kv("backup", "verify", "repo", "--backup", 2, exits=7)
+    assert site.doc("backup", "create", "repo", "--full")["bytes"] > MIB
+    site.kv("backup", "verify", "repo", "--backup", 3)
 
 
 def test_a_restore_into_a_full_cluster_deletes_nothing():

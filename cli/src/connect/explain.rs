@@ -175,6 +175,12 @@ pub(crate) fn listing(error: &OperationError, topology: &Topology) -> Failure {
     }
 }
 
+/// Whether corrupt copies of a key are the only reason why its read has no quorum.
+pub(crate) fn is_due_to_corruption(error: &OperationError) -> bool {
+    let failures = owner_failures(error);
+    !failures.is_empty() && failures.iter().all(|failure| failure.cause == OwnerCause::Damaged)
+}
+
 /// Whether a read failed because the value is large and the command does not support that.
 fn is_large(error: &OperationError) -> bool {
     matches!(&error.kind, ErrorKind::Answered { error: RequestError::LargeValue, .. })

@@ -92,13 +92,15 @@ impl KeyRange {
         }
     }
 
+    /// A key without enough intact copies counts as damaged, not as unavailable: the cluster can serve the other keys.
     fn explained(&self, key: &Key, state: Result<KeyState, OperationError>) -> Outcome<KeyState> {
         state.map_err(|error| {
-            explain::read(
-                &format!("read {} of bucket {}", key_text(key), self.bucket.plain()),
-                &error,
-                &self.client.topology(),
-            )
+            let doing = format!("read {} of bucket {}", key_text(key), self.bucket.plain());
+            if explain::is_due_to_corruption(&error) {
+                let message = format!("cannot {doing}: too many of its copies are corrupt");
+                return Failure::new(ExitCode::Damaged, message);
+            }
+            explain::read(&doing, &error, &self.client.topology())
         })
     }
 

@@ -23,7 +23,7 @@ use crate::copy::backup::chain::{
 };
 use crate::copy::backup::location::Location;
 use crate::copy::backup::repository::Repository;
-use crate::copy::backup::source::{Read, Source, Stored};
+use crate::copy::backup::source::{Read, Reuse, Source, Stored};
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
@@ -60,6 +60,9 @@ pub(crate) struct CreateArguments {
     /// Rely on no earlier backup, and store unchanged large values again: after damage, or for a new or emptied cluster
     #[arg(long, requires = "full")]
     no_reuse: bool,
+    /// In a full backup, rely on the stored parts of large values without reading them
+    #[arg(long, conflicts_with = "no_reuse")]
+    no_verify: bool,
     /// Only this bucket; may be given several times
     #[arg(long = "bucket", short, value_name = "BUCKET")]
     buckets: Vec<BucketName>,
@@ -331,6 +334,7 @@ struct Backup {
     chain: Chain,
     number: u64,
     is_full: bool,
+    reuse: Reuse,
     /// See [`Manifest::follows_loss`].
     follows_loss: bool,
     /// This attempt's folder, so that overlapping runs do not overwrite each other's files.
@@ -359,8 +363,17 @@ struct Draft {
 impl Backup {
     fn new(chain: Chain, number: u64, options: &CreateArguments, output: Output) -> Backup {
         let keys = chain.manifests.first().map(|it| it.counts.keys);
+        let is_full = options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
+        let reuse = if options.no_reuse {
+            Reuse::Never
+        } else if is_full && !options.no_verify {
+            Reuse::IfIntact
+        } else {
+            Reuse::Unread
+        };
         Backup {
-            is_full: options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len()),
+            is_full,
+            reuse,
             chain,
             number,
             folder: format!("{number}/{:016x}", rand::random::<u64>()),
@@ -394,7 +407,7 @@ impl Backup {
                 prefix: prefix.clone(),
                 patience,
             };
-            match self.save(bucket, range, !options.no_reuse).await {
+            match self.save(bucket, range).await {
                 Ok(bucket) => saved.push(bucket),
                 Err(failure) if failure.code() == ExitCode::NotFound => {
                     if pinned_names(&export::listed(client).await?).contains(&pinned) {
@@ -521,12 +534,7 @@ impl Backup {
         saved.s3_configuration.as_ref().is_some_and(|configuration| !configuration.is_empty())
     }
 
-    async fn save(
-        &mut self,
-        bucket: Bucket,
-        range: KeyRange,
-        reuses: bool,
-    ) -> Outcome<SavedBucket> {
+    async fn save(&mut self, bucket: Bucket, range: KeyRange) -> Outcome<SavedBucket> {
         let mut before = self.chain.cursor(&bucket.name, &range.prefix);
         let previous = self.chain.cursor(&bucket.name, &range.prefix);
         let s3_configuration =
@@ -545,7 +553,7 @@ impl Backup {
             Draft { saved, keys: Vec::new(), data: Vec::new(), parts: BTreeSet::new(), previous };
         let mut scan = range.scan();
         let mut reads = InFlight::new();
-        let source = Arc::new(Source::new(range, &self.chain, self.number, reuses).await?);
+        let source = Arc::new(Source::new(range, &self.chain, self.number, self.reuse).await?);
         loop {
             let mut batch = Batch::new();
             while batch.has_room()

@@ -1,6 +1,6 @@
 //! Reads the keys of a bucket for a backup, and stores the parts of their large values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::TryStreamExt;
@@ -37,32 +37,49 @@ pub(super) struct Source {
     leftovers: BTreeMap<String, u64>,
 }
 
+/// How a backup uses the parts that the repository already has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reuse {
+    /// It stores every part again.
+    Never,
+    /// It reads each part, and stores a damaged one again.
+    IfIntact,
+    /// It reads only the parts of an interrupted run.
+    Unread,
+}
+
 pub(super) struct KnownParts {
     pub(super) stored_by: BTreeMap<[u8; 16], u64>,
+    /// The parts of earlier backups that must be read before this one relies on them.
+    unverified: BTreeSet<[u8; 16]>,
     /// The size of the files that this run has written.
     pub(super) bytes: u64,
 }
 
 impl Source {
-    /// For the backup of this number. With `resumes`, it uses the parts that an interrupted run has stored.
+    /// For the backup of this number.
     pub(super) async fn new(
         range: KeyRange,
         chain: &Chain,
         number: u64,
-        resumes: bool,
+        reuse: Reuse,
     ) -> Outcome<Source> {
         let repository = chain.repository.clone();
         let bucket = range.bucket.plain().into_owned();
         let stored_by = chain.parts(&bucket).await?.stored_by;
-        let leftovers = match resumes {
-            true => repository.list(&Parts::folder(&bucket, number)).await?,
-            false => BTreeMap::new(),
+        let leftovers = match reuse {
+            Reuse::Never => BTreeMap::new(),
+            _ => repository.list(&Parts::folder(&bucket, number)).await?,
+        };
+        let unverified = match reuse {
+            Reuse::IfIntact => stored_by.keys().copied().collect(),
+            _ => BTreeSet::new(),
         };
         Ok(Source {
             range,
             repository,
             number,
-            parts: Mutex::new(KnownParts { stored_by, bytes: 0 }),
+            parts: Mutex::new(KnownParts { stored_by, unverified, bytes: 0 }),
             leftovers,
         })
     }
@@ -120,15 +137,35 @@ impl Source {
         ))
     }
 
-    async fn is_left_intact(&self, file: &str, part: &Part) -> Outcome<bool> {
-        if !self.leftovers.contains_key(file) {
-            return Ok(false);
-        }
+    /// The file in which the backup of this number stores a part.
+    fn file_of(&self, number: u64, part: &Part) -> String {
+        format!("{}/{}", Parts::folder(&self.range.bucket.plain(), number), hex(part.hash))
+    }
+
+    async fn is_intact(&self, file: &str, part: &Part) -> Outcome<bool> {
         match self.repository.read(file).await {
             Ok(bytes) => Ok(is_part(&bytes, part)),
             Err(failure) if failure.code() == ExitCode::Damaged => Ok(false),
             Err(failure) => Err(failure),
         }
+    }
+
+    /// Whether this backup can rely on a copy of the part that it or an earlier one has stored.
+    async fn has_part(&self, part: &Part) -> Outcome<bool> {
+        let hash = part.hash.0;
+        let (stored_by, is_unverified) = {
+            let parts = self.parts();
+            (parts.stored_by.get(&hash).copied(), parts.unverified.contains(&hash))
+        };
+        let Some(number) = stored_by else { return Ok(false) };
+        if !is_unverified || number == self.number {
+            return Ok(true);
+        }
+        let is_intact = self.is_intact(&self.file_of(number, part), part).await?;
+        if is_intact {
+            self.parts().unverified.remove(&hash);
+        }
+        Ok(is_intact)
     }
 
     async fn store_parts(&self, key: &Key, value: &GetValue) -> Outcome<()> {
@@ -137,15 +174,11 @@ impl Source {
         for part in &manifest.parts {
             let range = end..end + u64::from(part.length);
             end = range.end;
-            if self.parts().stored_by.contains_key(&part.hash.0) {
+            if self.has_part(part).await? {
                 continue;
             }
-            let file = format!(
-                "{}/{}",
-                Parts::folder(&self.range.bucket.plain(), self.number),
-                hex(part.hash)
-            );
-            if self.is_left_intact(&file, part).await? {
+            let file = self.file_of(self.number, part);
+            if self.leftovers.contains_key(&file) && self.is_intact(&file, part).await? {
                 self.parts().stored_by.insert(part.hash.0, self.number);
                 continue;
             }
@@ -163,7 +196,7 @@ impl Source {
             }
             let written = self.repository.write(&file, bytes.into()).await?;
             let mut parts = self.parts();
-            if parts.stored_by.insert(part.hash.0, self.number).is_none() {
+            if parts.stored_by.insert(part.hash.0, self.number) != Some(self.number) {
                 parts.bytes += written;
             }
         }
