@@ -501,3 +501,6 @@ pub const STRAYS_SOON_MS: u64 = 50;
 
 /// Milliseconds before a failed hand-over is retried.
 pub const STRAYS_REST_MS: u64 = 1_000;
+
+/// A disk counts as hung once one batch of writes has taken this long, in milliseconds. By then the default deadline of its writes is over.
+pub const HUNG_DISK_MS: u64 = 10_000;

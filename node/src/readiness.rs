@@ -10,9 +10,11 @@ use std::collections::BTreeSet;
 use kvorum_protocol::MergeRule;
 use kvorum_ring::{ClassId, NodeId, PartitionId};
 use kvorum_store::ShardStats;
+use kvorum_store::clock::NS_PER_MS;
 
 use crate::engine::ClusterView;
 use crate::engine::planted::Planted;
+use crate::limits;
 
 /// With fewer owners, the failure of one leaves no majority.
 const OWNERS_FOR_TOLERANCE: usize = 3;
@@ -73,6 +75,12 @@ pub fn is_rebuilding(store: &ShardStats) -> bool {
     store.rebuilding || store.reindexing
 }
 
+/// How long a store's disk has hung on one batch of writes, in milliseconds; `None` unless that is [too long](limits::HUNG_DISK_MS).
+pub fn hung_ms(store: &ShardStats, now_ns: u64) -> Option<u64> {
+    let waited_ms = now_ns.saturating_sub(store.committing_since_ns?) / NS_PER_MS;
+    (waited_ms >= limits::HUNG_DISK_MS).then_some(waited_ms)
+}
+
 /// Everything that readiness depends on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeCondition {
@@ -84,6 +92,8 @@ pub struct NodeCondition {
     pub is_serving: bool,
     /// The result of [`Engine::is_stalled_behind`](crate::engine::Engine::is_stalled_behind).
     pub is_stalled_behind: bool,
+    /// Whether [`hung_ms`] has a result.
+    pub has_hung_disk: bool,
     /// The node has records of buckets that it no longer knows.
     pub has_lost_catalog: bool,
     /// The result of [`is_rebuilding`].
@@ -109,6 +119,8 @@ pub enum Unready {
     Starting,
     /// It cannot save a change that the other members have made.
     Stalled,
+    /// Its disk completes no writes, so it counts towards no write quorum.
+    DiskHung,
     /// It has lost the catalog. Replacing the disks would erase the evidence, and the cluster would start an empty one.
     CatalogLost,
     /// It may lack records.
@@ -138,6 +150,8 @@ impl NodeCondition {
             Err(Unready::Starting)
         } else if self.is_stalled_behind {
             Err(Unready::Stalled)
+        } else if self.has_hung_disk {
+            Err(Unready::DiskHung)
         } else if self.has_lost_catalog {
             Err(Unready::CatalogLost)
         } else if self.is_rebuilding && !Planted::ReadyWhileRebuilding.is_armed(planted) {

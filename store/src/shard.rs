@@ -592,6 +592,12 @@ pub struct ShardStats {
     pub entries: u64,
     /// Bytes appended.
     pub bytes: u64,
+    /// The sequence number of the newest write.
+    pub newest_sequence: u64,
+    /// Every write up to this sequence number is synced.
+    pub synced_sequence: u64,
+    /// When the disk got the batch that it is writing, in monotonic nanoseconds; `None` if it is idle or full.
+    pub committing_since_ns: Option<u64>,
     /// The last synced batch.
     pub last_batch: u64,
     /// The batch after which recovery would replay.
@@ -665,6 +671,9 @@ impl Shard {
             syncs: self.commits.syncs,
             entries: self.commits.entries,
             bytes: self.commits.bytes,
+            newest_sequence: self.commits.newest,
+            synced_sequence: self.commits.synced,
+            committing_since_ns: self.commits.in_flight_since_ns(),
             last_batch: self.commits.last_batch,
             checkpoint_batch: self.checkpoint.batch,
             moved: self.compaction.moved,

@@ -3,6 +3,7 @@
 //! A partition is repaired in steps, each coordinated by one of its owners: see [`Walk`]. [`Sums`] adds up the results.
 
 mod corrupt;
+mod durability;
 mod large;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 
 use crate::connect::{connect, explain};
 use crate::inspect::repair::corrupt::CorruptRecords;
+use crate::inspect::repair::durability::Runs;
 use crate::inspect::why::obstacles;
 use crate::keys::lost::KeyValues;
 use crate::state::health::Health;
@@ -357,6 +359,7 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
         let failure = Failure::usage(format!("the cluster has no class {}", class.0));
         return Err(failure.advise("Without --class, all classes are repaired."));
     }
+    let runs = Runs::ask(&client, options.connection.timeout).await;
     let mut signals = Signals::watch()?;
     let step = Step::measured(output, &format!("repair partition {}", partition.0), PARTS);
     let from = options.from.unwrap_or(KeyHash(0));
@@ -389,6 +392,7 @@ async fn repair_partition(options: &PartitionArguments, output: Output) -> Outco
     let rest = walks.iter().filter_map(Walk::rest).min();
     if rest.is_none() {
         sums.repair_corrupt(&client, &places).await;
+        sums.confirm_syncs(&client, &runs).await;
     }
     step.end(&sums.told());
     let of_class = class.map(|class| format!(" --class {}", class.0)).unwrap_or_default();
@@ -427,6 +431,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
         check_partition(&topology, from)?;
     }
     let places = places_of(&topology, node, options.from);
+    let runs = Runs::ask(&client, options.connection.timeout).await;
     let mut signals = Signals::watch()?;
     let step =
         Step::begin(output, &format!("repair {}", topology.name_of(node)), places.len() as u64);
@@ -465,6 +470,7 @@ async fn repair_node(options: &NodeArguments, output: Output) -> Outcome<ExitCod
     }
     if resume.is_none() {
         sums.repair_corrupt(&client, &places).await;
+        sums.confirm_syncs(&client, &runs).await;
     }
     step.end(&sums.told());
     let mut check = resume.is_none().then(large::Check::default);
@@ -630,6 +636,8 @@ struct Sums {
     differing: u64,
     left: u64,
     failures: Vec<String>,
+    /// The owners that agree, but perhaps only in memory. Each also has a failure.
+    unsynced: Vec<NodeId>,
 }
 
 impl Sums {
@@ -662,6 +670,18 @@ impl Sums {
         let records = CorruptRecords::of(&Health::ask(client).await);
         let is_selected = |class, partition| places.contains(&Place { class, partition });
         self.failures.extend(records.repair(client, is_selected).await);
+    }
+
+    /// Records a failure for each owner that agrees, but does not confirm that it has synced.
+    async fn confirm_syncs(&mut self, client: &Client, runs: &Runs) {
+        let agreeing = self.owners.iter().filter(|(_, owner)| owner.cause.is_none());
+        self.unsynced = runs.unsynced(client, agreeing.map(|(node, _)| *node).collect()).await;
+        for node in &self.unsynced {
+            let name = client.topology().name_of(*node);
+            self.failures.push(format!(
+                "{name} has restarted meanwhile, or has not synced its writes in time. Check kv status, and repeat the command"
+            ));
+        }
     }
 
     /// Counts a finished partition, and the owners that were skipped in it.
@@ -698,6 +718,9 @@ impl Sums {
         let left_out = self.owners.values().filter(|owner| owner.cause.is_some()).count() as u64;
         match (left_out, self.left, self.failures.len()) {
             (0, 0, 0) => "the repair did not finish".to_owned(),
+            (0, 0, failures) if failures == self.unsynced.len() => {
+                format!("{} may not have synced", units::plural(failures as u64, "owner"))
+            }
             (0, 0, failures) => {
                 format!("{} not repaired", units::plural(failures as u64, "partition"))
             }
@@ -716,6 +739,9 @@ impl Sums {
         ]);
         for (node, owner) in &self.owners {
             let state = match owner.cause {
+                None if self.unsynced.contains(node) => {
+                    style.bad("agrees, but may not have synced")
+                }
                 None => style.good("agrees"),
                 Some(cause) if self.partitions <= 1 => style.bad(&not_repaired(cause)),
                 Some(cause) => {

@@ -137,7 +137,7 @@ impl Reachability {
             reachability.taking.insert(*node);
             let is_stalled =
                 status.catalog.as_ref().is_some_and(|it| it.state == CatalogState::Stalled);
-            if status.node.disk == DiskRoom::Full || is_stalled {
+            if status.node.disk == DiskRoom::Full || is_stalled || hung_ms(status).is_some() {
                 refusing.insert(*node);
             }
             for peer in others(*node, status) {
@@ -161,6 +161,11 @@ impl Reachability {
         };
         taking.iter().map(reached).max().unwrap_or(0)
     }
+}
+
+/// How long a node's disk has hung, if it does.
+fn hung_ms(status: &StatusDone) -> Option<u64> {
+    status.log.as_ref().map(|log| log.hung_ms).filter(|ms| *ms > 0)
 }
 
 fn pair(one: NodeId, other: NodeId) -> (NodeId, NodeId) {
@@ -483,6 +488,8 @@ pub(crate) enum Trouble {
     ValuesLost { values: u64 },
     /// It has found records corrupt, and has not repaired them yet.
     CorruptRecords { records: u64 },
+    /// Its disk has completed no write for this long.
+    DiskHung { ms: u64 },
     /// Its disk has no room for writes.
     DiskFull { free_bytes: u64 },
     /// Its disk is nearly full.
@@ -548,6 +555,7 @@ impl Trouble {
             not_handed_over,
             (status.corrupt_records > 0)
                 .then_some(Trouble::CorruptRecords { records: status.corrupt_records }),
+            hung_ms(status).map(|ms| Trouble::DiskHung { ms }),
             disk,
             fault,
             certificates.in_use.map(Trouble::CertificateRefused),
@@ -630,6 +638,7 @@ impl Trouble {
             Trouble::ValuesAtRisk { .. } => "values_at_risk",
             Trouble::ValuesLost { .. } => "values_lost",
             Trouble::CorruptRecords { .. } => "corrupt_records",
+            Trouble::DiskHung { .. } => "disk_hung",
             Trouble::DiskFull { .. } => "disk_full",
             Trouble::DiskLow { .. } => "disk_low",
             Trouble::DiskFault(DiskFault::NoInodes) => "no_inodes",
@@ -664,6 +673,7 @@ impl Trouble {
             Trouble::ValuesAtRisk { .. } => "large values at risk, seen by",
             Trouble::ValuesLost { .. } => "large values lost, seen by",
             Trouble::CorruptRecords { .. } => "corrupt records",
+            Trouble::DiskHung { .. } => "disk hung",
             Trouble::DiskFull { .. } => "disk full",
             Trouble::DiskLow { .. } => "disk nearly full",
             Trouble::DiskFault(DiskFault::NoInodes) => "out of inodes",
@@ -719,6 +729,7 @@ impl Trouble {
                 let records = units::plural(*records, "corrupt or unreadable record");
                 format!("{records}: kv repair ls lists them")
             }
+            Trouble::DiskHung { ms } => format!("DISK HUNG: no write completed for {}", time(*ms)),
             Trouble::DiskFull { free_bytes } => {
                 format!("DISK FULL: {} left, writes are refused", units::bytes(*free_bytes))
             }
@@ -851,6 +862,7 @@ pub(crate) mod tests {
                     catalog: None,
                     corrupt_records: 0,
                     corrupt_keys: Vec::new(),
+                    log: None,
                 }),
             )
         };

@@ -218,6 +218,7 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
         has_valid_certificate: errors.in_use.is_none(),
         is_serving: snapshot.is_serving,
         is_stalled_behind: snapshot.is_stalled_behind,
+        has_hung_disk: snapshot.hung_ms.is_some(),
         has_lost_catalog: snapshot.has_lost_catalog,
         is_rebuilding: snapshot.node.refilling,
         quorums: snapshot.quorums,
@@ -246,6 +247,7 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
             "stalled: it cannot save the catalog, because the disk of its directory or log is full or stalled"
                 .to_owned()
         }
+        Unready::DiskHung => "disk hung: the disk of its log completes no writes".to_owned(),
         Unready::CatalogLost => {
             "catalog lost: no member has supplied the buckets of its records".to_owned()
         }

@@ -236,6 +236,20 @@ crate::wire_struct! {
         pub corrupt_records: u64 = 0,
         /// The first of these records. Empty for a client with an access token.
         pub corrupt_keys: Vec<CorruptKey> = Vec::new(),
+        /// How far its log is synced; `None` from a release that does not report it. Boxed, because this is the largest response.
+        pub log: Option<Box<LogStatus>> = None,
+    }
+}
+
+crate::wire_struct! {
+    /// How far a node's log is synced. Sequence numbers are comparable only within one [run](NodeStatus::run).
+    pub struct LogStatus {
+        /// The sequence number of the newest write.
+        pub newest: u64,
+        /// Every write up to this sequence number is synced.
+        pub synced: u64,
+        /// How long the disk has hung on one batch of writes, in milliseconds; 0 unless the node takes it for hung.
+        pub hung_ms: u64,
     }
 }
 

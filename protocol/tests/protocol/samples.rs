@@ -18,9 +18,9 @@ use kvorum_protocol::message::{
     CorruptKey, Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload,
     Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone,
     LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem, ListedToken,
-    LocatePart, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause, OwnerFailure,
-    PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem, PutOutcome,
-    PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
+    LocatePart, LogStatus, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause,
+    OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem,
+    PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
     RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response, RevocationLists,
     SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus,
     TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
@@ -592,6 +592,10 @@ fn corrupt_keys() -> Vec<CorruptKey> {
     vec![CorruptKey { bucket: "default".parse().expect("a bucket name"), key: key("greeting") }]
 }
 
+fn catalog_status() -> CatalogStatus {
+    CatalogStatus { state: CatalogState::Active, revision: 17, conflicts: vec![NODE] }
+}
+
 pub(crate) fn status() -> StatusDone {
     let node = NodeStatus {
         node: NODE,
@@ -649,19 +653,17 @@ pub(crate) fn status() -> StatusDone {
         unreadable: 1,
     };
     let (peers, tasks) = (vec![peer], vec![task]);
-    let catalog =
-        CatalogStatus { state: CatalogState::Active, revision: 17, conflicts: vec![NODE] };
-    let (large, catalog) = (Some(large), Some(catalog));
     StatusDone {
         node,
         peers,
         tasks,
         below_quorum: 1,
         degraded: 70_000,
-        large,
-        catalog,
+        large: Some(large),
+        catalog: Some(catalog_status()),
         corrupt_records: 2,
         corrupt_keys: corrupt_keys(),
+        log: Some(Box::new(LogStatus { newest: 12, synced: 9, hung_ms: 15_000 })),
     }
 }
 

@@ -95,6 +95,11 @@ impl Commits {
         self.pending.is_empty() && self.moves.is_empty() && !self.in_flight.is_out
     }
 
+    /// When the batch in flight went to the committer, in monotonic nanoseconds. A batch that waits for space does not count.
+    pub(super) fn in_flight_since_ns(&self) -> Option<u64> {
+        (self.in_flight.is_out && !self.is_stuck).then_some(self.began_ns)
+    }
+
     /// Directs the next batch to new segments. Returns false if a batch is still being appended to the current ones.
     pub(super) fn begin_new_segments(&mut self) -> bool {
         self.begins_segments |= !self.in_flight.is_out;

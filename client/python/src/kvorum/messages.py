@@ -1413,6 +1413,16 @@ class CorruptKey:
 
 
 @dataclass(frozen=True)
+class LogStatus:
+    """How far a node's log is synced, by the sequence numbers of its current run."""
+
+    newest: int
+    synced: int
+    hung_ms: int
+    """How long the disk has hung on one batch of writes; 0 unless the node takes it for hung."""
+
+
+@dataclass(frozen=True)
 class StatusDone:
     """The responding node's status, its view of its peers, and its tasks."""
 
@@ -1425,6 +1435,7 @@ class StatusDone:
     catalog: CatalogStatus | None = None
     corrupt_records: int = 0
     corrupt_keys: tuple[CorruptKey, ...] = ()
+    log: LogStatus | None = None
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,9 @@
 use std::fmt::Write;
 
 use kvorum_protocol::message::{
-    ArgumentKind, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel, NodeStatus,
-    PeerStatus, StatusDone, TargetHints, Task, TaskKind, TaskState, TaskStatus, TasksDone,
-    TopologyDone, TopologyNode,
+    ArgumentKind, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel, LogStatus,
+    NodeStatus, PeerStatus, StatusDone, TargetHints, Task, TaskKind, TaskState, TaskStatus,
+    TasksDone, TopologyDone, TopologyNode,
 };
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
@@ -111,6 +111,11 @@ impl Cluster {
             catalog: Some(snapshot.catalog.clone()),
             corrupt_records: corrupt_records as u64,
             corrupt_keys: snapshot.corrupt_keys.clone(),
+            log: Some(Box::new(LogStatus {
+                newest: store.newest_sequence,
+                synced: store.synced_sequence,
+                hung_ms: snapshot.hung_ms.unwrap_or(0),
+            })),
         };
         Response::Status(done)
     }

@@ -99,6 +99,8 @@ pub(crate) struct Snapshot {
     pub(crate) is_serving: bool,
     /// The node knows of an edit or an epoch that it cannot save.
     pub(crate) is_stalled_behind: bool,
+    /// How long the disk of the log has hung, if it does.
+    pub(crate) hung_ms: Option<u64>,
     /// The node has records of buckets that it no longer knows.
     pub(crate) has_lost_catalog: bool,
     /// The node's votes count only once an epoch names its store.
@@ -190,6 +192,7 @@ impl Snapshot {
             corrupt_keys: Vec::new(),
             is_serving: true,
             is_stalled_behind: false,
+            hung_ms: None,
             has_lost_catalog: false,
             awaits_vote: false,
             is_stopping: false,

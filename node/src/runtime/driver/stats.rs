@@ -82,6 +82,7 @@ impl Driver {
             corrupt_keys: corrupt_keys(self.parts.shard.doubted_keys()),
             is_serving: *self.parts.serves.borrow(),
             is_stalled_behind: engine.is_stalled_behind(now),
+            hung_ms: readiness::hung_ms(&store, now.mono_ns),
             has_lost_catalog: engine.has_lost_catalog(),
             awaits_vote: engine.awaits_vote(),
             is_stopping: self.stopping.is_some(),

@@ -1,7 +1,7 @@
 //! Asks the nodes for their readiness, and checks it after the loss of a disk.
 //!
-//! The decision is the production code's. The simulator has no certificates, graceful shutdown or configuration check, so those inputs are
-//! always favourable.
+//! The decision is the production code's. The simulator has no certificates, hung disks, graceful shutdown or configuration check, so those
+//! inputs are always favourable.
 
 use kvorum_node::engine::planted::Planted;
 use kvorum_node::readiness::{self, NodeCondition, OwnerState, Quorums};
@@ -30,6 +30,7 @@ impl World {
             has_valid_certificate: true,
             is_serving: true,
             is_stalled_behind: false,
+            has_hung_disk: false,
             has_lost_catalog: process.engine.has_lost_catalog(),
             is_rebuilding: readiness::is_rebuilding(&process.shard.stats()),
             quorums: Quorums::count(&view, state),

@@ -1,0 +1,39 @@
+"""A node whose disk completes no write is neither healthy nor ready, and a repair does not call its writes durable."""
+
+import json
+import os
+import signal
+import urllib.error
+import urllib.request
+
+from harness import until
+
+
+def readiness(node):
+    try:
+        return urllib.request.urlopen(f"http://127.0.0.1:{node['admin_port']}/readyz", timeout=30).read()
+    except urllib.error.HTTPError as refused:
+        return refused.read()
+
+
+def test_a_hung_disk_is_reported(cluster):
+    site = cluster(3)
+    os.kill(site.nodes["n3"]["pid"], signal.SIGTERM)
+    until(lambda: site.has_ended("n3"))
+    process = site.start_by_hand("n3")
+    site.callback(process.kill)
+    site.eventually("status")
+    print(json.dumps({"sync_us": 600_000_000, "is_full": False, "clock_ms": 0}), file=process.stdin, flush=True)
+
+    def is_hung():
+        site.kv("put", "key", "value")
+        nodes = site.doc("status", exits=None)["nodes"]
+        return [node["name"] for node in nodes for it in node["troubles"] if it["kind"] == "disk_hung"] == ["n3"]
+
+    until(is_hung)
+    assert site.doc("status", exits=10)["partitions"]["healthy"] == 0
+    assert readiness(site.nodes["n3"]).startswith(b"disk hung")
+    assert readiness(site.nodes["n1"]).startswith(b"ready")
+    partition = site.doc("ring", "where", "key")["partition"]
+    [failure] = site.doc("repair", "partition", partition, exits=14)["failures"]
+    assert failure.startswith("n3 has restarted meanwhile, or has not synced")
