@@ -581,7 +581,8 @@ def test_a_consensus_key_that_is_corrupt_on_all_owners_does_not_stop_a_backup(cl
     site.eventually("put", "later", "new", "-b", "names")
 
     told = site.kv("key", "why", "first", "-b", "names", exits=None).decode()
-    assert told.startswith("no owner's state is known") and "kv repair ls" in told
+    assert told.startswith("no owner's state is known")
+    assert "kv repair ls" in told
     assert site.doc("backup", "create", "repo", "--full", exits=7)["left_out"] == 1
     target.kv("restore", site.dir / "repo", exits=7)
     assert [target.kv("get", key, "-b", "names") for key in ["first", "later"]] == [b"PRECIOUS", b"new"]
