@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kvorum_node::epoch::Epoch;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
+use kvorum_protocol::message::OwnerCause;
 use kvorum_protocol::{RequestError, Space};
 
 use crate::bits::Bits;
@@ -139,6 +140,13 @@ impl World {
             return;
         };
         let Some(row) = self.history.row(write).filter(|row| row.write) else { return };
+        // A node that cannot save a chosen epoch refuses the write before it asks any owner, so no quorum has failed.
+        if let [only] = causes[..]
+            && only.cause == OwnerCause::Stalled
+            && self.epoch_of(self.number_of(only.node)).number < self.epochs.highest().number
+        {
+            return;
+        }
         // A `lossy-lww` write can be refused before it gets a timestamp, if too few owners and fallbacks report their clocks.
         let is_unstamped = self.plan.rule == Rule::LossyLww
             && matches!(error.of_attempt(), RequestError::Unavailable { .. });
