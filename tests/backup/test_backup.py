@@ -569,6 +569,16 @@ def test_a_corrupt_record_is_replaced(cluster, command):
     assert site.kv("get", "first") == b"PRECIOUS"
 
 
+def test_a_fallback_does_not_turn_a_corrupt_only_copy_into_a_missing_key(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "single", "--n", 1)
+    site.kv("put", "first", "PRECIOUS", "-b", "single")
+    site.load("single", range(1000, 1100))
+    site.corrupt_records(b"PRECIOUS")
+    site.eventually("put", "later", "new", "-w", 3)
+    site.eventually("get", "first", "-b", "single", exits=7)
+
+
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_consensus_key_that_is_corrupt_on_all_owners_does_not_stop_a_backup(cluster, nodes):
     site, target = cluster(nodes), cluster(1)

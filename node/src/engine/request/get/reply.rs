@@ -26,6 +26,10 @@ impl Get {
             Ok(shown) => shown,
             Err(error) => return self.answer(turn, Response::Error { error }),
         };
+        // Fallbacks can complete a sloppy quorum, but their lack of a hint says nothing about a corrupt record.
+        if merged.is_none() && self.is_damaged_everywhere(&self.owners.failures()) {
+            return self.answer(turn, Response::Error { error: RequestError::Damaged });
+        }
         if let ReadMode::State { .. } = look {
             return self.answer(turn, Response::State(shown.state(merged, context)));
         }
@@ -66,6 +70,12 @@ impl Get {
         self.answer(turn, response);
     }
 
+    /// Whether these failures say that every owner's record is damaged.
+    fn is_damaged_everywhere(&self, failures: &[OwnerFailure]) -> bool {
+        failures.len() == self.read.place.owners.len()
+            && failures.iter().all(|failure| failure.cause == OwnerCause::Damaged)
+    }
+
     /// Replies "damaged" if every owner's record is damaged, and "unavailable" otherwise.
     pub(super) fn fail(&mut self, turn: &mut Turn<'_>) {
         let quorum = match &self.confirmed {
@@ -73,9 +83,7 @@ impl Get {
             None => &self.owners,
         };
         let causes = quorum.failures();
-        let is_damaged = |failure: &OwnerFailure| failure.cause == OwnerCause::Damaged;
-        let owners = self.read.place.owners.len();
-        let error = match causes.len() == owners && causes.iter().all(is_damaged) {
+        let error = match self.is_damaged_everywhere(&causes) {
             true => RequestError::Damaged,
             false => {
                 let (needed, got) = (small(quorum.needed()), small(quorum.possible()));
