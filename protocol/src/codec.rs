@@ -344,8 +344,19 @@ impl Reader {
 
     /// A byte string, sharing the frame's memory.
     pub fn bytes(&mut self) -> Result<Bytes, DecodeError> {
-        let length = self.step(|rest| rmp::decode::read_bin_len(rest).map_err(value_error))?;
+        let length = self.bytes_length()?;
         self.cut(length)
+    }
+
+    /// The frame, and a byte string in it. Unlike [`Reader::bytes`], this leaves the frame's reference count alone.
+    pub(crate) fn bytes_in_frame(&mut self) -> Result<(&Bytes, &[u8]), DecodeError> {
+        let length = self.bytes_length()?;
+        let start = self.advance(length)?;
+        Ok((&self.frame, &self.frame[start..self.at]))
+    }
+
+    fn bytes_length(&mut self) -> Result<u32, DecodeError> {
+        self.step(|rest| rmp::decode::read_bin_len(rest).map_err(value_error))
     }
 
     /// A UTF-8 string of at most `limit` bytes.
@@ -541,13 +552,19 @@ impl Reader {
     }
 
     fn cut(&mut self, length: u32) -> Result<Bytes, DecodeError> {
+        let start = self.advance(length)?;
+        Ok(self.slice_from(start))
+    }
+
+    /// Moves past some bytes, and returns the position of the first.
+    fn advance(&mut self, length: u32) -> Result<usize, DecodeError> {
         let length = length as usize;
         if length > self.rest().len() {
             return Err(DecodeError::BeyondFrame);
         }
         let start = self.at;
         self.at += length;
-        Ok(self.frame.slice(start..self.at))
+        Ok(start)
     }
 
     fn rest(&self) -> &[u8] {

@@ -1,5 +1,7 @@
 //! Buckets, keys, and the record that a store keeps for one key.
 
+mod small_bytes;
+
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::fmt;
@@ -10,6 +12,7 @@ use kvorum_ring::hash::GENERATION_MARK;
 use kvorum_ring::{ClassId, KeyHash, NodeId, PartitionCount, PartitionId};
 
 use crate::codec::{DecodeError, Invalid, Reader, Surplus, Wire, Writer};
+use crate::key::small_bytes::SmallBytes;
 use crate::limits;
 use crate::version::{EncodedSet, Mark};
 
@@ -22,19 +25,20 @@ pub const S3_STATE_BUCKETS: [&str; 2] = ["s3_state", "s3_state_5"];
 /// A name can have a *generation* as a suffix, as in `photos#17`. It then means that one bucket, and no earlier or later one of the same
 /// name. Records are stored under such names, so a new bucket inherits nothing from a deleted one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BucketName(Bytes);
+pub struct BucketName(SmallBytes);
 
 impl BucketName {
-    /// Validates and wraps the bytes without copying them.
+    /// Validates and wraps the bytes. Only short ones are copied.
     ///
     /// # Errors
     /// [`Invalid::BucketName`].
     pub fn from_bytes(bytes: Bytes) -> Result<BucketName, Invalid> {
+        let bytes = SmallBytes::new(bytes);
         if is_plain_name(&bytes) { Ok(BucketName(bytes)) } else { Err(Invalid::BucketName) }
     }
 
     /// Like [`BucketName::from_bytes`], but also accepts a generation.
-    fn from_stored(bytes: Bytes) -> Result<BucketName, Invalid> {
+    fn from_stored(bytes: SmallBytes) -> Result<BucketName, Invalid> {
         let stored = BucketName(bytes);
         let is_valid = match stored.mark() {
             Some(mark) => {
@@ -52,7 +56,8 @@ impl BucketName {
 
     /// This name for one generation of the bucket.
     pub fn with_generation(&self, generation: u64) -> BucketName {
-        BucketName(format!("{}{}{generation}", self.plain(), char::from(GENERATION_MARK)).into())
+        let name = format!("{}{}{generation}", self.plain(), char::from(GENERATION_MARK));
+        BucketName(SmallBytes::new(name.into()))
     }
 
     /// The generation, if the name has one.
@@ -69,7 +74,7 @@ impl BucketName {
     /// The name without its generation.
     pub fn plain(&self) -> Cow<'_, BucketName> {
         match self.mark() {
-            Some(mark) => Cow::Owned(BucketName(self.0.slice(..mark))),
+            Some(mark) => Cow::Owned(BucketName(SmallBytes::copy_of(&self.0[..mark]))),
             None => Cow::Borrowed(self),
         }
     }
@@ -91,7 +96,7 @@ impl BucketName {
 
     /// A copy that does not keep the received frame in memory.
     pub fn detached(&self) -> BucketName {
-        BucketName(Bytes::copy_from_slice(&self.0))
+        BucketName(SmallBytes::copy_of(&self.0))
     }
 }
 
@@ -138,21 +143,24 @@ impl Wire for BucketName {
     }
 
     fn read(reader: &mut Reader) -> Result<BucketName, DecodeError> {
-        Ok(BucketName::from_stored(reader.bytes()?)?)
+        Ok(BucketName::from_stored(SmallBytes::read(reader)?)?)
     }
 }
 
 /// A client's key: 1 to [`limits::KEY_BYTES`] of any bytes. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Key(Bytes);
+pub struct Key(SmallBytes);
 
 impl Key {
-    /// Validates and wraps the bytes without copying them.
+    /// Validates and wraps the bytes. Only short ones are copied.
     ///
     /// # Errors
     /// [`Invalid::Key`] when it is empty or too long.
     pub fn new(bytes: impl Into<Bytes>) -> Result<Key, Invalid> {
-        let bytes = bytes.into();
+        Key::checked(SmallBytes::new(bytes.into()))
+    }
+
+    fn checked(bytes: SmallBytes) -> Result<Key, Invalid> {
         if (1..=limits::KEY_BYTES).contains(&bytes.len()) {
             Ok(Key(bytes))
         } else {
@@ -165,14 +173,14 @@ impl Key {
         &self.0
     }
 
-    /// The key's bytes, sharing their memory.
+    /// The key's bytes. Only short ones are copied.
     pub fn to_bytes(&self) -> Bytes {
-        self.0.clone()
+        self.0.to_bytes()
     }
 
     /// A copy that does not keep the received frame in memory.
     pub fn detached(&self) -> Key {
-        Key(Bytes::copy_from_slice(&self.0))
+        Key(SmallBytes::copy_of(&self.0))
     }
 }
 
@@ -195,7 +203,7 @@ impl Wire for Key {
     }
 
     fn read(reader: &mut Reader) -> Result<Key, DecodeError> {
-        Ok(Key::new(reader.bytes()?)?)
+        Ok(Key::checked(SmallBytes::read(reader)?)?)
     }
 }
 
@@ -284,13 +292,9 @@ impl RecordKey {
         KeyHash::of(self.bucket.as_bytes(), self.key.as_bytes())
     }
 
-    /// A copy that does not keep the received frame in memory. Bucket and key share one allocation, for cache locality.
+    /// A copy that does not keep the received frame in memory.
     pub fn detached(&self) -> RecordKey {
-        let (bucket, key) = (self.bucket.as_bytes(), self.key.as_bytes());
-        let both = Bytes::from([bucket, key].concat());
-        let (bucket, key) = (both.slice(..bucket.len()), both.slice(bucket.len()..));
-        let RecordKey { space, class, partition, .. } = *self;
-        RecordKey { space, class, partition, bucket: BucketName(bucket), key: Key(key) }
+        RecordKey { bucket: self.bucket.detached(), key: self.key.detached(), ..*self }
     }
 
     /// The first index byte of all keys of a space.
@@ -312,7 +316,7 @@ impl RecordKey {
         bytes
     }
 
-    /// The inverse of [`RecordKey::to_index_bytes`]. Does not copy the bytes.
+    /// The inverse of [`RecordKey::to_index_bytes`]. Only a short name or key is copied.
     ///
     /// # Errors
     /// If the bytes are not a valid record key. Does not check that the partition exists.
@@ -326,13 +330,13 @@ impl RecordKey {
         if length > rest.len() {
             return Err(Invalid::RecordKey);
         }
-        let bucket_end = INDEX_HEAD + length;
+        let (bucket, key) = rest.split_at(length);
         Ok(RecordKey {
             space: Space::from_tag(space)?,
             class: ClassId(class),
             partition: PartitionId(u32::from_be_bytes([p0, p1, p2, p3])),
-            bucket: BucketName::from_stored(bytes.slice(INDEX_HEAD..bucket_end))?,
-            key: Key::new(bytes.slice(bucket_end..))?,
+            bucket: BucketName::from_stored(SmallBytes::part_of(bytes, bucket))?,
+            key: Key::checked(SmallBytes::part_of(bytes, key))?,
         })
     }
 }
