@@ -22,6 +22,7 @@
 
 pub(crate) mod committer;
 pub(crate) mod corrupt;
+pub(crate) mod last_sync;
 pub(crate) mod scan;
 
 use std::collections::BTreeMap;

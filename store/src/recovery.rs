@@ -20,6 +20,7 @@ use crate::index::{Index, IndexError, IndexOpener};
 use crate::job::{Done, Job};
 use crate::limits;
 use crate::log::committer::{Committer, LogShape, SegmentExtent};
+use crate::log::last_sync::LastSync;
 use crate::log::{FileName, Handles, LogEntry, SEGMENT_HEADER_BYTES, SegmentId};
 use crate::manifest::{Manifest, SavedTrees, Sealed, SegmentRecord, StoreId};
 use crate::options::{OptionsError, ShardOptions};
@@ -147,7 +148,7 @@ pub struct RecoveryReport {
     pub replayed: u64,
     /// Entries of the last batch that were written again.
     pub relogged: u64,
-    /// A part of the last batch was missing. It had not been synced, so none of it was acknowledged.
+    /// A part of the last batch was missing. If it had been synced, it also counts in `damaged_batches`.
     pub torn: bool,
     /// Keys whose newest version is not indexed. They are in the backlog, as before the restart.
     pub waiting: u64,
@@ -203,7 +204,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
     seed: u64,
 ) -> Result<Opened<F, O::Index>, OpenError> {
     options.check()?;
-    let mut start = Start::read(&*files, &options, seed)?;
+    let (mut start, last_sync) = Start::read(&*files, &options, seed)?;
     let handles = Handles::new(files, start.manifest.store_id.0);
     let waiting = || Waiting::new(&options, seed);
     let mut index = open_index(opener, &handles, &mut start, waiting, &options)?;
@@ -226,7 +227,7 @@ fn try_to_open<F: Files, O: IndexOpener>(
             || damaged
             || start.created && options.expects_existing,
     };
-    let mut log = start.log(&handles, &options, tail);
+    let mut log = start.log(&handles, last_sync, &options, tail);
     log.count_live(&index);
     let relogged = log.write_again(&mut index, start.spares.clone())?;
     report.relogged = relogged;
@@ -312,10 +313,16 @@ struct Start {
     /// There are segments, and no manifest.
     manifest_lost: bool,
     missing: u64,
+    /// The batch that [`LastSync`] names.
+    last_synced_batch: u64,
 }
 
 impl Start {
-    fn read<F: Files>(files: &F, options: &ShardOptions, seed: u64) -> Result<Start, OpenError> {
+    fn read<F: Files>(
+        files: &F,
+        options: &ShardOptions,
+        seed: u64,
+    ) -> Result<(Start, LastSync<F>), OpenError> {
         let found = Manifest::newest(files)?;
         let mut listing = Directory::read(files)?;
         let (created, manifest_lost) =
@@ -344,7 +351,11 @@ impl Start {
         let spares = listing.take_spares(files, options.segment_bytes)?;
         let missing =
             manifest.segments.iter().filter(|record| !listing.contains(record.id)).count() as u64;
-        Ok(Start { manifest, listing, spares, created, manifest_lost, missing })
+        let last_sync = LastSync::open(files, manifest.store_id.0)?;
+        let last_synced_batch = last_sync.read()?;
+        let start =
+            Start { manifest, listing, spares, created, manifest_lost, missing, last_synced_batch };
+        Ok((start, last_sync))
     }
 
     /// Whether nothing was written after the manifest, so that nothing needs to be replayed.
@@ -377,7 +388,13 @@ impl Start {
         self.manifest.save(files)
     }
 
-    fn log<F: Files>(&self, handles: &Handles<F>, options: &ShardOptions, tail: &Tail) -> Log<F> {
+    fn log<F: Files>(
+        &self,
+        handles: &Handles<F>,
+        last_sync: LastSync<F>,
+        options: &ShardOptions,
+        tail: &Tail,
+    ) -> Log<F> {
         let last_batch = tail.last_batch.max(self.manifest.synced_batch);
         let highest = tail.last_sequence.max(self.manifest.synced_sequence);
         let next_sequence =
@@ -385,8 +402,14 @@ impl Start {
         let above = self.listing.segments().map(|(id, _)| SegmentId(id.0 + 1)).max();
         let next = self.manifest.next_segment.max(above.unwrap_or_default());
         let shape = LogShape { shard: options.shard, segment_bytes: options.segment_bytes };
-        let committer =
-            Committer::new(handles.clone(), shape, next, last_batch + 1, next_sequence - 1);
+        let committer = Committer::new(
+            handles.clone(),
+            last_sync,
+            shape,
+            next,
+            last_batch + 1,
+            next_sequence - 1,
+        );
         let segments = Segments::recovered(tail.extents(&self.manifest, &self.listing), next);
         Log { committer, segments, last_batch, next_sequence, spares: self.spares.clone() }
     }

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::files::{File, FileError, FileErrorKind, FileOperation, Files};
+use crate::log::FRAME_HEADER_BYTES;
 use crate::random::Stream;
 
 /// Bytes that a disk writes atomically.
@@ -456,6 +457,17 @@ struct Body {
     unsynced: Vec<Change>,
 }
 
+impl Body {
+    /// Whether the file is too small for a frame or a manifest.
+    fn is_tiny(&self) -> bool {
+        (1..FRAME_HEADER_BYTES).contains(&self.live.len())
+    }
+
+    fn is_replaced_by(&self, change: &Change) -> bool {
+        matches!(change, Change::Write { offset: 0, bytes } if bytes.len() == self.live.len())
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 struct Names {
     synced: BTreeMap<String, FileId>,
@@ -503,6 +515,10 @@ impl Disk {
     pub(super) fn change_file(&mut self, file: FileId, change: Change) {
         let body = self.bodies.entry(file).or_default();
         apply(Arc::make_mut(&mut body.live), &change);
+        // A tiny file that is rewritten without a sync would otherwise collect changes for ever.
+        if body.is_tiny() && body.unsynced.len() > 1 && body.is_replaced_by(&change) {
+            body.unsynced.pop();
+        }
         body.unsynced.push(change);
     }
 
@@ -555,7 +571,8 @@ impl Disk {
             + self.bodies.values().map(|body| body.unsynced.len()).sum::<usize>()
     }
 
-    /// The disk after a power cut. `fate` is asked once for each unsynced change, names first, then files in order.
+    /// The disk after a power cut. `fate` is asked once for each unsynced change, names first, then files in order. Tiny files come
+    /// last, because the exhaustive crash tests vary only the first changes.
     pub(super) fn crashed(&self, fate: &mut dyn FnMut(usize) -> Fate) -> Disk {
         let mut next = Disk::default();
         let mut names = self.names.synced.clone();
@@ -570,7 +587,9 @@ impl Disk {
                 apply_names(&mut names, change);
             }
         }
-        for (file, body) in &self.bodies {
+        let mut bodies = Vec::from_iter(&self.bodies);
+        bodies.sort_by_key(|(_, body)| body.is_tiny());
+        for (file, body) in bodies {
             let mut bytes = body.synced.to_vec();
             for change in &body.unsynced {
                 match ask() {

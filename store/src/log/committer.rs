@@ -9,6 +9,7 @@
 
 use std::sync::Arc;
 
+use super::last_sync::LastSync;
 use super::{
     BatchHeader, FileName, Handle, Handles, Location, LogEntry, SEGMENT_HEADER_BYTES,
     SegmentHeader, SegmentId, SegmentKind, append_frame, segment_name,
@@ -65,6 +66,7 @@ pub(crate) struct LogShape {
 #[derive(Clone)]
 pub struct Committer<F: Files> {
     handles: Handles<F>,
+    last_sync: LastSync<F>,
     shape: LogShape,
     next_segment: SegmentId,
     next_batch: u64,
@@ -82,6 +84,7 @@ impl<F: Files> Committer<F> {
     /// A committer that begins with new segments.
     pub(crate) fn new(
         handles: Handles<F>,
+        last_sync: LastSync<F>,
         shape: LogShape,
         next_segment: SegmentId,
         next_batch: u64,
@@ -89,6 +92,7 @@ impl<F: Files> Committer<F> {
     ) -> Committer<F> {
         Committer {
             handles,
+            last_sync,
             shape,
             next_segment,
             next_batch,
@@ -112,7 +116,12 @@ impl<F: Files> Committer<F> {
         if begins_segments {
             (self.main, self.bulk) = (None, None);
         }
-        Done(match self.commit(&entries, spares, locations) {
+        // Recovery's own commit leaves `last_sync` alone: until the next manifest, that file may be the only evidence of a loss.
+        let committed = self.commit(&entries, spares, locations).and_then(|written| {
+            self.last_sync.write(written.batch)?;
+            Ok(written)
+        });
+        Done(match committed {
             Ok(written) => Finished::Committed(Ok(Committed { written, entries })),
             Err(error) if error.is_no_space() => {
                 let (spares, locations, begins_segments) = (Vec::new(), Vec::new(), false);

@@ -161,7 +161,8 @@ fn replay<F: Files, I: Index>(
     let (sum, live) = count(index, |key, entry| {
         let superseded = comparing.visit(key, entry);
         let lost = tail.is_behind_its_end(entry.location) && !unproven.contains(&entry.location);
-        ahead |= lost && !superseded;
+        let is_deleted = tail.is_damaged() && !existing.contains(&entry.location.segment);
+        ahead |= (lost || is_deleted) && !superseded;
     })?;
     if sum != sentinel.sum {
         return Err(Failure::Index(IndexFault::Incomplete));

@@ -2,7 +2,7 @@
 //!
 //! A batch is *proven* if the manifest or a later batch of the same run shows that it was synced. Proven batches must be complete: each
 //! header counts the batch's frames in both kinds of segment, and batch numbers are consecutive. The last batch of a run is unproven. Its
-//! surviving entries are kept, and missing ones count as a torn write.
+//! surviving entries are kept, and missing ones count as a torn write, unless `log/last_sync.rs` shows that it was synced too.
 //!
 //! The manifest also lists unindexed frames before the replay position. They were synced before the manifest, so a missing one means
 //! corruption. Its key is unknown, so the whole log is read in that case.
@@ -139,8 +139,10 @@ impl Tail {
         }
         // Without a manifest it is unknown which batches should exist.
         if !start.manifest_lost {
-            tail.damaged_batches = tail.count_broken(start.manifest.synced_batch);
+            tail.damaged_batches = tail.count_broken(start);
         }
+        // A lost batch keeps its number, or the next startup would report it again.
+        tail.last_batch = tail.last_batch.max(start.last_synced_batch);
         tail.settle_ends();
         Ok(tail)
     }
@@ -255,12 +257,20 @@ impl Tail {
         runs
     }
 
-    fn count_broken(&self, synced_batch: u64) -> u64 {
+    /// Counts the batches after the manifest that were synced, and are incomplete.
+    fn count_broken(&self, start: &Start) -> u64 {
+        let is_broken = |number: u64| !self.batches.get(&number).is_some_and(Seen::is_whole);
+        let after_manifest = start.manifest.synced_batch + 1;
+        let runs = self.runs();
         let mut broken = 0;
-        for (first, last) in self.runs() {
-            for number in first.max(synced_batch + 1)..last {
-                broken += u64::from(!self.batches.get(&number).is_some_and(Seen::is_whole));
+        for (first, last) in &runs {
+            for number in after_manifest.max(*first)..*last {
+                broken += u64::from(is_broken(number));
             }
+        }
+        let last_synced = start.last_synced_batch;
+        if last_synced >= after_manifest && !Tail::is_proven(&runs, last_synced) {
+            broken += u64::from(is_broken(last_synced));
         }
         broken
     }

@@ -2,7 +2,7 @@
 
 use kvorum_protocol::Run;
 use kvorum_store::memory_index::{IndexDamage, MemoryDisk};
-use kvorum_store::sim_files::SimFiles;
+use kvorum_store::sim_files::{Fault, SimFiles};
 use kvorum_store::{
     DamageNotice, File, Files, IndexFate, IndexFault, ReadError, ShardOptions, StoreRequest,
     StoreWrite,
@@ -30,24 +30,21 @@ fn segments(files: &SimFiles) -> Vec<String> {
 }
 
 #[test]
-fn every_flipped_byte_below_the_synced_mark_is_noticed_at_the_next_start() {
+fn every_flipped_byte_of_a_synced_batch_is_noticed_at_the_next_start() {
     let keys = 7;
     let (files, disk, store) = written(keys);
     let log = store.opened.shard.stats();
     drop(store);
     let name = segments(&files).pop().unwrap();
     let end = log.bytes + 512;
-    let last_batch = log.bytes / keys as u64 + 20;
     for offset in 512..end {
         let (files, disk) = (files.snapshot().kill(), disk.snapshot());
         disk.crash(IndexDamage::Empty, 1);
         assert!(files.flip(&name, offset, 0x20));
         let mut store = Store::open(&files, &disk, options(), 2).unwrap();
         let report = store.opened.report;
-        if offset < end - last_batch {
-            let noticed = report.damaged_batches + report.damaged_bytes > 0;
-            assert!(noticed && report.rebuilding, "offset {offset}: {report:?}");
-        }
+        let noticed = report.damaged_batches + report.damaged_bytes > 0;
+        assert!(noticed && report.rebuilding, "offset {offset}: {report:?}");
         let missing = (0..keys).filter(|number| {
             let found = store.get(&format!("k{number}"));
             assert!(
@@ -297,6 +294,60 @@ fn a_lost_segment_is_missed() {
     assert!(report.rebuilding && report.keys > 0 && report.keys < 120, "{report:?}");
     let found = (0..120).filter(|number| !store.get(&format!("k{number}")).is_empty()).count();
     assert_eq!(found as u64, report.keys, "what is left is served, what is gone is gone");
+}
+
+#[test]
+fn a_lost_segment_that_no_manifest_lists_is_missed_once() {
+    let (files, disk, store) = written(200);
+    drop(store);
+    assert!(segments(&files).len() > 1);
+    for lost in segments(&files) {
+        let (files, disk) = (files.snapshot(), disk.snapshot());
+        files.remove(&lost).unwrap();
+        let mut store = Store::open(&files, &disk, options(), 2).unwrap();
+        let report = store.opened.report;
+        assert!(report.rebuilding, "{lost}: {report:?}");
+        let found = (0..200).filter(|number| !store.get(&format!("k{number}")).is_empty()).count();
+        assert_eq!(found as u64, report.keys, "{lost}");
+        drop(store);
+        let next = Store::open(&files.kill(), &disk, options(), 3).unwrap().opened.report;
+        assert_eq!((next.rebuilding, next.damaged_batches), (true, 0), "{lost}");
+    }
+}
+
+#[test]
+fn an_interrupted_start_does_not_forget_a_corrupt_last_batch() {
+    let (files, disk, mut store) = written(3);
+    store.put("intact", "value");
+    store.put("corrupt", "value");
+    store.settle();
+    let place = store.opened.shard.place_of(&key("corrupt")).unwrap();
+    drop(store);
+    assert!(files.flip(&format!("{}.main", place.segment), u64::from(place.offset) + 40, 1));
+    for n in 0.. {
+        let (files, disk) = (files.snapshot(), disk.snapshot());
+        disk.crash(IndexDamage::Empty, 1);
+        files.fail_nth(n, Fault::Death);
+        drop(Store::open(&files, &disk, options(), 2));
+        let was_interrupted = !files.fault_is_pending();
+        let next = Store::open(&files.kill(), &disk, options(), 3).unwrap();
+        assert!(next.opened.report.rebuilding, "killed at operation {n}");
+        if !was_interrupted {
+            break;
+        }
+    }
+}
+
+#[test]
+fn the_file_of_the_last_sync_counts_only_if_it_is_intact() {
+    let (files, disk, store) = written(3);
+    drop(store);
+    for offset in 0..16 {
+        let (files, disk) = (files.snapshot(), disk.snapshot());
+        assert!(files.flip("last-sync", offset, 0x20));
+        let report = Store::open(&files, &disk, options(), 2).unwrap().opened.report;
+        assert_eq!((report.keys, report.rebuilding), (3, false), "offset {offset}");
+    }
 }
 
 #[test]

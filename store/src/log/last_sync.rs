@@ -1,0 +1,73 @@
+//! The file that names the log's last synced batch.
+//!
+//! A batch header proves that the earlier batches were synced, but nothing in the log proves it of the last one. Without this file, recovery
+//! would take the corruption or deletion of acknowledged records for a write that a crash has interrupted. It is the *persist record* of
+//! protocol-aware recovery (Alagappan et al., 2018), and is kept apart from the log so that one fault does not destroy both.
+//!
+//! The file is written after the batch's sync and before its acknowledgement. It is never synced itself, which would double the cost of a
+//! commit. So after a power cut it may name an earlier batch, but never a later one. An invalid file names no batch.
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 0..8 | the batch's number, little-endian |
+//! | 8..16 | the first 8 bytes of the BLAKE3 hash of the store id and that number |
+
+use std::sync::Arc;
+
+use crate::files::{File, FileError, Files};
+
+const NAME: &str = "last-sync";
+const BYTES: usize = 16;
+
+/// The open file.
+pub(crate) struct LastSync<F: Files> {
+    file: Arc<F::File>,
+    store_id: u128,
+}
+
+impl<F: Files> Clone for LastSync<F> {
+    fn clone(&self) -> LastSync<F> {
+        LastSync { file: Arc::clone(&self.file), store_id: self.store_id }
+    }
+}
+
+impl<F: Files> LastSync<F> {
+    /// Opens or creates the file.
+    pub(crate) fn open(files: &F, store_id: u128) -> Result<LastSync<F>, FileError> {
+        let file = match files.open(NAME) {
+            Err(error) if error.is_not_found() => {
+                let file = files.create(NAME)?;
+                files.sync_dir()?;
+                file
+            }
+            opened => opened?,
+        };
+        Ok(LastSync { file: Arc::new(file), store_id })
+    }
+
+    /// The batch that the file names, or 0.
+    pub(crate) fn read(&self) -> Result<u64, FileError> {
+        let mut bytes = [0; BYTES];
+        self.file.read_at(0, &mut bytes)?;
+        let batch = bytes.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        Ok(if bytes == self.encode(batch) { batch } else { 0 })
+    }
+
+    /// Records that a batch was synced. A full disk is no error, because the batch is durable all the same.
+    pub(crate) fn write(&self, batch: u64) -> Result<(), FileError> {
+        match self.file.write_at(0, &self.encode(batch)) {
+            Err(error) if error.is_no_space() => Ok(()),
+            result => result,
+        }
+    }
+
+    fn encode(&self, batch: u64) -> [u8; BYTES] {
+        let number = batch.to_le_bytes();
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&self.store_id.to_le_bytes()).update(&number);
+        let mut bytes = [0; BYTES];
+        bytes[..8].copy_from_slice(&number);
+        bytes[8..].copy_from_slice(&hasher.finalize().as_bytes()[..8]);
+        bytes
+    }
+}
