@@ -37,7 +37,8 @@ def test_a_lifecycle_rule_is_stored_as_it_is_written_or_refused(site, s3, bucket
         document = f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
         return raw(site, s3, "PUT", f"/{bucket}?lifecycle", document, headers)
 
-    for refused in put("", "1,095"), put("logs/", 30), put("<ObjectSizeLessThan>5MB</ObjectSizeLessThan>", 30):
+    selections = "logs/", "<ObjectSizeLessThan>5MB</ObjectSizeLessThan>", "<And></And>"
+    for refused in put("", "1,095"), *(put(selection, 30) for selection in selections):
         assert re.search("<Code>MalformedXML</Code><Message>.+</Message>", refused.text)
     assert code(s3.get_bucket_lifecycle_configuration, Bucket=bucket) == "NoSuchLifecycleConfiguration"
     minimum = {"x-amz-transition-default-minimum-object-size": "varies_by_storage_class"}

@@ -92,6 +92,12 @@ fn check_has_filter(rule: &LifecycleRule) -> S3Result<()> {
         MalformedXML,
         "A rule that expires objects needs a Filter or a Prefix. An empty Filter selects all objects."
     );
+    let conditions = rule.filter.as_ref().and_then(|filter| filter.and.as_ref());
+    require!(
+        !removes_objects || conditions != Some(&LifecycleRuleAndOperator::default()),
+        MalformedXML,
+        "A filter's And needs a condition. To select all objects, leave the Filter empty."
+    );
     Ok(())
 }
 
