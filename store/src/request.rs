@@ -546,6 +546,8 @@ pub struct RecordsPage {
     pub through: Option<Named>,
     /// Keys of the page whose records were found damaged on disk. They are in neither list.
     pub damaged: Vec<RecordKey>,
+    /// Those of them that had a live value, according to the index.
+    pub damaged_values: Vec<RecordKey>,
     /// For the first partitions of the request's `ahead`: a hash of all keys and digests. `None` if a record would have to be read.
     pub fingerprints: Vec<Option<Sum>>,
     /// The records that were listed for the fingerprints.

@@ -2,6 +2,7 @@
 
 import contextlib
 import gzip
+import json
 import os
 import random
 import shutil
@@ -566,6 +567,22 @@ def test_a_corrupt_record_is_replaced(cluster, command):
         source = cluster(1)
         source.kv("put", "first", "PRECIOUS")
         source.kv("mirror", *site.as_target(), "--once", "--overwrite")
+    assert site.kv("get", "first") == b"PRECIOUS"
+
+
+def test_a_layout_change_does_not_turn_a_corrupt_key_into_a_delete(cluster):
+    site = cluster(4)
+    site.kv("put", "first", "PRECIOUS", "-w", 3)
+    site.load("default", range(1000, 1100))
+    site.kv("backup", "create", "repo")
+    site.corrupt_records(b"PRECIOUS")
+    site.eventually("get", "first", exits=7)
+    corrupt = json.loads(site.kv("repair", "ls", "--json", exits=None))["corrupt_records"]
+    site.eventually("cluster", "leave", corrupt["keys"][0]["nodes"][0], "--yes")
+    until(lambda: b"has corrupt records" in site.kv("cluster", "status"))
+    site.eventually("backup", "create", "repo", "--full", exits=7)
+    site.kv("restore", "repo", "--backup", 1, "--existing", "replace", "--prefix", "first")
+    site.kv("cluster", "status", "--wait")
     assert site.kv("get", "first") == b"PRECIOUS"
 
 

@@ -115,6 +115,8 @@ pub(crate) struct Progress {
     pub(crate) unwritable: BTreeSet<NodeId>,
     /// The nodes that are known to be rebuilding their records or their index.
     pub(crate) rebuilding: BTreeSet<NodeId>,
+    /// The nodes that are known to have corrupt or unreadable records.
+    pub(crate) corrupt: BTreeSet<NodeId>,
 }
 
 fn fragments(member: &ClusterMember) -> Option<FragmentsLeft> {
@@ -158,7 +160,13 @@ impl Progress {
         };
         let mut nodes: Vec<NodeProgress> = cluster.members.iter().map(node).collect();
         nodes.sort_by(|one, other| one.member.name.cmp(&other.member.name));
-        Progress { cluster, nodes, unwritable: BTreeSet::new(), rebuilding: BTreeSet::new() }
+        Progress {
+            cluster,
+            nodes,
+            unwritable: BTreeSet::new(),
+            rebuilding: BTreeSet::new(),
+            corrupt: BTreeSet::new(),
+        }
     }
 
     /// Whether all data has moved and all leaving nodes have left.
@@ -270,6 +278,9 @@ impl Progress {
                 }
                 _ if self.unwritable.contains(&node.member.id) => format!(
                     "{name} cannot receive data, because its disk is full or failing: see kv status"
+                ),
+                _ if copying && self.corrupt.contains(&node.member.id) => format!(
+                    "{name} has corrupt records, which can hold up the copy: see kv repair ls"
                 ),
                 _ if node.paused.is_some() => format!(
                     "{task} is paused on {name}, which can hold up the others: kv tasks resume --node {name}"

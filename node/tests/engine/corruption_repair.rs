@@ -4,7 +4,7 @@ use kvorum_node::engine::Input;
 use kvorum_protocol::message::{Request, RequestError, Response, TaskKind};
 use kvorum_protocol::{Key, Replaces};
 
-use crate::cluster::{Cluster, error, get_done, key, put_done, values};
+use crate::cluster::{Cluster, Settings, error, get_done, key, put_done, values};
 
 fn pass(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 50 {
@@ -194,4 +194,42 @@ fn a_last_tombstone_that_rots_is_got_rid_of_by_a_put_and_then_a_delete() {
     assert_eq!(cluster.nodes[0].disk.stats().records_in_doubt, 0);
     let done = get_done(ask_all(&mut cluster));
     assert!(values(&done).is_empty() && done.complete, "{done:?}");
+}
+
+/// Nodes 0 to 2 own a key, and some of their records are corrupt. Then the key begins to move to nodes 3 to 5.
+fn moving_with_corrupt_records(key: &Key, corrupt: &[usize]) -> Cluster {
+    let mut cluster = Cluster::with(6, Settings { doors: 3, partitions: 1, ..Settings::default() });
+    cluster.put(0, key, "value", Replaces::Latest);
+    pass(&mut cluster, 3_000);
+    for node in corrupt {
+        rot(&mut cluster, *node, key);
+    }
+    cluster.move_to(0, &[3, 4, 5]);
+    cluster
+}
+
+#[test]
+fn a_layout_change_waits_until_a_value_without_an_intact_copy_is_written_again() {
+    let key = key("key");
+    let mut cluster = moving_with_corrupt_records(&key, &[0, 1, 2]);
+    pass(&mut cluster, 60_000);
+    assert!(cluster.epoch(0).target().is_some(), "the copy has ended without the key");
+    assert_eq!(cluster.nodes[0].disk.stats().records_in_doubt, 1, "the status names the cause");
+    for strict in [false, true] {
+        let mut get = cluster.get_request(&key);
+        get.options.strict = strict;
+        let response = cluster.await_reply(0, Request::Get(get));
+        assert_eq!(error(response), RequestError::Damaged);
+    }
+    cluster.put(0, &key, "restored", Replaces::Latest);
+    cluster.pass_until(Cluster::rests);
+    assert_eq!(values(&cluster.strict_get(3, &key)), ["restored"]);
+}
+
+#[test]
+fn one_intact_copy_is_enough_for_a_layout_change() {
+    let key = key("key");
+    let mut cluster = moving_with_corrupt_records(&key, &[0, 1]);
+    cluster.pass_until(Cluster::rests);
+    assert_eq!(values(&cluster.strict_get(3, &key)), ["value"]);
 }

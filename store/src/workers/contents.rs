@@ -290,7 +290,12 @@ impl<F: Files, I: Index> Reader<F, I> {
                     page.digests.push(RecordDigest { key, digest, bytes });
                 }
                 Ok(None) => {}
-                Err(ReadError::Damaged) => page.damaged.push(key),
+                Err(ReadError::Damaged) => {
+                    if stored.entry().is_some_and(|entry| entry.values > 0) {
+                        page.damaged_values.push(key.clone());
+                    }
+                    page.damaged.push(key);
+                }
                 Err(error) => return Err(error),
             }
         }

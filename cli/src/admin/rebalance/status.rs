@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
 use kvorum_client::admin::Cluster;
-use kvorum_protocol::message::{ChangePhase, DiskRoom, NodeStatus, TaskKind, TaskState, TasksAsk};
+use kvorum_protocol::message::{ChangePhase, DiskRoom, StatusDone, TaskKind, TaskState, TasksAsk};
 use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -60,7 +60,14 @@ async fn look(client: &Client) -> Outcome<Progress> {
     let moves = moves(client, &cluster).await;
     let mut progress = Progress::of(cluster, &moves);
     let is_settled = progress.is_settled();
-    for status in owners_statuses(client, &progress).await {
+    for StatusDone { node: status, corrupt_records, .. } in owners_statuses(client, &progress).await
+    {
+        if corrupt_records > 0 {
+            progress.corrupt.insert(status.node);
+        }
+        if progress.node(status.node).is_some_and(|node| node.partitions.after == 0) {
+            continue;
+        }
         if !is_settled && (status.disk == DiskRoom::Full || status.disk_fault.is_some()) {
             progress.unwritable.insert(status.node);
         }
@@ -71,11 +78,12 @@ async fn look(client: &Client) -> Outcome<Progress> {
     Ok(progress)
 }
 
-/// The status of each future owner that answers.
-async fn owners_statuses(client: &Client, progress: &Progress) -> Vec<NodeStatus> {
-    let owners = progress.nodes.iter().filter(|node| node.member.up && node.partitions.after > 0);
+/// The status of each present or future owner that answers.
+async fn owners_statuses(client: &Client, progress: &Progress) -> Vec<StatusDone> {
+    let owns = |node: &NodeProgress| node.partitions.before > 0 || node.partitions.after > 0;
+    let owners = progress.nodes.iter().filter(|node| node.member.up && owns(node));
     let statuses = statuses_of(client, owners.map(|node| node.member.id), TIMEOUT).await;
-    statuses.into_iter().filter_map(|(_, status)| Some(status?.node)).collect()
+    statuses.into_iter().filter_map(|(_, status)| status).collect()
 }
 
 /// The state of the rebalancing tasks on the nodes that still have data to move, or that take part in a layout change.

@@ -49,7 +49,8 @@ impl Engine {
         bucket.is_some_and(|bucket| view.has_changed_since(bucket, revision))
     }
 
-    /// Whether the message asks for a part in a client's quorum, in a bucket whose deletion this node may have forgotten.
+    /// Whether the message may ask for a part in a client's quorum, in a bucket whose deletion this node may have forgotten. A read does
+    /// not say whom it serves, so those of background tasks count too. These tasks retry.
     pub(in crate::engine) fn may_serve_deleted(&self, message: &PeerMessage) -> bool {
         let planted = self.options.planted;
         let bucket = match message {

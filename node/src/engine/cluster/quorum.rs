@@ -142,6 +142,10 @@ impl Quorum {
         self.slots().any(|(owner, state)| *owner == node && *state == OwnerState::Awaited)
     }
 
+    pub(crate) fn has_failed(&self, node: NodeId, cause: OwnerCause) -> bool {
+        self.slots().any(|(owner, state)| *owner == node && *state == OwnerState::Failed(cause))
+    }
+
     /// The number of counted replies in the replica set that is furthest from its quorum.
     pub(crate) fn got(&self) -> usize {
         self.got_with(&[])

@@ -296,6 +296,10 @@ impl World {
         {
             self.anti_entropy_every(1_000);
         }
+        // A copy waits for a corrupt value that no other owner has.
+        if seconds < limits::SETTLE_WITHIN_S / 4 && newest.target().is_some() {
+            self.rewrite_corrupt_key();
+        }
         // An idle node learns of a missed epoch only with its next message. A status request causes one.
         let is_idle = standings.iter().all(|standing| standing.rests);
         let step = step.or(is_idle.then(|| Step::Move(Move::default())));

@@ -1,11 +1,10 @@
 //! Answers the client with the merged record, or with the reason why the quorum has failed.
 
 use kvorum_protocol::EncodedSet;
-use kvorum_protocol::message::{
-    GetDone, GetValue, MergedDone, OwnerCause, OwnerFailure, RequestError, Response,
-};
+use kvorum_protocol::message::{GetDone, GetValue, MergedDone, OwnerCause, RequestError, Response};
 
 use super::{Get, Read, ReadMode};
+use crate::engine::cluster::quorum::Quorum;
 use crate::engine::kernel::machine::{Turn, small};
 use crate::engine::planted::Planted;
 use crate::engine::request::resolve::{self, Shown};
@@ -27,7 +26,7 @@ impl Get {
             Err(error) => return self.answer(turn, Response::Error { error }),
         };
         // Fallbacks can complete a sloppy quorum, but their lack of a hint says nothing about a corrupt record.
-        if merged.is_none() && self.is_damaged_everywhere(&self.owners.failures()) {
+        if merged.is_none() && self.is_damaged_everywhere(&self.owners) {
             return self.answer(turn, Response::Error { error: RequestError::Damaged });
         }
         if let ReadMode::State { .. } = look {
@@ -70,10 +69,15 @@ impl Get {
         self.answer(turn, response);
     }
 
-    /// Whether these failures say that every owner's record is damaged.
-    fn is_damaged_everywhere(&self, failures: &[OwnerFailure]) -> bool {
-        failures.len() == self.read.place.owners.len()
-            && failures.iter().all(|failure| failure.cause == OwnerCause::Damaged)
+    /// Whether every owner's record is damaged. New owners that are still copying count only if they have a record.
+    fn is_damaged_everywhere(&self, quorum: &Quorum) -> bool {
+        let place = &self.read.place;
+        let owners = match self.holdings.merged() {
+            Some(_) => &place.owners,
+            None => place.coordinators(),
+        };
+        !owners.is_empty()
+            && owners.iter().all(|owner| quorum.has_failed(*owner, OwnerCause::Damaged))
     }
 
     /// Replies "damaged" if every owner's record is damaged, and "unavailable" otherwise.
@@ -82,12 +86,11 @@ impl Get {
             Some((_, copies)) => copies,
             None => &self.owners,
         };
-        let causes = quorum.failures();
-        let error = match self.is_damaged_everywhere(&causes) {
+        let error = match self.is_damaged_everywhere(quorum) {
             true => RequestError::Damaged,
             false => {
                 let (needed, got) = (small(quorum.needed()), small(quorum.possible()));
-                RequestError::Unavailable { needed, got, causes }
+                RequestError::Unavailable { needed, got, causes: quorum.failures() }
             }
         };
         self.answer(turn, Response::Error { error });

@@ -1,4 +1,8 @@
 //! The source's side of a rebuild or streaming: returns a page of the records that the requester lacks.
+//!
+//! A layout change gets no page in which a value is corrupt. If no other node had that value, its key would read as missing on the new
+//! owners, and backups would copy that as a delete. The change waits until corruption repair or a client has written the key. A rebuild does
+//! not wait, because a new disk is the remedy for a `consensus` key that cannot be written.
 
 use kvorum_antientropy::stream::{LogRange, PartitionSet};
 use kvorum_antientropy::walk::{ClassPartition, Held};
@@ -120,6 +124,29 @@ impl RebuildPage {
         Progress::Waiting
     }
 
+    /// Whether a layout change relies on this node for the page's records.
+    fn is_for_new_layout(&self, turn: &Turn<'_>) -> bool {
+        let Question::Records { class, partition, is_rebuild, .. } = self.question else {
+            return false;
+        };
+        let serving = turn.view.replica_sets(class, partition).serving;
+        let rebuilds_old_owner = is_rebuild && serving.contains(&self.asker.node);
+        turn.view.epoch.target().is_some() && serving.contains(&turn.me) && !rebuilds_old_owner
+    }
+
+    fn on_records(&mut self, turn: &mut Turn<'_>, mut page: RecordsPage) -> Progress {
+        page.damaged_values.retain(|key| !turn.is_leftover(key));
+        if page.damaged_values.is_empty() || !self.is_for_new_layout(turn) {
+            self.page = Some(self.records_answer(turn, page));
+            return self.send_page(turn);
+        }
+        // A failed read starts corruption repair, and makes the status name the key.
+        for key in page.damaged_values {
+            turn.store(StoreRequest::Read { token: turn.token, key });
+        }
+        self.asker.refuse(turn, Refusal::Damaged)
+    }
+
     fn records_answer(&self, turn: &Turn<'_>, page: RecordsPage) -> (Answer, usize) {
         let (owed, records) = (effort(&page), page.records);
         let rebuild = turn.rebuild.run.or(self.rebuild).map(|run| run.0);
@@ -176,10 +203,7 @@ impl Machine for RebuildPage {
     fn on_store(&mut self, turn: &mut Turn<'_>, event: StoreEvent) -> Progress {
         let reason = match event {
             StoreEvent::Durable { .. } => return self.read(turn),
-            StoreEvent::Records { result: Ok(page), .. } => {
-                self.page = Some(self.records_answer(turn, page));
-                return self.send_page(turn);
-            }
+            StoreEvent::Records { result: Ok(page), .. } => return self.on_records(turn, page),
             StoreEvent::Log { page, .. } => {
                 self.page = Some(self.log_answer(turn, page));
                 return self.send_page(turn);
