@@ -167,7 +167,7 @@ const SEEDS: &[(&str, u64)] = &[
     ("313-barrier-counts-wiped", 37),
     ("314-barrier-ignores-accepted", 81),
     ("315-barrier-keeps-voters", 53),
-    ("316-no-generation", 9),
+    ("316-no-generation", 65),
     ("317-no-closing", 113),
     ("318-blind-delete", 61),
     ("319-revocation-dropped-early", 81),
