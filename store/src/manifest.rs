@@ -153,6 +153,8 @@ wire_struct! {
         pub(crate) index_batch: u64 = 0,
         /// The estimated number of removal markers in the index. If absent, any entry may be a marker.
         pub(crate) markers: Option<u64> = None,
+        /// The file of `log/last_sync.rs` exists. False in the manifests of releases without that file.
+        pub(crate) has_last_sync: bool = false,
     }
 }
 
@@ -383,6 +385,7 @@ mod tests {
             index_bytes: 512,
             index_batch: 13,
             markers: Some(2),
+            has_last_sync: false,
         }
     }
 
@@ -463,8 +466,9 @@ mod tests {
         let (mut first, listed) = (FIRST_FIELDS, [196, 5, 64, 100, 0, 0xac, 2]);
         first[28] += 1;
         let body = [&[220, 0, 17][..], &first, &listed, appended[0], appended[1]].concat();
-        assert_eq!(manifest(1).seal(), sealed(&body));
         assert_eq!(Manifest::unseal(&sealed(&body).into()), Some(manifest(1)));
+        let with_last_sync = [&[220, 0, 18][..], &body[3..], &[195]].concat();
+        assert_eq!(Manifest { has_last_sync: true, ..manifest(1) }.seal(), sealed(&with_last_sync));
     }
 
     #[test]

@@ -204,7 +204,8 @@ fn try_to_open<F: Files, O: IndexOpener>(
     seed: u64,
 ) -> Result<Opened<F, O::Index>, OpenError> {
     options.check()?;
-    let (mut start, last_sync) = Start::read(&*files, &options, seed)?;
+    let mut start = Start::read(&*files, &options, seed)?;
+    let last_sync = start.open_last_sync(&*files, &options)?;
     let handles = Handles::new(files, start.manifest.store_id.0);
     let waiting = || Waiting::new(&options, seed);
     let mut index = open_index(opener, &handles, &mut start, waiting, &options)?;
@@ -315,14 +316,11 @@ struct Start {
     missing: u64,
     /// The batch that [`LastSync`] names.
     last_synced_batch: u64,
+    last_sync_lost: bool,
 }
 
 impl Start {
-    fn read<F: Files>(
-        files: &F,
-        options: &ShardOptions,
-        seed: u64,
-    ) -> Result<(Start, LastSync<F>), OpenError> {
+    fn read<F: Files>(files: &F, options: &ShardOptions, seed: u64) -> Result<Start, OpenError> {
         let found = Manifest::newest(files)?;
         let mut listing = Directory::read(files)?;
         let (created, manifest_lost) =
@@ -351,11 +349,34 @@ impl Start {
         let spares = listing.take_spares(files, options.segment_bytes)?;
         let missing =
             manifest.segments.iter().filter(|record| !listing.contains(record.id)).count() as u64;
-        let last_sync = LastSync::open(files, manifest.store_id.0)?;
-        let last_synced_batch = last_sync.read()?;
-        let start =
-            Start { manifest, listing, spares, created, manifest_lost, missing, last_synced_batch };
-        Ok((start, last_sync))
+        Ok(Start {
+            manifest,
+            listing,
+            spares,
+            created,
+            manifest_lost,
+            missing,
+            last_synced_batch: 0,
+            last_sync_lost: false,
+        })
+    }
+
+    /// Reads or creates the file of the last sync. If it has vanished since a crash, the newest segment may have vanished with it.
+    fn open_last_sync<F: Files>(
+        &mut self,
+        files: &F,
+        options: &ShardOptions,
+    ) -> Result<LastSync<F>, FileError> {
+        let store_id = self.manifest.store_id.0;
+        if let Some(last_sync) = LastSync::open(files, store_id)? {
+            self.last_synced_batch = last_sync.read()?;
+            return Ok(last_sync);
+        }
+        if self.manifest.has_last_sync && !self.is_clean() {
+            self.last_sync_lost = true;
+            self.note_loss(files, options)?;
+        }
+        LastSync::create(files, store_id)
     }
 
     /// Whether nothing was written after the manifest, so that nothing needs to be replayed.
@@ -376,10 +397,10 @@ impl Start {
 
     /// Whether files or the manifest were lost.
     fn is_damaged(&self) -> bool {
-        self.manifest_lost || self.missing > 0
+        self.manifest_lost || self.last_sync_lost || self.missing > 0
     }
 
-    /// Records a loss in the manifest before the index, its only evidence, is deleted. If this recovery is interrupted, the next one must
+    /// Records a loss in the manifest before recovery removes its only evidence. If this recovery is interrupted, the next one must
     /// also rebuild from the other replicas and distrust the saved trees.
     fn note_loss<F: Files>(&mut self, files: &F, options: &ShardOptions) -> Result<(), FileError> {
         forget_saved_trees(files, options)?;
@@ -434,6 +455,7 @@ fn empty_manifest(store_id: u128, options: &ShardOptions) -> Manifest {
         index_bytes: 0,
         index_batch: 0,
         markers: Some(0),
+        has_last_sync: false,
     }
 }
 
@@ -523,6 +545,7 @@ impl<F: Files> Log<F> {
             index_bytes: index.index.size_on_disk()?,
             index_batch: index.sentinel.batch + u64::from(is_lacking),
             markers: start.manifest.markers,
+            has_last_sync: true,
         };
         manifest.save(handles.files())?;
         for SegmentExtent { id, kind, end, .. } in index.tail.cut() {

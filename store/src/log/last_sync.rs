@@ -32,17 +32,19 @@ impl<F: Files> Clone for LastSync<F> {
 }
 
 impl<F: Files> LastSync<F> {
-    /// Opens or creates the file.
-    pub(crate) fn open(files: &F, store_id: u128) -> Result<LastSync<F>, FileError> {
-        let file = match files.open(NAME) {
-            Err(error) if error.is_not_found() => {
-                let file = files.create(NAME)?;
-                files.sync_dir()?;
-                file
-            }
-            opened => opened?,
-        };
-        Ok(LastSync { file: Arc::new(file), store_id })
+    /// Opens the file, if it exists.
+    pub(crate) fn open(files: &F, store_id: u128) -> Result<Option<LastSync<F>>, FileError> {
+        match files.open(NAME) {
+            Ok(file) => Ok(Some(LastSync { file: Arc::new(file), store_id })),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn create(files: &F, store_id: u128) -> Result<LastSync<F>, FileError> {
+        let file = Arc::new(files.create(NAME)?);
+        files.sync_dir()?;
+        Ok(LastSync { file, store_id })
     }
 
     /// The batch that the file names, or 0.

@@ -480,6 +480,7 @@ impl Shard {
             index_entries: self.sum.entries,
             index_hash: self.sum.hash,
             markers: self.purge.saved(),
+            has_last_sync: true,
             // Filled in by the indexer.
             index_bytes: 0,
             index_batch: 0,

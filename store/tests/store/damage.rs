@@ -339,6 +339,20 @@ fn an_interrupted_start_does_not_forget_a_corrupt_last_batch() {
 }
 
 #[test]
+fn a_missing_file_of_the_last_sync_is_a_loss_only_after_a_crash() {
+    for has_crashed in [false, true] {
+        let (files, disk, mut store) = written(3);
+        if !has_crashed {
+            store.close();
+        }
+        drop(store);
+        files.remove("last-sync").unwrap();
+        let report = Store::open(&files, &disk, options(), 2).unwrap().opened.report;
+        assert_eq!((report.keys, report.rebuilding), (3, has_crashed));
+    }
+}
+
+#[test]
 fn the_file_of_the_last_sync_counts_only_if_it_is_intact() {
     let (files, disk, store) = written(3);
     drop(store);
