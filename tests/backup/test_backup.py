@@ -586,6 +586,21 @@ def test_a_layout_change_does_not_turn_a_corrupt_key_into_a_delete(cluster):
     assert site.kv("get", "first") == b"PRECIOUS"
 
 
+def test_prune_keeps_a_corrupt_key_whose_disks_were_replaced_between_backups(cluster):
+    site = cluster(3)
+    site.kv("bucket", "create", "jobs", "--rule", "consensus")
+    site.kv("put", "first", "PRECIOUS", "-b", "jobs")
+    site.load("jobs", range(1000, 1010))
+    site.kv("backup", "create", "repo")
+    site.corrupt_records(b"PRECIOUS")
+    for name, exits in ("n1", 7), ("n2", 0):
+        site.replace_disks([name])
+        site.eventually("backup", "create", "repo", "--full", exits=exits)
+    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=None)
+    site.eventually("restore", "repo", "--backup", 1, "--existing", "replace", "--bucket", "jobs")
+    assert site.kv("get", "first", "-b", "jobs") == b"PRECIOUS"
+
+
 def test_a_fallback_does_not_turn_a_corrupt_only_copy_into_a_missing_key(cluster):
     site = cluster(3)
     site.kv("bucket", "create", "single", "--n", 1)

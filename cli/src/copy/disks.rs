@@ -4,6 +4,7 @@
 //! gone. Each node reports a random id of its disk.
 //!
 //! A disk that held records only between the two points has no known id. It counts as gone, unless the caller has watched it arrive.
+//! A disk with corrupt records counts beside one that is gone, because a rebuild gets no copy of those records from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -53,6 +54,8 @@ pub(super) struct Disks {
     silent: BTreeSet<String>,
     /// The members that no node reaches.
     down: BTreeSet<String>,
+    /// The members that report corrupt or unreadable records.
+    corrupt: BTreeSet<String>,
     /// The machine of each owner.
     machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
@@ -124,6 +127,9 @@ impl Disks {
         let name = name_of(status.node.node);
         self.is_settled &=
             !status.node.refilling && !status.large.is_some_and(|it| it.has_new_disk);
+        if status.corrupt_records > 0 {
+            self.corrupt.insert(name.clone());
+        }
         if status.node.store == 0 {
             return;
         }
@@ -194,24 +200,27 @@ impl Disks {
     }
 
     fn loss_among(&self, earlier: &DiskIds, copies: Copies) -> Loss {
-        let mut unseen = Vec::new();
+        let mut unreliable = Vec::new();
         let mut silent = Vec::new();
         let mut down = Vec::new();
         let mut gone = Vec::new();
         for (node, id) in earlier {
             if *id == UNSEEN {
-                unseen.push(node);
+                unreliable.push(node);
             } else if self.silent.contains(node) {
                 silent.push(node);
             } else if self.down.contains(node) {
                 down.push(node);
             } else if self.disk_of(node) != Some(*id) {
                 gone.push(node);
+            } else if self.corrupt.contains(node) {
+                unreliable.push(node);
             }
         }
         // An unseen disk may have been replaced too. But whatever was read at the earlier time was on a disk that was seen.
-        let may_lose =
-            |lost: &[&String]| !lost.is_empty() && self.hold_all(&[lost, &unseen].concat(), copies);
+        let may_lose = |lost: &[&String]| {
+            !lost.is_empty() && self.hold_all(&[lost, &unreliable].concat(), copies)
+        };
         if may_lose(&gone) {
             return Loss::Possible;
         }
@@ -360,6 +369,16 @@ mod tests {
         let earlier = owners(&[("a", 1), ("b", UNSEEN), ("c", UNSEEN)]);
         let since = |a| disks(&[("a", a), ("b", 2), ("c", 3)], &[], &[]).loss_since(&earlier, TWO);
         assert_eq!((since(1), since(9)), (Loss::Impossible, Loss::Possible));
+    }
+
+    #[test]
+    fn a_disk_with_corrupt_records_counts_only_beside_a_replaced_one() {
+        let with_disk = |a| {
+            let mut now = disks(&[("a", a), ("b", 2), ("c", 3)], &[], &[]);
+            now.corrupt = ["b", "c"].map(String::from).into();
+            loss(&now)
+        };
+        assert_eq!((with_disk(1), with_disk(9)), (Loss::Impossible, Loss::Possible));
     }
 
     #[test]
