@@ -270,6 +270,9 @@ fn unavailable_advice(causes: &[OwnerFailure]) -> &'static str {
     if causes.iter().any(|it| it.cause == OwnerCause::CatalogLost) {
         return "Such a node needs a majority of the members to check tokens and find buckets. kv status shows which nodes are up.";
     }
+    if causes.iter().any(|it| it.cause == OwnerCause::Damaged) {
+        return "kv status shows which nodes are up. If the error persists, kv repair ls says what to do about damaged copies.";
+    }
     "kv status shows which nodes are up."
 }
 

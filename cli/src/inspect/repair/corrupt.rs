@@ -74,7 +74,10 @@ impl CorruptRecords {
     fn advice(&self, topology: &Topology) -> Option<String> {
         let CorruptKey { bucket, key } = self.keys.keys().next()?;
         let remedy = match topology.is_consensus(bucket) {
-            true => "If most of them have no intact copy, replace their disks one at a time",
+            true => {
+                "If most of them have no intact copy, end any layout change with kv cluster cancel.\n\
+                 Then replace their disks one at a time, each when all nodes are ready, and restore the key"
+            }
             false => "If none has an intact copy, put the key again",
         };
         Some(format!(
