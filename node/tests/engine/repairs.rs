@@ -1,6 +1,6 @@
 //! Manual repair: afterwards all owners durably hold the same record, or the reply says which do not and why.
 
-use kvorum_antientropy::Question;
+use kvorum_antientropy::{Answer, Question, Refusal};
 use kvorum_node::engine::Input;
 use kvorum_node::peer_message::{PeerFrame, PeerMessage};
 use kvorum_protocol::message::{
@@ -320,41 +320,41 @@ fn an_owner_that_is_busy_with_the_partition_is_asked_again() {
     miss(&mut cluster, 1, |cluster| {
         keys.iter().for_each(|key| drop(cluster.put(0, key, "v", Replaces::Latest)));
     });
-    // Node 2 claims the partition on node 1, which then answers "busy" to other nodes.
-    let scope = scope_of(&mut cluster, partition);
-    let leaves = bytes::Bytes::from(vec![0; 256]);
-    let question = Box::new(Question::Leaves { class: CLASS, partition, scope, leaves });
-    let message = PeerMessage::Ask { number: 1, question };
-    cluster.tell(1, Input::Peer { from: node_id(2), frame: PeerFrame::new(1, 0, message) });
     let mut request = step(&mut cluster, partition, KeyHash(0));
     request.options_mut().unwrap().deadline_ms = 30_000;
     let request = cluster.ask(0, request);
+    for flight in std::mem::take(&mut cluster.in_flight) {
+        let PeerMessage::Ask { number, .. } = flight.message else { continue };
+        let answer = Box::new(Answer::Refused { reason: Refusal::Busy });
+        let frame =
+            PeerFrame::new(flight.token, 0, PeerMessage::Answered { number, answer, credit: 1 });
+        cluster.tell(0, Input::Peer { from: node_id(flight.to), frame });
+    }
     cluster.settle();
     assert!(cluster.reply(request).is_none(), "it waits");
     for _ in 0..40 {
         cluster.pass_ms(250);
     }
-    let told = done(cluster.reply(request).cloned().expect("the claim has lapsed"));
+    let told = done(cluster.reply(request).cloned().expect("it has asked again"));
     assert!(told.all_agree() && told.differing == 5, "{told:?}");
     assert!(are_equal(&mut cluster, &keys));
 }
 
 #[test]
-fn a_claim_from_an_earlier_epoch_does_not_hold_a_repair_up() {
+fn neither_an_exchange_nor_an_earlier_repair_holds_a_repair_up() {
     let mut cluster = Cluster::new(3);
     let partition = PartitionId(3);
     let (scope, leaves) = (scope_of(&mut cluster, partition), bytes::Bytes::from(vec![0; 256]));
     let question = Box::new(Question::Leaves { class: CLASS, partition, scope, leaves });
     let message = PeerMessage::Ask { number: 1, question };
     cluster.tell(1, Input::Peer { from: node_id(2), frame: PeerFrame::new(1, 0, message) });
-    cluster.order(0, ChangeStep::AllowConsensus);
-    cluster.settle();
-
-    let request = step(&mut cluster, partition, KeyHash(0));
-    let request = cluster.ask(0, request);
-    cluster.settle();
-    let told = done(cluster.reply(request).cloned().expect("it does not wait"));
-    assert!(told.all_agree(), "{told:?}");
+    for node in 0..3 {
+        let request = step(&mut cluster, partition, KeyHash(0));
+        let request = cluster.ask(node, request);
+        cluster.settle();
+        let told = done(cluster.reply(request).cloned().expect("it does not wait"));
+        assert!(told.all_agree(), "{told:?}");
+    }
 }
 
 /// The anti-entropy scope, captured from the first message of a partition repair.

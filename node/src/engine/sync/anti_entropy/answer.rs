@@ -106,7 +106,14 @@ impl AntiEntropyAnswer {
                 Ok(StoreRequest::Leaves { token, class: *class, partition: *partition })
             }
             Question::Contents { class, partition, scope, leaves, from, through, .. } => {
-                self.claim(turn, *class, *partition, *scope)?;
+                if Leaves(*leaves) == Leaves::ALL {
+                    // A manual repair asks this, and has no time to wait until a claim lapses. An exchange has its claim already.
+                    let pair = (turn.me, self.asker.node);
+                    check_shared(turn.view, pair, (*class, *partition), *scope)?;
+                    turn.anti_entropy.write(self).renew(turn.now, self.asker.node);
+                } else {
+                    self.claim(turn, *class, *partition, *scope)?;
+                }
                 let (class, partition, leaves) = (*class, *partition, Leaves(*leaves));
                 let (from, through) = (*from, *through);
                 let limit = turn.shrink.size(limits::CONTENTS_KEYS as usize) as u32;

@@ -12,8 +12,7 @@
 //!
 //! A page ends where the shortest reply ends, or at the first key for which no time is left. The node keeps no state between steps.
 //!
-//! Merkle trees are not used, because a manual repair must work even if they are wrong. An owner that is busy, or is comparing the
-//! partition with another owner, is asked again after a pause.
+//! Merkle trees are not used, because a manual repair must work even if they are wrong. An owner that is busy is asked again after a pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -251,7 +250,7 @@ impl Machine for RepairPartition {
         self.start_until_ns = turn.now.mono_ns + left_ns / 4 * 3;
         turn.wake_at(self.compare_until_ns);
         let RepairRange { class, partition, from, .. } = self.range;
-        let (leaves, through) = (Leaves(ALL_LEAVES), KeyHash(u128::MAX));
+        let (leaves, through) = (Leaves::ALL, KeyHash(u128::MAX));
         let limit = turn.shrink.size(exchange::PAGE_KEYS) as u32;
         let range = ContentsRange { class, partition, leaves, from, through, limit };
         turn.store(StoreRequest::Contents { token: turn.token, range });
@@ -338,9 +337,6 @@ fn refusal(reason: StoreRefusal) -> RequestError {
     }
 }
 
-/// Every leaf of a partition's tree.
-const ALL_LEAVES: u16 = u16::MAX;
-
 /// A key with its bucket.
 type BucketKey = (BucketName, Key);
 
@@ -375,7 +371,7 @@ impl ComparedPage {
     /// The question to the other owners.
     fn question(&self, class: ClassId, partition: PartitionId, scope: u64) -> Question {
         let keys = pack_keys(self.listed.iter().map(|listed| (listed.hash, listed.tag)));
-        let (from, through, leaves) = (self.from, self.listed_through, ALL_LEAVES);
+        let (from, through, leaves) = (self.from, self.listed_through, Leaves::ALL.0);
         Question::Contents { class, partition, scope, leaves, from, through, keys }
     }
 
