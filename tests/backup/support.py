@@ -92,8 +92,9 @@ class Cluster(Site):
 
     def corrupt_records(self, text):
         """Restarts all nodes with one byte changed in each record that contains this text."""
-        for node in self.nodes.values():
-            os.kill(node["pid"], signal.SIGTERM)
+        for name, node in self.nodes.items():
+            if not self.has_ended(name):
+                os.kill(node["pid"], signal.SIGTERM)
         until(lambda: all(self.has_ended(name) for name in self.nodes))
         for file in self.dir.glob("cluster/*/log/**/*"):
             if file.is_file() and text in (content := file.read_bytes()):

@@ -601,6 +601,22 @@ def test_prune_keeps_a_corrupt_key_whose_disks_were_replaced_between_backups(clu
     assert site.kv("get", "first", "-b", "jobs") == b"PRECIOUS"
 
 
+def test_prune_keeps_a_value_whose_corrupt_copies_were_repaired_from_an_older_one(cluster):
+    site = cluster(3)
+    site.kv("put", "first", "older", "-w", 3)
+    os.kill(site.nodes["n3"]["pid"], signal.SIGKILL)
+    until(lambda: site.has_ended("n3"))
+    site.eventually("put", "first", "PRECIOUS")
+    site.kv("backup", "create", "repo")
+    site.corrupt_records(b"PRECIOUS")
+    until(lambda: site.kv("get", "first", "--strict", exits=None) == b"older")
+    site.eventually("status")
+    assert b"--accept-loss" in site.run(KV, "backup", "create", "repo", "--full").stderr
+    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=None)
+    site.kv("restore", "repo", "--backup", 1, "--existing", "replace")
+    assert site.kv("get", "first") == b"PRECIOUS"
+
+
 def test_a_fallback_does_not_turn_a_corrupt_only_copy_into_a_missing_key(cluster):
     site = cluster(3)
     site.kv("bucket", "create", "single", "--n", 1)

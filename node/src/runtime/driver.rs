@@ -65,6 +65,7 @@ use crate::runtime::peers::{
 };
 use crate::runtime::storage::disk_space::Disks;
 use crate::runtime::storage::index_memory::MemoryNotice;
+use crate::runtime::storage::last_loss::LastLoss;
 use crate::runtime::storage::saver::Saver;
 use crate::runtime::storage::workers::{WorkerReport, Workers};
 use crate::runtime::telemetry;
@@ -97,8 +98,7 @@ pub(crate) struct Parts {
     pub(crate) admission: Rc<Admission>,
     /// How often this node has been started.
     pub(crate) starts: u64,
-    /// The last start at which the store lacked records. It is part of the disk's id in the status.
-    pub(crate) last_loss: u64,
+    pub(crate) last_loss: LastLoss,
     /// Unreadable logs that were set aside.
     pub(crate) set_aside: Rc<[String]>,
     /// Seeds the reconnection jitter.
@@ -586,6 +586,8 @@ impl Driver {
                 break;
             }
         }
+        // A possible loss is recorded before the commit that would hide it.
+        self.parts.last_loss.follow(&self.parts.shard);
         while let Some(job) = self.parts.shard.poll_job() {
             self.parts.workers.dispatch(job);
         }

@@ -53,6 +53,7 @@ use crate::runtime::storage::directory::{self, Directory};
 use crate::runtime::storage::disk_space::{DiskSpace, Disks};
 use crate::runtime::storage::epoch_file::{self, EpochFile};
 use crate::runtime::storage::index_memory::{MemoryNotice, index_limit_bytes};
+use crate::runtime::storage::last_loss::LastLoss;
 use crate::runtime::storage::new_disk::NewDiskMark;
 use crate::runtime::storage::saver::Saver;
 use crate::runtime::storage::set_aside;
@@ -129,7 +130,7 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let syncs = Arc::new(SyncTimes::default());
     let (shard, store_workers) = open_store(directory, config, &known.context_keys, &syncs)?;
     let starts = directory.note_start()?;
-    let last_loss = directory.last_loss(shard.is_rebuilding());
+    let last_loss = LastLoss::open(directory, &shard);
     let (cluster, resumed) = known.resume(directory, config, shard.store_id())?;
 
     let (peer_events, peers) = mpsc::channel(limits::PEER_EVENTS);

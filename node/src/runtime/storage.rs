@@ -5,6 +5,7 @@ pub(super) mod directory;
 pub(super) mod disk_space;
 pub(super) mod epoch_file;
 pub(super) mod index_memory;
+pub(super) mod last_loss;
 pub(super) mod new_disk;
 pub(super) mod saver;
 pub(super) mod set_aside;

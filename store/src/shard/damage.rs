@@ -14,10 +14,10 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use kvorum_protocol::{Record, RecordKey, Run, Space};
+use kvorum_protocol::{Record, RecordKey, Run, Space, VersionSet};
 
 use super::Shard;
-use super::table::Slot;
+use super::table::{Body, Slot};
 use super::tombstones::Tombstones;
 use crate::clock::{NS_PER_MS, Now};
 use crate::event::{DamageNotice, PoisonReason, StoreEvent};
@@ -35,6 +35,8 @@ pub(crate) struct Doubts {
     pub(super) damaged: u64,
     /// Records that were repaired since the shard was opened.
     pub(super) healed: u64,
+    /// See [`Shard::altered_records`].
+    altered: u64,
 }
 
 impl Shard {
@@ -52,6 +54,20 @@ impl Shard {
     /// Whether a record is known to be damaged or in doubt, so that it does not count towards a quorum.
     pub fn doubts(&self, key: &RecordKey) -> bool {
         self.doubts.keys.contains(key)
+    }
+
+    /// The corrupt records that were replaced by other live versions than they had, since the shard was opened. Their vector clocks were
+    /// unreadable, so the replacements may be older.
+    pub fn altered_records(&self) -> u64 {
+        self.doubts.altered
+    }
+
+    /// Call this before `set` replaces the record in a slot.
+    pub(super) fn note_replacement(&mut self, slot: Slot, set: &VersionSet) {
+        let entry = self.table.entry(slot);
+        if matches!(entry.body, Body::Damaged) && entry.tree_digest != set.live_digest().0 {
+            self.doubts.altered += 1;
+        }
     }
 
     /// Handles an indexed record whose frame is corrupt.

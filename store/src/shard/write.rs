@@ -85,6 +85,9 @@ impl Shard {
                 // Copy the key, so that it does not keep the received frame in memory.
                 None => key.detached(),
             };
+            if let Some(slot) = slot {
+                self.note_replacement(slot, &set);
+            }
             if in_doubt && current.is_none() {
                 // Ask the other replicas again, now that there is a record to repair.
                 self.report_doubt(&key);

@@ -77,6 +77,7 @@ fn a_damaged_record_reads_as_damaged_and_is_in_doubt_until_all_other_owners_were
     store.settle();
     assert!(store.outcome(merge).durable);
     assert_eq!(store.get("k0"), ["value 0"]);
+    assert_eq!(store.opened.shard.altered_records(), 0, "it has its own versions again");
     let doubted = |store: &mut Store| {
         let read = store.submit(|token| StoreRequest::Read { token, key: key("k0") });
         store.settle();
@@ -120,6 +121,7 @@ fn recovery_reports_a_record_in_doubt_and_an_unanswered_report_is_repeated() {
     store.settle();
     let doubt = DamageNotice::Doubt { key: key("k0") };
     assert!(store.damage.contains(&doubt), "somebody holds something of it now");
+    assert_eq!(store.opened.shard.altered_records(), 1);
     // The power fails before a checkpoint, so recovery replays the record into the table.
     let files = files.crash(1);
     disk.crash(IndexDamage::None, 1);

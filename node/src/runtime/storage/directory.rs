@@ -18,7 +18,6 @@ use crate::runtime::error::RunError;
 
 const LOCK_FILE: &str = "LOCK";
 const STARTS_FILE: &str = "STARTS";
-const LAST_LOSS_FILE: &str = "LAST_LOSS";
 const METADATA_FILE: &str = "facts";
 const EPOCH_FILE: &str = "epoch";
 
@@ -40,7 +39,7 @@ impl Directory {
     /// [`RunError::Locked`] names the process that uses it already.
     pub(crate) fn open(root: &Path) -> Result<Directory, RunError> {
         let lock = lock(&root.join(LOCK_FILE))?;
-        let starts = read_starts(&root.join(STARTS_FILE))?;
+        let starts = read_number(&root.join(STARTS_FILE))?;
         Ok(Directory { root: root.to_owned(), starts, _lock: lock })
     }
 
@@ -69,20 +68,6 @@ impl Directory {
         written.map_err(RunError::file(path))?;
         self.starts = starts;
         Ok(starts)
-    }
-
-    /// The number of the last start at which the store lacked records, or 0. Call this after [`Directory::note_start`].
-    ///
-    /// A node must start on a full disk, so errors are only logged. The number then changes once more, which is the safe side.
-    pub(crate) fn last_loss(&self, lacks_records: bool) -> u64 {
-        let path = self.root.join(LAST_LOSS_FILE);
-        if !lacks_records {
-            return read_starts(&path).unwrap_or(self.starts);
-        }
-        if let Err(error) = replace(&path, format!("{}\n", self.starts).as_bytes()) {
-            tracing::warn!(%error, path = %path.display(), "cannot record that the store has lost records");
-        }
-        self.starts
     }
 
     /// Loads the saved cluster metadata. A damaged file is set aside, because every other node has a copy.
@@ -186,7 +171,8 @@ fn lock(path: &Path) -> Result<File, RunError> {
     }
 }
 
-fn read_starts(path: &Path) -> Result<u64, RunError> {
+/// The number in a file, or 0 if there is no file.
+pub(super) fn read_number(path: &Path) -> Result<u64, RunError> {
     match fs::read_to_string(path) {
         Ok(text) => {
             let malformed = || io::Error::new(io::ErrorKind::InvalidData, "not a number");
