@@ -7,6 +7,7 @@ import random
 import shutil
 import signal
 import threading
+import urllib.request
 
 from harness import EVERYTHING, KV, MIB, Site, client, until
 
@@ -79,6 +80,13 @@ class Cluster(Site):
         except ProcessLookupError:
             return True
         return False
+
+    def is_ready(self, name):
+        try:
+            urllib.request.urlopen(f"http://127.0.0.1:{self.nodes[name]['admin_port']}/readyz", timeout=10).close()
+        except OSError:
+            return False
+        return True
 
     def replace_disks(self, names):
         for name in names:

@@ -595,6 +595,7 @@ def test_prune_keeps_a_corrupt_key_whose_disks_were_replaced_between_backups(clu
     site.corrupt_records(b"PRECIOUS")
     for name, exits in ("n1", 7), ("n2", 0):
         site.replace_disks([name])
+        until(lambda: all(site.is_ready(node) for node in site.nodes))
         site.eventually("backup", "create", "repo", "--full", exits=exits)
     site.kv("backup", "prune", "repo", "--keep-full", 1, exits=None)
     site.eventually("restore", "repo", "--backup", 1, "--existing", "replace", "--bucket", "jobs")

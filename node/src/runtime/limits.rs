@@ -1,5 +1,6 @@
 //! Limits and timeouts of the runtime, each with its reason.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::limits::MAX_REQUESTS;
@@ -308,3 +309,7 @@ pub(crate) const JOIN_WITHIN: Duration = Duration::from_secs(20);
 
 /// Size limit of the reply to a join request: all metadata, and an epoch with two layouts of the largest size.
 pub(crate) const WELCOME_BYTES: usize = 64 << 20;
+
+/// Each node shortens its anti-entropy interval by a random time in this range. Exchanges with equal periods, or with one twice the other,
+/// stay in step. The same one would then always claim a partition that cannot be repaired, and a new disk would wait for the other for ever.
+pub(crate) const EXCHANGE_JITTER_MS: RangeInclusive<u64> = 500..=2_000;

@@ -226,7 +226,7 @@ fn engine(directory: &Directory, config: &Config, cluster: &Cluster, kept: Kept)
     let least_per_s = config.store.background_floor_mib_per_s * MIB / STEP_BYTES;
     let options = EngineOptions {
         pace: PaceOptions { least_per_s, ..PaceOptions::default() },
-        exchange_every_ms: EXCHANGE_EVERY_MS,
+        exchange_every_ms: EXCHANGE_EVERY_MS - rand::random_range(limits::EXCHANGE_JITTER_MS),
         gc_every_ms: GC_EVERY_MS,
         abandoned_every_ms: ABANDONED_EVERY_MS,
         ask_clock_every_ms: ASK_CLOCK_EVERY_MS,
