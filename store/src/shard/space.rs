@@ -70,7 +70,7 @@ pub(crate) struct Segment {
 /// and compaction would move it for ever. After a restart it is moved once more.
 #[derive(Clone, Debug, Default)]
 struct SecondCopies {
-    sequences: BTreeSet<u64>,
+    sequences: Vec<u64>,
     bytes: u64,
     /// The highest segment that one of them covers.
     covers_through: SegmentId,
@@ -80,6 +80,15 @@ impl Segment {
     fn new(extent: SegmentExtent, state: State) -> Segment {
         let (spent_markers, second_copies) = (Vec::new(), SecondCopies::default());
         Segment { extent, live: 0, state, spent_markers, spent_bytes: 0, second_copies }
+    }
+
+    /// Forgets this segment's second copies. Those that have moved to another segment stay in `second_copy_in`.
+    fn forget_second_copies(&mut self, second_copy_in: &mut BTreeMap<u64, SegmentId>) {
+        for sequence in std::mem::take(&mut self.second_copies).sequences {
+            if second_copy_in.get(&sequence) == Some(&self.extent.id) {
+                second_copy_in.remove(&sequence);
+            }
+        }
     }
 
     /// The bytes that compaction is known to have to move.
@@ -100,13 +109,16 @@ impl Segment {
 pub(crate) struct Segments {
     segments: BTreeMap<SegmentId, Segment>,
     next: SegmentId,
+    /// For each marker among the segments' second copies, by its sequence: the segment that got it last.
+    second_copy_in: BTreeMap<u64, SegmentId>,
 }
 
 impl Segments {
     /// The segments that recovery found, all sealed.
     pub(crate) fn recovered(extents: Vec<SegmentExtent>, next: SegmentId) -> Segments {
         let sealed = |extent: SegmentExtent| (extent.id, Segment::new(extent, State::Sealed));
-        Segments { segments: extents.into_iter().map(sealed).collect(), next }
+        let segments = extents.into_iter().map(sealed).collect();
+        Segments { segments, next, second_copy_in: BTreeMap::new() }
     }
 
     /// Sets the live bytes of all segments.
@@ -175,34 +187,34 @@ impl Segments {
     }
 
     pub(crate) fn remove(&mut self, id: SegmentId) -> Option<Segment> {
-        let removed = self.segments.remove(&id);
+        let mut removed = self.segments.remove(&id)?;
+        removed.forget_second_copies(&mut self.second_copy_in);
         // Markers are obsolete once all segments that they cover are gone.
         let oldest = self.segments.keys().next().copied();
         for segment in self.segments.values_mut() {
             if Some(segment.second_copies.covers_through) < oldest {
-                segment.second_copies = SecondCopies::default();
+                segment.forget_second_copies(&mut self.second_copy_in);
             }
         }
-        removed
+        Some(removed)
     }
 
     /// Records that compaction has synced the second copy of a marker at this place.
     pub(crate) fn add_second_copy(&mut self, placed: Placed, covers_through: SegmentId) {
         if let Some(segment) = self.segments.get_mut(&placed.location.segment) {
             let copies = &mut segment.second_copies;
-            copies.sequences.insert(placed.sequence);
+            copies.sequences.push(placed.sequence);
             copies.bytes += u64::from(placed.location.length);
             copies.covers_through = copies.covers_through.max(covers_through);
+            self.second_copy_in.insert(placed.sequence, placed.location.segment);
         }
     }
 
     /// Whether the second copy of a marker is known to be in a segment that stays, other than `but`.
     fn has_second_copy(&self, sequence: u64, but: SegmentId) -> bool {
-        // Moved copies are in the newest segments.
-        self.segments.values().rev().any(|segment| {
-            let stays = matches!(segment.state, State::Active | State::Sealed);
-            stays && segment.extent.id != but && segment.second_copies.sequences.contains(&sequence)
-        })
+        let id = self.second_copy_in.get(&sequence).filter(|id| **id != but);
+        let segment = id.and_then(|id| self.segments.get(id));
+        segment.is_some_and(|segment| matches!(segment.state, State::Active | State::Sealed))
     }
 
     /// Resets a segment's obsolete markers, because a restarted compaction counts them again.
