@@ -190,19 +190,34 @@ impl Epoch {
         self.target().is_some_and(|target| self.lacks_majority(target))
     }
 
+    /// Whether a node that is gone is still a member of the layout in force.
+    pub fn has_lost_member(&self) -> bool {
+        self.layout.members().iter().any(|member| self.gone.contains(&member.id))
+    }
+
+    /// Whether losses have left some replicated partition with fewer than two owners.
+    pub fn lacks_second_owner(&self) -> bool {
+        self.has_loss(&self.layout, |remaining, all| all >= 2 && remaining < 2)
+    }
+
     /// Whether at least half of some partition's owners are gone.
     fn lacks_majority(&self, layout: &Layout) -> bool {
+        self.has_loss(layout, |remaining, all| 2 * remaining <= all)
+    }
+
+    /// Whether some partition has lost too many owners. `is_severe` gets the numbers of its remaining owners and of all its owners.
+    fn has_loss(&self, layout: &Layout, is_severe: fn(usize, usize) -> bool) -> bool {
         if self.present(layout).count() == layout.members().len() {
             return false;
         }
-        let lacks_majority = |class, partition| {
-            layout.preference(class, partition).is_some_and(|row| {
-                2 * row.owners().filter(|node| self.gone.contains(node)).count()
-                    >= row.owners().len()
+        let is_affected = |class, partition| {
+            layout.preference(class, partition).is_some_and(|list| {
+                let remaining = list.owners().filter(|node| !self.gone.contains(node));
+                is_severe(remaining.count(), list.owners().len())
             })
         };
         layout.classes().any(|class| {
-            layout.partitions().partitions().any(|partition| lacks_majority(class.id(), partition))
+            layout.partitions().partitions().any(|partition| is_affected(class.id(), partition))
         })
     }
 

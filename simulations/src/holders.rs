@@ -309,6 +309,11 @@ impl Holders {
         self.written_off.insert(node);
     }
 
+    /// Whether the records of `node` have stopped counting as copies.
+    pub fn is_written_off(&self, node: u16) -> bool {
+        self.written_off.contains(&node)
+    }
+
     /// How many nodes hold `write` durably, not counting `without`.
     pub fn copies(
         &self,

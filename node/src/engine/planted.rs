@@ -470,6 +470,10 @@ planted_bugs! {
     EmptyHolderCounts = "396-empty-holder-counts",
     /// Bug 397: a node with a new disk answers reads of a bucket whose deletion it may have forgotten.
     ReadsForgottenBucket = "397-reads-forgotten-bucket",
+    /// Bug 398: a full sync ends although lost nodes have left a partition with one owner.
+    FullSyncWithOneOwner = "398-full-sync-with-one-owner",
+    /// Bug 399: a full sync does not wait until the remaining owners have the hints for a lost node.
+    FullSyncSkipsHandover = "399-full-sync-skips-handover",
 }
 
 impl Planted {

@@ -259,6 +259,10 @@ fn readiness(snapshot: &Snapshot) -> Result<String, String> {
                 "below quorum: it reaches a quorum for only {reached} of {partitions} partitions"
             )
         }
+        Unready::AwaitingFullSync if snapshot.has_lost_member => {
+            "new disk: it waits until all nodes have delivered their hints and run anti-entropy; if this persists, replace or remove the lost nodes"
+                .to_owned()
+        }
         Unready::AwaitingFullSync => {
             "new disk: it waits until all nodes have delivered their hints and run anti-entropy"
                 .to_owned()

@@ -4,6 +4,9 @@
 //! one copy short until hinted handoff and anti-entropy have spread it. In a full sync, a node delivers all its hints, and then completes a
 //! new exchange with each peer for which it is the initiator. A node with a new disk requests that from every member, twice: the second
 //! round spreads the hints that the first has delivered (`bulk/maintenance/startup.rs`).
+//!
+//! Hints for a lost node go to the remaining owners instead. If a partition has fewer than two of those, only a hint can be a write's second
+//! copy, and nothing restores a lost hint. The sync then waits until the lost nodes are replaced.
 
 use kvorum_protocol::message::TaskKind;
 use kvorum_store::Now;
@@ -16,35 +19,71 @@ use crate::engine::planted::Planted;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FullSync {
     number: u64,
-    /// The epoch in which the hints were delivered and the exchanges have begun.
-    exchanging_in: Option<u64>,
+    /// The epoch in which the stage was reached. The sync starts over in any other.
+    epoch: u64,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    /// Hinted handoff delivers the hints for the remaining members.
+    Delivering,
+    /// A partition has too few remaining owners for two copies. Only a new epoch changes that.
+    AwaitingReplacement,
+    /// The hints for lost nodes go to the remaining owners, in the handover pass with this number or a later one.
+    HandingOver { pass: u64 },
+    /// Anti-entropy runs.
+    Exchanging,
 }
 
 impl Engine {
     pub(crate) fn request_full_sync(&mut self, number: u64) {
-        self.full_sync = Some(FullSync { number, exchanging_in: None });
+        let epoch = self.view.epoch.number;
+        self.full_sync = Some(FullSync { number, epoch, stage: Stage::Delivering });
     }
 
     pub(crate) fn advance_full_sync(&mut self, now: Now) {
-        let Some(FullSync { number, exchanging_in }) = self.full_sync else { return };
+        let Some(sync) = self.full_sync else { return };
         let epoch = self.view.epoch.number;
-        if exchanging_in != Some(epoch) {
-            if !self.can_begin_exchanges() {
-                return;
+        let reached = if sync.epoch == epoch { sync.stage } else { Stage::Delivering };
+        let stage = match reached {
+            Stage::Delivering if self.has_delivered_hints() => self.begin_handover(now),
+            Stage::HandingOver { pass } if self.rebalancing.has_completed(pass) => {
+                self.begin_exchanges(now)
             }
-            self.full_sync = Some(FullSync { number, exchanging_in: Some(epoch) });
-            self.anti_entropy.require_exchanges(now, self.me, &self.view);
-        }
-        let skips_exchanges = Planted::FullSyncSkipsExchanges.is_armed(self.options.planted);
-        if !self.anti_entropy.has_required_exchanges() || skips_exchanges {
+            unchanged => unchanged,
+        };
+        let has_exchanged = !self.anti_entropy.has_required_exchanges()
+            || Planted::FullSyncSkipsExchanges.is_armed(self.options.planted);
+        if matches!(stage, Stage::Exchanging) && has_exchanged {
             self.full_sync = None;
-            self.effects.push_back(Effect::FullySynced(number));
+            self.effects.push_back(Effect::FullySynced(sync.number));
+        } else {
+            self.full_sync = Some(FullSync { epoch, stage, ..sync });
         }
+    }
+
+    /// Schedules the handover of the hints for lost nodes, or skips that stage if the layout has none.
+    fn begin_handover(&mut self, now: Now) -> Stage {
+        let (epoch, planted) = (&self.view.epoch, self.options.planted);
+        if epoch.lacks_second_owner() && !Planted::FullSyncWithOneOwner.is_armed(planted) {
+            return Stage::AwaitingReplacement;
+        }
+        if epoch.has_lost_member() && !Planted::FullSyncSkipsHandover.is_armed(planted) {
+            self.rebalancing.schedule(now);
+            return Stage::HandingOver { pass: self.rebalancing.next_pass() };
+        }
+        self.begin_exchanges(now)
+    }
+
+    fn begin_exchanges(&mut self, now: Now) -> Stage {
+        self.anti_entropy.require_exchanges(now, self.me, &self.view);
+        Stage::Exchanging
     }
 
     /// Whether all hints are delivered, and no rebuild runs. A delivery runs for as long as its owner is up and may have an intact hint
     /// here. A layout change hands over the other hints.
-    fn can_begin_exchanges(&self) -> bool {
+    fn has_delivered_hints(&self) -> bool {
         let epoch = &self.view.epoch;
         let mut owners = epoch.layout.members().iter().map(|member| member.id);
         let reaches_all =

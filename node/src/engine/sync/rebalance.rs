@@ -41,6 +41,9 @@ pub(crate) struct Rebalancing {
     /// When the next pass is due, in monotonic nanoseconds.
     due_ns: Option<u64>,
     is_running: bool,
+    /// The number of the last pass that has begun, and of the last one that has left nothing behind. The first pass has number 1.
+    last_begun: u64,
+    last_complete: u64,
     /// How many formerly owned partitions the pass has finished, and their total number.
     progress: (u64, u64),
     /// The last verification of the log, with the number of its epoch.
@@ -71,6 +74,22 @@ impl Rebalancing {
         self.progress
     }
 
+    /// The number of the next pass to begin.
+    pub(crate) fn next_pass(&self) -> u64 {
+        self.last_begun + 1
+    }
+
+    /// Whether this pass or a later one has left nothing behind.
+    pub(crate) fn has_completed(&self, pass: u64) -> bool {
+        self.last_complete >= pass
+    }
+
+    /// Ends a pass that has left nothing behind.
+    fn complete(&mut self) {
+        self.last_complete = self.last_begun;
+        self.end(None);
+    }
+
     /// Ends a pass. `again_ns` schedules another one if records remain.
     fn end(&mut self, again_ns: Option<u64>) {
         self.is_running = false;
@@ -93,6 +112,7 @@ impl Engine {
             return self.rebalancing.schedule_soon(now);
         }
         self.rebalancing.is_running = true;
+        self.rebalancing.last_begun += 1;
         let is_migration = epoch.target().is_none() && !self.epochs.kept().is_done();
         self.start(now, Box::new(HandoverPass::new(is_migration)), None, Kind::Background);
     }

@@ -105,6 +105,8 @@ pub(crate) struct Snapshot {
     pub(crate) has_lost_catalog: bool,
     /// The node's votes count only once an epoch names its store.
     pub(crate) awaits_vote: bool,
+    /// A node that was declared lost is still in the layout.
+    pub(crate) has_lost_member: bool,
     /// A graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
 }
@@ -195,6 +197,7 @@ impl Snapshot {
             hung_ms: None,
             has_lost_catalog: false,
             awaits_vote: false,
+            has_lost_member: false,
             is_stopping: false,
         }
     }

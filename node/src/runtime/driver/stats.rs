@@ -85,6 +85,7 @@ impl Driver {
             hung_ms: readiness::hung_ms(&store, now.mono_ns),
             has_lost_catalog: engine.has_lost_catalog(),
             awaits_vote: engine.awaits_vote(),
+            has_lost_member: cluster.view().epoch.has_lost_member(),
             is_stopping: self.stopping.is_some(),
         }
     }

@@ -2,8 +2,8 @@
 
 use crate::expand::episodes::calm;
 use crate::plan::{
-    Action, ContextChoice, Fault, GcPlan, Inspection, InspectionKind, LargePlan, Move, Operation,
-    OperationKind, Operator, Plan, PlanEvent, Step, UploadEnd,
+    Action, ContextChoice, Fault, GcPlan, Inspection, InspectionKind, LargePlan, Moment, Move,
+    Operation, OperationKind, Operator, Plan, PlanEvent, Step, Trigger, UploadEnd,
 };
 use crate::streams::{Purpose, Stream};
 use crate::world::nodes_by_preference;
@@ -35,7 +35,7 @@ const fn lossy(from: u16, to: u16, for_us: u64) -> Fault {
 pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
     let episode = own.below(8);
     let other = (episode > 1).then(|| Stream::at(plan.seed, Purpose::Topology, 60, 0) % 16);
-    if other.is_some_and(|other| other > 7) {
+    if other.is_some_and(|other| !matches!(other, 0..=7 | 13)) {
         return false;
     }
     calm(plan);
@@ -50,6 +50,7 @@ pub(super) fn replace_plan(own: &mut Stream, plan: &mut Plan) -> bool {
         _ if other == Some(5) => script.cleans_up_and_inspects(),
         _ if other == Some(6) => script.replaces_a_disk_among_many(),
         _ if other == Some(7) => script.replaces_a_disk_that_holds_a_hint(),
+        _ if other == Some(13) => script.replaces_disks_beside_lost_nodes(),
         _ if other.is_some() => script.fails_before_the_end(),
         None => script.loses_an_owner_that_has_answered(),
         Some(0 | 1) => script.ends_too_late(),
@@ -144,11 +145,8 @@ impl Episode<'_> {
             };
             self.ask(1, 0, upload(end, false));
         }
-        let lose = Step::Lose { lost: node, anew: false, back_us: None };
         match kind {
-            0 | 1 => {
-                self.after(200, Action::Operator(Operator { node: 0, step: lose, retries: 12 }))
-            }
+            0 | 1 => self.declare_lost(200, 0, node),
             2 => self.fault(200, Fault::restart(node, 300_000)),
             _ => self.fault(200, Fault::Wipe { node, down_us: 20_000 }),
         }
@@ -248,6 +246,42 @@ impl Episode<'_> {
         let (nodes, down_us, for_us) = (vec![holder], 1_000, patience_ms * 1_000);
         self.fault(10, Fault::ReplaceDisksWhenReady { nodes, down_us, for_us });
         self.ask(patience_ms, first, READ);
+    }
+
+    /// Disks are replaced while lost nodes are still in the layout. A write is on one owner, and in hints for the lost ones.
+    fn replaces_disks_beside_lost_nodes(&mut self) {
+        // A node is ready only if most partitions keep a quorum.
+        self.plan.topology.partitions = 8;
+        let [owner, second, lost, fallback, last] = self.cast();
+        self.declare_lost(500, owner, lost);
+        if self.own.below(3) == 0 {
+            // One owner remains, and the fallbacks lose their hints.
+            self.declare_lost(1_500, owner, second);
+            self.ask(1_500, owner, PUT);
+            self.fault(300, Fault::Wipe { node: fallback, down_us: 1_000 });
+            self.fault(3_000, Fault::Wipe { node: last, down_us: 1_000 });
+        } else {
+            // The second owner misses the write and may get no hint. The first loses its copy, and the first handover of the hint is lost.
+            let holder = self.own.pick(&[fallback, last]);
+            let other = if holder == last { fallback } else { last };
+            self.fault(1_500, lossy(owner, second, 300_000));
+            self.fault(0, lossy(owner, other, 300_000));
+            self.ask(1, owner, PUT);
+            self.fault(200, Fault::Wipe { node: owner, down_us: 150_000 });
+            // That handover begins in the epoch that lists the new store.
+            for target in [owner, second] {
+                let action = Box::new(Action::Fault(lossy(holder, target, 20_000)));
+                let (moment, at) = (Moment::Accepted, Some(holder));
+                let trigger = Trigger { moment, at, delay_us: 50, aimed: false, action };
+                self.after(0, Action::Ambush(trigger));
+            }
+        }
+        self.ask(10_000, owner, READ);
+    }
+
+    fn declare_lost(&mut self, ms: u64, node: u16, lost: u16) {
+        let step = Step::Lose { lost, anew: false, back_us: None };
+        self.after(ms, Action::Operator(Operator { node, step, retries: 12 }));
     }
 
     fn inspect(&mut self, ms: u64, node: u16, key: u16, kind: InspectionKind) {

@@ -103,7 +103,10 @@ impl World {
 
     /// Stops counting a node's records and fragments as copies.
     pub(crate) fn write_off(&mut self, number: u16) {
-        self.budget.last_wipe = None;
+        // Every later epoch lists the node as gone again, which is no further loss.
+        if !self.holders.is_written_off(number) {
+            self.budget.last_wipe = None;
+        }
         self.holders.write_off(number);
         self.acceptors.lose(number, None);
         self.fragments.wipe(number);

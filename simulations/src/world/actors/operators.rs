@@ -324,8 +324,7 @@ impl World {
         if epoch.is_stuck() {
             return Some(Step::Cancel);
         }
-        let has_lost = epoch.layout.members().iter().any(|member| epoch.gone.contains(&member.id));
-        (has_lost && epoch.is_resting()).then(|| Step::Move(Move::default()))
+        (epoch.has_lost_member() && epoch.is_resting()).then(|| Step::Move(Move::default()))
     }
 
     /// The cluster is stable in this epoch. Stops the removed nodes that have not learned of their removal.

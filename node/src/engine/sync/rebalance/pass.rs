@@ -85,8 +85,12 @@ impl HandoverPass {
         if self.is_migration && !has_left_some {
             turn.epochs.write(self).finish(turn.view.epoch.since);
         }
-        let again_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::STRAYS_REST_MS));
-        turn.rebalancing.write(self).end((has_left_some || self.is_unsure).then_some(again_ns));
+        if has_left_some || self.is_unsure {
+            let again_ns = turn.now.after_ms(turn.shrink.interval_ms(limits::STRAYS_REST_MS));
+            turn.rebalancing.write(self).end(Some(again_ns));
+        } else {
+            turn.rebalancing.write(self).complete();
+        }
         Progress::Done
     }
 

@@ -156,7 +156,7 @@ impl World {
                 && !oracle.is_replaced(version)
                 && !oracle.collected().contains(version)
                 && oracle.expires_at_ms(version).is_none();
-            let owners = self.remaining_owners(&self.view.epoch, self.view.layout(), key);
+            let (owners, _) = self.preference_list(self.view.layout(), key);
             let write = oracle.versions()[version].write;
             let copies = self.holders.copies(key, oracle, write, self.plan.topology.nodes, None);
             if is_live && owners.len() > 1 {
