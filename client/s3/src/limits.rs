@@ -57,6 +57,10 @@ pub(crate) const BUFFERED_BYTES: usize = 16 << 20;
 /// The fields before the file of a POST form (S3).
 pub(crate) const FORM_FIELDS_BYTES: usize = 20 << 10;
 
+/// The unsent bytes in a connection's socket. Linux would buffer megabytes, so that a slow but steady reader would seem to read nothing.
+#[cfg(target_os = "linux")]
+pub(crate) const UNSENT_BYTES: u32 = 128 << 10;
+
 /// A slower client uses up its idle timeout, so that it cannot hold memory for ever by sending a byte now and then.
 pub(crate) const SLOWEST_BYTES_PER_S: u32 = 4 << 10;
 

@@ -149,6 +149,8 @@ struct Connection {
 impl Connection {
     async fn run(mut self, mut stream: TcpStream, tls: Option<TlsAcceptor>) {
         let _ = stream.set_nodelay(true);
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(limits::UNSENT_BYTES);
         let (mut reader, writer) = stream.split();
         let idle = self.router.gateway.options.idle_timeout;
         // A download that is piped into another program may pause for longer than an upload.

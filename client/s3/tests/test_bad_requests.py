@@ -212,3 +212,9 @@ def test_a_v2_url_cannot_hide_its_version(site, s3, at):
     url = v2.generate_presigned_url("get_object", at | {"VersionId": "null", "ResponseContentType": "a"})
     hidden = url.replace("versionId=null&", "").replace("type=a", "type=a%26versionId%3Dnull")
     assert [end(begin(it, {}, 0, "GET")) for it in (url, hidden)] == [200, "InvalidArgument"]
+
+
+def test_a_put_that_is_not_presigned_takes_no_headers_in_its_query(site, s3, at):
+    url = f"{s3.meta.endpoint_url}/{at['Bucket']}/{at['Key']}?x-amz-object-lock-mode=COMPLIANCE"
+    assert end(begin(url, signed(site, url, {}), 1), b"x") == "InvalidArgument"
+    assert code(s3.get_object, **at) == "NoSuchKey"

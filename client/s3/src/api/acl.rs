@@ -22,7 +22,10 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
         }
         other => return Err(s3_error!(InvalidArgument, "{other} is not a canned ACL.")),
     };
-    for Grant { grantee, permission } in policy.and_then(|it| it.grants).unwrap_or_default() {
+    let grants = policy.and_then(|it| it.grants).unwrap_or_default();
+    // Some clients send the owner's grant beside a canned ACL, which changes nothing.
+    let canned = call.header("x-amz-acl").filter(|it| !it.is_empty()).map(|_| public);
+    for Grant { grantee, permission } in grants {
         let grantee = grantee.and_then(|it| it.uri.or(it.id));
         public = match (grantee.as_deref(), permission.as_ref().map(Permission::as_str)) {
             (Some(OWNER), Some(Permission::FULL_CONTROL)) => public,
@@ -36,6 +39,11 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
             }
         };
     }
+    require!(
+        canned.is_none_or(|canned| canned == public),
+        InvalidRequest,
+        "The grants allow more than the canned ACL. Send only one of the two."
+    );
     require!(
         public == Rights::NONE || call.gateway.options.public_acls,
         AccessDenied,

@@ -51,7 +51,7 @@ pub(super) async fn normalise(
     let (fields, file) = parsed.ok_or_else(|| {
         s3_error!(
             MalformedPOSTRequest,
-            "A form has up to 20 KiB of distinct fields of one line each, and then the field `file`."
+            "A form has up to 20 KiB of distinct fields of one line each, and then one field `file`, which must not contain the boundary."
         )
     })?;
     screen::check_features(&fields)?;
@@ -111,7 +111,7 @@ async fn read(
     Ok(body.freeze())
 }
 
-/// The fields and the file. As in S3, anything after the file is ignored.
+/// The fields and the file. As in S3, fields after the file are ignored, but a second file is refused.
 fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
     let delimiter = format!("\r\n--{boundary}");
     let mut fields = Vec::new();
@@ -122,11 +122,12 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
             return None;
         }
         let end = start + find(&body[start..], delimiter.as_bytes())?;
-        let mut lines = str::from_utf8(&body[at..start]).ok()?.lines();
-        let disposition =
-            lines.find(|it| it.to_ascii_lowercase().starts_with("content-disposition:"))?;
+        let disposition = disposition_of(&body[at..])?;
         let name = HeaderName::try_from(parameter(disposition, "name")?).ok()?;
         if name == "file" {
+            if !has_only_fields(&body[end..], delimiter.as_bytes()) {
+                return None;
+            }
             break (file_name(disposition)?, body.slice(start..end));
         }
         fields.push((name, str::from_utf8(&body[start..end]).ok()?));
@@ -151,6 +152,27 @@ fn parse(body: &Bytes, boundary: &str) -> Option<(HeaderMap, Bytes)> {
         }
     }
     Some((map, file))
+}
+
+/// The `Content-Disposition` of the part that follows a delimiter. `None` also if the delimiter's line continues, because it is then content.
+fn disposition_of(part: &[u8]) -> Option<&str> {
+    let head = &part[..find(part, b"\r\n\r\n")?];
+    let mut lines = str::from_utf8(head).ok()?.lines();
+    lines.next().filter(|padding| padding.trim().is_empty())?;
+    lines.find(|it| it.to_ascii_lowercase().starts_with("content-disposition:"))
+}
+
+/// Whether the rest of a form, from the delimiter after its file, has neither another file nor more of that one.
+fn has_only_fields(rest: &[u8], delimiter: &[u8]) -> bool {
+    let mut rest = &rest[delimiter.len()..];
+    while let Some(end) = find(rest, delimiter) {
+        let name = disposition_of(&rest[..end]).and_then(|it| parameter(it, "name"));
+        if name.is_none_or(|name| name.eq_ignore_ascii_case("file")) {
+            return false;
+        }
+        rest = &rest[end + delimiter.len()..];
+    }
+    rest.starts_with(b"--") || rest.trim_ascii().is_empty()
 }
 
 /// The name of a form's file, which is empty if it has none. `None` if it cannot be decoded.
@@ -306,6 +328,17 @@ mod tests {
         assert_eq!(name("filename*=utf-8''caf%C3%A9").as_deref(), Some("café"));
         assert_eq!(name("size=1").as_deref(), Some(""));
         assert_eq!(name("filename*=ISO-8859-1''caf%E9"), None);
+    }
+
+    #[test]
+    fn no_file_or_part_of_one_is_dropped() {
+        let followed_by =
+            |rest: &str| parse(&FORM.replace("hello", &format!("hello\r\n--b{rest}")).into(), "b");
+        let part = |name: &str| format!("\r\nContent-Disposition: form-data; name={name}\r\n\r\n");
+        assert_eq!(followed_by(&part("submit")).unwrap().1, "hello");
+        for rest in [&part("file"), "-inner\r\nmore", "--\r\nmore"] {
+            assert_eq!(followed_by(rest), None, "{rest}");
+        }
     }
 
     #[test]

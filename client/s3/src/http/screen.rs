@@ -87,6 +87,7 @@ pub(super) fn is_neutral(name: &str) -> bool {
 pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
     let uri = request.uri().clone();
     let query = query(&uri)?;
+    let is_read = request.method().is_safe();
     let headers = request.headers_mut();
     let is_presigned = query.contains_key("X-Amz-Signature") || query.contains_key("Signature");
     // `s3s` treats these as absent, so it would read the request differently from this module.
@@ -141,7 +142,28 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
         }
         None => {}
     }
-    if is_presigned { add_query_headers(&query, headers) } else { Ok(()) }
+    if is_presigned {
+        add_query_headers(&query, headers)
+    } else if is_read {
+        Ok(())
+    } else {
+        check_no_query_headers(&query, headers)
+    }
+}
+
+/// Only a presigned request may have its headers in its query. Any other write would silently lose a checksum or a condition.
+fn check_no_query_headers(query: &Query<'_>, headers: &HeaderMap) -> S3Result<()> {
+    for (name, value) in query {
+        let lowercase = name.to_ascii_lowercase();
+        if lowercase.starts_with("x-amz-") && !SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
+            require!(
+                header(headers, &lowercase) == Some(value),
+                InvalidArgument,
+                "Send {name} as a header, or presign the request."
+            );
+        }
+    }
+    Ok(())
 }
 
 /// V2 signs the decoded parameters joined by `&`. So a parameter could be hidden in the value of another, and the signature would still match.
