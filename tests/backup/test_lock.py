@@ -300,3 +300,15 @@ time.sleep(900)
         holder.terminate()
         assert holder.wait() == 128 + signal.SIGTERM
     assert {state(pid) for pid in workers} == {"Z"}
+
+
+def test_a_reload_signal_spares_the_workers_of_a_server(site):
+    script = '"$0" -c "$1" worker <&0 & exec "$0" -c "$1" server'
+    words = KV, "lock", "reload", "--", "bash", "-c", script, sys.executable, LOGGER
+    holder = start(site, *words, stdin=subprocess.PIPE, process_group=0)
+    assert lines(site, "worker", 1) == lines(site, "server", 1) == ["ready"]
+    holder.send_signal(signal.SIGHUP)
+    assert lines(site, "server", 2) == ["ready", "SIGHUP"]
+    holder.terminate()
+    assert lines(site, "worker", 2) == ["ready", "SIGTERM"]
+    holder.communicate()

@@ -12,7 +12,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
 use tokio::sync::oneshot;
@@ -33,6 +33,10 @@ const LINGER: Duration = Duration::from_secs(2);
 /// `timeout` and some service managers signal a process first, and its group a moment later.
 const GROUP_SIGNAL_DELAY: Duration = Duration::from_millis(20);
 
+/// If the caller passes no `SIGTERM` on within this time, the one that has ended the probe is taken as sent to the probe alone, as by
+/// `killall cat`. Repeating that signal does less harm than dropping it.
+const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
+
 /// The interval for checking whether processes have ended that are not this one's children.
 const POLL: Duration = Duration::from_millis(50);
 
@@ -46,6 +50,8 @@ pub(super) struct Job {
     probe: Option<Child>,
     /// The signal that a probe has died of, until the caller has passed it on.
     group_signal: Option<i32>,
+    /// When the probe died, unless it has been replaced.
+    probe_died_at: Option<Instant>,
     /// `SIGTERM`, or else the last signal that has asked the command to end.
     stopped_by: Option<Signal>,
     suspension: Suspension,
@@ -76,6 +82,7 @@ impl Job {
             code: None,
             probe,
             group_signal: None,
+            probe_died_at: None,
             stopped_by: None,
             suspension: Suspension::new(caller),
         })
@@ -199,7 +206,9 @@ impl Job {
         if is_stopping && self.stopped_by != Some(Signal::TERM) {
             self.stopped_by = Some(signal);
         }
-        let mut targets = match is_stopping {
+        // This asks a server to reload its settings, and would kill its workers.
+        let may_be_reload = signal == Signal::HUP && !has_reached_group;
+        let mut targets = match is_stopping && !may_be_reload {
             true => self.attached_outside_locks(),
             false => self.command_if_running(),
         };
@@ -226,6 +235,7 @@ impl Job {
                 self.code = status.exit_status().or(status.terminating_signal().map(|it| 128 + it));
             } else if self.probe.take_if(|it| Pid::from_child(it) == child).is_some() {
                 self.group_signal = status.terminating_signal().or(self.group_signal);
+                self.probe_died_at = Some(Instant::now());
             }
         }
     }
@@ -234,6 +244,9 @@ impl Job {
     ///
     /// Ctrl-Z may stop the probe at any time. A blocking wait would then hold up the renewals.
     async fn end_probe(&mut self) {
+        if self.probe_died_at.take().is_some_and(|at| at.elapsed() > PASSED_ON_WITHIN) {
+            self.group_signal.take_if(|it| *it == Signal::TERM.as_raw());
+        }
         let Some(mut probe) = self.probe.take() else { return };
         // It ends when its input does, unless Ctrl-Z has stopped it.
         drop(probe.stdin.take());
