@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{Target, inherit, is_forbidden, replace};
+use crate::terminal::files::{Target, beside, inherit, is_forbidden, replace};
 use crate::terminal::output::{Output, units};
 use crate::terminal::progress::KeyProgress;
 
@@ -496,7 +496,7 @@ impl Destination {
         let folder = folder.unwrap_or(Path::new("."));
         // Check the directory first: an error from creating the temporary file would name a path that the user has never seen.
         fs::metadata(folder)?;
-        let file = match NamedTempFile::new_in(folder) {
+        let file = match temporary_file(folder, &path) {
             // The file is writable, but its directory is not.
             Err(error) if is_forbidden(&error) && path.exists() => NamedTempFile::new()?,
             file => file.map_err(|error| error.kind())?,
@@ -538,6 +538,25 @@ impl Destination {
         file.disable_cleanup(is_renamed);
         Ok(older)
     }
+}
+
+/// Creates the locked file `.NAME.export-RANDOM` for an export to `path`. Removes those that killed exports have left, which are unlocked.
+fn temporary_file(folder: &Path, path: &Path) -> io::Result<NamedTempFile> {
+    let prefix = beside(path, "export-");
+    let prefix = prefix.file_name().unwrap_or_default();
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        if entry.file_name().as_bytes().starts_with(prefix.as_bytes())
+            && entry.file_type().is_ok_and(|kind| kind.is_file())
+            && let Ok(file) = File::options().write(true).open(entry.path())
+            && file.try_lock().is_ok()
+        {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    let file = tempfile::Builder::new().prefix(prefix).tempfile_in(folder)?;
+    // On a file system without locks, no other export removes the file either.
+    let _ = file.as_file().try_lock();
+    Ok(file)
 }
 
 impl Write for Destination {

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use kvorum_protocol::text;
 use kvorum_ring::KeyHash;
 use rustix::fs::{Access, XattrFlags, access, fremovexattr, fsetxattr, getxattr};
+use rustix::io::Errno;
 
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::units;
@@ -174,6 +175,26 @@ pub(crate) fn is_forbidden(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem)
 }
 
+/// Whether an error means that the file system lacks an operation.
+pub(crate) fn is_unsupported(error: &io::Error) -> bool {
+    let numbers = [Errno::INVAL, Errno::NOSYS, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::PERM];
+    Errno::from_io_error(error).is_some_and(|number| numbers.contains(&number))
+}
+
+/// Makes the name of a file durable, where that is possible.
+///
+/// # Errors
+/// The disk has failed.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    let absolute = std::path::absolute(path)?;
+    // A directory that may be written but not read cannot be opened.
+    let Some(Ok(parent)) = absolute.parent().map(File::open) else { return Ok(()) };
+    match parent.sync_all() {
+        Err(error) if is_unsupported(&error) => Ok(()),
+        synced => synced,
+    }
+}
+
 /// Replaces `path` with a finished file, whose name is `from` if it has one. Returns whether it was renamed.
 ///
 /// The old file is overwritten in place instead if it has hard links, is a mount point, or has an owner that cannot be preserved.
@@ -186,26 +207,38 @@ pub(crate) fn replace(mut file: &File, from: Option<&Path>, path: &Path) -> io::
         && old.as_ref().is_none_or(|old| old.nlink() == 1 && inherit(file, path).is_ok())
     {
         file.sync_all()?;
-        let moved = fs::rename(from, path);
-        if moved.is_ok() || old.is_none() {
-            return moved.map(|()| true);
+        match fs::rename(from, path) {
+            Ok(()) => return sync_parent(path).map(|()| true),
+            Err(error) if old.is_none() => return Err(error),
+            Err(_) => {}
         }
     }
     let mut target = File::options().write(true).open(path)?;
-    // The old contents must stay if the new ones have no room. Not every file system can reserve it.
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::fs::{FallocateFlags, fallocate};
-        use rustix::io::Errno;
-        let reserved = fallocate(&target, FallocateFlags::KEEP_SIZE, 0, file.metadata()?.len());
-        if let Err(error @ (Errno::NOSPC | Errno::DQUOT)) = reserved {
-            return Err(error.into());
-        }
-    }
+    // The old contents must stay if the new ones have no room.
+    reserve(&target, file.metadata()?.len())?;
     file.rewind()?;
+    target.rewind()?;
     let bytes = io::copy(&mut file, &mut target)?;
     target.set_len(bytes)?;
     target.sync_all().map(|()| false)
+}
+
+/// Makes room for a file to grow to this length. If that fails, the file is unchanged.
+fn reserve(mut file: &File, bytes: u64) -> io::Result<()> {
+    #[cfg(target_os = "linux")]
+    match rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes) {
+        Ok(()) => return Ok(()),
+        Err(error @ (Errno::NOSPC | Errno::DQUOT)) => return Err(error.into()),
+        Err(_) => {}
+    }
+    // Other file systems allocate only what is written.
+    let old_bytes = file.seek(io::SeekFrom::End(0))?;
+    let mut zeros = io::repeat(0).take(bytes.saturating_sub(old_bytes));
+    let grown = io::copy(&mut zeros, &mut file).and_then(|_| file.sync_all());
+    if grown.is_err() {
+        file.set_len(old_bytes)?;
+    }
+    grown
 }
 
 /// Gives a new file the owner, the group and the permissions of the one that it replaces.
