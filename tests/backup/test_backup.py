@@ -1,5 +1,6 @@
 """Backup and restore on real processes. KILLS sets how often each command is killed, and SEED when."""
 
+import fcntl
 import contextlib
 import gzip
 import json
@@ -261,6 +262,31 @@ def test_a_prune_keeps_the_last_copy_of_a_lost_value(cluster):
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [3]
 
 
+def test_a_prune_keeps_an_older_copy_of_a_lost_value_if_the_last_one_is_damaged(cluster):
+    site = cluster(1)
+    film, _, lose = site.put_losable("film")
+    for _ in range(2):
+        site.kv("backup", "create", "repo", "--full", "--no-reuse")
+    lose()
+    part = next(site.dir.glob("repo/2/parts/*/*"))
+    part.write_bytes(part.read_bytes()[::-1])
+    site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=7)
+    site.kv("restore", "repo", "--backup", 1, "--existing", "replace")
+    assert site.kv("get", "film") == film
+    site.kv("backup", "create", "repo", "--full", "--no-reuse")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [4]
+
+
+def test_an_export_removes_the_file_of_a_killed_one_but_not_of_a_running_one(cluster):
+    site = cluster(1)
+    (site.dir / ".all.export-killed").write_text("half")
+    with (site.dir / ".all.export-active").open("w") as running:
+        fcntl.flock(running, fcntl.LOCK_EX)
+        site.kv("export", "all")
+    assert [file.name for file in site.dir.glob(".all*")] == [".all.export-active"]
+
+
 def test_names_and_settings_that_would_misplace_a_backup_are_refused(cluster):
     site = cluster(1)
     before = set(site.dir.iterdir())
@@ -269,6 +295,7 @@ def test_names_and_settings_that_would_misplace_a_backup_are_refused(cluster):
     keys = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
     for wrong in {"AWS_ENDPOINT_URL": "127.0.0.1:9"}, {"AWS_ACCESS_KEY_ID": "id\r"}, {"AWS_SECRET_ACCESS_KEY": ""}:
         site.kv("backup", "create", "s3://acme/kv", exits=2, **keys | wrong)
+    site.kv("backup", "create", "s3://acme?region=eu-west-1", exits=2, **keys)
     assert set(site.dir.iterdir()) == before
 
     (site.dir / "disk/lost+found").mkdir(parents=True)

@@ -23,7 +23,9 @@ class Store(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self):
         url = urllib.parse.urlparse(self.path)
-        if url.query:
+        if self.server.proxy_answers:
+            self.answer(*self.server.proxy_answers.pop())
+        elif url.query:
             self.answer(200, self.listing(urllib.parse.parse_qs(url.query).get("prefix", [""])[0]))
         elif answer := self.server.fault(self.command, self.path):
             self.answer(*answer)
@@ -44,8 +46,9 @@ class Store(http.server.BaseHTTPRequestHandler):
         entries = [entry.format(key, len(body)) for key, body in sorted(files.items()) if key.startswith(prefix)]
         return f"<ListBucketResult>{''.join(entries)}</ListBucketResult>".encode()
 
-    def answer(self, status, body):
+    def answer(self, status, body, content_type="application/xml"):
         self.send_response(status)
+        self.send_header("Content-Type", content_type)
         self.send_header("ETag", '"1"')
         self.send_header("Last-Modified", self.date_time_string())
         self.send_header("Content-Length", str(len(body)))
@@ -67,7 +70,7 @@ def site():
 def store(site):
     """A store with plain HTTP, on a machine without root certificates."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Store) as server:
-        server.files, server.unlisted = {}, None
+        server.files, server.unlisted, server.proxy_answers = {}, None, []
         threading.Thread(target=server.serve_forever, daemon=True).start()
         (site.dir / "no-certificates").mkdir(exist_ok=True)
         site.environment |= {
@@ -111,6 +114,24 @@ def test_a_backup_outlives_an_outage_of_its_store(site, store):
     store.fault = fail_for_a_while
     site.kv("backup", "create", "s3://backups/kv")
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+
+
+@pytest.mark.parametrize("answer", [(404, b""), (200, b"<html>Maintenance</html>", "text/html")])
+@pytest.mark.parametrize("file", ["/manifests/1", "/data-"])
+def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, file):
+    store.fault = lambda *_: None
+    site.kv("backup", "create", "s3://backups/kv")
+
+    def begin_outage(_, path):
+        if file not in path:
+            return None
+        store.fault, store.proxy_answers = lambda *_: None, [answer] * 2
+        return answer
+
+    store.fault = begin_outage
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+    store.proxy_answers = [answer]
+    site.kv("backup", "ls", "s3://backups/kv", exits=3)
 
 
 def test_a_prune_frees_a_full_store(site, store):

@@ -17,6 +17,7 @@ mod choice;
 mod create;
 mod location;
 mod maintain;
+mod proxy_pages;
 mod prune;
 mod repository;
 pub(crate) mod restore;

@@ -1,6 +1,7 @@
 //! Where a backup repository is: a directory, or a path in an S3 store.
 
 use std::fs::{self, File};
+use std::net::Ipv4Addr;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use rustix::process::umask;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::s3;
 use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::{is_unsupported, sync_parent};
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Location {
@@ -54,6 +56,7 @@ impl Location {
         if self.url().is_none() {
             check_is_local(path)?;
             create_directory(path).map_err(|error| Failure::file("create", path, &error))?;
+            check_syncs(path)?;
         }
         self.open().await
     }
@@ -90,20 +93,18 @@ fn bucket_and_path(rest: &str) -> (&str, &str) {
 /// Refuses a name that was meant for another machine, or for a shell to expand. Its backups would be on the machine that they protect.
 fn check_is_local(path: &Path) -> Outcome<()> {
     let first = path.as_os_str().as_bytes().split(|byte| *byte == b'/').next().unwrap_or_default();
-    // The colons in a time of day name no host.
-    let is_in_time = |at: usize| {
-        at > 0
-            && first[at - 1].is_ascii_digit()
-            && first.get(at + 1).is_some_and(u8::is_ascii_digit)
-    };
     let advice = match first.iter().position(|byte| *byte == b':') {
-        Some(at) if !is_in_time(at) => {
+        Some(at) if !is_in_time_of_day(first, at) => {
             "kv writes only to a directory or to s3://BUCKET/PATH. Mount the other machine's directory."
         }
         _ if first.starts_with(br"\\") => "Mount that share, and name its directory.",
         _ if matches!(first.first(), Some(b'~' | b'$')) => {
             "No shell has expanded it. Write the whole path."
         }
+        _ if matches!(first.first(), Some(b'"' | b'\'')) => {
+            "No shell has removed its quotes. Leave them out."
+        }
+        _ if path.as_os_str().as_bytes().starts_with(b"s3//") => "Write s3://BUCKET/PATH.",
         _ => return Ok(()),
     };
     let name = path.display();
@@ -112,16 +113,36 @@ fn check_is_local(path: &Path) -> Outcome<()> {
         .advise(format!("If it is one, write ./{name}")))
 }
 
+/// Whether a colon stands between hours and minutes, as in `kv-2030-01-31T10:00`, and not between a host and a port.
+fn is_in_time_of_day(name: &[u8], colon: usize) -> bool {
+    let (before, after) = (&name[..colon], &name[colon + 1..]);
+    let digits_before = before.iter().rev().take_while(|it| it.is_ascii_digit()).count();
+    let digits_after = after.iter().take_while(|it| it.is_ascii_digit()).count();
+    let is_minute = digits_after == 2 && after[0] < b'6';
+    let is_address = str::from_utf8(before).is_ok_and(|it| it.parse::<Ipv4Addr>().is_ok());
+    digits_before >= 2 && is_minute && !is_address && !before.contains(&b'@')
+}
+
+/// Without a sync of its directory, a power cut could undo a backup after a prune has removed the older ones.
+fn check_syncs(path: &Path) -> Outcome<()> {
+    match File::open(path).map(|directory| directory.sync_all()) {
+        Ok(Err(error)) if is_unsupported(&error) => Err(Failure::unavailable(format!(
+            "cannot back up to {}: its file system cannot sync directories",
+            path.display()
+        ))
+        .advise("Back up to a local disk, and copy the repository with a sync tool.")),
+        // The first write reports any other error.
+        _ => Ok(()),
+    }
+}
+
 /// Creates the directory durably, and makes sure that other users cannot read the files that this process writes to it.
 fn create_directory(path: &Path) -> std::io::Result<()> {
     let absolute = std::path::absolute(path)?;
     let missing = absolute.ancestors().take_while(|it| !it.exists()).count();
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    for parent in absolute.ancestors().skip(1).take(missing) {
-        // A directory that may be written but not read cannot be opened.
-        if let Ok(parent) = File::open(parent) {
-            parent.sync_all()?;
-        }
+    for created in absolute.ancestors().take(missing) {
+        sync_parent(created)?;
     }
     // A directory that is closed to others protects its files, and may be shared with a group on purpose.
     if fs::metadata(path)?.permissions().mode() & 0o001 != 0 {
@@ -140,6 +161,12 @@ mod tests {
             "sftp:me@nas:/backups",
             "me@nas:/backups",
             "10.0.0.1:/kv",
+            "10.0.0.1:9000/backups",
+            "10.0.0.10:22/kv",
+            "minio1:9000/kv",
+            "me@nas01:22/kv",
+            "s3//files/kv",
+            "\"/srv/kv\"",
             "b2:bucket:kv",
             "~/kv",
             "$HOME/kv",

@@ -32,7 +32,7 @@ pub(crate) struct PruneArguments {
     /// Only show what would be removed
     #[arg(long)]
     dry_run: bool,
-    /// Remove old backups without reading all files of the newest one first
+    /// Remove old backups without first reading the newest one, and those with the last copies of lost values
     #[arg(long)]
     no_verify: bool,
     /// Also remove a backup after which the cluster may have lost writes with its disks
@@ -48,7 +48,7 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     if !dry_run {
         repository.check_owner(newest)?;
     }
-    let mut last_copies = Vec::from_iter(oldest_with_last_copy(repository, &pruned, output).await?);
+    let mut last_copies = with_last_copies(repository, &pruned, output).await?;
     if !options.accept_loss {
         last_copies.extend(oldest_before_loss(repository, &pruned, output).await?);
     }
@@ -76,8 +76,7 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         chains += 1;
     }
     if !pruned.is_empty() && !dry_run && !no_verify {
-        let (_, verdict) = check(repository, Some(newest), output).await?;
-        verdict.map_err(|it| it.advise("Nothing was removed."))?;
+        verify(repository, newest, &last_copies, output).await?;
     }
     // A higher number belongs to a run that may still be writing.
     files
@@ -99,6 +98,26 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     ));
     if output.is_json() {
         output.json(&json!({ "pruned": pruned, "kept": kept, "files": files.len(), "bytes": bytes, "dry_run": dry_run }))?;
+    }
+    Ok(())
+}
+
+/// Reads the backups that replace the pruned ones: the newest, and those that have what it lacks.
+async fn verify(
+    repository: &Repository,
+    newest: u64,
+    last_copies: &BTreeSet<u64>,
+    output: Output,
+) -> Outcome<()> {
+    let (_, verdict) = check(repository, Some(newest), output).await?;
+    verdict.map_err(|it| it.advise("Nothing was removed."))?;
+    for number in last_copies {
+        let (_, verdict) = check(repository, Some(*number), output).await?;
+        verdict.map_err(|failure| {
+            failure
+                .advise_only(format!("Nothing was removed: only a backup before {number} may have an intact copy of what the cluster has lost."))
+                .advise("kv backup verify names the intact ones. Restore what was lost, make a backup, and prune again.")
+        })?;
     }
     Ok(())
 }
@@ -166,15 +185,15 @@ async fn oldest_before_loss(
     }
 }
 
-/// The oldest backup that must stay, because it has a value of a key that the newest one could not read in full.
-async fn oldest_with_last_copy(
+/// The backups that must stay, because each has a value of a key that the newest one could not read in full.
+async fn with_last_copies(
     repository: &Repository,
     numbers: &[u64],
     output: Output,
-) -> Outcome<Option<u64>> {
+) -> Outcome<BTreeSet<u64>> {
     let (newest, older) = numbers.split_last().expect("there is a backup");
     let newest = Chain::read(repository, *newest).await?;
-    let mut oldest = None;
+    let mut staying = BTreeSet::new();
     for saved in newest.manifests[0].buckets.iter().filter(|it| !it.left_out.is_empty()) {
         let name = &saved.bucket.name;
         let mut open = entries(&newest, name, &saved.left_out).await?;
@@ -204,7 +223,7 @@ async fn oldest_with_last_copy(
                 if has_lost_value(&then, &now) {
                     let key = key_text(&now.key);
                     output.warn(&format!("backup {number} stays: it has a value of {key} of bucket {name} that the newest backup could not read."));
-                    oldest = Some(oldest.map_or(*number, |it: u64| it.min(*number)));
+                    staying.insert(*number);
                 }
                 // This backup lacks a value of the key too, which an older one may have.
                 if left_out.is_some_and(|keys| keys.binary_search(&now.key).is_ok()) {
@@ -217,9 +236,9 @@ async fn oldest_with_last_copy(
         }
     }
     if Planted::LastCopyPruned.is_armed() {
-        return Ok(None);
+        staying.clear();
     }
-    Ok(oldest)
+    Ok(staying)
 }
 
 /// What a backup has for these keys, which are in order.

@@ -29,10 +29,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::backup::store_error::{
-    is_bad_sector, is_full, is_missing, may_pass, root_cause, status_of,
+    is_bad_sector, is_empty_404, is_full, is_missing, may_pass, root_cause, status_of,
 };
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
+use crate::terminal::files::is_unsupported;
 
 /// The header of a skippable zstd frame of 16 bytes.
 const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
@@ -117,12 +118,24 @@ impl Repository {
         let mut failed_at = None;
         let mut pause = FIRST_PAUSE;
         let mut attempts = 0;
+        let mut has_reached_store = false;
         loop {
             let error = match send().await {
+                // This is the store's own answer only if it comes again after a successful listing.
+                Err(error) if is_empty_404(&error) && !has_reached_store => {
+                    match self.probe().await {
+                        Ok(()) => {
+                            has_reached_store = true;
+                            continue;
+                        }
+                        Err(error) => error,
+                    }
+                }
                 Err(error) if self.directory.is_none() && may_pass(&error) => error,
                 result => return result,
             };
             attempts += 1;
+            has_reached_store = false;
             let failing_for = failed_at.get_or_insert_with(Instant::now).elapsed();
             if failing_for >= REPEATS_FOR && attempts >= LEAST_ATTEMPTS {
                 return Err(error);
@@ -138,10 +151,15 @@ impl Repository {
         self.request(send).await.map(drop)
     }
 
+    /// Asks the store for a short listing.
+    async fn probe(&self) -> Result<(), Error> {
+        self.store.list(Some(&"pruned".into())).next().await.transpose().map(drop)
+    }
+
     /// Fails unless the store answers a listing, or reports a failure of its own.
     pub(super) async fn check_answers(&self) -> Outcome<()> {
-        match self.store.list(Some(&"pruned".into())).next().await {
-            Some(Err(error)) if !matches!(status_of(&error), Some(500..)) => {
+        match self.probe().await {
+            Err(error) if !matches!(status_of(&error), Some(500..)) => {
                 Err(self.failure("list", "", &error))
             }
             _ => Ok(()),
@@ -367,7 +385,7 @@ impl Repository {
     pub(super) async fn numbers(&self) -> Outcome<Vec<u64>> {
         let pruned = self.highest("pruned").await?;
         let mut newest = self.highest("completed").await?.max(self.highest("manifests").await?);
-        // The library takes the first page of a listing in the old form for the whole, and any other document for an empty listing.
+        // The library takes the first page of a listing in the old form for the whole.
         newest = newest.max(pruned);
         while self.directory.is_none() && self.has_manifest(newest + 1).await? {
             newest += 1;
@@ -512,13 +530,15 @@ fn create_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.as_file().sync_all()?;
     match file.persist_noclobber(path) {
         Ok(_) => {}
-        Err(refused) if refused.error.kind() == io::ErrorKind::AlreadyExists => {
-            return Err(refused.error);
-        }
+        Err(refused) if !is_unsupported(&refused.error) => return Err(refused.error),
         // Some file systems have neither links nor an exclusive rename. An empty file then takes the name first.
         Err(refused) => {
             File::create_new(path)?;
-            refused.file.persist(path)?;
+            if let Err(failed) = refused.file.persist(path) {
+                // The empty file would count as a damaged backup.
+                let _ = fs::remove_file(path);
+                return Err(failed.error);
+            }
         }
     }
     // The folder may be new too, so its parent is synced as well.

@@ -10,6 +10,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
+use crate::copy::backup::proxy_pages::CheckingConnector;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::store_error::root_cause;
 use crate::terminal::failure::{Failure, Outcome};
@@ -69,6 +70,7 @@ fn builder_from_variables() -> AmazonS3Builder {
 }
 
 pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
+    check_bucket(name, bucket)?;
     check_credentials(name)?;
     let endpoint = check_urls(name, bucket)?;
     // This fails only if a provider is installed already.
@@ -77,6 +79,7 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     let mut builder = builder_from_variables()
         .with_bucket_name(bucket)
         .with_allow_http(true)
+        .with_http_connector(CheckingConnector)
         .with_disable_bulk_delete(true);
     if ENDPOINTS.iter().any(|it| variable(it).is_some()) {
         // Of two variables for this setting, the library would take the later one in the environment.
@@ -114,6 +117,16 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     // The repository repeats requests itself. The library would send the same signature again, which stores refuse after 15 minutes.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     build(builder.with_retry(no_retries)).map_err(unusable)
+}
+
+/// The library pastes the bucket into each URL, where a `?` or `#` would cut off the file's path. Ceph writes `TENANT:BUCKET`.
+fn check_bucket(name: &str, bucket: &str) -> Outcome<()> {
+    let is_allowed = |it: &char| it.is_ascii_alphanumeric() || "._-:".contains(*it);
+    let Some(wrong) = bucket.chars().find(|it| !is_allowed(it)) else { return Ok(()) };
+    Err(Failure::usage(format!("cannot open {name}: a bucket's name cannot contain {wrong:?}"))
+        .advise(
+            "Write s3://BUCKET/PATH. Give the store's settings in AWS_REGION and AWS_ENDPOINT_URL.",
+        ))
 }
 
 fn check_credentials(name: &str) -> Outcome<()> {

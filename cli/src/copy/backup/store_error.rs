@@ -60,9 +60,18 @@ pub(super) fn is_missing(error: &Error) -> bool {
 
 /// Whether a 404 has a body that is no S3 error. A proxy answers so while it has no route to the store.
 fn is_page_of_proxy(error: &Error) -> bool {
+    body_of_404(error).is_some_and(|body| !body.is_empty() && !body.contains("<Code>"))
+}
+
+/// Whether a 404 has no body. Some stores answer so, and so do some proxies that have no route to the store.
+pub(super) fn is_empty_404(error: &Error) -> bool {
+    body_of_404(error).is_some_and(|body| body.is_empty())
+}
+
+fn body_of_404(error: &Error) -> Option<String> {
     let text = error.to_string();
-    let Some((_, body)) = text.split_once("status code: 404 Not Found:") else { return false };
-    !body.trim().is_empty() && !body.contains("<Code>")
+    let (_, body) = text.split_once("status code: 404 Not Found:")?;
+    Some(body.trim().to_owned())
 }
 
 /// File systems report their own checksum errors in the same way.

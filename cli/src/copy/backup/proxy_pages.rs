@@ -1,0 +1,63 @@
+//! Turns a proxy's page with the status 200 into a failed request, which is then repeated.
+//!
+//! The library would take a login or maintenance page for an empty listing, a completed delete, or the contents of a file.
+
+use async_trait::async_trait;
+use hyper::header::CONTENT_TYPE;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    ReqwestConnector,
+};
+
+/// How much of a body is searched for its root element.
+const HEAD_BYTES: usize = 1_024;
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the answer is not an S3 store's. Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login"
+)]
+struct ProxyPage;
+
+/// Makes the library's usual HTTP clients, with this check.
+#[derive(Debug)]
+pub(super) struct CheckingConnector;
+
+impl HttpConnector for CheckingConnector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let client = ReqwestConnector::default().connect(options)?;
+        Ok(HttpClient::new(CheckingClient(client)))
+    }
+}
+
+#[derive(Debug)]
+struct CheckingClient(HttpClient);
+
+#[async_trait]
+impl HttpService for CheckingClient {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
+        let response = self.0.execute(request).await?;
+        let content_type = response.headers().get(CONTENT_TYPE);
+        let may_be_html = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+        if !response.status().is_success() || !(is_listing || may_be_html) {
+            return Ok(response);
+        }
+        // Some stores label all their answers as HTML, so the body decides.
+        let (parts, body) = response.into_parts();
+        let body = body.bytes().await?;
+        let head = String::from_utf8_lossy(&body[..body.len().min(HEAD_BYTES)]);
+        let is_page = if is_listing { !head.contains("<List") } else { is_html(&head) };
+        if is_page {
+            return Err(HttpError::new(HttpErrorKind::Decode, ProxyPage));
+        }
+        Ok(HttpResponse::from_parts(parts, body.into()))
+    }
+}
+
+/// A backup's file may contain HTML, but does not begin with it.
+fn is_html(head: &str) -> bool {
+    let head = head.trim_start_matches('\u{feff}').trim_start().to_ascii_lowercase();
+    head.starts_with('<')
+        && ["<!doctype", "<html", "<body", "<h1"].iter().any(|tag| head.contains(tag))
+}
