@@ -40,7 +40,7 @@ use std::sync::Arc;
 use kvorum_protocol::message::{FragmentsLeft, Happened, RequestError, Response};
 use kvorum_ring::NodeId;
 pub use kvorum_store::{Now, Token};
-use kvorum_store::{StoreEvent, StoreRefusal, Upkeep};
+use kvorum_store::{StoreEvent, StoreRefusal, StoreRequest, Upkeep};
 
 pub use catalog::takes as is_for_catalog;
 pub use cluster::view::{ClusterView, MemberView};
@@ -289,6 +289,14 @@ impl Engine {
             self.edge.leave(&mut effect);
         }
         Some(effect)
+    }
+
+    /// The store requests among the effects that have not been polled yet.
+    pub fn queued_store_requests(&self) -> impl Iterator<Item = &StoreRequest> {
+        self.effects.iter().filter_map(|effect| match effect {
+            Effect::Store(request) => Some(request),
+            _ => None,
+        })
     }
 
     /// When to call [`Engine::handle`] with [`Input::Tick`] at the latest, in monotonic nanoseconds.

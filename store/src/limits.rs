@@ -36,6 +36,12 @@ pub const BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum entries of one batch. It bounds the work between two acknowledgements when records are tiny.
 pub const BATCH_ENTRIES: usize = 8_192;
 
+/// Maximum keys whose entries are prefetched together. They take about 64 KiB of the processor's cache.
+pub const PREFETCHED_KEYS: usize = 64;
+
+/// Maximum bytes prefetched of a record's encoding. The processor prefetches the rest by itself, because it is read in order.
+pub const PREFETCHED_BYTES: usize = 512;
+
 /// A batch with at least this many writes is followed by a commit delay. With fewer, the delay only adds latency.
 pub const PACED_ENTRIES: usize = 12;
 

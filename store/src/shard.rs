@@ -240,6 +240,11 @@ impl Shard {
         self.submit_with(now, request, &|_, _| None);
     }
 
+    /// Prepares the processor's cache for requests that are about to be submitted. This only saves time.
+    pub fn prefetch<'a>(&self, requests: impl Iterator<Item = &'a StoreRequest>) {
+        self.table.prefetch_requests(requests);
+    }
+
     pub(crate) fn submit_with(&mut self, now: Now, request: StoreRequest, load: LoadAtOnce<'_>) {
         self.now = now;
         if matches!(self.life, Life::Closed | Life::Poisoned) {

@@ -5,6 +5,8 @@
 //! (second chance) algorithm. For scan resistance, a full table admits only a fraction of the *one-off* keys, those used once. A hot key
 //! is still admitted soon, while a pass over all keys evicts little.
 
+mod prefetch;
+
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 

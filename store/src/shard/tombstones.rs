@@ -68,6 +68,7 @@ impl Shard {
                 || expiry(&record.set).is_some_and(|at_ms| at_ms <= expired_by_ms)
         };
         let region = Region::new(Space::Owned, range.class, range.partition);
+        self.table.prefetch_slots(self.unindexed.region(region).iter());
         let entries = self.unindexed.region(region).iter().map(|slot| self.table.entry(*slot));
         let known = entries.map(|entry| {
             let record = entry.body.record();

@@ -472,6 +472,8 @@ impl Shard {
             question.looked_at += 1;
             let region = Region::new(Space::Owned, question.class, *partition);
             self.trees.questions.rest.extend_from_slice(self.unindexed.region(region));
+            let slots = self.trees.questions.rest.iter().rev();
+            self.table.prefetch_slots(slots.filter(|slot| self.table.entry(**slot).has_changed));
         }
     }
 
