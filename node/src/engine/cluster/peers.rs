@@ -75,6 +75,9 @@ pub(crate) struct Peers {
     handovers: BTreeMap<NodeId, Handovers>,
     /// This node's handover counter. It starts at a random value, so that a restart changes it.
     own_handovers: u64,
+    /// Since this process started, a member of the layout has sent a frame in this node's epoch. Until then, this node may have been
+    /// declared lost while it was down.
+    pub(crate) has_confirmed_epoch: bool,
 }
 
 impl Peers {
@@ -96,6 +99,7 @@ impl Peers {
             acknowledged: BTreeMap::new(),
             handovers: BTreeMap::new(),
             own_handovers: random_number(seed, "handovers"),
+            has_confirmed_epoch: false,
         }
     }
 

@@ -30,6 +30,9 @@ impl Engine {
     ) -> Option<PeerFrame> {
         let epoch = &self.view.epoch;
         let is_same_epoch = frame.epoch == epoch.number && !epoch.gone.contains(&from);
+        if is_same_epoch && !self.peers.has_confirmed_epoch {
+            self.peers.has_confirmed_epoch = epoch.layout.member(from).is_some();
+        }
         if is_same_epoch && frame.catalog == self.view.position() {
             return Some(frame);
         }

@@ -25,7 +25,7 @@
 //! before a change may likewise linger on one owner. So a get that finds a record from other settings takes a ballot, which either
 //! completes that write or outranks it for good. It needs none if all owners have the same record.
 
-use kvorum_protocol::message::{OwnerCause, RequestError};
+use kvorum_protocol::message::{Features, OwnerCause, RequestError};
 use kvorum_protocol::version::{Agreement, Ballot, ConditionalWrite, Decision};
 use kvorum_protocol::{EncodedSet, VersionSet};
 use kvorum_ring::NodeId;
@@ -157,7 +157,10 @@ impl Paxos {
             return self.confirm(turn);
         }
         if proposes {
-            return self.step(turn);
+            // Tombstone GC continues without a lost node, whose floor then gives it too low a ballot. No peer confirms such a node.
+            let may_be_lost = !turn.peers.has_confirmed_epoch;
+            let can_confirm = || turn.view.knows(Features::CATALOG).is_ok();
+            return if may_be_lost && can_confirm() { self.confirm(turn) } else { self.step(turn) };
         }
         turn.wake_at(self.deadline_ns);
         turn.store(StoreRequest::Read { token: turn.token, key: self.place.key.clone() });
