@@ -620,8 +620,7 @@ impl Engine {
     ) {
         let origin = Origin::Peer { node, token };
         // A peer that knows the bucket as closed forwards only the reads of the deletion itself.
-        let is_late =
-            |bucket| self.view.has_changed_since(bucket, revision) && self.view.is_ending(bucket);
+        let is_late = |bucket| self.view.has_ended_since(bucket, revision);
         if arrival.request.bucket().is_some_and(is_late) {
             let error = arrival.request.refused(bucket_closed(self.me));
             return self.reply(origin, Response::Error { error });

@@ -474,6 +474,10 @@ planted_bugs! {
     FullSyncWithOneOwner = "398-full-sync-with-one-owner",
     /// Bug 399: a full sync does not wait until the remaining owners have the hints for a lost node.
     FullSyncSkipsHandover = "399-full-sync-skips-handover",
+    /// Bug 400: a put succeeds although its coordinator has learned of the bucket's deletion meanwhile.
+    PutOutlivesBucket = "400-put-outlives-bucket",
+    /// Bug 401: a get succeeds although its coordinator has learned of the bucket's deletion meanwhile.
+    GetOutlivesBucket = "401-get-outlives-bucket",
 }
 
 impl Planted {

@@ -6,6 +6,7 @@
 //!
 //! Outside `consensus` buckets, any two nodes that hold records can acknowledge a write with a sloppy quorum. The deletion of such a bucket
 //! therefore needs all of them but one. Otherwise they would take writes for the deleted bucket, which clients mean for its successor.
+//! A coordinator that learns of the deletion during a request refuses that request itself, because its later frames look current.
 //!
 //! The change also waits briefly for the other responsive members, so that the next request usually meets no stale node.
 

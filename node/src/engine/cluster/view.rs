@@ -228,6 +228,11 @@ impl ClusterView {
             && self.revision_of(name).map_or_else(|| self.is_removed(name), |own| own > revision)
     }
 
+    /// Whether a bucket was closed or removed after this revision of the catalog.
+    pub(crate) fn has_ended_since(&self, name: &BucketName, revision: u64) -> bool {
+        self.has_changed_since(name, revision) && self.is_ending(name)
+    }
+
     /// The buckets that clients can use.
     pub(crate) fn live_buckets(&self) -> impl Iterator<Item = (&BucketName, &BucketSettings)> {
         self.buckets.iter().filter(|(_, settings)| !settings.is_deleted())

@@ -20,6 +20,7 @@ use kvorum_protocol::message::{OwnerCause, OwnerFailure, Request, RequestError, 
 use kvorum_ring::NodeId;
 use kvorum_store::clock::NS_PER_MS;
 
+use crate::catalog::intent::bucket_closed;
 use crate::engine::cluster::breaker;
 use crate::engine::cluster::peers::{Asking, Peers};
 use crate::engine::cluster::quorum::Owners;
@@ -71,6 +72,8 @@ pub(crate) struct Forward {
     /// The latest error that was held back because another owner might still succeed.
     error: Option<RequestError>,
     answered: bool,
+    /// The revision of the catalog when the first node was asked.
+    catalog_revision: u64,
 }
 
 impl Forward {
@@ -96,6 +99,7 @@ impl Forward {
             refusal: None,
             error: None,
             answered: false,
+            catalog_revision: 0,
         }
     }
 
@@ -120,7 +124,14 @@ impl Forward {
 
     /// Sends the request to the next reachable node. If there is none, waits for pending replies.
     fn try_next(&mut self, turn: &mut Turn<'_>) -> Progress {
-        if turn.now.mono_ns >= self.deadline_ns {
+        // An owner would take a further read of a closed bucket for one of the deletion's own.
+        let bucket = self.relay.request.bucket();
+        let has_ended =
+            bucket.is_some_and(|it| turn.view.has_ended_since(it, self.catalog_revision));
+        if has_ended {
+            self.error.get_or_insert(bucket_closed(turn.me));
+        }
+        if has_ended || turn.now.mono_ns >= self.deadline_ns {
             self.untried.clear();
             self.fallbacks.clear();
         }
@@ -338,6 +349,7 @@ impl Writes<Peers> for Forward {}
 
 impl Machine for Forward {
     fn start(&mut self, turn: &mut Turn<'_>) -> Progress {
+        self.catalog_revision = turn.view.position().revision;
         self.try_next(turn)
     }
 

@@ -164,6 +164,8 @@ pub(crate) struct Get {
     confirmed: Option<(EncodedSet, Quorum)>,
     /// The owners that will be sent that record, unless their pending replies show that they have it.
     unsent: Owners,
+    /// The revision of the catalog under which the request was admitted.
+    catalog_revision: u64,
     /// The client's request, kept for a restart after an epoch change.
     request: Request,
 }
@@ -194,6 +196,7 @@ impl Get {
             unproven: Owners::new(),
             confirmed: None,
             unsent: Owners::new(),
+            catalog_revision: context.view.position().revision,
             read,
             request,
         }

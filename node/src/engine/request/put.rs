@@ -146,6 +146,8 @@ pub(crate) struct Put {
     /// The other replicas were already searched for the value to delete or the upload to end.
     has_searched: bool,
     answered: bool,
+    /// The revision of the catalog under which the request was admitted.
+    catalog_revision: u64,
     /// The client's request, kept for forwarding after a node-local refusal, or for a restart after an epoch change.
     request: Option<Relay>,
 }
@@ -180,6 +182,7 @@ impl Put {
             retry_checked: true,
             has_searched: false,
             answered: false,
+            catalog_revision: context.view.position().revision,
             request: Some(request),
         }
     }

@@ -488,6 +488,12 @@ impl Draft {
             self.add(ms(1_100), CatalogStep::Get { key }).at(node).repeated(3, 100_000);
         }
         self.add(ms(1_600), CatalogStep::DefaultPut { key }).at(0).repeated(4, 150_000);
+        // After the cut, that owner learns of the deletion from the fallback, while its requests wait for the other owners.
+        for (node, for_us) in [(1, 700_000), (2, 700_000), (3, 120_000)] {
+            self.add(ms(2_750), CatalogStep::Clog { for_us }).at(node);
+        }
+        self.add(ms(2_850), CatalogStep::Get { key }).at(0);
+        self.add(ms(2_850), CatalogStep::DefaultPut { key }).at(0);
     }
 
     /// All nodes get new directories, and keep their logs.

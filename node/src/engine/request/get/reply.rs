@@ -4,6 +4,7 @@ use kvorum_protocol::EncodedSet;
 use kvorum_protocol::message::{GetDone, GetValue, MergedDone, OwnerCause, RequestError, Response};
 
 use super::{Get, Read, ReadMode};
+use crate::catalog::intent::bucket_closed;
 use crate::engine::cluster::quorum::Quorum;
 use crate::engine::kernel::machine::{Turn, small};
 use crate::engine::planted::Planted;
@@ -11,6 +12,11 @@ use crate::engine::request::resolve::{self, Shown};
 
 impl Get {
     pub(super) fn succeed(&mut self, turn: &mut Turn<'_>, merged: Option<&EncodedSet>) {
+        if turn.view.has_ended_since(&self.read.place.key.bucket, self.catalog_revision)
+            && !Planted::GetOutlivesBucket.is_armed(turn.planted)
+        {
+            return self.answer(turn, Response::Error { error: bucket_closed(turn.me) });
+        }
         let (hash, keys) = (self.read.place.hash, &turn.view.context_keys);
         let seen = merged.map(|set| set.visible_clock()).filter(|clock| !clock.is_empty());
         let context = seen.map(|clock| keys.seal(hash, &clock));

@@ -8,6 +8,7 @@ use kvorum_store::MintedDot;
 
 use super::{Applied, Phase, Put, Write};
 use crate::engine::kernel::machine::{Progress, Turn, remaining_ms, small};
+use crate::engine::planted::Planted;
 use crate::engine::request::forward::{self, Forward};
 use crate::limits;
 
@@ -21,6 +22,13 @@ impl Put {
 
     /// Replies that the write has reached its quorum.
     pub(super) fn succeed(&mut self, turn: &mut Turn<'_>) {
+        // The deletion may have checked for keys before the copies arrived.
+        if turn.view.has_ended_since(&self.write.place.key.bucket, self.catalog_revision)
+            && !Planted::PutOutlivesBucket.is_armed(turn.planted)
+        {
+            let error = RequestError::OutcomeUnknown { operation: self.write.operation };
+            return self.answer(turn, Response::Error { error });
+        }
         let Phase::Replicating(applied) = &mut self.phase else { return };
         let (copies, retry_checked) = (&self.copies, self.retry_checked);
         let (acked_owners, acked_fallbacks) =
