@@ -283,8 +283,17 @@ impl Health {
 
     /// The large-value totals of the nodes that answered.
     pub(crate) fn large_values(&self) -> Totals {
-        let nodes = self.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.large);
-        Totals::of(&nodes.collect::<Vec<_>>())
+        let report_of = |node: &NodeHealth| node.status.as_ref().ok()?.large;
+        let all = Vec::from_iter(self.nodes.iter().filter_map(report_of));
+        let mut totals = Totals { at_risk: 0, lost: 0, ..Totals::of(&all) };
+        // Each side of a network partition counts a value once, so only the counts of one side may be added.
+        for node in self.nodes.iter().filter(|node| report_of(node).is_some()) {
+            let reached = self.nodes.iter().filter(|other| !other.doubted_by.contains(&node.name));
+            let side = Totals::of(&Vec::from_iter(reached.filter_map(report_of)));
+            totals.at_risk = totals.at_risk.max(side.at_risk);
+            totals.lost = totals.lost.max(side.lost);
+        }
+        totals
     }
 
     /// Whether the cluster is degraded only by comparisons and checks that end by themselves.
@@ -878,6 +887,18 @@ pub(crate) mod tests {
         let (operation, kind) = (OperationId(1), ErrorKind::NoAnswer);
         let error = OperationError { operation, attempts: 0, retried: false, kind };
         answers.insert(NodeId(node), Err(error));
+    }
+
+    #[test]
+    fn a_value_that_both_sides_of_a_network_partition_count_is_at_risk_once() {
+        let mut answers = whole();
+        for (node, counted) in [(1, 4), (2, 3), (3, 1)] {
+            let large = status(&mut answers, node).large.insert(Default::default());
+            (large.at_risk.known, large.at_risk.counted) = (counted, counted);
+        }
+        cut(&mut answers, 1, 2);
+        cut(&mut answers, 1, 3);
+        assert_eq!(Health::evaluate(&topology(), None, &[], answers).large_values().at_risk, 4);
     }
 
     #[test]
