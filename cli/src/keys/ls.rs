@@ -155,7 +155,7 @@ async fn stat(
         // A batch request works with any merge rule. Each key gets its own, because CRDT values are returned in full.
         let read =
             bucket.stat_batch(vec![item.key.clone()]).deadline(deadline(&options.connection));
-        let read = if options.quorum { read.strict() } else { read };
+        let read = if options.quorum { read.strict_majority() } else { read };
         replies.extend(
             reads.begin(item.value_bytes.min(INLINE_VALUE_BYTES as u64), read.send()).await,
         );

@@ -64,6 +64,15 @@ impl Bucket {
         GetRequest { any_size: true, about_only: true, ..self.get(key) }
     }
 
+    /// A majority of a key's owners, if the bucket is known to have a lower R.
+    fn majority_above_r(&self) -> Option<u8> {
+        let topology = self.client.topology();
+        let settings = topology.buckets.get(&self.name.plain())?;
+        let members = u8::try_from(topology.layout.members().len()).unwrap_or(u8::MAX);
+        let majority = settings.n().map_or(members, |n| n.min(members)) / 2 + 1;
+        (settings.r? < majority).then_some(majority)
+    }
+
     /// Deletes a key. Without a context, it deletes the versions that the coordinator holds.
     pub fn delete(&self, key: impl Into<Bytes>) -> DeleteRequest {
         DeleteRequest {
@@ -239,6 +248,15 @@ macro_rules! settings {
             self
         }
     };
+    (@strict_majority) => {
+        /// Like [`Self::strict`], but raises the bucket's R to a majority. A strict read also needs N - R + 1 owners, so with R = 1 it
+        /// would fail while any owner is down. An R of this request's own stays.
+        pub fn strict_majority(mut self) -> Self {
+            let options = &mut self.settings.options;
+            options.r = options.r.or_else(|| self.bucket.majority_above_r());
+            self.strict()
+        }
+    };
     (@deadline) => {
         /// How long the request may take, retries included.
         pub fn deadline(mut self, deadline: Duration) -> Self {
@@ -329,12 +347,12 @@ pub(crate) use settings;
 
 settings! {
     PutRequest: context if_revision if_absent sibling expiry about w strict deadline operation retry;
-    GetRequest: r strict deadline;
+    GetRequest: r strict strict_majority deadline;
     DeleteRequest: context if_revision w strict deadline operation retry;
     BatchPutRequest: w strict deadline retry;
-    BatchGetRequest: r strict deadline;
+    BatchGetRequest: r strict strict_majority deadline;
     ListRequest: strict deadline;
-    StoredRequest: r strict deadline;
+    StoredRequest: r strict strict_majority deadline;
 }
 
 /// Converts the empty context, which is invalid on the wire, to [`Replaces::Nothing`].

@@ -1,12 +1,15 @@
 """The gateway understands a request completely or refuses it, and answers as Amazon does."""
 
 import http.client
+import os
 import re
+import signal
 import socket
 import urllib.request
 from urllib.parse import urlsplit
 
 import pytest
+import urllib3
 from botocore.auth import S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
@@ -304,3 +307,21 @@ def test_a_form_gets_its_location_and_version(s3, bucket, at):
     with urllib.request.urlopen(urllib.request.Request(form["url"], f"{body}--b--\r\n".encode(), headers)) as answer:
         assert answer.headers["Location"].endswith(f"/{bucket}/key")
         assert answer.headers["x-amz-version-id"] == s3.head_object(**at)["VersionId"]
+
+
+def test_a_presigned_put_may_have_its_type_in_the_query(site, s3, bucket, at):
+    request = AWSRequest("PUT", f"{s3.meta.endpoint_url}/{bucket}/key?Content-Type=image%2Fpng")
+    S3SigV4QueryAuth(Credentials(site.key["access_key"], site.key["secret_key"]), "s3", "us-east-1").add_auth(request)
+    assert urllib3.request("PUT", request.url, body=b"cat").status == 200
+    assert s3.head_object(**at)["ContentType"] == "image/png"
+
+
+def test_a_bucket_that_reads_one_replica_outlives_a_node():
+    with Site() as site:
+        site.cluster(3).kv("bucket", "create", "shop", "-r", 1)
+        s3, at = client(site.gateway()["endpoint"], site.key), {"Bucket": "shop", "Key": "key"}
+        s3.put_object(**at, Body=b"old")
+        os.kill(site.nodes["n3"]["pid"], signal.SIGKILL)
+        until(lambda: code(s3.put_object, **at, Body=b"new") is None)
+        assert s3.get_object(**at)["Body"].read() == b"new"
+        site.kv("bucket", "delete", "shop", "--force", "--yes", "--timeout", "60s")

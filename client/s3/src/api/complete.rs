@@ -74,7 +74,7 @@ async fn completed_before(
         S3ErrorCode::InvalidPart | S3ErrorCode::PreconditionFailed => false,
         _ => return Err(error),
     };
-    let stat = target.bucket.keys.stat(target.key.to_bytes()).strict();
+    let stat = target.bucket.keys.stat(target.key.to_bytes()).strict_majority();
     let read = stat.send().await.map_err(translate)?;
     let is_same = |value: &GetValue| {
         // An empty object is stored by a plain put, so its dot does not name the upload.

@@ -40,7 +40,8 @@ async fn delete(
     for _ in 0..limits::CONFLICTS {
         let request = bucket.keys.delete(key.clone());
         let outcome = if !bucket.is_consensus() {
-            let read = bucket.keys.stat(key.clone()).strict().send().await.map_err(translate)?;
+            let read =
+                bucket.keys.stat(key.clone()).strict_majority().send().await.map_err(translate)?;
             let context = read.answer.context.unwrap_or(Context::EMPTY);
             delete_current(&bucket, request.strict().context(context)).await
         } else if let Some(id) = id {

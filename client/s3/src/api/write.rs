@@ -171,7 +171,7 @@ impl Target {
             let mut put = self.bucket.keys.put(self.key.to_bytes(), bytes.clone());
             if !self.bucket.is_consensus() {
                 // The new value must count as the newest even beside a sibling from a fast clock.
-                let stat = self.bucket.keys.stat(self.key.to_bytes()).strict();
+                let stat = self.bucket.keys.stat(self.key.to_bytes()).strict_majority();
                 let read = stat.send().await.map_err(translate)?;
                 let newest_ms = read.values.iter().filter_map(|it| it.about.written_ms).max();
                 about.written_ms =

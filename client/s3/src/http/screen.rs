@@ -222,8 +222,11 @@ fn add_query_headers(query: &Query<'_>, headers: &mut HeaderMap) -> S3Result<()>
         query.keys().any(|it| it.eq_ignore_ascii_case("x-amz-sdk-checksum-algorithm"));
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
-        let describes_content =
-            lowercase == "content-md5" || object::CONTENT_HEADERS.contains(&&*lowercase);
+        // Many HTTP clients add a type of their own, which is no contradiction.
+        let is_only_type = lowercase == "content-type" && !headers.contains_key("content-type");
+        let describes_content = is_only_type
+            || lowercase == "content-md5"
+            || object::CONTENT_HEADERS.contains(&&*lowercase);
         // A V2 signature does not cover those parameters, and its `Expires` is its own.
         let is_header = lowercase.starts_with("x-amz-")
             || describes_content && !query.contains_key("Signature");
