@@ -169,6 +169,19 @@ impl AccessTokens {
         }
     }
 
+    /// Whether a status may name keys of any bucket to this caller.
+    pub(crate) fn sees_all_keys(&self, caller: Caller) -> bool {
+        match caller {
+            Caller::Operator => true,
+            Caller::Gateway => false,
+            Caller::Token(id) => self
+                .0
+                .entries
+                .get(&id)
+                .is_some_and(|known| known.terms.grants.iter().any(reads_all)),
+        }
+    }
+
     /// A caller's limits on one node.
     pub(crate) fn limits(&self, caller: Caller) -> TenantLimits {
         match caller {

@@ -234,7 +234,7 @@ crate::wire_struct! {
         pub catalog: Option<CatalogStatus> = None,
         /// The number of its records that were found corrupt, and are not repaired yet.
         pub corrupt_records: u64 = 0,
-        /// The first of these records. Empty for a client with an access token.
+        /// The first of these records. Empty for an access token that may not read all buckets.
         pub corrupt_keys: Vec<CorruptKey> = Vec::new(),
         /// How far its log is synced; `None` from a release that does not report it. Boxed, because this is the largest response.
         pub log: Option<Box<LogStatus>> = None,

@@ -8,7 +8,6 @@ use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
 use tokio::sync::oneshot;
 
-use crate::access::Caller;
 use crate::catalog::{Catalog, Change, Update};
 use crate::engine::{ClientId, Input, Now, is_for_catalog};
 use crate::runtime::cluster::barrier_request;
@@ -122,7 +121,8 @@ impl Driver {
             done.buckets.retain(|bucket| access.sees(caller, &bucket.name));
         }
         if let Response::Status(done) = &mut response
-            && !matches!(self.clients.caller(client), Some(Caller::Operator))
+            && let access = self.parts.cluster.access()
+            && !self.clients.caller(client).is_some_and(|caller| access.sees_all_keys(caller))
         {
             done.corrupt_keys.clear();
         }
