@@ -6,6 +6,7 @@
 
 pub(crate) mod backup;
 mod buckets;
+mod directory;
 mod disks;
 pub(crate) mod export;
 pub(crate) mod import;

@@ -1,7 +1,7 @@
 """Backup and restore on real processes. KILLS sets how often each command is killed, and SEED when."""
 
-import fcntl
 import contextlib
+import fcntl
 import gzip
 import json
 import os
@@ -640,6 +640,8 @@ def test_prune_keeps_a_value_whose_corrupt_copies_were_repaired_from_an_older_on
     until(lambda: site.kv("get", "first", "--strict", exits=None) == b"older")
     site.eventually("status")
     assert b"--accept-loss" in site.run(KV, "backup", "create", "repo", "--full").stderr
+    for command in "backup ls repo", "backup verify repo", "restore repo --existing keep":
+        assert b"lost writes before backup 2" in site.run(KV, *command.split()).stderr
     site.kv("backup", "prune", "repo", "--keep-full", 1, exits=None)
     site.kv("restore", "repo", "--backup", 1, "--existing", "replace")
     assert site.kv("get", "first") == b"PRECIOUS"
@@ -703,3 +705,59 @@ def test_a_restore_into_a_full_cluster_deletes_nothing():
         until(lambda: site.run(KV, "put", os.urandom(4).hex(), stdin=os.urandom(MIB // 2), exits=None).returncode != 0)
         site.kv("restore", "repo", "--existing", "replace", "--timeout", "1s", exits=6)
         assert site.kv("get", "key", "-b", "last") == b"new"
+
+
+def test_corrupt_keys_and_configurations_stop_no_copy_of_the_rest(cluster):
+    site, target = cluster(1), cluster(1)
+    s3 = site.s3()
+    s3.create_bucket(Bucket="assets")
+    s3.put_bucket_tagging(Bucket="assets", Tagging={"TagSet": [{"Key": "team", "Value": "PRECIOUS"}]})
+    for bucket in "names", "zoo":
+        site.kv("bucket", "create", bucket, "--rule", "consensus")
+    site.kv("put", "first", "PRECIOUS", "-b", "names")
+    site.kv("put", "last", "old", "-b", "zoo")
+    site.kv("backup", "create", "repo")
+    site.corrupt_records(b"PRECIOUS")
+    site.eventually("put", "last", "new", "-b", "zoo")
+
+    site.kv("export", "all", exits=7)
+    assert '"new"' in (site.dir / "all").read_text()
+    assert site.doc("backup", "create", "repo", exits=7)["backup"] == 2
+    site.kv("mirror", *target.as_target(), "--once", exits=7)
+    assert target.kv("get", "last", "-b", "zoo") == b"new"
+    site.kv("restore", "repo", "--backup", 1, "--existing", "replace", exits=6)
+    assert site.kv("get", "last", "-b", "zoo") == b"old"
+
+
+def test_a_lost_key_gets_no_state_from_a_deleted_bucket_of_the_same_name(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "app")
+    site.kv("put", "film", "secret", "-b", "app")
+    site.kv("backup", "create", "repo")
+    site.kv("bucket", "delete", "app", "--force", "--yes")
+    site.kv("bucket", "create", "app")
+    _, _, lose = site.put_losable("film", "-b", "app")
+    lose()
+    site.kv("backup", "create", "repo", exits=7)
+    site.kv("restore", "repo", "-b", "app", "--into", "copy", exits=7)
+    site.kv("get", "film", "-b", "copy", exits=1)
+
+
+def test_a_restore_names_a_lost_version_that_it_keeps(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    _, _, lose = site.put_losable("film", "-b", "docs")
+    site.kv("put", "film", "new", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    lose()
+    assert b"film still has a lost version" in site.run(KV, "restore", "repo", "--existing", "keep").stderr
+
+
+@pytest.mark.parametrize("pattern", ["repo/1/*/data-*", "repo/1/parts/*/*"])
+def test_no_backup_builds_on_a_shortened_file(cluster, pattern):
+    site = cluster(1)
+    site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    os.truncate(next(site.dir.glob(pattern)), 20)
+    assert site.doc("backup", "create", "repo")["kind"] == "full"
+    site.kv("backup", "verify", "repo", "--backup", "latest")

@@ -540,3 +540,30 @@ def test_a_new_acl_and_new_rules_wait_for_the_deletes_before_them(cluster):
     east.kv("mirror", *to, "--once", "--overwrite")
     until(lambda: len(target.get_bucket_acl(Bucket="site")["Grants"]) == 2)
     assert len(target.get_bucket_lifecycle_configuration(Bucket="site")["Rules"]) == 1
+
+
+def test_the_copy_of_a_bucket_that_was_restored_from_it_stays_whole(cluster):
+    source, target = cluster(1), cluster(1)
+    mirror = "mirror", *target.as_target(), "--once"
+    source.kv("bucket", "create", "shop")
+    film, _, _ = source.put_losable("film", "-b", "shop")
+    source.kv(*mirror)
+    assert (source.dir / "mirror-state").stat().st_mode & 0o077 == 0
+    target.kv("backup", "create", "repo")
+    source.kv("bucket", "delete", "shop", "--force", "--yes")
+    source.kv("restore", target.dir / "repo")
+    for file in source.dir.glob("cluster/*/log/fragments/*"):
+        file.unlink(missing_ok=True)
+    source.kv(*mirror, "--overwrite")
+    assert target.kv("get", "film", "-b", "shop") == film
+
+
+def test_a_record_that_the_target_reports_as_corrupt_is_copied_again(cluster):
+    source, target = cluster(1), cluster(1)
+    mirror = "mirror", *target.as_target(), "--once"
+    source.kv("put", "first", "PRECIOUS")
+    source.kv(*mirror)
+    target.corrupt_records(b"PRECIOUS")
+    target.eventually("get", "first", exits=7)
+    source.eventually(*mirror)
+    assert target.kv("get", "first") == b"PRECIOUS"

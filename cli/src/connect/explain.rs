@@ -175,10 +175,20 @@ pub(crate) fn listing(error: &OperationError, topology: &Topology) -> Failure {
     }
 }
 
-/// Whether corrupt copies of a key are the only reason why its read has no quorum.
-pub(crate) fn is_due_to_corruption(error: &OperationError) -> bool {
+/// The failure of a request that has no quorum only because copies of its key are corrupt. For a command on many keys, that is damage and
+/// no outage: the cluster can serve the others.
+pub(crate) fn corruption(doing: &str, error: &OperationError) -> Option<Failure> {
     let failures = owner_failures(error);
-    !failures.is_empty() && failures.iter().all(|failure| failure.cause == OwnerCause::Damaged)
+    if failures.is_empty() || failures.iter().any(|failure| failure.cause != OwnerCause::Damaged) {
+        return None;
+    }
+    let message = format!("cannot {doing}: too many of its copies are corrupt");
+    Some(Failure::new(ExitCode::Damaged, message))
+}
+
+/// Like [`read`], for one of the many keys of a copy.
+pub(crate) fn read_for_copy(doing: &str, error: &OperationError, topology: &Topology) -> Failure {
+    corruption(doing, error).unwrap_or_else(|| read(doing, error, topology))
 }
 
 /// Whether a read failed because the value is large and the command does not support that.

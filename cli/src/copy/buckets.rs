@@ -131,7 +131,7 @@ pub(super) async fn s3_configuration(
         Err(error) => match error.refusal() {
             Some(RequestError::NoSuchBucket) => Ok(Some(Bytes::new())),
             Some(RequestError::Forbidden { .. }) => Ok(None),
-            _ => Err(explain::read(
+            _ => Err(explain::read_for_copy(
                 &format!("read the S3 configuration of bucket {name}"),
                 &error,
                 &client.topology(),

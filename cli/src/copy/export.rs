@@ -3,6 +3,8 @@
 //! An unreadable value is reported and skipped. None of its lines may remain in the output, or the import would fail. A file is therefore
 //! truncated to where the key began. A stream cannot be truncated, so each large value is read once in advance to verify it.
 
+mod listing;
+
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
@@ -21,12 +23,12 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::sync::mpsc;
 
+use self::listing::Listing;
 use crate::connect::{explain, find_and_connect};
 use crate::copy::line::{self, Held};
 use crate::copy::write::fingerprint::Fingerprint;
 use crate::copy::write::pieces;
 use crate::keys::in_flight::InFlight;
-use crate::keys::read_ahead::quorum_listing;
 use crate::keys::transfer::{deadline, read_quorum};
 use crate::keys::{crdt, get};
 use crate::terminal::args::ConnectionArguments;
@@ -208,12 +210,10 @@ pub(super) fn is_chosen(bucket: &Bucket, names: &[BucketName]) -> bool {
 async fn count(client: &Client, buckets: &[Bucket], options: &ExportArguments) -> Outcome<u64> {
     let mut keys = 0;
     for bucket in buckets {
-        let bucket = client.bucket_named(bucket.name.clone());
-        let mut pages = quorum_listing(&bucket, &options.prefix(), deadline(&options.connection));
-        while let Some(page) =
-            pages.next().await.map_err(|error| unlisted(&bucket, &error, client))?
-        {
-            keys += page.items.len() as u64;
+        let mut listing =
+            Listing::new(client, bucket, &options.prefix(), deadline(&options.connection));
+        while let Some(page) = listing.next_page().await? {
+            keys += page.len() as u64;
         }
     }
     Ok(keys)
@@ -246,16 +246,12 @@ impl Export {
     }
 
     async fn write_bucket(&mut self, described: &Bucket, prefix: &Bytes) -> Outcome<()> {
-        let bucket = self.client.bucket_named(described.name.clone());
-        let mut pages = quorum_listing(&bucket, prefix, self.deadline);
+        let mut listing = Listing::new(&self.client, described, prefix, self.deadline);
         let mut reads: InFlight<Read> = InFlight::new();
-        loop {
-            let page = pages.next().await;
-            let page = page.map_err(|error| unlisted(&bucket, &error, &self.client))?;
-            let Some(page) = page else { break };
-            for item in page.items {
-                let read = self.read(described, item.key);
-                for read in reads.begin(item.value_bytes, read).await {
+        while let Some(page) = listing.next_page().await? {
+            for (key, value_bytes) in page {
+                let read = self.read(described, key);
+                for read in reads.begin(value_bytes, read).await {
                     self.write_key(described, read).await?;
                 }
             }
@@ -396,12 +392,8 @@ impl Export {
     }
 }
 
-fn unlisted(bucket: &kvorum_client::Bucket, error: &OperationError, client: &Client) -> Failure {
-    failed(&format!("list keys of bucket {}", bucket.name()), error, client)
-}
-
 fn unread(key: &Key, error: &OperationError, client: &Client) -> Failure {
-    failed(&format!("read {}", key_text(key)), error, client)
+    explain::read_for_copy(&format!("read {}", key_text(key)), error, &client.topology())
 }
 
 /// Writes the lines in a separate thread, so that a slow consumer of the output does not block the requests in flight.

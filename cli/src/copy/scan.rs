@@ -92,15 +92,10 @@ impl KeyRange {
         }
     }
 
-    /// A key without enough intact copies counts as damaged, not as unavailable: the cluster can serve the other keys.
     fn explained(&self, key: &Key, state: Result<KeyState, OperationError>) -> Outcome<KeyState> {
         state.map_err(|error| {
             let doing = format!("read {} of bucket {}", key_text(key), self.bucket.plain());
-            if explain::is_due_to_corruption(&error) {
-                let message = format!("cannot {doing}: too many of its copies are corrupt");
-                return Failure::new(ExitCode::Damaged, message);
-            }
-            explain::read(&doing, &error, &self.client.topology())
+            explain::read_for_copy(&doing, &error, &self.client.topology())
         })
     }
 
@@ -155,15 +150,15 @@ impl KeyRange {
     async fn page(self, after: Option<Key>) -> Outcome<DigestPage> {
         retry(self.patience, || async {
             let page = self.keys().digests(self.prefix.clone(), after.clone()).await;
-            page.map_err(|error| {
-                explain::read(
-                    &format!("list keys of bucket {}", self.bucket.plain()),
-                    &error,
-                    &self.client.topology(),
-                )
-            })
+            page.map_err(|error| self.unlisted(&error))
         })
         .await
+    }
+
+    /// The failure of a listing.
+    pub(crate) fn unlisted(&self, error: &OperationError) -> Failure {
+        let doing = format!("list keys of bucket {}", self.bucket.plain());
+        explain::read(&doing, error, &self.client.topology())
     }
 }
 
@@ -182,6 +177,12 @@ impl Scan {
             self.items = page.items.into();
         }
         Ok(self.items.front().map(|it| it.key.clone()))
+    }
+
+    /// Takes the rest of the current page, or else the next one.
+    pub(crate) async fn next_page(&mut self) -> Outcome<Option<VecDeque<KeyDigest>>> {
+        let has_more = self.peek().await?.is_some();
+        Ok(has_more.then(|| std::mem::take(&mut self.items)))
     }
 
     /// Takes the next key if it is this one.

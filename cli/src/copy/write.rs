@@ -25,6 +25,7 @@ use kvorum_protocol::{BucketSettings, Context, Dot, Key, MergeRule, RequestError
 
 use self::target::Target;
 use self::value::Value;
+use crate::connect::explain;
 use crate::keys::transfer::failed;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -108,6 +109,8 @@ pub(crate) struct KeyWrite<'a> {
     pub(super) has_written: bool,
     /// The values that the target lacks, and the source has lost.
     pub(super) lost: Vec<Dot>,
+    /// See [`target::Written::keeps_lost_version`].
+    keeps_lost_version: bool,
 }
 
 impl<'a> KeyWrite<'a> {
@@ -125,6 +128,7 @@ impl<'a> KeyWrite<'a> {
             doubts,
             has_written: false,
             lost: Vec::new(),
+            keeps_lost_version: false,
         }
     }
 
@@ -260,7 +264,8 @@ impl<'a> KeyWrite<'a> {
     }
 
     fn failed(&self, error: &OperationError) -> Failure {
-        failed(&self.doing, error, &self.target.range.client)
+        explain::corruption(&self.doing, error)
+            .unwrap_or_else(|| failed(&self.doing, error, &self.target.range.client))
     }
 
     /// The failure to read a large value.

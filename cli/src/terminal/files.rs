@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use kvorum_protocol::text;
@@ -75,7 +75,8 @@ pub(crate) fn write_text(path: &Path, text: &str) -> Outcome<()> {
     written.map_err(|error| Failure::file("write", path, &error))
 }
 
-/// Writes a program's state. After a crash, the file has either the old or the new bytes.
+/// Writes a program's state. After a crash, the file has either the old or the new bytes. It may name keys, so a new one is
+/// closed to other users.
 pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
     let write = || {
         let path = match Target::of(path)? {
@@ -83,8 +84,13 @@ pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
             Target::File(path) => path,
         };
         let new = beside(&path, "new");
-        let mut file =
-            File::options().read(true).write(true).create(true).truncate(true).open(&new)?;
+        let mut file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o660)
+            .open(&new)?;
         file.write_all(bytes)?;
         replace(&file, Some(&new), &path).map(drop)
     };

@@ -151,6 +151,7 @@ impl Manifest {
             "backup": self.number, "kind": self.kind(), "cluster": self.scope.cluster, "began_ms": self.began_ms, "ended_ms": self.ended_ms,
             "buckets": Vec::from_iter(self.buckets.iter().map(|it| it.bucket.name.as_str())),
             "keys": keys, "changed": changed, "deleted": deleted, "left_out": self.left_out(), "bytes": bytes,
+            "follows_loss": self.follows_loss,
         })
     }
 }
@@ -280,6 +281,31 @@ impl Chain {
             }
         }
         Ok(files)
+    }
+
+    /// A backup whose files are shorter than it has written them, as after an interrupted copy of the repository. `present` is a listing.
+    ///
+    /// This is only a suspicion: a listing may be incomplete, and a prune removes parts that were written in vain.
+    pub(super) fn shortened(&self, present: &BTreeMap<String, u64>) -> Option<u64> {
+        let is_short = |manifest: &&Manifest| {
+            let folder = format!("{}/", manifest.number);
+            let files =
+                present.range(folder.clone()..).take_while(|(file, _)| file.starts_with(&folder));
+            files.map(|(_, bytes)| bytes).sum::<u64>() < manifest.counts.bytes
+        };
+        self.manifests.iter().find(is_short).map(|manifest| manifest.number)
+    }
+
+    /// This bucket in the newest backup, unless it has been deleted and created again since.
+    pub(super) fn same_bucket(&self, bucket: &Bucket) -> Option<&SavedBucket> {
+        // Before the catalog, only `consensus` buckets recorded their creation, and all have the generation 0.
+        let identity = |Bucket { settings, .. }: &Bucket| {
+            let generation = settings.revision.map_or(0, |revision| revision.generation);
+            (settings.rule, generation, settings.state.unwrap_or_default().created_ms)
+        };
+        let saved =
+            self.manifests.first()?.buckets.iter().find(|it| it.bucket.name == bucket.name)?;
+        (identity(&saved.bucket) == identity(bucket)).then_some(saved)
     }
 
     pub(super) fn cursor(&self, bucket: &BucketName, prefix: &Bytes) -> Cursor {

@@ -87,7 +87,9 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     };
     let numbers = repository.numbers().await?;
     let last_readable = check_scope(&repository, &numbers, &scope).await?;
-    let (number, chain) = previous(&repository, &numbers, options.no_reuse).await?;
+    let number = numbers.last().map_or(1, |newest| newest + 1);
+    let previous = previous(&repository, number - 1, options, output).await;
+    let (chain, is_full) = unless_overtaken(&repository, number, previous).await?;
     repository.check_owner(number - 1)?;
     repository.close_folders(number)?;
     let buckets = chosen_buckets(&client, options, number).await?;
@@ -102,7 +104,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         name_buckets(&buckets, output);
     }
 
-    let mut backup = Backup::new(chain, number, options, output);
+    let mut backup = Backup::new(chain, number, is_full, options, output);
     let saving = async {
         let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
         if let Some(previous) = &last_readable {
@@ -118,7 +120,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             return Err(failure);
         }
     };
-    let Backup { chain, is_full, follows_loss, counts, progress, worst, .. } = backup;
+    let Backup { chain, follows_loss, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
@@ -193,6 +195,10 @@ fn report(
         output.report(&manifest.document())?;
     }
     let Some(code) = worst else { return Ok(()) };
+    if manifest.left_out() == 0 {
+        let message = format!("Backup {number} is complete except for a corrupt S3 configuration.");
+        return Err(Failure::new(code, message).advise("kv repair ls says how to recover."));
+    }
     let count = units::plural(manifest.left_out() as u64, "key");
     let message =
         format!("Backup {number} is complete except for {count} that could not be read in full.");
@@ -235,21 +241,24 @@ async fn check_scope(
     Ok(None)
 }
 
-/// The number of the new backup, and the chain that it may use.
+/// The chain that the backup after `newest` may use, and whether that backup must be a full one.
 async fn previous(
     repository: &Repository,
-    numbers: &[u64],
-    no_reuse: bool,
-) -> Outcome<(u64, Chain)> {
-    let newest = numbers.last().copied().unwrap_or(0);
-    let chain = async {
-        let chain = Chain::read(repository, if no_reuse { 0 } else { newest }).await?;
-        chain.check_files(&repository.list_backups().await?).await?;
-        Ok(chain)
-    };
-    let number = newest + 1;
-    let chain = unless_overtaken(repository, number, chain.await).await?;
-    Ok((number, chain))
+    newest: u64,
+    options: &CreateArguments,
+    output: Output,
+) -> Outcome<(Chain, bool)> {
+    let chain = Chain::read(repository, if options.no_reuse { 0 } else { newest }).await?;
+    let files = repository.list_backups().await?;
+    chain.check_files(&files).await?;
+    let mut is_full = options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
+    if let Some(number) = chain.shortened(&files) {
+        output.warn(&format!(
+            "the files of backup {number} are shorter than they were, so this backup is a full one. Run kv backup verify."
+        ));
+        is_full = true;
+    }
+    Ok((chain, is_full))
 }
 
 /// Once another run has taken this number, a prune may remove the files that this run reads. That is not damage.
@@ -361,9 +370,14 @@ struct Draft {
 }
 
 impl Backup {
-    fn new(chain: Chain, number: u64, options: &CreateArguments, output: Output) -> Backup {
+    fn new(
+        chain: Chain,
+        number: u64,
+        is_full: bool,
+        options: &CreateArguments,
+        output: Output,
+    ) -> Backup {
         let keys = chain.manifests.first().map(|it| it.counts.keys);
-        let is_full = options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
         let reuse = if options.no_reuse {
             Reuse::Never
         } else if is_full && !options.no_verify {
@@ -491,7 +505,7 @@ impl Backup {
                 .advise("If they were deleted on purpose, continue with --full --no-reuse."));
         }
         if may_be_lost && missing > 0 {
-            self.output.warn(&format!("{what}. If they were not deleted, run kv restore --backup {number} --existing keep."));
+            self.output.warn(&format!("{what}. If they were not deleted, run kv restore {} --backup {number} --existing keep.", self.chain.repository.name));
         }
         Ok(())
     }
@@ -525,23 +539,33 @@ impl Backup {
         let _ = tokio::time::timeout(CLEAN_UP_PATIENCE, removal).await;
     }
 
-    /// Whether the previous backup has an S3 configuration for this bucket.
-    fn had_s3_configuration(&self, name: &BucketName) -> bool {
-        let Some(previous) = self.chain.manifests.first() else { return false };
-        let Some(saved) = previous.buckets.iter().find(|saved| saved.bucket.name == *name) else {
-            return false;
-        };
-        saved.s3_configuration.as_ref().is_some_and(|configuration| !configuration.is_empty())
+    /// Reads a bucket's S3 configuration. Like a key, a corrupt one keeps its state from the previous backup.
+    async fn s3_configuration(
+        &mut self,
+        bucket: &Bucket,
+        range: &KeyRange,
+    ) -> Outcome<Option<Bytes>> {
+        let name = &bucket.name;
+        let previous = self.chain.same_bucket(bucket).and_then(|it| it.s3_configuration.clone());
+        match retry(range.patience, || buckets::s3_configuration(&range.client, bucket)).await {
+            Ok(None) if previous.as_ref().is_some_and(|it| !it.is_empty()) => {
+                self.output.warn(&format!("this backup lacks the S3 configuration of bucket {name}, because the access token does not cover s3_state."));
+                Ok(None)
+            }
+            Err(failure) if failure.code() == ExitCode::Damaged => {
+                self.output
+                    .warn(&format!("{failure}. This backup has the previous one's, if any."));
+                self.worst = Some(ExitCode::Damaged);
+                Ok(previous)
+            }
+            read => read,
+        }
     }
 
     async fn save(&mut self, bucket: Bucket, range: KeyRange) -> Outcome<SavedBucket> {
         let mut before = self.chain.cursor(&bucket.name, &range.prefix);
         let previous = self.chain.cursor(&bucket.name, &range.prefix);
-        let s3_configuration =
-            retry(range.patience, || buckets::s3_configuration(&range.client, &bucket)).await?;
-        if s3_configuration.is_none() && self.had_s3_configuration(&bucket.name) {
-            self.output.warn(&format!("this backup lacks the S3 configuration of bucket {}, because the access token does not cover s3_state.", bucket.name));
-        }
+        let s3_configuration = self.s3_configuration(&bucket, &range).await?;
         let saved = SavedBucket {
             bucket,
             s3_configuration,
@@ -668,6 +692,9 @@ impl Backup {
             // Under the cluster's digest, the next backup would take the key as complete. A digest of 0 would mean a deletion.
             let digest = u128::from_be_bytes(ContentHash::of_piece(&encode(&intact)).0).max(1);
             return Ok((digest, intact));
+        }
+        if self.chain.same_bucket(&draft.saved.bucket).is_none() {
+            return Ok((ABSENT, intact));
         }
         draft.previous.seek_entry(key).await
     }

@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -11,13 +10,12 @@ use clap::Args;
 use kvorum_client::Client;
 use kvorum_protocol::BucketName;
 use object_store::local::LocalFileSystem;
-use rustix::fs::Mode;
-use rustix::process::umask;
 
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::s3;
+use crate::copy::directory;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{is_unsupported, sync_parent};
+use crate::terminal::files::is_unsupported;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Location {
@@ -55,7 +53,8 @@ impl Location {
         let path = &self.repository;
         if self.url().is_none() {
             check_is_local(path)?;
-            create_directory(path).map_err(|error| Failure::file("create", path, &error))?;
+            directory::create_private(path)
+                .map_err(|error| Failure::file("create", path, &error))?;
             check_syncs(path)?;
         }
         self.open().await
@@ -134,21 +133,6 @@ fn check_syncs(path: &Path) -> Outcome<()> {
         // The first write reports any other error.
         _ => Ok(()),
     }
-}
-
-/// Creates the directory durably, and makes sure that other users cannot read the files that this process writes to it.
-fn create_directory(path: &Path) -> std::io::Result<()> {
-    let absolute = std::path::absolute(path)?;
-    let missing = absolute.ancestors().take_while(|it| !it.exists()).count();
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    for created in absolute.ancestors().take(missing) {
-        sync_parent(created)?;
-    }
-    // A directory that is closed to others protects its files, and may be shared with a group on purpose.
-    if fs::metadata(path)?.permissions().mode() & 0o001 != 0 {
-        umask(Mode::RWXG | Mode::RWXO);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -50,6 +50,9 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
         row.extend([keys, changed, deleted, manifest.left_out() as u64].map(units::count));
         row.push(units::bytes(bytes));
         table.row(row);
+        if manifest.follows_loss && !documents.is_empty() {
+            warn_of_loss(number, output);
+        }
         documents.push(manifest.document());
     }
     match output.is_json() {
@@ -57,6 +60,25 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
         false => output.table(&table)?,
     }
     result
+}
+
+/// Warns of the possible losses before the backup with this number, if the repository still has a backup from before them.
+///
+/// The caller does not need these manifests, so an unreadable one is skipped.
+pub(super) async fn warn_of_losses(repository: &Repository, up_to: u64, output: Output) {
+    let numbers = repository.numbers().await.unwrap_or_default();
+    for number in numbers.into_iter().skip(1).take_while(|number| *number <= up_to) {
+        if Manifest::read(repository, number).await.is_ok_and(|it| it.follows_loss) {
+            warn_of_loss(number, output);
+        }
+    }
+}
+
+fn warn_of_loss(number: u64, output: Output) {
+    let previous = number - 1;
+    output.warn(&format!(
+        "the cluster may have lost writes before backup {number}. Backup {previous} may have keys and values that all later ones lack."
+    ));
 }
 
 pub(super) async fn verify(
@@ -69,6 +91,7 @@ pub(super) async fn verify(
         None => None,
     };
     let (document, verdict) = check(repository, only, output).await?;
+    warn_of_losses(repository, only.unwrap_or(u64::MAX), output).await;
     if output.is_json() {
         output.report(&document)?;
     }

@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use crate::copy::backup::store_error::{
     is_bad_sector, is_empty_404, is_full, is_missing, may_pass, root_cause, status_of,
 };
+use crate::copy::directory::check_owner;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_unsupported;
@@ -255,26 +256,10 @@ impl Repository {
         .advise("Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login.")
     }
 
-    /// Refuses root in a directory that another user backs up to. That user could neither read nor remove root's files.
+    /// Refuses root in a directory that another user backs up to.
     pub(super) fn check_owner(&self, newest: u64) -> Outcome<()> {
         let Some(directory) = &self.directory else { return Ok(()) };
-        let Ok(manifest) = fs::metadata(directory.join(format!("manifests/{newest}"))) else {
-            return Ok(());
-        };
-        // Some file systems give all files one owner, so only a new file shows whose they would be.
-        let Ok(new) = tempfile::tempfile_in(directory).and_then(|file| file.metadata()) else {
-            return Ok(());
-        };
-        let owner = manifest.uid();
-        if new.uid() != 0 || owner == 0 {
-            return Ok(());
-        }
-        let message = format!(
-            "the backups in {} belong to user {owner}, who could not use root's files",
-            self.name
-        );
-        Err(Failure::new(ExitCode::Refused, message)
-            .advise(format!("Run this command with sudo -u '#{owner}'.")))
+        check_owner(directory, &format!("manifests/{newest}"))
     }
 
     /// Creates the folders of a backup closed to others, if the directory is open to them and has a default ACL. The umask does not apply there.

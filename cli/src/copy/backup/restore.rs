@@ -18,6 +18,7 @@ use crate::connect::connect_with;
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
+use crate::copy::backup::maintain::warn_of_losses;
 use crate::copy::buckets;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
@@ -110,15 +111,20 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
             format!("backup {backup} has no key that begins with {}", quoted(&restore.prefix)),
         ));
     }
+    warn_of_losses(&repository, backup, output).await;
+    let mut tally = Tally { backup, ..Tally::default() };
     let mut targets = Vec::new();
     for (saved, found) in chosen.iter().zip(found) {
-        targets.push(restore.prepare(saved, found).await?);
+        match restore.prepare(saved, found).await {
+            // The target's S3 configuration is corrupt, which concerns only this bucket.
+            Err(failure) if failure.code() == ExitCode::Damaged => tally.failures.push(failure),
+            prepared => targets.push((saved, prepared?)),
+        }
     }
 
     let mut progress =
         KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total));
-    let mut tally = Tally { backup, ..Tally::default() };
-    for (saved, (target, postponed)) in chosen.iter().zip(targets) {
+    for (saved, (target, postponed)) in targets {
         tally.left_out += restore.left_out(saved).count() as u64;
         let earlier_failures = tally.failures.len();
         let mut written = restore.write(saved, &target, &mut progress, &mut tally).await;
@@ -290,6 +296,18 @@ impl Restore<'_> {
         };
         let takes_settings = is_new || self.replaces_bucket();
         if takes_settings {
+            if let Some(ttl_ms) = saved
+                .bucket
+                .settings
+                .ttl_ms
+                .filter(|ttl_ms| bucket.settings.ttl_ms != Some(*ttl_ms))
+            {
+                let ttl = units::duration(Duration::from_millis(ttl_ms));
+                self.output.warn(&format!(
+                    "bucket {} gets the backup's time to live, so new values expire after {ttl}.",
+                    bucket.name
+                ));
+            }
             buckets::update(&self.client, &mut bucket, &saved.bucket.settings).await?;
         }
         let postponed = self.restore_s3_configuration(saved, &bucket, takes_settings).await?;
@@ -427,11 +445,11 @@ impl Restore<'_> {
             let target_is_empty = self.options.existing.is_none();
             let write = write_batch(copier.clone(), batch.items, target_is_empty);
             for done in writes.begin(weight, write).await {
-                tally.add(done, progress)?;
+                tally.add(done, progress, self.output)?;
             }
         }
         while let Some(done) = writes.next().await {
-            tally.add(done, progress)?;
+            tally.add(done, progress, self.output)?;
         }
         Ok(())
     }
@@ -471,9 +489,16 @@ impl Tally {
         &mut self,
         batch: Vec<(Wanted, Outcome<Written>)>,
         progress: &mut KeyProgress,
+        output: Output,
     ) -> Outcome<()> {
         for (Wanted { entry, .. }, written) in batch {
-            let done = written.and_then(|Written { done, lost }| match lost.is_empty() {
+            if written.as_ref().is_ok_and(|it| it.keeps_lost_version) {
+                output.warn(&format!(
+                    "{} still has a lost version, which the backup has. --existing replace restores it, but removes newer versions. --into restores a copy.",
+                    key_text(&entry.key)
+                ));
+            }
+            let done = written.and_then(|Written { done, lost, .. }| match lost.is_empty() {
                 true => Ok(done),
                 false => {
                     let message = format!(
@@ -520,7 +545,11 @@ impl Tally {
                 ExitCode::Unknown,
                 format!("The restore is incomplete. Run it again{again}."),
             );
+            let has_damage = self.failures.iter().any(|it| it.code() == ExitCode::Damaged);
+            let on_damage =
+                "If the cluster has corrupt keys, first follow the advice of kv repair ls.";
             return Err(stopped
+                .advise_all(has_damage.then_some(on_damage))
                 .advise_all(self.failures.iter().map(Failure::message))
                 .advise_all(last.advice())
                 .detail("done", serde_json::json!(self)));

@@ -209,7 +209,7 @@ impl BucketMirror {
         }
     }
 
-    /// Copies the keys again whose large values the target has lost. Their digests do not show that.
+    /// Copies the keys again whose values the target has lost. Their digests do not show that.
     pub(super) async fn replace_lost_copies(self: Arc<Self>, since: Instant) {
         if Planted::LostCopyNotReplaced.is_armed() {
             return;
@@ -251,7 +251,7 @@ impl BucketMirror {
         for ((written, Wanted { entry, .. }), digest) in
             written.into_iter().zip(writes).zip(digests)
         {
-            let Written { done, lost } = match written {
+            let Written { done, lost, .. } = match written {
                 Ok(written) => written,
                 Err(failure) => {
                     failed.push((entry.key, failure));

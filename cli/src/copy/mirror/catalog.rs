@@ -1,7 +1,8 @@
 //! Copies the source's buckets with their settings, and keeps a task running for the keys of each.
 //!
 //! A task uses one generation of the source's bucket and one of the target's. When the source's is created again, so is the target's. New
-//! keys thus never fall under the old ACL or versioning, nor old keys under the new ones.
+//! keys thus never fall under the old ACL or versioning, nor old keys under the new ones. With `--overwrite`, the target's bucket is
+//! changed in place where that is possible: the source's may have been restored from it, and it may have the only other copy of every key.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,16 +59,24 @@ enum InTarget {
     Outdated(Bucket),
 }
 
-/// The target's bucket after [`Mirror::copy_bucket`]. It differs from the source's only after a possible loss.
+/// The target's bucket after [`Mirror::copy_bucket`]. It differs from the source's only after damage or a possible loss.
 enum BucketCopy {
     /// With the S3 configuration that must wait for the keys, if any.
     Equal(Bucket, Option<Bytes>),
     OtherSettings(Bucket),
     Outdated,
+    /// An S3 configuration is corrupt. Further keys might be published or expired under the target's, so none is copied.
+    UnknownConfiguration,
 }
 
 fn pinned_name(bucket: &Bucket) -> BucketName {
     pinned_names(std::slice::from_ref(bucket)).remove(0)
+}
+
+/// A bucket's rule is fixed, and its versioning is never turned off.
+fn can_become(found: &BucketSettings, wanted: &BucketSettings) -> bool {
+    let updated = buckets::updated(found.clone(), wanted);
+    updated.rule == wanted.rule && updated.versioning() == wanted.versioning()
 }
 
 impl Mirror<'_> {
@@ -108,6 +117,10 @@ impl Mirror<'_> {
                 BucketCopy::Outdated => {
                     self.tasks.borrow_mut().remove(&source.name);
                     self.status.note_stopped(&source.name, Stopped::Recreated);
+                }
+                BucketCopy::UnknownConfiguration => {
+                    self.tasks.borrow_mut().remove(&source.name);
+                    self.status.note_corrupt_configuration(&source.name);
                 }
             }
         }
@@ -169,8 +182,13 @@ impl Mirror<'_> {
         };
         self.state.save_generations(pinned, &pinned_name(&target))?;
         let configuration =
-            buckets::differing_s3_configuration((&self.source, source), (&self.target, &target))
-                .await?;
+            buckets::differing_s3_configuration((&self.source, source), (&self.target, &target));
+        let configuration = match configuration.await {
+            Err(failure) if failure.code() == ExitCode::Damaged => {
+                return Ok(BucketCopy::UnknownConfiguration);
+            }
+            configuration => configuration?,
+        };
         let is_equal = configuration.is_none()
             && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
         if !is_equal && self.may_have_lost_settings(source).await? {
@@ -260,7 +278,10 @@ impl Mirror<'_> {
             );
             return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
         }
-        if is_replaced { self.check_outdated(found).await } else { Ok(InTarget::Copy(found)) }
+        if !is_replaced || self.options.overwrite && can_become(&found.settings, &wanted.settings) {
+            return Ok(InTarget::Copy(found));
+        }
+        self.check_outdated(found).await
     }
 
     /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.

@@ -112,7 +112,7 @@ impl Nodes {
         read_disks(&self.target, SHORT_PATIENCE).await
     }
 
-    /// The keys of a bucket whose large values the target knows to be lost.
+    /// The keys of a bucket for which the target reports a lost large value or a corrupt record.
     pub(super) async fn lost_in_target(
         &self,
         bucket: &BucketName,
@@ -129,8 +129,11 @@ impl Nodes {
     async fn list_lost(&self) -> Outcome<LostKeys> {
         let mut lost = BTreeSet::new();
         for (node, status) in statuses(&self.target, PATIENCE).await {
-            let Some(large) = status.and_then(|status| status.large) else { continue };
-            if large.lost.known == 0 {
+            let Some(status) = status else { continue };
+            for corrupt in status.corrupt_keys {
+                lost.insert((corrupt.bucket.plain().into_owned(), corrupt.key));
+            }
+            if status.large.is_none_or(|large| large.lost.known == 0) {
                 continue;
             }
             let values = values_at_risk(&self.target, node).await;

@@ -16,6 +16,7 @@ use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
 use serde::de::DeserializeOwned;
 
+use crate::copy::directory::{check_owner, create_private};
 use crate::copy::members;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -38,7 +39,7 @@ impl State {
         }
         let unusable = |error| Failure::file("use", directory, &error);
         let lock =
-            fs::create_dir_all(directory).and_then(|()| File::open(directory)).map_err(unusable)?;
+            create_private(directory).and_then(|()| File::open(directory)).map_err(unusable)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => Failure::new(
                 ExitCode::Refused,
@@ -46,6 +47,7 @@ impl State {
             ),
             TryLockError::Error(error) => Failure::file("lock", directory, &error),
         })?;
+        check_owner(directory, MEMBERS)?;
         let saved = read_state(&directory.join(MEMBERS))?;
         let [from, to]: [BTreeSet<String>; 2] =
             saved.as_ref().and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();

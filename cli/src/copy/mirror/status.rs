@@ -78,6 +78,7 @@ pub(super) enum Stopped {
 struct Losses {
     keys: BTreeMap<Key, Lost>,
     further_keys: usize,
+    has_corrupt_configuration: bool,
     /// The keys that the running scan has not found lost again yet.
     unconfirmed: BTreeSet<Key>,
     /// The mirror does not copy the bucket at all.
@@ -103,8 +104,23 @@ impl Status {
     }
 
     pub(super) fn add(&self, bucket: BucketName, changes: Arc<Changes>) {
-        self.progress().lost.entry(bucket.clone()).or_default().is_stopped = false;
-        self.progress().buckets.insert(bucket, changes);
+        let mut progress = self.progress();
+        let losses = progress.lost.entry(bucket.clone()).or_default();
+        losses.is_stopped = false;
+        losses.has_corrupt_configuration = false;
+        progress.buckets.insert(bucket, changes);
+    }
+
+    /// Records that a bucket is not copied, because its S3 configuration cannot be read, and warns of it.
+    pub(super) fn note_corrupt_configuration(&self, bucket: &BucketName) {
+        let mut progress = self.progress();
+        progress.buckets.remove(bucket);
+        let losses = progress.lost.entry(bucket.clone()).or_default();
+        if !std::mem::replace(&mut losses.has_corrupt_configuration, true) {
+            self.output.warn(&format!(
+                "bucket {bucket} is not copied: its S3 configuration is corrupt in one of the clusters. Run kv repair ls in both."
+            ));
+        }
     }
 
     /// Records that a bucket is no longer copied, because the source may have lost its settings, and warns of it.
@@ -248,6 +264,7 @@ impl Status {
         let progress = self.progress();
         let mut values = Vec::new();
         let mut keys = Vec::new();
+        let mut uncopied = Vec::new();
         for lost in progress.lost.values().flat_map(|it| it.keys.values()) {
             match lost {
                 Lost::Values(names) => values.extend(names.iter().cloned()),
@@ -258,15 +275,22 @@ impl Status {
             if losses.is_stopped {
                 keys.push(format!("bucket {bucket}"));
             }
+            if losses.has_corrupt_configuration {
+                uncopied.push(format!("bucket {bucket}"));
+            }
         }
         let unnamed: usize = progress.lost.values().map(|it| it.further_keys).sum();
-        let count = values.len() + keys.len() + unnamed;
+        let count = values.len() + keys.len() + uncopied.len() + unnamed;
         if count == 0 {
             let Some(failure) = &progress.unchecked else { return Ok(()) };
             return Err(Failure::new(ExitCode::Damaged, format!("The target has lost large values, but the mirror {failure}"))
                 .advise("Give its token the right *:read, and upgrade the target's nodes. The mirror then copies those values again."));
         }
         let message = match keys.is_empty() {
+            true if !uncopied.is_empty() => format!(
+                "The copy is incomplete: the S3 configuration of {} is corrupt.",
+                uncopied.join(", ")
+            ),
             true => format!(
                 "The copy is complete except for {} that the source has lost.",
                 units::plural(count as u64, "value")
@@ -291,8 +315,7 @@ impl Status {
                 .advise("That replaces every key with the prefix. --existing keep adds only what the source lacks, deleted keys too.")
                 .advise("Then accept the source as it is: run the mirror with --once --overwrite.");
         }
-        values.append(&mut keys);
-        Err(failure.detail("lost", values))
+        Err(failure.detail("lost", [values, keys, uncopied].concat()))
     }
 
     /// The latest failure, if there has been nothing but failures for this long.
@@ -364,7 +387,11 @@ impl Status {
 
     /// The keys that differ because of a loss in the source. A bucket that is not copied counts as one.
     pub(super) fn incomplete_keys(&self) -> usize {
-        let count = |it: &Losses| it.keys.len() + it.further_keys + usize::from(it.is_stopped);
+        let count = |it: &Losses| {
+            it.keys.len()
+                + it.further_keys
+                + usize::from(it.is_stopped || it.has_corrupt_configuration)
+        };
         self.progress().lost.values().map(count).sum()
     }
 }

@@ -98,6 +98,7 @@ impl KeyWrite<'_> {
             let current = found.first().filter(|it| !it.is_marker);
             if self.policy().existing != Existing::Replace && !wanted.is_empty() {
                 if plan.changes_existing(&wanted[0]) {
+                    self.keeps_lost_version = found.iter().any(Value::is_known_lost);
                     plan = match current {
                         Some(current) => self.plan_newer(&intact, current).await?,
                         None if wanted[0].is_marker => return Ok(Done::Kept),

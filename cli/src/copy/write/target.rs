@@ -74,6 +74,8 @@ pub(crate) struct Written {
     pub(crate) done: Done,
     /// The versions that the target lacks, and the source has lost.
     pub(crate) lost: Vec<Dot>,
+    /// The target has lost an old version that the source has, and only `--existing replace` could put it back.
+    pub(crate) keeps_lost_version: bool,
 }
 
 /// Copies keys from a bucket of a backup or of another cluster.
@@ -129,7 +131,7 @@ impl Copier {
         }
         join_all(keys.iter().zip(done).map(|(wanted, done)| async move {
             match done {
-                Some(done) => Ok(Written { done, lost: Vec::new() }),
+                Some(done) => Ok(Written { done, lost: Vec::new(), keeps_lost_version: false }),
                 None => {
                     Box::pin(retry(self.target.range.patience, || self.write_one(wanted))).await
                 }
@@ -234,7 +236,7 @@ impl Copier {
         if done == Done::Expired && self.target.policy.existing == Existing::Replace {
             done = write.write_values(&[]).await?;
         }
-        Ok(Written { done, lost: write.lost })
+        Ok(Written { done, lost: write.lost, keeps_lost_version: write.keeps_lost_version })
     }
 
     /// Whether the target has exactly the wanted versions. Siblings may be in any order. It does not check that fragments are intact.
