@@ -24,7 +24,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
 use kvorum_protocol::message::ChangePhase;
-use kvorum_ring::{Layout, NodeId};
+use kvorum_ring::{ClassId, Layout, NodeId};
 
 pub use found::{EpochFileState, StoreIds};
 pub use kept::{Accepted, Ballot, Decree, Kept, Vote, Walked};
@@ -195,29 +195,32 @@ impl Epoch {
         self.layout.members().iter().any(|member| self.gone.contains(&member.id))
     }
 
-    /// Whether losses have left some replicated partition with fewer than two owners.
-    pub fn lacks_second_owner(&self) -> bool {
-        self.has_loss(&self.layout, |remaining, all| all >= 2 && remaining < 2)
+    /// Whether losses have left some replicated partition of a class with fewer than two owners.
+    pub fn lacks_second_owner(&self, class: ClassId) -> bool {
+        self.has_loss(&self.layout, class, |remaining, all| all >= 2 && remaining < 2)
     }
 
     /// Whether at least half of some partition's owners are gone.
     fn lacks_majority(&self, layout: &Layout) -> bool {
-        self.has_loss(layout, |remaining, all| 2 * remaining <= all)
+        let is_no_majority = |remaining, all| 2 * remaining <= all;
+        layout.classes().any(|class| self.has_loss(layout, class.id(), is_no_majority))
     }
 
     /// Whether some partition has lost too many owners. `is_severe` gets the numbers of its remaining owners and of all its owners.
-    fn has_loss(&self, layout: &Layout, is_severe: fn(usize, usize) -> bool) -> bool {
+    fn has_loss(
+        &self,
+        layout: &Layout,
+        class: ClassId,
+        is_severe: fn(usize, usize) -> bool,
+    ) -> bool {
         if self.present(layout).count() == layout.members().len() {
             return false;
         }
-        let is_affected = |class, partition| {
-            layout.preference(class, partition).is_some_and(|list| {
-                let remaining = list.owners().filter(|node| !self.gone.contains(node));
-                is_severe(remaining.count(), list.owners().len())
-            })
-        };
-        layout.classes().any(|class| {
-            layout.partitions().partitions().any(|partition| is_affected(class.id(), partition))
+        let mut lists =
+            layout.partitions().partitions().filter_map(|it| layout.preference(class, it));
+        lists.any(|list| {
+            let remaining = list.owners().filter(|node| !self.gone.contains(node));
+            is_severe(remaining.count(), list.owners().len())
         })
     }
 

@@ -212,3 +212,22 @@ fn a_stale_node_and_a_new_disk_acknowledge_no_write_to_a_deleted_bucket() {
     site.patiently(&["put", "k", "kept", "--bucket", "orders", "-w", "3"]);
     assert_eq!(run(&site, "get k --bucket orders").expect(0).text(), "kept");
 }
+
+#[test]
+fn a_new_disk_is_not_ready_while_a_lost_node_leaves_a_bucket_with_one_owner() {
+    let mut site = Site::start(4);
+    run(&site, "bucket create pairs --n 2").expect(0);
+    site.kill("n4");
+    site.patiently(&["cluster", "lost", "n4", "--yes"]);
+    site.stop("n1");
+    for folder in ["log", "index"] {
+        fs::remove_dir_all(site.directory("n1").join(folder)).expect("the node has it");
+    }
+    site.start_node("n1");
+    reports(&site, "new_disk");
+    until("n1 names the lost nodes", || {
+        readiness(&site, "n1").contains("lost nodes").then_some(())
+    });
+    site.patiently(&["bucket", "delete", "pairs"]);
+    until("n1 is ready", || readiness(&site, "n1").starts_with("ready").then_some(()));
+}

@@ -8,6 +8,8 @@
 //! Hints for a lost node go to the remaining owners instead. If a partition has fewer than two of those, only a hint can be a write's second
 //! copy, and nothing restores a lost hint. The sync then waits until the lost nodes are replaced.
 
+use std::collections::BTreeSet;
+
 use kvorum_protocol::message::TaskKind;
 use kvorum_store::Now;
 
@@ -28,8 +30,8 @@ pub(crate) struct FullSync {
 enum Stage {
     /// Hinted handoff delivers the hints for the remaining members.
     Delivering,
-    /// A partition has too few remaining owners for two copies. Only a new epoch changes that.
-    AwaitingReplacement,
+    /// A partition has too few remaining owners for two copies, for a bucket in this revision of the catalog.
+    AwaitingReplacement { revision: u64 },
     /// The hints for lost nodes go to the remaining owners, in the handover pass with this number or a later one.
     HandingOver { pass: u64 },
     /// Anti-entropy runs.
@@ -45,7 +47,16 @@ impl Engine {
     pub(crate) fn advance_full_sync(&mut self, now: Now) {
         let Some(sync) = self.full_sync else { return };
         let epoch = self.view.epoch.number;
-        let reached = if sync.epoch == epoch { sync.stage } else { Stage::Delivering };
+        let reached = match sync.stage {
+            _ if sync.epoch != epoch => Stage::Delivering,
+            // That bucket may have been deleted.
+            Stage::AwaitingReplacement { revision }
+                if revision != self.view.position().revision =>
+            {
+                Stage::Delivering
+            }
+            stage => stage,
+        };
         let stage = match reached {
             Stage::Delivering if self.has_delivered_hints() => self.begin_handover(now),
             Stage::HandingOver { pass } if self.rebalancing.has_completed(pass) => {
@@ -66,8 +77,12 @@ impl Engine {
     /// Schedules the handover of the hints for lost nodes, or skips that stage if the layout has none.
     fn begin_handover(&mut self, now: Now) -> Stage {
         let (epoch, planted) = (&self.view.epoch, self.options.planted);
-        if epoch.lacks_second_owner() && !Planted::FullSyncWithOneOwner.is_armed(planted) {
-            return Stage::AwaitingReplacement;
+        // A layout keeps the classes of deleted buckets.
+        let classes = BTreeSet::from_iter(self.view.live_buckets().map(|(_, bucket)| bucket.class));
+        if classes.into_iter().any(|class| epoch.lacks_second_owner(class))
+            && !Planted::FullSyncWithOneOwner.is_armed(planted)
+        {
+            return Stage::AwaitingReplacement { revision: self.view.position().revision };
         }
         if epoch.has_lost_member() && !Planted::FullSyncSkipsHandover.is_armed(planted) {
             self.rebalancing.schedule(now);
