@@ -261,6 +261,7 @@ fn value_lines(
             None => text,
         });
         if lost.contains(&upload) {
+            lines.push(format!("  {}", KeyValues::BEFORE_REMOVAL));
             lines.push(format!("  {}", stored.advice(upload, &lost)));
         }
     }

@@ -293,7 +293,9 @@ impl Delivery<'_> {
             return failure;
         }
         let values = KeyValues::read(self.client, self.bucket.name(), self.key).await;
-        failure.advise_only(values.advice(value.dot.actor, &[value.dot.actor]))
+        failure
+            .advise_only(KeyValues::BEFORE_REMOVAL)
+            .advise(values.advice(value.dot.actor, &[value.dot.actor]))
     }
 
     async fn open(&self, value: &GetValue, range: ByteRange) -> Outcome<Reader> {

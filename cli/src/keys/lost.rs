@@ -38,6 +38,9 @@ pub(crate) struct KeyValues {
 }
 
 impl KeyValues {
+    /// Precedes the advice to remove a value. A node does not look again for a fragment that it has found missing.
+    pub(crate) const BEFORE_REMOVAL: &str = "If fragment files were only moved or unmounted, first put them back and restart those nodes.";
+
     pub(crate) async fn read(client: &Client, bucket: &BucketName, key: &Key) -> KeyValues {
         let has_revisions = match client.topology().place_of(bucket, key) {
             Some(_) => client.topology().is_consensus(bucket),

@@ -140,8 +140,9 @@ impl Reachability {
             if status.node.disk == DiskRoom::Full || is_stalled || hung_ms(status).is_some() {
                 refusing.insert(*node);
             }
+            let conflicts = status.catalog.as_ref().map_or(&[][..], |it| &it.conflicts);
             for peer in others(*node, status) {
-                if peer.up {
+                if peer.up && !conflicts.contains(&peer.node) {
                     reachability.taking.insert(peer.node);
                 } else {
                     reachability.apart.insert(pair(*node, peer.node));
@@ -899,6 +900,17 @@ pub(crate) mod tests {
         cut(&mut answers, 1, 2);
         cut(&mut answers, 1, 3);
         assert_eq!(Health::evaluate(&topology(), None, &[], answers).large_values().at_risk, 4);
+    }
+
+    #[test]
+    fn owners_with_conflicting_catalogs_do_not_reach_each_other() {
+        let mut answers = whole();
+        status(&mut answers, 3).catalog = Some(kvorum_protocol::message::CatalogStatus {
+            state: super::CatalogState::Active,
+            revision: 1,
+            conflicts: vec![NodeId(1), NodeId(2)],
+        });
+        assert_eq!(Health::evaluate(&topology(), None, &[], answers).partitions.healthy, 0);
     }
 
     #[test]

@@ -137,6 +137,9 @@ impl Report {
         let (lost, at_risk) = (units::count(lost), units::count(all - lost - unchecked));
         let mut lines = if all > 0 { table.lines(style) } else { Vec::new() };
         advice.dedup();
+        if !advice.is_empty() {
+            lines.push(KeyValues::BEFORE_REMOVAL.to_owned());
+        }
         lines.extend(advice);
         lines.push(format!("large values: {at_risk} below full redundancy, {lost} lost"));
         lines
