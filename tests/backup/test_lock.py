@@ -312,3 +312,10 @@ def test_a_reload_signal_spares_the_workers_of_a_server(site):
     holder.terminate()
     assert lines(site, "worker", 2) == ["ready", "SIGTERM"]
     holder.communicate()
+
+
+def test_a_closed_terminal_ends_the_children_of_a_script(site):
+    script = """exec "$0" lock hang-up -- sh -c 'trap exit HUP; sh -c "echo > begun; exec sleep 1000"'"""
+    with terminal(site, script) as (holder, _):
+        lines(site, "begun", 1)
+    until(lambda: holder.poll() is not None)

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, Stdio};
@@ -55,6 +56,8 @@ pub(super) struct Job {
     /// `SIGTERM`, or else the last signal that has asked the command to end.
     stopped_by: Option<Signal>,
     suspension: Suspension,
+    /// The session had a terminal when the command began.
+    had_terminal: bool,
 }
 
 impl Job {
@@ -63,6 +66,7 @@ impl Job {
         let caller = membership(getpid())
             .ok_or_else(|| Failure::unavailable("cannot find the process group of kv"))?;
         processes::adopt_orphans();
+        let had_terminal = has_terminal();
         let probe = probe_command().spawn().ok();
         let mut command = Command::new(&words[0]);
         command
@@ -85,6 +89,7 @@ impl Job {
             probe_died_at: None,
             stopped_by: None,
             suspension: Suspension::new(caller),
+            had_terminal,
         })
     }
 
@@ -206,8 +211,9 @@ impl Job {
         if is_stopping && self.stopped_by != Some(Signal::TERM) {
             self.stopped_by = Some(signal);
         }
-        // This asks a server to reload its settings, and would kill its workers.
-        let may_be_reload = signal == Signal::HUP && !has_reached_group;
+        // Unless the terminal was closed, this asks a server to reload its settings, and would kill its workers.
+        let has_lost_terminal = self.had_terminal && !has_terminal();
+        let may_be_reload = signal == Signal::HUP && !has_reached_group && !has_lost_terminal;
         let mut targets = match is_stopping && !may_be_reload {
             true => self.attached_outside_locks(),
             false => self.command_if_running(),
@@ -283,6 +289,10 @@ fn spawn_and_leave(command: &mut Command, group: i32) -> io::Result<Child> {
     }
     setpgid(None, None)?;
     command.process_group(group).spawn()
+}
+
+fn has_terminal() -> bool {
+    File::open("/dev/tty").is_ok()
 }
 
 /// Only the foreground group may be allowed to write to the terminal.
