@@ -709,8 +709,8 @@ def test_a_restore_into_a_full_cluster_deletes_nothing():
 
 def test_corrupt_keys_and_configurations_stop_no_copy_of_the_rest(cluster):
     site, target = cluster(1), cluster(1)
-    s3 = site.s3()
-    s3.create_bucket(Bucket="assets")
+    s3 = site.s3("--public-acls")
+    s3.create_bucket(Bucket="assets", ACL="public-read")
     s3.put_bucket_tagging(Bucket="assets", Tagging={"TagSet": [{"Key": "team", "Value": "PRECIOUS"}]})
     for bucket in "names", "zoo":
         site.kv("bucket", "create", bucket, "--rule", "consensus")
@@ -727,6 +727,12 @@ def test_corrupt_keys_and_configurations_stop_no_copy_of_the_rest(cluster):
     assert target.kv("get", "last", "-b", "zoo") == b"new"
     site.kv("restore", "repo", "--backup", 1, "--existing", "replace", exits=6)
     assert site.kv("get", "last", "-b", "zoo") == b"old"
+    target.kv("restore", site.dir / "repo", "--bucket", "assets", exits=7)
+    restored = target.s3("--public-acls")
+    assert restored.get_bucket_tagging(Bucket="assets")["TagSet"][0]["Value"] == "PRECIOUS"
+    assert len(restored.get_bucket_acl(Bucket="assets")["Grants"]) == 1
+    site.kv("backup", "create", "repo", "--full", exits=7)
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1, "--accept-loss")["pruned"] == []
 
 
 def test_a_lost_key_gets_no_state_from_a_deleted_bucket_of_the_same_name(cluster):
@@ -753,11 +759,12 @@ def test_a_restore_names_a_lost_version_that_it_keeps(cluster):
     assert b"film still has a lost version" in site.run(KV, "restore", "repo", "--existing", "keep").stderr
 
 
-@pytest.mark.parametrize("pattern", ["repo/1/*/data-*", "repo/1/parts/*/*"])
+@pytest.mark.parametrize("pattern", ["repo/2/*/data-*", "repo/1/parts/*/*"])
 def test_no_backup_builds_on_a_shortened_file(cluster, pattern):
     site = cluster(1)
     site.put_losable("film")
-    site.kv("backup", "create", "repo")
+    for _ in range(2):
+        site.kv("backup", "create", "repo", "--full")
     os.truncate(next(site.dir.glob(pattern)), 20)
-    assert site.doc("backup", "create", "repo")["kind"] == "full"
+    assert site.doc("backup", "create", "repo", "--no-verify")["kind"] == "full"
     site.kv("backup", "verify", "repo", "--backup", "latest")

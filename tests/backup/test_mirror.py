@@ -558,12 +558,27 @@ def test_the_copy_of_a_bucket_that_was_restored_from_it_stays_whole(cluster):
     assert target.kv("get", "film", "-b", "shop") == film
 
 
-def test_a_record_that_the_target_reports_as_corrupt_is_copied_again(cluster):
+def test_the_records_that_the_target_reports_as_corrupt_are_copied_again_or_named(cluster):
     source, target = cluster(1), cluster(1)
     mirror = "mirror", *target.as_target(), "--once"
-    source.kv("put", "first", "PRECIOUS")
+    source.load("default", range(150), "PRECIOUS")
+    source.kv("bucket", "create", "names", "--rule", "consensus")
+    source.kv("put", "first", "PRECIOUS", "-b", "names")
     source.kv(*mirror)
     target.corrupt_records(b"PRECIOUS")
-    target.eventually("get", "first", exits=7)
-    source.eventually(*mirror)
-    assert target.kv("get", "first") == b"PRECIOUS"
+    target.eventually("export", exits=7)
+    assert b"first of bucket names: it is corrupt in the target" in source.run(KV, *mirror, exits=7).stderr
+    assert target.values("-b", "default") == source.values("-b", "default")
+
+
+def test_a_new_bucket_is_not_copied_under_an_acl_that_the_mirror_cannot_see(cluster):
+    source, target = cluster(1), cluster(1)
+    mirror = "mirror", *target.as_target(), "--once", "--bucket", "site"
+    source.s3("--public-acls").create_bucket(Bucket="site", ACL="public-read")
+    source.kv(*mirror)
+    (target.dir / "mirror.token").write_bytes(target.kv("auth", "create", "one", "--bucket", "site:read,write,admin"))
+    source.kv("bucket", "delete", "site")
+    source.kv("bucket", "create", "site", "--rule", "consensus")
+    source.kv("put", "secret", "x", "-b", "site")
+    source.kv(*mirror, "--overwrite", exits=5)
+    target.kv("get", "secret", "-b", "site", exits=1)

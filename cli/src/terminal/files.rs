@@ -75,8 +75,12 @@ pub(crate) fn write_text(path: &Path, text: &str) -> Outcome<()> {
     written.map_err(|error| Failure::file("write", path, &error))
 }
 
-/// Writes a program's state. After a crash, the file has either the old or the new bytes. It may name keys, so a new one is
-/// closed to other users.
+/// Creates or empties a file for a program's state. It may name keys, so a new one is closed to other users.
+pub(crate) fn create_state(path: &Path) -> io::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(true).mode(0o660).open(path)
+}
+
+/// Writes a program's state. After a crash, the file has either the old or the new bytes.
 pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
     let write = || {
         let path = match Target::of(path)? {
@@ -84,13 +88,7 @@ pub(crate) fn write_state(path: &Path, bytes: &[u8]) -> Outcome<()> {
             Target::File(path) => path,
         };
         let new = beside(&path, "new");
-        let mut file = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o660)
-            .open(&new)?;
+        let mut file = create_state(&new)?;
         file.write_all(bytes)?;
         replace(&file, Some(&new), &path).map(drop)
     };

@@ -37,6 +37,9 @@ pub(super) struct Manifest {
     pub(super) began_ms: u64,
     pub(super) ended_ms: u64,
     pub(super) counts: Counts,
+    /// The result of [`Chain::stored_bytes`] when the backup ended; 0 from earlier releases.
+    #[serde(default)]
+    pub(super) chain_bytes: u64,
     pub(super) buckets: Vec<SavedBucket>,
 }
 
@@ -68,6 +71,9 @@ pub(super) struct SavedBucket {
     /// Empty if the bucket has none. `None` if that is unknown.
     #[serde(with = "encoded")]
     pub(super) s3_configuration: Option<Bytes>,
+    /// The configuration was corrupt. The saved one is the previous backup's, without its ACL and lifecycle rules.
+    #[serde(default)]
+    pub(super) is_configuration_left_out: bool,
     /// In key order.
     pub(super) chunks: Vec<Chunk>,
     pub(super) parts: Option<File>,
@@ -141,7 +147,10 @@ impl Manifest {
     }
 
     pub(super) fn left_out(&self) -> usize {
-        self.buckets.iter().map(|it| it.left_out.len()).sum()
+        self.buckets
+            .iter()
+            .map(|it| it.left_out.len() + usize::from(it.is_configuration_left_out))
+            .sum()
     }
 
     /// The backup as `--json` prints it.
@@ -283,17 +292,11 @@ impl Chain {
         Ok(files)
     }
 
-    /// A backup whose files are shorter than it has written them, as after an interrupted copy of the repository. `present` is a listing.
-    ///
-    /// This is only a suspicion: a listing may be incomplete, and a prune removes parts that were written in vain.
-    pub(super) fn shortened(&self, present: &BTreeMap<String, u64>) -> Option<u64> {
-        let is_short = |manifest: &&Manifest| {
-            let folder = format!("{}/", manifest.number);
-            let files =
-                present.range(folder.clone()..).take_while(|(file, _)| file.starts_with(&folder));
-            files.map(|(_, bytes)| bytes).sum::<u64>() < manifest.counts.bytes
-        };
-        self.manifests.iter().find(is_short).map(|manifest| manifest.number)
+    /// The size of the files that the chain needs, after checking that they exist. It falls if an interrupted copy has cut one short.
+    pub(super) async fn stored_bytes(&self) -> Outcome<u64> {
+        let present = self.repository.list_backups().await?;
+        let needed = self.check_files(&present).await?;
+        Ok(needed.iter().filter_map(|file| present.get(file)).sum())
     }
 
     /// This bucket in the newest backup, unless it has been deleted and created again since.

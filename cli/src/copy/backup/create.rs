@@ -89,7 +89,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let last_readable = check_scope(&repository, &numbers, &scope).await?;
     let number = numbers.last().map_or(1, |newest| newest + 1);
     let previous = previous(&repository, number - 1, options, output).await;
-    let (chain, is_full) = unless_overtaken(&repository, number, previous).await?;
+    let (chain, is_shortened) = unless_overtaken(&repository, number, previous).await?;
     repository.check_owner(number - 1)?;
     repository.close_folders(number)?;
     let buckets = chosen_buckets(&client, options, number).await?;
@@ -104,7 +104,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         name_buckets(&buckets, output);
     }
 
-    let mut backup = Backup::new(chain, number, is_full, options, output);
+    let mut backup = Backup::new(chain, number, is_shortened, options, output);
     let saving = async {
         let saved = backup.save_all(&client, buckets, &scope.prefix, options).await?;
         if let Some(previous) = &last_readable {
@@ -120,7 +120,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             return Err(failure);
         }
     };
-    let Backup { chain, follows_loss, counts, progress, worst, .. } = backup;
+    let Backup { chain, is_full, follows_loss, counts, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
@@ -134,8 +134,10 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         disks,
         follows_loss,
         counts,
+        chain_bytes: 0,
         buckets: saved,
     };
+    let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
     commit(&repository, &manifest, output).await?;
     if let Some((bucket, _)) =
         options.location.find_in(&client, &format!("manifests/{number}")).await
@@ -143,6 +145,16 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         output.warn(&format!("the repository is in bucket {bucket} of the same cluster, and would be lost with it. Use another store."));
     }
     report(&manifest, worst, progress, output)
+}
+
+/// Adds the size of its chain to a new manifest. `chain` is that of the previous backup.
+async fn measured(manifest: Manifest, mut chain: Chain) -> Outcome<Manifest> {
+    if manifest.is_full {
+        chain.manifests.clear();
+    }
+    chain.manifests.insert(0, manifest);
+    let chain_bytes = chain.stored_bytes().await?;
+    Ok(Manifest { chain_bytes, ..chain.manifests.swap_remove(0) })
 }
 
 /// An access token may hide buckets, which the backup then silently lacks.
@@ -195,10 +207,6 @@ fn report(
         output.report(&manifest.document())?;
     }
     let Some(code) = worst else { return Ok(()) };
-    if manifest.left_out() == 0 {
-        let message = format!("Backup {number} is complete except for a corrupt S3 configuration.");
-        return Err(Failure::new(code, message).advise("kv repair ls says how to recover."));
-    }
     let count = units::plural(manifest.left_out() as u64, "key");
     let message =
         format!("Backup {number} is complete except for {count} that could not be read in full.");
@@ -241,7 +249,7 @@ async fn check_scope(
     Ok(None)
 }
 
-/// The chain that the backup after `newest` may use, and whether that backup must be a full one.
+/// The chain that the backup after `newest` may use, and whether its files have become shorter.
 async fn previous(
     repository: &Repository,
     newest: u64,
@@ -249,16 +257,14 @@ async fn previous(
     output: Output,
 ) -> Outcome<(Chain, bool)> {
     let chain = Chain::read(repository, if options.no_reuse { 0 } else { newest }).await?;
-    let files = repository.list_backups().await?;
-    chain.check_files(&files).await?;
-    let mut is_full = options.full || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
-    if let Some(number) = chain.shortened(&files) {
+    let bytes = chain.stored_bytes().await?;
+    let is_shortened = chain.manifests.first().is_some_and(|it| bytes < it.chain_bytes);
+    if is_shortened {
         output.warn(&format!(
-            "the files of backup {number} are shorter than they were, so this backup is a full one. Run kv backup verify."
+            "the files that backup {newest} needs are shorter than they were, so this backup is a full one. Run kv backup verify."
         ));
-        is_full = true;
     }
-    Ok((chain, is_full))
+    Ok((chain, is_shortened))
 }
 
 /// Once another run has taken this number, a prune may remove the files that this run reads. That is not damage.
@@ -373,14 +379,16 @@ impl Backup {
     fn new(
         chain: Chain,
         number: u64,
-        is_full: bool,
+        is_shortened: bool,
         options: &CreateArguments,
         output: Output,
     ) -> Backup {
         let keys = chain.manifests.first().map(|it| it.counts.keys);
+        let is_full =
+            options.full || is_shortened || !(1..CHAIN_BACKUPS).contains(&chain.manifests.len());
         let reuse = if options.no_reuse {
             Reuse::Never
-        } else if is_full && !options.no_verify {
+        } else if is_shortened || is_full && !options.no_verify {
             Reuse::IfIntact
         } else {
             Reuse::Unread
@@ -539,40 +547,40 @@ impl Backup {
         let _ = tokio::time::timeout(CLEAN_UP_PATIENCE, removal).await;
     }
 
-    /// Reads a bucket's S3 configuration. Like a key, a corrupt one keeps its state from the previous backup.
-    async fn s3_configuration(
-        &mut self,
-        bucket: &Bucket,
-        range: &KeyRange,
-    ) -> Outcome<Option<Bytes>> {
+    /// Returns the bucket with its S3 configuration, and without keys.
+    async fn save_settings(&mut self, bucket: Bucket, range: &KeyRange) -> Outcome<SavedBucket> {
         let name = &bucket.name;
-        let previous = self.chain.same_bucket(bucket).and_then(|it| it.s3_configuration.clone());
-        match retry(range.patience, || buckets::s3_configuration(&range.client, bucket)).await {
+        let previous = self.chain.same_bucket(&bucket).and_then(|it| it.s3_configuration.clone());
+        let read =
+            retry(range.patience, || buckets::s3_configuration(&range.client, &bucket)).await;
+        let is_configuration_left_out = read.is_err();
+        let s3_configuration = match read {
             Ok(None) if previous.as_ref().is_some_and(|it| !it.is_empty()) => {
                 self.output.warn(&format!("this backup lacks the S3 configuration of bucket {name}, because the access token does not cover s3_state."));
-                Ok(None)
+                None
             }
             Err(failure) if failure.code() == ExitCode::Damaged => {
-                self.output
-                    .warn(&format!("{failure}. This backup has the previous one's, if any."));
+                self.output.warn(&format!("left out an S3 configuration. {failure}"));
                 self.worst = Some(ExitCode::Damaged);
-                Ok(previous)
+                // Its ACL and lifecycle rules may have been removed since, and would then publish or expire newer keys.
+                previous.map(|previous| kvorum_s3::interim_configuration(&[], &previous))
             }
-            read => read,
-        }
+            read => read?,
+        };
+        Ok(SavedBucket {
+            bucket,
+            s3_configuration,
+            is_configuration_left_out,
+            chunks: Vec::new(),
+            parts: None,
+            left_out: Vec::new(),
+        })
     }
 
     async fn save(&mut self, bucket: Bucket, range: KeyRange) -> Outcome<SavedBucket> {
         let mut before = self.chain.cursor(&bucket.name, &range.prefix);
         let previous = self.chain.cursor(&bucket.name, &range.prefix);
-        let s3_configuration = self.s3_configuration(&bucket, &range).await?;
-        let saved = SavedBucket {
-            bucket,
-            s3_configuration,
-            chunks: Vec::new(),
-            parts: None,
-            left_out: Vec::new(),
-        };
+        let saved = self.save_settings(bucket, &range).await?;
         let mut draft =
             Draft { saved, keys: Vec::new(), data: Vec::new(), parts: BTreeSet::new(), previous };
         let mut scan = range.scan();

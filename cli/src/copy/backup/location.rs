@@ -119,7 +119,10 @@ fn is_in_time_of_day(name: &[u8], colon: usize) -> bool {
     let digits_after = after.iter().take_while(|it| it.is_ascii_digit()).count();
     let is_minute = digits_after == 2 && after[0] < b'6';
     let is_address = str::from_utf8(before).is_ok_and(|it| it.parse::<Ipv4Addr>().is_ok());
-    digits_before >= 2 && is_minute && !is_address && !before.contains(&b'@')
+    // The digits in `nas01:22` continue a word.
+    let continues_word = before[..colon - digits_before].last().is_some_and(u8::is_ascii_lowercase);
+    let is_hour = digits_before > 0 && !continues_word;
+    is_hour && is_minute && !is_address && !before.contains(&b'@')
 }
 
 /// Without a sync of its directory, a power cut could undo a backup after a prune has removed the older ones.
@@ -148,7 +151,7 @@ mod tests {
             "10.0.0.1:9000/backups",
             "10.0.0.10:22/kv",
             "minio1:9000/kv",
-            "me@nas01:22/kv",
+            "nas01:22/kv",
             "s3//files/kv",
             "\"/srv/kv\"",
             "b2:bucket:kv",
@@ -158,7 +161,14 @@ mod tests {
         ] {
             assert!(check_is_local(name.as_ref()).is_err(), "{name}");
         }
-        for name in ["backups", "/srv/a:b", "./me@nas:/backups", "kv-2030-01-31T10:00", "old/~kv"] {
+        for name in [
+            "backups",
+            "/srv/a:b",
+            "./me@nas:/backups",
+            "kv-2030-01-31T10:00",
+            "kv-9:30",
+            "old/~kv",
+        ] {
             assert!(check_is_local(name.as_ref()).is_ok(), "{name}");
         }
     }

@@ -3,7 +3,8 @@
 //! The library would take a login or maintenance page for an empty listing, a completed delete, or the contents of a file.
 
 use async_trait::async_trait;
-use hyper::header::CONTENT_TYPE;
+use hyper::Method;
+use hyper::header::{CONTENT_TYPE, ETAG};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -37,17 +38,26 @@ struct CheckingClient(HttpClient);
 impl HttpService for CheckingClient {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
+        // A request for credentials is not signed.
+        let is_read =
+            request.method() == Method::GET && request.headers().contains_key("x-amz-date");
         let response = self.0.execute(request).await?;
         let content_type = response.headers().get(CONTENT_TYPE);
         let may_be_html = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
-        if !response.status().is_success() || !(is_listing || may_be_html) {
+        let lacks_etag = is_read && !response.headers().contains_key(ETAG);
+        if !response.status().is_success() || !(is_listing || may_be_html || lacks_etag) {
             return Ok(response);
         }
         // Some stores label all their answers as HTML, so the body decides.
         let (parts, body) = response.into_parts();
         let body = body.bytes().await?;
         let head = String::from_utf8_lossy(&body[..body.len().min(HEAD_BYTES)]);
-        let is_page = if is_listing { !head.contains("<List") } else { is_html(&head) };
+        // A backup's files are compressed, so none is text.
+        let is_text = !body.is_empty() && !body.contains(&0) && str::from_utf8(&body).is_ok();
+        let is_page = match is_listing {
+            true => !head.contains("<List"),
+            false => is_html(&head) || lacks_etag && is_text,
+        };
         if is_page {
             return Err(HttpError::new(HttpErrorKind::Decode, ProxyPage));
         }

@@ -49,6 +49,7 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         repository.check_owner(newest)?;
     }
     let mut last_copies = with_last_copies(repository, &pruned, output).await?;
+    last_copies.extend(with_last_configurations(repository, &pruned, output).await?);
     if !options.accept_loss {
         last_copies.extend(oldest_before_loss(repository, &pruned, output).await?);
     }
@@ -237,6 +238,29 @@ async fn with_last_copies(
     }
     if Planted::LastCopyPruned.is_armed() {
         staying.clear();
+    }
+    Ok(staying)
+}
+
+/// The backups that must stay, because each has the last whole S3 configuration of a bucket.
+async fn with_last_configurations(
+    repository: &Repository,
+    numbers: &[u64],
+    output: Output,
+) -> Outcome<BTreeSet<u64>> {
+    let (newest, older) = numbers.split_last().expect("there is a backup");
+    let newest = Manifest::read(repository, *newest).await?;
+    let mut staying = BTreeSet::new();
+    for saved in newest.buckets.iter().filter(|it| it.is_configuration_left_out) {
+        let name = &saved.bucket.name;
+        for number in older.iter().rev() {
+            let buckets = Manifest::read(repository, *number).await?.buckets;
+            if buckets.iter().any(|it| it.bucket.name == *name && !it.is_configuration_left_out) {
+                output.warn(&format!("backup {number} stays: it has the S3 configuration of bucket {name}, which the newest backup could not read."));
+                staying.insert(*number);
+                break;
+            }
+        }
     }
     Ok(staying)
 }

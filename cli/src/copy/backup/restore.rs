@@ -126,6 +126,13 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         KeyProgress::begin(output, &format!("Restoring backup {backup}"), Some(total));
     for (saved, (target, postponed)) in targets {
         tally.left_out += restore.left_out(saved).count() as u64;
+        if saved.is_configuration_left_out && options.into.is_none() {
+            tally.left_out += 1;
+            output.warn(&format!(
+                "this backup could not read the S3 configuration of bucket {}. Check it, and set its ACL and lifecycle rules again.",
+                target.name
+            ));
+        }
         let earlier_failures = tally.failures.len();
         let mut written = restore.write(saved, &target, &mut progress, &mut tally).await;
         let is_complete = written.is_ok() && tally.failures.len() == earlier_failures;

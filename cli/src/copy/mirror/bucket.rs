@@ -41,6 +41,9 @@ const SCAN_EVERY: Duration = Duration::from_secs(24 * 3_600);
 /// The interval for asking the target's nodes about lost values.
 const LOST_COPIES_EVERY: Duration = Duration::from_secs(60);
 
+/// How long the target may keep reporting the same corrupt records after they were replaced.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(3);
+
 pub(super) struct BucketMirror {
     pub(super) source: KeyRange,
     pub(super) copier: Copier,
@@ -210,16 +213,37 @@ impl BucketMirror {
     }
 
     /// Copies the keys again whose values the target has lost. Their digests do not show that.
-    pub(super) async fn replace_lost_copies(self: Arc<Self>, since: Instant) {
+    pub(super) async fn replace_lost_copies(self: Arc<Self>, mut since: Instant) {
         if Planted::LostCopyNotReplaced.is_armed() {
             return;
         }
-        let lost = self.nodes.lost_in_target(&self.source.bucket, since).await;
-        self.status.note_unchecked(lost.as_ref().err().cloned());
-        for keys in lost.unwrap_or_default().chunks(BATCH_KEYS) {
-            self.marks().damaged.extend(keys.iter().cloned());
-            self.clone().copy_listed(keys.to_vec(), Vec::new()).await;
-        }
+        let mut previous = None;
+        let unchecked = loop {
+            let lost = match self.nodes.lost_in_target(since).await {
+                Ok(lost) if previous.as_ref() != Some(&lost) => lost,
+                Ok(_) => {
+                    let failure =
+                        Failure::new(ExitCode::Damaged, "cannot list all its corrupt records");
+                    break Some(failure.advise(
+                        "Run kv repair ls against the target, and then the mirror again.",
+                    ));
+                }
+                Err(failure) => {
+                    break Some(failure.advise_only("Give its token the right *:read, and upgrade the target's nodes. The mirror then copies those values again."));
+                }
+            };
+            for keys in lost.of(&self.source.bucket).chunks(BATCH_KEYS) {
+                self.marks().damaged.extend(keys.iter().cloned());
+                self.clone().copy_listed(keys.to_vec(), Vec::new()).await;
+            }
+            if !lost.has_more {
+                break None;
+            }
+            // The tasks of other buckets replace their keys meanwhile, and the target confirms the repairs.
+            sleep(REPAIR_PATIENCE).await;
+            (previous, since) = (Some(lost), Instant::now());
+        };
+        self.status.note_unchecked(unchecked);
     }
 
     /// Copies keys that were taken from the queue, and finishes them there. Those with large values wait, unless `with_large` is set.
@@ -248,11 +272,16 @@ impl BucketMirror {
             }
         }
         let written = self.copier.write(&writes).await;
-        for ((written, Wanted { entry, .. }), digest) in
+        for ((written, Wanted { entry, found, .. }), digest) in
             written.into_iter().zip(writes).zip(digests)
         {
             let Written { done, lost, .. } = match written {
                 Ok(written) => written,
+                // A corrupt key of a `consensus` bucket cannot be written either.
+                Err(failure) if found.is_none() && failure.code() == ExitCode::Damaged => {
+                    self.finish(&entry.key, Some(Lost::Unwritable(self.name_of(&entry.key))));
+                    continue;
+                }
                 Err(failure) => {
                     failed.push((entry.key, failure));
                     continue;
@@ -285,11 +314,10 @@ impl BucketMirror {
         with_large: bool,
         read_at: Instant,
     ) -> Outcome<Step> {
-        let name = || format!("{} of bucket {}", key_text(key), self.source.bucket.plain());
         let (ours, theirs) = match states {
             // Retrying would not help, so the key waits for its next change or the next scan.
             (Err(failure), _) if failure.code() == ExitCode::Damaged => {
-                return Ok(Step::Keep(Lost::Values(vec![name()])));
+                return Ok(Step::Keep(Lost::Values(vec![self.name_of(key)])));
             }
             // The target's record is corrupt, so it is replaced.
             (ours, Err(failure)) if failure.code() == ExitCode::Damaged => (ours?, None),
@@ -308,7 +336,7 @@ impl BucketMirror {
             }
         }
         if !is_equal && (self.only_compares || self.may_have_lost_writes(read_at).await?) {
-            return Ok(Step::Keep(Lost::Key(name())));
+            return Ok(Step::Keep(Lost::Key(self.name_of(key))));
         }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };
         Ok(Step::Write(Box::new(Wanted { entry, found: theirs, doubts }), ours.digest))
@@ -322,6 +350,10 @@ impl BucketMirror {
             Ok(may_have) => Ok(may_have),
             Err(_) => self.guard.may_have_lost_writes(&self.nodes.source_disks(read_at).await),
         }
+    }
+
+    fn name_of(&self, key: &Key) -> String {
+        format!("{} of bucket {}", key_text(key), self.source.bucket.plain())
     }
 
     fn name_lost(&self, entry: &KeyVersions, lost: &[Dot]) -> Option<Lost> {

@@ -278,10 +278,32 @@ impl Mirror<'_> {
             );
             return Err(Failure::new(ExitCode::Refused, what).advise("Check that source and target are not swapped. --overwrite replaces and deletes the target's keys."));
         }
-        if !is_replaced || self.options.overwrite && can_become(&found.settings, &wanted.settings) {
+        if !is_replaced {
+            return Ok(InTarget::Copy(found));
+        }
+        if self.options.overwrite && can_become(&found.settings, &wanted.settings) {
+            self.check_replaces_configuration(wanted, &found).await?;
             return Ok(InTarget::Copy(found));
         }
         self.check_outdated(found).await
+    }
+
+    /// Refuses to reuse the copy of an earlier bucket if the new keys might stay under that bucket's ACL and lifecycle rules.
+    async fn check_replaces_configuration(&self, wanted: &Bucket, found: &Bucket) -> Outcome<()> {
+        let is_replaced = match buckets::s3_configuration(&self.target, found).await? {
+            None => false,
+            Some(old) if old.is_empty() => true,
+            Some(_) => buckets::s3_configuration(&self.source, wanted).await?.is_some(),
+        };
+        if is_replaced {
+            return Ok(());
+        }
+        let name = &found.name;
+        let what = format!(
+            "the source's bucket {name} was created again, and the mirror may not replace the old one's S3 configuration in the target"
+        );
+        Err(Failure::new(ExitCode::Refused, what)
+            .advise("Run it once with tokens that cover the bucket s3_state. Or delete the target's bucket, if you do not need its keys."))
     }
 
     /// Applies a scan's guard to the copy of a bucket that the source has deleted and created again.

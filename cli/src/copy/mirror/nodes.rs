@@ -53,7 +53,20 @@ impl Hints {
 /// The latest result, with the time at which its reading began.
 type Reading<T> = Mutex<Option<(Instant, T)>>;
 
-type LostKeys = BTreeSet<(BucketName, Key)>;
+/// The keys for which the target reports a lost large value or a corrupt record.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct LostKeys {
+    keys: BTreeSet<(BucketName, Key)>,
+    /// A node has named only its first corrupt records. It names the next ones once those are replaced.
+    pub(super) has_more: bool,
+}
+
+impl LostKeys {
+    pub(super) fn of(&self, bucket: &BucketName) -> Vec<Key> {
+        let of_bucket = self.keys.iter().filter(|(name, _)| name.has_same_plain_name(bucket));
+        of_bucket.map(|(_, key)| key.clone()).collect()
+    }
+}
 
 /// Returns the saved result if its reading began at `since` or later, and otherwise reads.
 async fn shared<T: Clone>(saved: &Reading<T>, since: Instant, read: impl Future<Output = T>) -> T {
@@ -112,26 +125,18 @@ impl Nodes {
         read_disks(&self.target, SHORT_PATIENCE).await
     }
 
-    /// The keys of a bucket for which the target reports a lost large value or a corrupt record.
-    pub(super) async fn lost_in_target(
-        &self,
-        bucket: &BucketName,
-        since: Instant,
-    ) -> Outcome<Vec<Key>> {
-        let lost = shared(&self.lost, since, self.list_lost()).await?;
-        Ok(lost
-            .into_iter()
-            .filter(|(name, _)| *name == *bucket.plain())
-            .map(|(_, key)| key)
-            .collect())
+    pub(super) async fn lost_in_target(&self, since: Instant) -> Outcome<LostKeys> {
+        shared(&self.lost, since, self.list_lost()).await
     }
 
     async fn list_lost(&self) -> Outcome<LostKeys> {
-        let mut lost = BTreeSet::new();
+        let mut lost = LostKeys::default();
         for (node, status) in statuses(&self.target, PATIENCE).await {
             let Some(status) = status else { continue };
+            let named = status.corrupt_keys.len() as u64;
+            lost.has_more |= named > 0 && status.corrupt_records > named;
             for corrupt in status.corrupt_keys {
-                lost.insert((corrupt.bucket.plain().into_owned(), corrupt.key));
+                lost.keys.insert((corrupt.bucket, corrupt.key));
             }
             if status.large.is_none_or(|large| large.lost.known == 0) {
                 continue;
@@ -141,7 +146,7 @@ impl Nodes {
                 .map_err(|error| failed("list the target's lost values", &error, &self.target))?;
             for value in values {
                 if value.is_lost {
-                    lost.insert((value.bucket, value.key));
+                    lost.keys.insert((value.bucket, value.key));
                 }
             }
         }

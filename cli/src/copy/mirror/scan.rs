@@ -19,7 +19,7 @@ use crate::copy::scan::{ABSENT, BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
-use crate::terminal::files::{read_state, write_state};
+use crate::terminal::files::{create_state, read_state, write_state};
 use crate::terminal::output::units;
 
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
@@ -94,7 +94,7 @@ impl BucketMirror {
         let new = self.pairs.with_extension("new");
         let mut old = BufReader::new(File::open(&self.pairs)?);
         let mut saved = std::iter::from_fn(move || read_pair(&mut old).ok()).peekable();
-        let mut out = BufWriter::new(File::create(&new)?);
+        let mut out = BufWriter::new(create_state(&new)?);
         let mut extra = BufWriter::new(tempfile::tempfile_in(new.with_file_name("."))?);
         let mut keys = 0;
         let mut of = 0;

@@ -62,6 +62,8 @@ pub(super) enum Lost {
     Values(Vec<String>),
     /// The target keeps its state of the key with this name, because the source may have lost writes with its disks.
     Key(String),
+    /// The key with this name is corrupt in the target, and cannot be written there.
+    Unwritable(String),
 }
 
 /// Why a whole bucket is not copied after a possible loss in the source.
@@ -229,6 +231,9 @@ impl Status {
                     self.output.warn(&format!("cannot copy {name}: it is lost in the source"));
                 }
             }
+            Lost::Unwritable(name) => self.output.warn(&format!(
+                "cannot copy {name}: it is corrupt in the target. kv repair ls, run against the target, says how to recover."
+            )),
             Lost::Key(name) => self.output.warn(&format!(
                 "the target keeps its state of {name}: the source may have lost writes with its replaced disks"
             )),
@@ -254,8 +259,7 @@ impl Status {
     pub(super) fn note_unchecked(&self, failure: Option<Failure>) {
         let before = std::mem::replace(&mut self.progress().unchecked, failure.clone());
         if let (None, Some(failure)) = (before, failure) {
-            self.output
-                .warn(&format!("the target has lost large values, but the mirror {failure}"));
+            self.output.warn(&format!("the target has lost values, but the mirror {failure}"));
         }
     }
 
@@ -269,6 +273,7 @@ impl Status {
             match lost {
                 Lost::Values(names) => values.extend(names.iter().cloned()),
                 Lost::Key(name) => keys.push(name.clone()),
+                Lost::Unwritable(name) => uncopied.push(name.clone()),
             }
         }
         for (bucket, losses) in &progress.lost {
@@ -283,14 +288,14 @@ impl Status {
         let count = values.len() + keys.len() + uncopied.len() + unnamed;
         if count == 0 {
             let Some(failure) = &progress.unchecked else { return Ok(()) };
-            return Err(Failure::new(ExitCode::Damaged, format!("The target has lost large values, but the mirror {failure}"))
-                .advise("Give its token the right *:read, and upgrade the target's nodes. The mirror then copies those values again."));
+            return Err(Failure::new(
+                ExitCode::Damaged,
+                format!("The target has lost values, but the mirror {failure}"),
+            )
+            .advise_all(failure.advice()));
         }
         let message = match keys.is_empty() {
-            true if !uncopied.is_empty() => format!(
-                "The copy is incomplete: the S3 configuration of {} is corrupt.",
-                uncopied.join(", ")
-            ),
+            true if !uncopied.is_empty() => "The copy is incomplete because of corrupt records. Run kv repair ls against both clusters.".into(),
             true => format!(
                 "The copy is complete except for {} that the source has lost.",
                 units::plural(count as u64, "value")

@@ -155,7 +155,8 @@ pub(super) fn check_request(request: &mut HttpRequest) -> S3Result<()> {
 fn check_no_query_headers(query: &Query<'_>, headers: &HeaderMap) -> S3Result<()> {
     for (name, value) in query {
         let lowercase = name.to_ascii_lowercase();
-        if lowercase.starts_with("x-amz-") && !SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
+        let is_header = lowercase.starts_with("x-amz-") || lowercase == "content-md5";
+        if is_header && !SIGNATURE_PARAMETERS.contains(&name.as_ref()) {
             require!(
                 header(headers, &lowercase) == Some(value),
                 InvalidArgument,
