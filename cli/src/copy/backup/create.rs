@@ -139,12 +139,14 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     };
     let manifest = unless_overtaken(&repository, number, measured(manifest, chain).await).await?;
     commit(&repository, &manifest, output).await?;
-    if let Some((bucket, _)) =
-        options.location.find_in(&client, &format!("manifests/{number}")).await
-    {
+    warn_of_same_cluster(&client, &options.location, number, output).await;
+    report(&manifest, worst, progress, output)
+}
+
+async fn warn_of_same_cluster(client: &Client, location: &Location, number: u64, output: Output) {
+    if let Some((bucket, _)) = location.find_in(client, &format!("manifests/{number}")).await {
         output.warn(&format!("the repository is in bucket {bucket} of the same cluster, and would be lost with it. Use another store."));
     }
-    report(&manifest, worst, progress, output)
 }
 
 /// Adds the size of its chain to a new manifest. `chain` is that of the previous backup.

@@ -20,7 +20,6 @@ impl Driver {
         let Parts { me, engine, shard, membership, cluster, starts, .. } = &self.parts;
         let (store, stats) = (shard.stats(), engine.stats());
         let disks = self.parts.disks.latest();
-        let clock_off_ms = stats.clock_off_ms;
         let stepped = TaskKind::ALL.into_iter().filter(|kind| !kind.is_upkeep());
         let errors = self.parts.meters.credentials.errors.borrow().clone();
         let node = NodeStatus {
@@ -39,8 +38,8 @@ impl Driver {
             certificate_expires_at_ms: self.parts.security.borrow().expires_at_ms,
             disk_free_bytes: disks.free_bytes(&store),
             disk: disks.room(&store),
-            clock_ahead_ms: u64::try_from(clock_off_ms).unwrap_or(0),
-            clock_behind_ms: u64::try_from(clock_off_ms.saturating_neg()).unwrap_or(0),
+            clock_ahead_ms: u64::try_from(stats.clock_off_ms).unwrap_or(0),
+            clock_behind_ms: u64::try_from(stats.clock_off_ms.saturating_neg()).unwrap_or(0),
             index_bytes: store.index_bytes,
             index_limit_bytes: reported_limit_bytes(&store),
             disk_fault: disks.fault(),
