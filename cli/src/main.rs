@@ -32,7 +32,9 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// The options of jemalloc, which reads them from this symbol: a pointer to a C string. The environment variable `_RJEM_MALLOC_CONF`
 /// overrides them: `thp:default` leaves the choice of pages to the kernel. Only Linux has transparent huge pages: elsewhere jemalloc would
 /// print an error.
+///
+/// By default, a thread shrinks its cache of free blocks after every 64 KiB that it allocates, which is less than one batch of requests.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)] // The symbol belongs to jemalloc, and its type is a pointer to a C string.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static OPTIONS: Option<&'static u8> = b"thp:always\0".first();
+static OPTIONS: Option<&'static u8> = b"thp:always,tcache_gc_incr_bytes:4194304\0".first();
