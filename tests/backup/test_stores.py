@@ -117,7 +117,7 @@ def test_a_backup_outlives_an_outage_of_its_store(site, store):
 
 
 @pytest.mark.parametrize("answer", [(404, b""), (200, b"<html>Maintenance</html>", "text/html")])
-@pytest.mark.parametrize("file", ["/manifests/1", "/data-"])
+@pytest.mark.parametrize("file", ["manifests/1", "/data-"])
 def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, file):
     store.fault = lambda *_: None
     site.kv("backup", "create", "s3://backups/kv")

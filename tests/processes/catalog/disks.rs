@@ -215,7 +215,9 @@ fn a_stale_node_and_a_new_disk_acknowledge_no_write_to_a_deleted_bucket() {
 
 #[test]
 fn a_new_disk_is_not_ready_while_a_lost_node_leaves_a_bucket_with_one_owner() {
-    let mut site = Site::start(4);
+    let mut site = Site::start(3);
+    site.add("n4");
+    run(&site, "cluster join n4 --yes --wait").expect(0);
     run(&site, "bucket create pairs --n 2").expect(0);
     site.kill("n4");
     site.patiently(&["cluster", "lost", "n4", "--yes"]);

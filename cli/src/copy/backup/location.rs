@@ -152,7 +152,7 @@ mod tests {
             "10.0.0.10:22/kv",
             "minio1:9000/kv",
             "nas01:22/kv",
-            "s3//files/kv",
+            "s3//files",
             "\"/srv/kv\"",
             "b2:bucket:kv",
             "~/kv",
