@@ -468,15 +468,13 @@ def test_an_import_from_a_damaged_compressed_pipe_says_how_to_correct_its_keys(c
 
 
 @pytest.mark.skipif(os.getuid() != 0, reason="only root can act as another user")
-def test_root_adds_nothing_to_the_backups_of_another_user(cluster):
+def test_root_is_warned_in_the_backups_of_another_user(cluster):
     site = cluster(1)
-    for _ in range(2):
-        site.kv("backup", "create", "repo", "--full")
-    site.run("chown", "-R", "65534", "repo")
-    before = set(site.dir.glob("repo/**/*"))
-    site.kv("backup", "create", "repo", exits=5)
-    site.kv("backup", "prune", "repo", "--keep-full", "1", exits=5)
-    assert set(site.dir.glob("repo/**/*")) == before
+    site.kv("backup", "create", "repo")
+    for command in ("create", "repo", "--full"), ("prune", "repo", "--keep-full", "1"):
+        site.run("chown", "-R", "65534", "repo")
+        assert b"chown -R 65534" in site.run(KV, "backup", *command).stderr
+    assert site.doc("backup", "verify", "repo")["intact"] == [2]
 
 
 def test_an_export_keeps_a_linked_file_if_the_disk_has_no_room_for_its_replacement(cluster):

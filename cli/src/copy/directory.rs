@@ -7,9 +7,8 @@ use std::{fs, io};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-use crate::terminal::exit_code::ExitCode;
-use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::sync_parent;
+use crate::terminal::output::Output;
 
 /// Creates a directory durably, and makes sure that other users cannot read the files that this process writes to it.
 pub(super) fn create_private(path: &Path) -> io::Result<()> {
@@ -26,21 +25,20 @@ pub(super) fn create_private(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Refuses root if this file of the directory belongs to another user, who could neither read nor remove root's files.
-pub(super) fn check_owner(directory: &Path, file: &str) -> Outcome<()> {
-    let Ok(existing) = fs::metadata(directory.join(file)) else { return Ok(()) };
+/// Warns root if this file of the directory belongs to another user, who may be unable to read or remove root's files.
+///
+/// It is no error, because root may have taken the job over for good.
+pub(super) fn warn_of_other_owner(directory: &Path, file: &str, output: Output) {
+    let Ok(existing) = fs::metadata(directory.join(file)) else { return };
     // Some file systems give all files one owner, so only a new file shows whose they would be.
     let Ok(new) = tempfile::tempfile_in(directory).and_then(|file| file.metadata()) else {
-        return Ok(());
+        return;
     };
     let owner = existing.uid();
-    if new.uid() != 0 || owner == 0 {
-        return Ok(());
+    if new.uid() == 0 && owner != 0 {
+        output.warn(&format!(
+            "the files in {} belong to user {owner}, but new ones will belong to root. Before that user uses the directory again, run chown -R {owner} on it.",
+            directory.display()
+        ));
     }
-    let message = format!(
-        "the files in {} belong to user {owner}, who could not use root's files",
-        directory.display()
-    );
-    Err(Failure::new(ExitCode::Refused, message)
-        .advise(format!("Run this command with sudo -u '#{owner}'.")))
 }

@@ -85,7 +85,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
     let patience = deadline(&options.connection);
     let (source, target) = connect_both(options, output).await?;
-    let state = State::open(&options.state, [&source, &target], options.overwrite)?;
+    let state = State::open(&options.state, [&source, &target], options.overwrite, output)?;
     let status = Arc::new(Status::new(output));
     let admin = match options.admin {
         Some(address) => Some(metrics::serve(status.clone(), address).await?),

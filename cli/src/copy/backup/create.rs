@@ -90,7 +90,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     let number = numbers.last().map_or(1, |newest| newest + 1);
     let previous = previous(&repository, number - 1, options, output).await;
     let (chain, is_shortened) = unless_overtaken(&repository, number, previous).await?;
-    repository.check_owner(number - 1)?;
+    repository.warn_of_other_owner(number - 1, output);
     repository.close_folders(number)?;
     let buckets = chosen_buckets(&client, options, number).await?;
     match chain.manifests.first() {

@@ -46,7 +46,7 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     let mut pruned = repository.existing().await?;
     let newest = pruned[pruned.len() - 1];
     if !dry_run {
-        repository.check_owner(newest)?;
+        repository.warn_of_other_owner(newest, output);
     }
     let mut last_copies = with_last_copies(repository, &pruned, output).await?;
     last_copies.extend(with_last_configurations(repository, &pruned, output).await?);

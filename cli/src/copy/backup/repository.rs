@@ -31,10 +31,11 @@ use tokio::time::{sleep, timeout};
 use crate::copy::backup::store_error::{
     is_bad_sector, is_empty_404, is_full, is_missing, may_pass, root_cause, status_of,
 };
-use crate::copy::directory::check_owner;
+use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_unsupported;
+use crate::terminal::output::Output;
 
 /// The header of a skippable zstd frame of 16 bytes.
 const CHECKSUM_HEADER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 16, 0, 0, 0];
@@ -256,10 +257,11 @@ impl Repository {
         .advise("Check that AWS_ENDPOINT_URL names the store itself, and no proxy that asks for a login.")
     }
 
-    /// Refuses root in a directory that another user backs up to.
-    pub(super) fn check_owner(&self, newest: u64) -> Outcome<()> {
-        let Some(directory) = &self.directory else { return Ok(()) };
-        check_owner(directory, &format!("manifests/{newest}"))
+    /// Warns root in a directory that another user backs up to.
+    pub(super) fn warn_of_other_owner(&self, newest: u64, output: Output) {
+        if let Some(directory) = &self.directory {
+            warn_of_other_owner(directory, &format!("manifests/{newest}"), output);
+        }
     }
 
     /// Creates the folders of a backup closed to others, if the directory is open to them and has a default ACL. The umask does not apply there.

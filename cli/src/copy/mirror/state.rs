@@ -16,11 +16,12 @@ use kvorum_client::Client;
 use kvorum_protocol::{BucketName, Key};
 use serde::de::DeserializeOwned;
 
-use crate::copy::directory::{check_owner, create_private};
+use crate::copy::directory::{create_private, warn_of_other_owner};
 use crate::copy::members;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{read_state, write_state};
+use crate::terminal::output::Output;
 
 const MEMBERS: &str = "members.json";
 
@@ -31,7 +32,12 @@ pub(super) struct State {
 
 impl State {
     /// Refuses a directory that belongs to other clusters, or to the opposite direction.
-    pub(super) fn open(directory: &Path, clients: [&Client; 2], overwrite: bool) -> Outcome<State> {
+    pub(super) fn open(
+        directory: &Path,
+        clients: [&Client; 2],
+        overwrite: bool,
+        output: Output,
+    ) -> Outcome<State> {
         let [source, target] = clients.map(members);
         if !source.is_disjoint(&target) {
             return Err(Failure::usage("source and target are the same cluster")
@@ -47,7 +53,7 @@ impl State {
             ),
             TryLockError::Error(error) => Failure::file("lock", directory, &error),
         })?;
-        check_owner(directory, MEMBERS)?;
+        warn_of_other_owner(directory, MEMBERS, output);
         let saved = read_state(&directory.join(MEMBERS))?;
         let [from, to]: [BTreeSet<String>; 2] =
             saved.as_ref().and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
