@@ -18,7 +18,7 @@
 //! - Version: `[actor, counter, operation, superseded, value, expiry or nil]`, then optionally `large`, write time and description.
 //! - Deletion: `[actor, counter, operation, superseded]`.
 
-use std::cmp::Ordering;
+use std::cmp::{Ordering, Reverse};
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
@@ -179,19 +179,26 @@ impl VersionSet {
 
     /// The versions visible to readers, sorted by dot: one per unreplaced operation, without open uploads.
     ///
-    /// A retry through another coordinator gives an operation a second dot. If both versions are live, only the lower dot is returned. If a
+    /// A retry through another coordinator gives an operation a second dot. If both versions are live, only one is returned. If a
     /// later write lists the operation as superseded, the surviving duplicate is hidden, because that write's client has already read the
     /// value. If two retried operations have superseded each other on different replicas, both are returned.
     pub fn values(&self) -> impl Iterator<Item = &(Dot, Version)> {
-        let is_first = |(place, (_, version)): &(usize, &(Dot, Version))| {
-            self.agreement.is_some()
-                || !self
-                    .written()
-                    .take(*place)
-                    .any(|(_, lower)| lower.operation == version.operation)
+        self.written()
+            .filter(|entry| !self.has_preferred_duplicate(entry) && !self.is_replaced(&entry.1))
+    }
+
+    /// Of an operation's versions, readers see the one that expires last, and among equals the one with the lowest dot.
+    ///
+    /// Each coordinator applies the TTL that it knows. The failed attempt on a stale node must not expire the acknowledged one.
+    fn has_preferred_duplicate(&self, entry: &(Dot, Version)) -> bool {
+        if self.versions.len() < 2 || self.agreement.is_some() {
+            return false;
+        }
+        let preference = |(dot, version): &(Dot, Version)| {
+            (version.expires_at_ms.unwrap_or(u64::MAX), Reverse(*dot))
         };
-        let shown = self.written().enumerate().filter(is_first).map(|(_, entry)| entry);
-        shown.filter(|(_, version)| !self.is_replaced(version))
+        let mut attempts = self.written().filter(|(_, other)| other.operation == entry.1.operation);
+        attempts.any(|other| preference(other) > preference(entry))
     }
 
     /// Whether a write or delete in this set has superseded the version's operation, without being superseded itself.

@@ -110,6 +110,19 @@ proptest! {
     }
 
     #[test]
+    fn no_attempt_of_a_write_shortens_the_life_of_another(expiries in vec(any::<Option<u8>>(), 1..5)) {
+        let mut merged = VersionSet::empty();
+        for (node, expiry) in (1..).zip(&expiries) {
+            let value = Change::Value { bytes: "v".into(), expires_at_ms: expiry.map(u64::from) };
+            let minted = VersionSet::empty().mint(Actor(node), Replaces::Latest, value, OperationId(1));
+            merged = merged.merge(&minted.unwrap().set);
+        }
+        let latest = if expiries.contains(&None) { None } else { expiries.iter().flatten().max() };
+        let shown = Vec::from_iter(merged.values().map(|(_, version)| version.expires_at_ms));
+        prop_assert_eq!(shown, [latest.map(|at_ms| u64::from(*at_ms))]);
+    }
+
+    #[test]
     fn a_set_that_overtakes_another_is_their_merge(history in history(), retries in any::<bool>()) {
         let sets = replicas(&history, retries);
         for (newer, older) in sets.iter().flat_map(|newer| sets.iter().map(move |older| (newer, older))) {

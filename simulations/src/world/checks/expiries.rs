@@ -144,12 +144,10 @@ impl World {
             .collect();
         for (version, at_ms) in &hidden {
             // If another hidden version replaced this one or its twin, it is absent for that reason, not because it expired.
-            // Of the twins of a retried write, readers see only the one with the lowest dot.
-            let (write, dot) = (oracle.versions()[*version].write, oracle.versions()[*version].dot);
+            let write = oracle.versions()[*version].write;
             let is_replaced = |(later, _): &(usize, u64)| {
                 let later = &oracle.versions()[*later];
                 later.past.contains(*version)
-                    || later.write == write && later.dot < dot
                     || later.write != write && oracle.write_is_in(write, &later.past)
             };
             if !hidden.iter().any(is_replaced) {
