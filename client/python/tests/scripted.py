@@ -27,6 +27,8 @@ class Node:
     def __init__(self, answer: Answer, refusal: RequestError | None = None, node: bytes = NODE) -> None:
         self.id = node
         self.members: list[Node] = [self]
+        self.down: list[Node] = []
+        """The members that it reports as unreachable."""
         self.asked: list[Any] = []
         self.connections = 0
         self.ended = 0
@@ -96,7 +98,9 @@ class Node:
             return messages.Buckets((BUCKET, LOCKS))
         if isinstance(request, messages.GetTopology):
             nodes = tuple(
-                messages.TopologyNode(node.id, f"n{node.id[-1]}", "default", 100, "", node.endpoint, "", True)
+                messages.TopologyNode(
+                    node.id, f"n{node.id[-1]}", "default", 100, "", node.endpoint, "", node not in self.down
+                )
                 for node in self.members
             )
             name = messages.LayoutName(1, self.version, bytes(32))

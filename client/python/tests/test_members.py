@@ -62,6 +62,17 @@ def test_an_idle_client_survives_the_replacement_of_all_its_seed_nodes(monkeypat
     play(work)
 
 
+def test_a_seed_that_is_cut_off_from_the_majority_gets_no_requests() -> None:
+    async def work(old: list[Node], _new: list[Node], _client: aio.Client) -> None:
+        old[0].down = old[1:]
+        old[1].down = old[2].down = old[:1]
+        async with await aio.connect(old[0].endpoint) as client:
+            assert await client.bucket().put(b"k", b"v") == PUT
+        assert old[0].asked == []
+
+    play(work)
+
+
 @pytest.mark.parametrize("error", [errors.Moved(), errors.Stopping(), errors.Unavailable(2, 1, ())], ids=repr)
 def test_nodes_that_were_removed_lead_a_request_to_the_new_ones(error: errors.RequestError) -> None:
     async def refuse(_request: Any) -> Any:

@@ -262,7 +262,8 @@ class Cluster:
                 link.connection = connection
             link.failure = None
             try:
-                return self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
+                self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
+                return await self._prefer_majority()
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
                 failures.append(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}")
             finally:
@@ -295,7 +296,8 @@ class Cluster:
                     fresh = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
                     if fresh.version >= newest.version:
                         self._remember(fresh)
-                        return fresh
+                        await self._prefer_majority()
+                        return self.topology
                     outdated = fresh
                 except Silent:
                     self.abandon(connection)
@@ -382,6 +384,22 @@ class Cluster:
         if not isinstance(told, messages.TopologyDone) or not isinstance(listed, messages.Buckets):
             raise ProtocolError("no topology")
         return Topology(told, listed.buckets)
+
+    async def _prefer_majority(self) -> None:
+        """A node that is cut off from the majority may have outdated buckets. So this asks the members that it cannot reach."""
+        known = self.topology
+        if known.reaches_majority():
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TOPOLOGY_PATIENCE_S):
+                for node in [node.id for node in known.nodes.values() if not node.up]:
+                    try:
+                        other = await self._fetch(await self._reach(node, insists=False), TOPOLOGY_PATIENCE_S)
+                    except (KvorumError, NotSent, Lost, TimeoutError):
+                        continue
+                    if other.reaches_majority() and other.version >= known.version:
+                        self._remember(other)
+                        return
 
     def _remember(self, fresh: Topology) -> None:
         if self._newest is None or fresh.version >= self._newest.version:

@@ -104,6 +104,10 @@ class Topology:
         bucket = getattr(request, "bucket", None)
         return not isinstance(bucket, str) or _plain(bucket) in self.buckets
 
+    def reaches_majority(self) -> bool:
+        """Whether the node that gave this topology reaches most of the members."""
+        return 2 * sum(node.up for node in self.nodes.values()) > len(self.nodes)
+
     def is_consensus(self, bucket: str) -> bool:
         """Whether a bucket has the rule ``consensus``, so that its values have revisions."""
         settings = self.buckets.get(_plain(bucket))
