@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pty
+import resource
 import signal
 import subprocess
 import sys
@@ -218,7 +219,7 @@ def test_a_script_that_keeps_starting_itself_ends_with_the_lock(site):
     try:
         holder = start(site, KV, "lock", "chain", "--", "./worker", stderr=subprocess.PIPE)
         # The workers inherit the pipe, so it ends only when they do.
-        assert holder.stderr.readline() == b""
+        assert b"background processes were stopped" in holder.stderr.read()
         assert holder.wait() == 0
     finally:
         worker.unlink()
@@ -319,3 +320,13 @@ def test_a_closed_terminal_ends_the_children_of_a_script(site):
     with terminal(site, script) as (holder, _):
         lines(site, "begun", 1)
     until(lambda: holder.poll() is not None)
+
+
+def test_the_job_ends_with_its_lock_although_the_guard_can_open_no_file(site):
+    script = "sleep 900 & echo $PPID; wait"
+    holder = start(site, KV, "lock", "no-files", "--ttl", "8s", "--", "sh", "-c", script, stdout=subprocess.PIPE)
+    resource.prlimit(int(holder.stdout.readline()), resource.RLIMIT_NOFILE, (3, 3))
+    site.kv("delete", "no-files", "-b", "locks")
+    # The job's processes inherit the pipe, so it ends only when they do.
+    assert holder.stdout.read() == b""
+    assert holder.wait() != 0

@@ -93,7 +93,10 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     output.detail(|| format!("holding the lock {name} with token {}", lease.revision));
     let ran = supervise(&mut lease, relay, &options.command, caller, output).await;
     let released = lease.release().await;
-    let code = ran?;
+    let Ended { code, has_ended_leftovers } = ran?;
+    if has_ended_leftovers {
+        output.warn("the command's background processes were stopped, because they would have run without the lock. Make it wait for them.");
+    }
     match released {
         Ok(true) => {}
         Ok(false) => {
@@ -208,14 +211,21 @@ fn not_taken(lease: &Lease, client: &Client, error: &OperationError) -> Failure 
     }
 }
 
-/// Runs the command while the lease lasts, and returns its exit code.
+/// How the command has ended.
+struct Ended {
+    code: i32,
+    /// See [`Job::has_ended_leftovers`].
+    has_ended_leftovers: bool,
+}
+
+/// Runs the command while the lease lasts.
 async fn supervise(
     lease: &mut Lease,
     relay: Relay,
     command: &[OsString],
     caller: Pid,
     output: Output,
-) -> Outcome<i32> {
+) -> Outcome<Ended> {
     if !lease.has_time_left() {
         return Err(lost(lease, "this process was held up, so the command was not started"));
     }
@@ -235,12 +245,12 @@ async fn supervise(
             let _ = std::thread::Builder::new().spawn(move || output.warn(&warning));
             job.await_end().await;
         }
-        code
+        Ended { code, has_ended_leftovers: job.has_ended_leftovers && survivors.is_empty() }
     };
     let reason = tokio::select! {
         biased;
         reason = lease.keep() => reason,
-        code = ended => return Ok(code),
+        ended = ended => return Ok(ended),
     };
     let survivors = job.stop(lease.grace()).await;
     if survivors.is_empty() {

@@ -58,6 +58,8 @@ pub(super) struct Job {
     suspension: Suspension,
     /// The session had a terminal when the command began.
     had_terminal: bool,
+    /// The command has ended by itself, and its background processes had to be stopped.
+    pub(super) has_ended_leftovers: bool,
 }
 
 impl Job {
@@ -90,6 +92,7 @@ impl Job {
             stopped_by: None,
             suspension: Suspension::new(caller),
             had_terminal,
+            has_ended_leftovers: false,
         })
     }
 
@@ -121,9 +124,11 @@ impl Job {
             Some(_) => drop(timeout(GRACE, self.await_end()).await),
             None => drop(timeout(LINGER, self.await_end()).await),
         }
-        terminate(&self.attached());
+        let leftovers = self.attached();
+        self.has_ended_leftovers = self.stopped_by.is_none() && !leftovers.is_empty();
+        terminate(&leftovers);
         let _ = timeout(GRACE, self.await_end()).await;
-        (code, processes::kill_all(&self.probe_id(), |it| self.is_attached(it)).await)
+        (code, kill_all(&self.probe_id(), |it| self.is_attached(it)).await)
     }
 
     /// Ends all processes, even daemons, within `grace`. Returns those that cannot be killed.
@@ -139,7 +144,7 @@ impl Job {
             };
             let _ = timeout(grace, ended).await;
         }
-        processes::kill_all(&BTreeSet::new(), |_| true).await
+        kill_all(&BTreeSet::new(), |_| true).await
     }
 
     fn probe_id(&self) -> BTreeSet<i32> {
@@ -277,6 +282,15 @@ impl Drop for Job {
         self.kill_probe();
         rejoin(self.caller.group);
     }
+}
+
+/// Like [`processes::kill_all`]. A guard that cannot find the processes kills itself, so that its caller ends them.
+async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Vec<Pid> {
+    let survivors = processes::kill_all(except, is_chosen).await;
+    if !processes::can_scan() {
+        processes::signal(&[getpid()], Signal::KILL);
+    }
+    survivors
 }
 
 /// Starts the command in this process's group, and leaves that group. It leaves first if it can, so that Ctrl-Z never stops both.

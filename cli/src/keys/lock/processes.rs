@@ -44,6 +44,11 @@ pub(super) fn check_visible() -> Outcome<()> {
     Ok(())
 }
 
+/// Whether a scan finds anything. It does not if no more files can be opened.
+pub(super) fn can_scan() -> bool {
+    all().iter().any(|process| process.id == getpid())
+}
+
 /// The ids of a process's group and session. An id is 0 if it has no name here: it is from outside the PID namespace, or from the kernel.
 #[derive(Clone, Copy)]
 pub(super) struct Membership {
