@@ -48,7 +48,7 @@ pub(crate) struct S3Arguments {
     /// A host name under which BUCKET.NAME addresses a bucket; may be repeated
     #[arg(long = "domain", value_name = "NAME", default_value = "localhost", value_parser = dns_name)]
     domains: Vec<String>,
-    /// The region that buckets report
+    /// The region that buckets report. Clients must write it in lower case
     #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = dns_name)]
     region: String,
     /// Accept and honour the ACLs public-read and public-read-write

@@ -65,7 +65,10 @@ pub(crate) const UNSENT_BYTES: u32 = 128 << 10;
 pub(crate) const SLOWEST_BYTES_PER_S: u32 = 4 << 10;
 
 /// How long unread input is discarded before a connection is closed. Closing at once would reset it, and the client would miss the error.
-pub(crate) const LINGER: Duration = Duration::from_secs(2);
+pub(crate) const LINGER: Duration = Duration::from_secs(20);
+
+/// The connection is closed earlier if no input arrives for this long.
+pub(crate) const LINGER_PAUSE: Duration = Duration::from_secs(2);
 
 /// How long a stopping gateway waits for its requests. It is below the systemd unit's timeout.
 pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(25);

@@ -13,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use kvorum_client::Client;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -164,7 +164,11 @@ impl Connection {
                 }
             }
         }
-        let _ = timeout(limits::LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
+        let discard_input = async {
+            let mut buffer = vec![0; 8 << 10];
+            while let Ok(Ok(1..)) = timeout(limits::LINGER_PAUSE, reader.read(&mut buffer)).await {}
+        };
+        let _ = timeout(limits::LINGER, discard_input).await;
     }
 
     async fn serve(&mut self, io: impl AsyncRead + AsyncWrite + Unpin) {

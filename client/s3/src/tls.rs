@@ -60,6 +60,11 @@ impl Tls {
                     The gateway's own certificate must come first, and its issuers after it";
                 return Err(unusable(cause));
             }
+            Err(rustls::Error::InvalidCertificate(_)) => {
+                let cause = "the first certificate is not a valid one of X.509 version 3. \
+                    Issue it again with a subjectAltName";
+                return Err(StartError::File(chain_file.clone(), io::Error::other(cause)));
+            }
             config => config?,
         };
         self.acceptor = Some(Arc::new(config).into());

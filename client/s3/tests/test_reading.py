@@ -325,3 +325,15 @@ def test_a_bucket_that_reads_one_replica_outlives_a_node():
         until(lambda: code(s3.put_object, **at, Body=b"new") is None)
         assert s3.get_object(**at)["Body"].read() == b"new"
         site.kv("bucket", "delete", "shop", "--force", "--yes", "--timeout", "60s")
+
+
+def test_a_304_does_not_undo_an_overridden_header(s3, bucket):
+    etag = s3.put_object(Bucket=bucket, Key="page", CacheControl="max-age=9")["ETag"]
+
+    def header_of_304(**overrides):
+        with pytest.raises(s3.exceptions.ClientError, match="304") as raised:
+            s3.get_object(Bucket=bucket, Key="page", IfNoneMatch=etag, **overrides)
+        return raised.value.response["ResponseMetadata"]["HTTPHeaders"].get("cache-control")
+
+    assert header_of_304() == "max-age=9"
+    assert header_of_304(ResponseCacheControl="no-cache") == "no-cache"

@@ -277,13 +277,36 @@ fn user_metadata(value: &GetValue) -> dto::Metadata {
     tags.map(|it| (it.name.clone(), it.value.clone())).collect()
 }
 
+/// Replaces the object's headers that a signed request overrides. `s3s` does not do that in a 304, from which a cache takes them over.
+fn override_headers(call: &Call, overrides: &[(&'static str, &Option<String>)], has_expiry: bool) {
+    if call.token.is_none() {
+        return;
+    }
+    let headers = &mut call.tracked.lock().object_headers;
+    for (name, value) in overrides {
+        if let Some(Ok(value)) = value.as_deref().map(str::parse) {
+            headers.insert(*name, value);
+        }
+    }
+    if has_expiry {
+        headers.remove("expires");
+    }
+}
+
 /// The headers of a get or head, and the range of its bytes.
 macro_rules! describe {
     ($output:ident, $call:ident, $input:ident, $bucket:ident, $version:ident) => {{
         let value = &$version.value;
         let size = $version.value.size();
-        let Selection { range, checksum, parts_count } =
-            select(&$call, value, $input.range, $input.part_number)?;
+        let selected = select(&$call, value, $input.range, $input.part_number);
+        let overrides = [
+            ("cache-control", &$input.response_cache_control),
+            ("content-disposition", &$input.response_content_disposition),
+            ("content-encoding", &$input.response_content_encoding),
+            ("content-language", &$input.response_content_language),
+        ];
+        override_headers(&$call, &overrides, $input.response_expires.is_some());
+        let Selection { range, checksum, parts_count } = selected?;
         let partial = range.clone().filter(|it| !it.is_empty());
         let range = range.unwrap_or(0..size);
         let content_type = value.about.description.as_ref().and_then(|it| it.content_type.clone());
