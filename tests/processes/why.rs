@@ -176,3 +176,14 @@ fn a_key_on_which_a_condition_has_failed_is_not_simply_called_deleted() {
     let told = site.patiently(&["key", "why", "job", "--bucket", "locks"]).text();
     assert!(told.contains("or a conditional write has failed"), "{told}");
 }
+
+#[test]
+fn an_expired_sibling_is_no_conflict() {
+    let home = directory();
+    let dev = Dev::start(home.path(), 1);
+    dev.kv(&["put", "cart", "milk"]).expect(0);
+    dev.kv(&["put", "cart", "eggs", "--sibling", "--ttl", "1s"]).expect(0);
+    until("the sibling has expired", || (dev.kv(&["get", "cart"]).code == Some(0)).then_some(()));
+    let text = dev.kv(&["key", "why", "cart"]).expect(0).text();
+    assert!(text.contains("2 versions, of which a get returns 1"), "{text}");
+}

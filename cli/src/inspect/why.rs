@@ -3,6 +3,7 @@
 //! One node collects a report from every owner and fallback. `kvorum_protocol::explain` analyses the reports, and this module prints the
 //! findings as sentences, tables or JSON.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -74,7 +75,19 @@ impl KeyReport<'_> {
     }
 
     fn has_siblings(&self) -> bool {
-        self.history.is_none() && self.explanation.siblings.are_several()
+        self.history.is_none() && self.shown_values() > 1
+    }
+
+    /// How many values a get returns. It omits expired versions, and shows a retried write once.
+    fn shown_values(&self) -> usize {
+        let now_ms = self.earliest_clock_ms();
+        let versions = self.explanation.siblings.0.iter().map(|sibling| sibling.version);
+        let unexpired = versions.filter(|it| it.expires_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+        BTreeSet::from_iter(unexpired.map(|version| version.operation)).len()
+    }
+
+    fn earliest_clock_ms(&self) -> u64 {
+        self.done.testimonies.iter().map(|it| it.now_ms).min().unwrap_or(0)
     }
 
     /// Whether any owner has answered, and could read its store.
@@ -205,7 +218,12 @@ fn known(report: &KeyReport<'_>) -> String {
         (Some(history), _) => history.text(),
         (None, 0) => "no live value".to_owned(),
         (None, 1) => "1 version".to_owned(),
-        (None, more) => format!("{more} concurrent siblings"),
+        (None, _) if report.has_siblings() => {
+            format!("{} concurrent siblings", report.shown_values())
+        }
+        (None, more) => {
+            format!("{more} versions, of which a get returns {}", report.shown_values())
+        }
     };
     match report.explanation.verdict {
         Verdict::Nothing => "no node has a record of this key".to_owned(),
@@ -272,7 +290,7 @@ fn findings(report: &KeyReport<'_>) -> Vec<String> {
 
 /// A line for each version that is still stored, but has expired by the clock of every node that answered.
 fn expiry_lines(report: &KeyReport<'_>) -> Vec<String> {
-    let now_ms = report.done.testimonies.iter().map(|it| it.now_ms).min().unwrap_or(0);
+    let now_ms = report.earliest_clock_ms();
     let line = |sibling: &Sibling| {
         let ago_ms = now_ms.checked_sub(sibling.version.expires_at_ms?)?;
         let ago = units::duration(Duration::from_millis(ago_ms));

@@ -188,6 +188,10 @@ pub(crate) async fn run(options: &PutArguments, output: Output) -> Outcome<ExitC
         failed(&format!("put {}", key_text(key)), &error, Some(&source), &client)
     })?;
     session.save()?;
+    if !client.topology().buckets.contains_key(&bucket.name().plain()) {
+        // The node has learnt of a new bucket only through this put. Its rule decides whether there is a revision to print.
+        let _ = client.refresh_topology().await;
+    }
     if client.topology().is_consensus(bucket.name()) && !output.is_json() {
         output.line(&reply.revision().to_string())?;
     }
@@ -208,7 +212,7 @@ fn context_of(
     if !read.complete && read.values.is_empty() {
         return Err(Failure::unavailable(
             "the read before the write was not complete; nothing was applied",
-        ));
+        ).advise("It found no value, but a node that is down may have one. Try again later, or write with --sibling, which replaces nothing."));
     }
     output.detail(|| format!("replaces {}", units::plural(read.values.len() as u64, "sibling")));
     Ok(read.answer.context.unwrap_or(Context::EMPTY))
