@@ -219,6 +219,8 @@ fn a_new_disk_is_not_ready_while_a_lost_node_leaves_a_bucket_with_one_owner() {
     site.add("n4");
     run(&site, "cluster join n4 --yes --wait").expect(0);
     run(&site, "bucket create pairs --n 2").expect(0);
+    // The status of an empty cluster names only the node that is down.
+    run(&site, "put k v -w 3").expect(0);
     site.kill("n4");
     site.patiently(&["cluster", "lost", "n4", "--yes"]);
     site.stop("n1");
