@@ -582,3 +582,41 @@ def test_a_new_bucket_is_not_copied_under_an_acl_that_the_mirror_cannot_see(clus
     source.kv("put", "secret", "x", "-b", "site")
     source.kv(*mirror, "--overwrite", exits=5)
     target.kv("get", "secret", "-b", "site", exits=1)
+
+
+def test_released_leases_do_not_stop_the_mirror(cluster):
+    source, target = cluster(1), cluster(1)
+    to, leases = target.as_target(), [f"lease-{number}" for number in range(12)]
+    for key in leases:
+        source.kv("put", key, "holder", "--ttl", "9m")
+    source.kv("mirror", *to, "--once")
+    for key in leases:
+        source.kv("delete", key)
+    assert source.doc("mirror", *to, "--once")["deleted"] == 12
+
+
+def test_a_fail_back_from_one_node_leaves_no_quorum_below_a_majority(cluster):
+    east, west = cluster(3), cluster(1)
+    east.kv("bucket", "create", "safe", "-w", "3")
+    east.kv("mirror", *west.as_target(), "--once")
+    east.kv("bucket", "delete", "safe")
+    west.kv("mirror", *east.as_target("back"), "--once")
+    assert east.doc("put", "key", "value", "-b", "safe")["acknowledged"]["needed"] == 2
+
+
+def test_large_values_that_have_lost_all_fragments_in_the_target_are_copied_again(cluster):
+    source, target = cluster(1), cluster(3)
+    to, value = target.as_target(), os.urandom(2 * MIB)
+    source.kv("put", "film", stdin=value)
+    source.kv("mirror", *to, "--once")
+    fail_back = *target.as_target("back"), "--overwrite"
+    for options in to, fail_back:
+        # n3 keeps the record. Without a fragment, no node knows that it should check the value.
+        os.kill(target.nodes["n3"]["pid"], signal.SIGTERM)
+        until(lambda: target.has_ended("n3"))
+        for file in target.dir.glob("cluster/n3/log/fragments/*"):
+            file.unlink()
+        target.replace_disks(["n1", "n2"])
+        target.restart("n3")
+        source.kv("mirror", *options, "--once")
+        assert target.kv("get", "film", "-r", "3") == value

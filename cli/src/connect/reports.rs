@@ -42,3 +42,10 @@ pub(crate) async fn values_at_risk(
     }
     Ok(values)
 }
+
+/// Whether a node reaches none of the other nodes that have answered. It may then have writes with W = 1 that no quorum read finds.
+pub(crate) fn is_cut_off(status: &StatusDone, statuses: &[(NodeId, Option<StatusDone>)]) -> bool {
+    let has_answered = |node| statuses.iter().any(|(other, it)| *other == node && it.is_some());
+    let running = Vec::from_iter(status.peers.iter().filter(|peer| has_answered(peer.node)));
+    !running.is_empty() && running.iter().all(|peer| !peer.up)
+}

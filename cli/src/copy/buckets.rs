@@ -43,11 +43,21 @@ pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Buc
     }
 }
 
+/// R and W for a cluster of this size. Every request would fail with a quorum that a smaller cluster cannot reach.
+fn reachable_quorums(settings: &BucketSettings, members: u8) -> [Option<u8>; 2] {
+    let quorums = [settings.r, settings.w];
+    let is_too_small = quorums.iter().flatten().any(|quorum| *quorum > members);
+    // Here a majority is all nodes too. Unlike a number, the default stays a majority in a fail-back, or when the cluster grows.
+    if is_too_small && members <= 2 {
+        return [None, None];
+    }
+    quorums.map(|quorum| quorum.map(|it| it.min(members)))
+}
+
 /// Creates a bucket, and waits until the nodes know it.
 pub(super) async fn create(target: &Client, Bucket { name, settings }: &Bucket) -> Outcome<Bucket> {
-    // Every request would fail with a quorum that a smaller cluster cannot reach.
     let members = u8::try_from(target.topology().layout.members().len()).unwrap_or(u8::MAX);
-    let [r, w] = [settings.r, settings.w].map(|quorum| quorum.map(|it| it.min(members)));
+    let [r, w] = reachable_quorums(settings, members);
     let settings = BucketSettings { r, w, ..settings.clone() };
     let made = target.create_bucket(name.clone(), settings.clone()).await;
     let made = made.map_err(|error| failed(&format!("create bucket {name}"), &error, target))?;

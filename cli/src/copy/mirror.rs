@@ -15,7 +15,7 @@ use kvorum_protocol::BucketName;
 use kvorum_protocol::message::Bucket;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::connect::find::Environment;
 use crate::connect::{connect_in, connect_with};
@@ -82,7 +82,17 @@ const BUCKETS_EVERY: Duration = Duration::from_secs(2);
 /// The interval for showing progress, and for checking whether the mirror may stop.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
+/// Nobody presses Ctrl-C twice within this time.
+const REPEATED_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
+
 pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
+    run_until_stopped(options, output).await.map_err(|failure| {
+        // A service is not restarted after a usage error, but the disk of `--state` may recover.
+        if failure.is_of_disk() { Failure::unavailable(failure.message()) } else { failure }
+    })
+}
+
+async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
     let patience = deadline(&options.connection);
     let (source, target) = connect_both(options, output).await?;
     let state = State::open(&options.state, [&source, &target], options.overwrite, output)?;
@@ -129,6 +139,12 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
     Ok(ExitCode::Success)
 }
 
+/// Waits for a further signal. `timeout` signals a process and then its group, which counts as one.
+async fn second_signal(signals: &mut Signals) {
+    let _ = timeout(REPEATED_SIGNAL_WITHIN, signals.first()).await;
+    signals.first().await;
+}
+
 async fn connect_both(options: &MirrorArguments, output: Output) -> Outcome<(Client, Client)> {
     let adjust = |config: Config| config.deadline(deadline(&options.connection));
     let to = ConnectionArguments {
@@ -171,14 +187,14 @@ impl Mirror<'_> {
             () = signals.first() => {}
         }
         let mut asked = Instant::now();
-        let mut hint_holder = None;
+        let mut obstacle = None;
         tokio::select! {
-            drained = self.drain(&mut asked, &mut hint_holder) => return drained,
+            drained = self.drain(&mut asked, &mut obstacle) => return drained,
             () = sleep(deadline(&self.options.connection)) => {}
-            () = signals.first() => {}
+            () = second_signal(signals) => {}
         }
-        let behind = match hint_holder {
-            Some(node) => format!("node {node} of the source holds writes as hints"),
+        let behind = match obstacle {
+            Some(obstacle) => obstacle,
             None => self.status.behind(asked).unwrap_or("the buckets could not be compared".into()),
         };
         let message = format!("The mirror stopped before the target had every change: {behind}.");
@@ -189,13 +205,11 @@ impl Mirror<'_> {
     /// Waits until a scan can find the writes that the source stores as hints. After a failure, the other writes are still worth copying.
     async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
         let began = Instant::now();
-        while let Some(node) = self.nodes.hint_holder(Hints::Deliverable).await {
+        while let Some(obstacle) = self.nodes.obstacle(Hints::Deliverable).await {
             if began.elapsed() >= patience {
-                let message = format!(
-                    "The copy may be incomplete: node {node} of the source holds writes as hints."
-                );
+                let message = format!("The copy may be incomplete: {obstacle}.");
                 return Err(Failure::new(ExitCode::Unknown, message)
-                    .advise("Run kv hints drain against the source, and then the mirror again."));
+                    .advise("Check kv status and run kv hints drain against the source. Then run the mirror again."));
             }
             sleep(CHECK_EVERY).await;
         }
@@ -225,17 +239,17 @@ impl Mirror<'_> {
 
     /// Waits until the target has every change from before the time `asked`.
     ///
-    /// A write that is stored as a hint can be read only after its delivery. So this first waits while there is a `hint_holder`, and moves
+    /// A write that is stored as a hint can be read only after its delivery. So this first waits while there is an `obstacle`, and moves
     /// `asked` forward.
-    async fn drain(&self, asked: &mut Instant, hint_holder: &mut Option<String>) -> Outcome<()> {
+    async fn drain(&self, asked: &mut Instant, obstacle: &mut Option<String>) -> Outcome<()> {
         // A node that has just joined may be the only owner of a write.
         while self.source.refresh_topology().await.is_err() {
             sleep(CHECK_EVERY).await;
         }
         loop {
-            *hint_holder = self.nodes.hint_holder(Hints::All).await;
+            *obstacle = self.nodes.obstacle(Hints::All).await;
             *asked = Instant::now();
-            if hint_holder.is_none() {
+            if obstacle.is_none() {
                 break;
             }
             sleep(CHECK_EVERY).await;

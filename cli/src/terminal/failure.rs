@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
+use rustix::io::Errno;
 use serde_json::{Map, Value, json};
 
 use crate::terminal::exit_code::ExitCode;
@@ -16,6 +17,7 @@ pub(crate) struct Failure {
     advice: Vec<String>,
     details: Map<String, Value>,
     quiet: bool,
+    is_of_disk: bool,
 }
 
 /// The result type of most functions of this crate.
@@ -30,6 +32,7 @@ impl Failure {
             advice: Vec::new(),
             details: Map::new(),
             quiet: false,
+            is_of_disk: false,
         }
     }
 
@@ -45,7 +48,16 @@ impl Failure {
 
     /// An I/O error on a file of this machine.
     pub(crate) fn file(doing: &str, path: &Path, error: &io::Error) -> Failure {
-        Failure::usage(format!("cannot {doing} {}: {error}", path.display()))
+        let number = Errno::from_io_error(error);
+        Failure {
+            is_of_disk: matches!(number, Some(Errno::NOSPC | Errno::DQUOT | Errno::IO)),
+            ..Failure::usage(format!("cannot {doing} {}: {error}", path.display()))
+        }
+    }
+
+    /// Whether a disk of this machine is full or has failed.
+    pub(crate) fn is_of_disk(&self) -> bool {
+        self.is_of_disk
     }
 
     /// Standard output is a closed pipe. Like a Unix filter, the process exits at once without a message.

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::explain;
-use crate::copy::disks::{Copies, Disks, Loss, OwnerDisks};
+use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::mirror::MirrorArguments;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
@@ -55,9 +55,8 @@ pub(super) struct BucketMirror {
     pub(super) guard: LossGuard,
     pub(super) nodes: Arc<Nodes>,
     pub(super) status: Arc<Status>,
-    /// The target's disks that have all that was copied, and the fewest of them that a write is on.
-    target_disks: Mutex<OwnerDisks>,
-    target_copies: Copies,
+    /// Remembers the target's disks that have all that was copied.
+    pub(super) target_guard: LossGuard,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
 }
@@ -67,8 +66,8 @@ pub(super) struct BucketMirror {
 pub(super) struct Marks {
     /// A scan has found them.
     pub(super) scanned: BTreeSet<Key>,
-    /// The target has lost one of their large values.
-    damaged: BTreeSet<Key>,
+    /// The target may have lost one of their large values.
+    pub(super) damaged: BTreeSet<Key>,
 }
 
 #[derive(Default)]
@@ -105,7 +104,10 @@ impl BucketMirror {
             pairs.with_extension("disks"),
             Copies::of(&source.client, settings[0]),
         )?;
-        let target_copies = Copies::of(&target.client, settings[1]);
+        let target_guard = LossGuard::open(
+            pairs.with_extension("target-disks"),
+            Copies::of(&target.client, settings[1]),
+        )?;
         let large_values = LargeValues::of_cluster(source.client.clone(), source.bucket.clone());
         let copier = Copier::new(
             target,
@@ -125,8 +127,7 @@ impl BucketMirror {
             guard,
             nodes,
             status,
-            target_disks: Mutex::default(),
-            target_copies,
+            target_guard,
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
         })
@@ -189,17 +190,13 @@ impl BucketMirror {
         if self.guard.observe(source)? && !self.changes.queue().needs_scan() {
             self.changes.queue().request_scan();
         }
-        let mut known = self.target_disks.lock().unwrap_or_else(PoisonError::into_inner);
-        if target.loss_since(&known, self.target_copies) == Loss::Possible {
-            if !target.is_settled {
-                return Err(Failure::unavailable(
-                    "the target may have lost writes with its disks, and is not rebuilt yet",
-                ));
-            }
-            self.changes.queue().request_scan();
+        if self.target_guard.loss(target) == Loss::Possible && !target.is_settled {
+            return Err(Failure::unavailable(
+                "the target may have lost writes with its disks, and is not rebuilt yet",
+            ));
         }
-        if target.is_settled || known.is_empty() {
-            *known = target.of_owners();
+        if self.target_guard.observe(target)? && !self.changes.queue().needs_scan() {
+            self.changes.queue().request_scan();
         }
         Ok(())
     }

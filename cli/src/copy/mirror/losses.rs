@@ -3,6 +3,8 @@
 //! The mirror remembers the source's disks from the last time that the source had all its data. If [too many](crate::copy::disks) of them
 //! are gone, it changes nothing more in the target. No comparison could tell a new write from the effect of a loss: a lost delete looks
 //! like a put, and a counter that was reset and incremented looks newer than its copy.
+//!
+//! It remembers the target's disks in the same way. After a loss there, a scan copies again what is missing.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -40,7 +42,7 @@ impl LossGuard {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn loss(&self, disks: &Disks) -> Loss {
+    pub(super) fn loss(&self, disks: &Disks) -> Loss {
         disks.loss_since(&self.known().complete, self.copies)
     }
 

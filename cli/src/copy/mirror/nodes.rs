@@ -8,7 +8,7 @@ use kvorum_protocol::message::StatusDone;
 use kvorum_protocol::{BucketName, Key};
 use tokio::sync::Mutex;
 
-use crate::connect::reports::{statuses, values_at_risk};
+use crate::connect::reports::{is_cut_off, statuses, values_at_risk};
 use crate::copy::disks::{Disks, LayoutHistory};
 use crate::keys::transfer::failed;
 use crate::terminal::failure::Outcome;
@@ -113,12 +113,19 @@ impl Nodes {
         disks
     }
 
-    /// The name of a node of the source that has undelivered hints of this kind.
-    pub(super) async fn hint_holder(&self, hints: Hints) -> Option<String> {
+    /// Why a read of the source could miss a write: a node has undelivered hints of this kind, or is cut off.
+    pub(super) async fn obstacle(&self, hints: Hints) -> Option<String> {
         let answers = statuses(&self.source, PATIENCE).await;
-        let mut answered = answers.into_iter().filter_map(|(_, status)| status);
-        let holder = answered.find(|status| hints.are_held_by(status))?;
-        Some(holder.node.name)
+        for status in answers.iter().filter_map(|(_, status)| status.as_ref()) {
+            let name = &status.node.name;
+            if hints.are_held_by(status) {
+                return Some(format!("node {name} of the source holds writes as hints"));
+            }
+            if is_cut_off(status, &answers) {
+                return Some(format!("node {name} of the source is cut off from the others"));
+            }
+        }
+        None
     }
 
     pub(super) async fn target_disks(&self) -> Disks {

@@ -2,6 +2,9 @@
 //!
 //! A scan skips a key only if both digests equal a saved pair. Comparing only the source's would overlook a write to the target that timed
 //! out and was applied later. A scan's deletes come last, so that it can refuse to delete most of the copy.
+//!
+//! A digest does not show that a large value's fragments are gone, and no node reports a value of which it has none. So a scan reads the
+//! target's large values after the target has lost disks. With `--overwrite`, it reads those that have no saved pair.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Seek};
@@ -10,9 +13,11 @@ use std::time::Instant;
 
 use futures_util::future::{join, join_all};
 use kvorum_protocol::Key;
+use kvorum_protocol::message::KeyVersion;
 use tokio::time::sleep;
 
 use crate::copy::GUARDED_DELETES;
+use crate::copy::disks::Loss;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
 use crate::copy::scan::{ABSENT, BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
@@ -24,6 +29,9 @@ use crate::terminal::output::units;
 
 /// A scan's batch also ends after skipping this many keys, whose pairs it holds.
 const SKIPPED_KEYS: usize = 10_000;
+
+/// A key that expires this soon, such as a lock's lease, is not worth stopping the mirror for.
+const EXPIRES_SOON_MS: u64 = 10 * 60 * 1_000;
 
 /// The keys that a scan found only in the target, in a temporary file.
 struct Extra {
@@ -39,10 +47,12 @@ impl BucketMirror {
         let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
+        let target_disks = self.nodes.target_disks().await;
+        let follows_loss = self.target_guard.loss(&target_disks) == Loss::Possible;
         self.status.begin_scan(bucket);
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
-        let mut extra = self.compare().await.map_err(unwritable)?;
+        let mut extra = self.compare(follows_loss).await.map_err(unwritable)?;
         // A refused scan has copied the source's new keys. They must not make the same deletes look like a minority.
         let refusal = self.pairs.with_extension("refused");
         let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
@@ -72,6 +82,10 @@ impl BucketMirror {
             let has_kept_keys = self.status.keeps_keys(bucket) || !self.marks().scanned.is_empty();
             self.guard.end_comparison(&disks, has_kept_keys)?;
         }
+        if follows_loss {
+            let has_unfinished_keys = !self.marks().scanned.is_empty();
+            self.target_guard.end_comparison(&target_disks, has_unfinished_keys)?;
+        }
         self.changes.queue().end_scan();
         self.status.count(|it| &mut it.scans);
         Ok(())
@@ -89,11 +103,13 @@ impl BucketMirror {
         ))
     }
 
-    /// Copies the source's keys that differ from their saved pairs, and saves the new pairs.
-    async fn compare(self: &Arc<Self>) -> io::Result<Extra> {
+    /// Copies the source's keys that differ from their saved pairs, and saves the new pairs. No pair counts if the scan `follows_loss` in
+    /// the target.
+    async fn compare(self: &Arc<Self>, follows_loss: bool) -> io::Result<Extra> {
         let new = self.pairs.with_extension("new");
         let mut old = BufReader::new(File::open(&self.pairs)?);
-        let mut saved = std::iter::from_fn(move || read_pair(&mut old).ok()).peekable();
+        let pairs = std::iter::from_fn(move || read_pair(&mut old).ok());
+        let mut saved = pairs.take_while(|_| !follows_loss).peekable();
         let mut out = BufWriter::new(create_state(&new)?);
         let mut extra = BufWriter::new(tempfile::tempfile_in(new.with_file_name("."))?);
         let mut keys = 0;
@@ -131,6 +147,9 @@ impl BucketMirror {
             }
             if batch.items.is_empty() && skipped.is_empty() {
                 break;
+            }
+            if follows_loss || self.overwrite {
+                self.marks().damaged.extend(batch.items.iter().cloned());
             }
             let ended =
                 copies.begin(batch.weight(), self.clone().copy_listed(batch.items, skipped)).await;
@@ -192,6 +211,9 @@ impl BucketMirror {
         while self.changes.queue().read_through_ms() <= listed_ms {
             sleep(RETRY_PAUSE).await;
         }
+        let soon_ms = self.copier.target.range.client.time_ms() + EXPIRES_SOON_MS;
+        let expires_soon =
+            |it: &KeyVersion| it.value.expires_at_ms.is_some_and(|at_ms| at_ms <= soon_ms);
         let mut deletes = 0;
         for keys in extra.batches()? {
             let keys = keys?;
@@ -200,8 +222,9 @@ impl BucketMirror {
             for (ours, theirs) in ours.into_iter().zip(theirs) {
                 // A key that cannot be read counts as a delete, so that the guard errs towards stopping.
                 let is_in_source = ours.is_ok_and(|it| it.digest != ABSENT);
-                let is_gone_in_target = theirs.is_ok_and(|it| it.digest == ABSENT);
-                if !is_in_source && !is_gone_in_target {
+                let goes_anyway = theirs
+                    .is_ok_and(|it| it.digest == ABSENT || it.versions.iter().all(expires_soon));
+                if !is_in_source && !goes_anyway {
                     deletes += 1;
                 }
             }

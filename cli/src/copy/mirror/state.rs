@@ -3,7 +3,7 @@
 //! `members.json` identifies source and target by their nodes. `BUCKET.pairs` lists keys in order, each with a digest of the source and one
 //! of the target that were read as equal. A damaged pair matches nothing, so it only causes a read. `BUCKET.generation` has the generation of the
 //! source's bucket that the target's is a copy of, and `BUCKET.target` that of the copy. `BUCKET.disks` has the ids of the source's disks
-//! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings.
+//! that have the bucket's keys, and `BUCKET.catalog-disks` of those that have its settings. `BUCKET.target-disks` has the target's.
 //! `BUCKET.refused` has the number of the target's keys when a scan last refused to delete most of them.
 //! `BUCKET.absent` exists once the operator has accepted that the source may have lost the bucket.
 
@@ -147,6 +147,7 @@ impl State {
     /// Call this before a bucket is created in the target. An empty bucket needs no protection from the source's losses.
     pub(super) fn forget_disks(&self, bucket: &BucketName) -> Outcome<()> {
         remove_if_present(&self.path(bucket).with_extension("disks"))?;
+        remove_if_present(&self.path(bucket).with_extension("target-disks"))?;
         self.forget_catalog_disks(bucket)
     }
 
@@ -171,8 +172,16 @@ pub(super) fn read_json<T: DeserializeOwned>(file: &Path) -> Outcome<Option<T>> 
 
 /// The files that have the extension of a bucket's state.
 fn bucket_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    const EXTENSIONS: [&str; 7] =
-        ["pairs", "generation", "target", "disks", "catalog-disks", "refused", "absent"];
+    const EXTENSIONS: [&str; 8] = [
+        "pairs",
+        "generation",
+        "target",
+        "disks",
+        "catalog-disks",
+        "target-disks",
+        "refused",
+        "absent",
+    ];
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)? {
         let file = entry?.path();
