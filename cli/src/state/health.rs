@@ -78,6 +78,30 @@ pub(crate) struct Partitions {
 type Answers = BTreeMap<NodeId, Result<StatusDone, OperationError>>;
 
 impl Partitions {
+    /// Rates the partitions for the buckets that exist. An excluded node counts for no quorum.
+    fn of(
+        topology: &Topology,
+        layouts: (&Layout, Option<&Layout>),
+        answers: &Answers,
+        is_excluded: impl Fn(&NodeId) -> bool,
+    ) -> Partitions {
+        let classes = classes_in_use(layouts.0, &topology.buckets);
+        let is_rebuilding =
+            |node: &NodeId| matches!(answers.get(node), Some(Ok(it)) if it.node.refilling);
+        let evaluate = |counts_rebuilding: bool| {
+            let mut reachability = Reachability::of(answers);
+            reachability
+                .taking
+                .retain(|node| !is_excluded(node) && (counts_rebuilding || !is_rebuilding(node)));
+            Partitions::evaluate(layouts, &classes, &reachability)
+        };
+        // A node does not vote in `consensus` buckets until it is rebuilt.
+        let mut partitions =
+            evaluate(!topology.buckets.keys().any(|bucket| topology.is_consensus(bucket)));
+        partitions.without_read_quorum = evaluate(false).below_quorum - partitions.below_quorum;
+        partitions
+    }
+
     /// Classifies every partition by the connectivity of its owners, taking the worst of these replication classes.
     fn evaluate(
         (layout, target): (&Layout, Option<&Layout>),
@@ -212,20 +236,11 @@ impl Health {
         add_unasked(&mut answers, topology, lost);
         let layout = cluster.as_ref().map_or(&topology.layout, |cluster| &cluster.layout);
         answers.retain(|node, _| !is_gone(node) || layout.member(*node).is_some());
-        let is_rebuilding =
-            |node: &NodeId| matches!(answers.get(node), Some(Ok(it)) if it.node.refilling);
+        // Outside the bucket `default`, a new disk counts for no quorum until a majority has listed its store.
+        let needs_listing = has_chosen_epoch && topology.buckets.len() > 1;
+        let is_excluded = |node: &NodeId| is_gone(node) || needs_listing && is_unlisted(node);
         let layouts = (layout, cluster.as_ref().and_then(Cluster::target));
-        let evaluate = |counts_rebuilding: bool| {
-            let mut reachability = Reachability::of(&answers);
-            reachability
-                .taking
-                .retain(|node| !is_gone(node) && (counts_rebuilding || !is_rebuilding(node)));
-            Partitions::evaluate(layouts, &classes_in_use(layout, &topology.buckets), &reachability)
-        };
-        // A node does not vote in `consensus` buckets until it is rebuilt.
-        let mut partitions =
-            evaluate(!topology.buckets.keys().any(|bucket| topology.is_consensus(bucket)));
-        partitions.without_read_quorum = evaluate(false).below_quorum - partitions.below_quorum;
+        let partitions = Partitions::of(topology, layouts, &answers, is_excluded);
         let names = |nodes: Vec<NodeId>| {
             let mut names: Vec<String> = nodes.iter().map(|node| topology.name_of(*node)).collect();
             names.sort();
@@ -891,6 +906,22 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn a_node_is_cut_off_only_if_it_reaches_none_of_the_running_ones() {
+        let is_first_cut_off = |answers: &Answers| {
+            let statuses = Vec::from_iter(answers.iter().map(|(id, it)| (*id, it.clone().ok())));
+            crate::connect::reports::is_cut_off(statuses[0].1.as_ref().unwrap(), &statuses)
+        };
+        let mut answers = whole();
+        cut(&mut answers, 1, 2);
+        assert!(!is_first_cut_off(&answers));
+        cut(&mut answers, 1, 3);
+        assert!(is_first_cut_off(&answers));
+        silence(&mut answers, 2);
+        silence(&mut answers, 3);
+        assert!(!is_first_cut_off(&answers));
+    }
+
+    #[test]
     fn a_value_that_both_sides_of_a_network_partition_count_is_at_risk_once() {
         let mut answers = whole();
         for (node, counted) in [(1, 4), (2, 3), (3, 1)] {
@@ -1037,6 +1068,22 @@ pub(crate) mod tests {
                 [Trouble::UnlistedVoter { will_be_listed: epoch > 0 }]
             );
             assert_eq!(health.code(), code);
+        }
+    }
+
+    #[test]
+    fn an_unlisted_store_counts_for_no_quorum_outside_the_default_bucket() {
+        let mut topology = topology();
+        for (bucket, code) in [("default", ExitCode::Degraded), ("carts", ExitCode::BelowQuorum)] {
+            topology.buckets.insert(bucket.parse().unwrap(), Default::default());
+            let (mut survey, mut answers) = (survey(3, 0), whole());
+            survey.cluster.epoch = 1;
+            member(&mut survey, 2).is_unlisted = true;
+            status(&mut answers, 1).node.disk = DiskRoom::Full;
+            assert_eq!(
+                Health::evaluate(&topology, Some(survey.cluster), &[], answers).code(),
+                code
+            );
         }
     }
 
