@@ -674,18 +674,24 @@ def test_a_consensus_key_that_is_corrupt_on_all_owners_does_not_stop_a_backup(cl
     assert [target.kv("get", key, "-b", "names") for key in ["first", "later"]] == [b"PRECIOUS", b"new"]
 
 
-@pytest.mark.parametrize("damage", [lambda it: it[:-100], lambda it: it[:100] + b"damage" + it[106:]])
-def test_a_full_backup_stores_a_damaged_part_again(cluster, damage):
+def test_a_full_backup_stores_a_damaged_part_again(cluster):
     site = cluster(1)
     site.put_losable("film")
     site.kv("backup", "create", "repo")
     [part] = site.dir.glob("repo/1/parts/default/*")
-    part.write_bytes(damage(part.read_bytes()))
+    intact = part.read_bytes()
+    part.write_bytes(intact[:100] + b"damage" + intact[106:])
 
     assert site.doc("backup", "create", "repo", "--full", "--no-verify")["bytes"] < MIB
     site.kv("backup", "verify", "repo", "--backup", 2, exits=7)
     assert site.doc("backup", "create", "repo", "--full")["bytes"] > MIB
     site.kv("backup", "verify", "repo", "--backup", 3)
+
+    # A listing shows that a file has become shorter, so this needs no verification.
+    [part] = site.dir.glob("repo/3/parts/default/*")
+    part.write_bytes(intact[:-100])
+    assert site.doc("backup", "create", "repo", "--full", "--no-verify")["bytes"] > MIB
+    site.kv("backup", "verify", "repo", "--backup", 4)
 
 
 def test_a_restore_into_a_full_cluster_deletes_nothing():
@@ -766,3 +772,24 @@ def test_no_backup_builds_on_a_shortened_file(cluster, pattern):
     os.truncate(next(site.dir.glob(pattern)), 20)
     assert site.doc("backup", "create", "repo", "--no-verify")["kind"] == "full"
     site.kv("backup", "verify", "repo", "--backup", "latest")
+
+
+def test_a_restore_warns_of_the_lifecycle_rules_that_it_brings_back(cluster):
+    site = cluster(1)
+    s3 = site.s3()
+    s3.create_bucket(Bucket="files")
+    rule = {"Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 1}}
+    s3.put_bucket_lifecycle_configuration(Bucket="files", LifecycleConfiguration={"Rules": [rule]})
+    site.kv("backup", "create", "repo")
+    assert b"lifecycle rules" not in site.run(KV, "restore", "repo").stderr
+    s3.delete_bucket_lifecycle(Bucket="files")
+    assert b"gets the backup's lifecycle rules" in site.run(KV, "restore", "repo").stderr
+
+
+def test_a_restore_names_a_lost_sibling_that_it_keeps(cluster):
+    site = cluster(1)
+    _, _, destroy = site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    site.kv("put", "film", "newer", "--sibling")
+    destroy()
+    assert b"film still has a lost version" in site.run(KV, "restore", "repo", "--existing", "keep").stderr

@@ -35,6 +35,9 @@ class Store(http.server.BaseHTTPRequestHandler):
             self.answer(404, b"")
 
     def do_DELETE(self):
+        if self.server.delete_answers:
+            self.answer(*self.server.delete_answers.pop())
+            return
         self.server.files.pop(self.path, None)
         self.answer(204, b"")
 
@@ -50,8 +53,11 @@ class Store(http.server.BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", content_type)
         self.send_header("ETag", '"1"')
+        if status == 307:
+            self.send_header("Location", self.path)
         self.send_header("Last-Modified", self.date_time_string())
-        self.send_header("Content-Length", str(len(body)))
+        if self.server.sends_length:
+            self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
@@ -71,6 +77,8 @@ def store(site):
     """A store with plain HTTP, on a machine without root certificates."""
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Store) as server:
         server.files, server.unlisted, server.proxy_answers = {}, None, []
+        server.delete_answers, server.sends_length = [], True
+        server.fault = lambda *_: None
         threading.Thread(target=server.serve_forever, daemon=True).start()
         (site.dir / "no-certificates").mkdir(exist_ok=True)
         site.environment |= {
@@ -119,7 +127,6 @@ def test_a_backup_outlives_an_outage_of_its_store(site, store):
 @pytest.mark.parametrize("answer", [(404, b""), (200, b"<html>Maintenance</html>", "text/html")])
 @pytest.mark.parametrize("file", ["manifests/1", "/data-"])
 def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, file):
-    store.fault = lambda *_: None
     site.kv("backup", "create", "s3://backups/kv")
 
     def begin_outage(_, path):
@@ -135,7 +142,6 @@ def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, f
 
 
 def test_a_prune_frees_a_full_store(site, store):
-    store.fault = lambda *_: None
     for _ in range(2):
         site.kv("backup", "create", "s3://backups/kv", "--full")
     room = len(store.files)
@@ -144,7 +150,6 @@ def test_a_prune_frees_a_full_store(site, store):
 
 
 def test_a_prune_removes_nothing_unless_the_store_has_its_marker(site, store):
-    store.fault = lambda *_: None
     for _ in range(2):
         site.kv("backup", "create", "s3://backups/kv", "--full")
     store.fault = lambda method, _: (200, b"") if method == "PUT" else None
@@ -153,7 +158,6 @@ def test_a_prune_removes_nothing_unless_the_store_has_its_marker(site, store):
 
 
 def test_a_file_that_a_listing_omits_is_not_called_missing(site, store):
-    store.fault = lambda *_: None
     site.kv("backup", "create", "s3://backups/kv")
     store.unlisted = "/data-"
     site.kv("backup", "create", "s3://backups/kv")
@@ -171,3 +175,32 @@ def test_a_file_that_a_listing_omits_is_not_called_missing(site, store):
 def test_a_backup_fails_if_the_store_does_not_return_its_files(site, store, fault):
     store.fault = fault
     assert b"returns something else" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
+
+
+def test_answers_need_no_length(site, store):
+    store.sends_length = False
+    site.kv("backup", "create", "s3://backups/kv")
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+
+
+def test_a_prune_repeats_a_delete_that_a_proxy_has_answered(site, store):
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv", "--full")
+    store.delete_answers = [(200, b'{"status": "maintenance"}', "application/json")] * 3
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1)
+    assert [path for path in store.files if "kv/1/" in path] == []
+
+
+def test_a_star_excludes_an_ip_address_from_the_proxy(site, store, monkeypatch):
+    # As a proxy, the store would get whole URLs instead of paths.
+    monkeypatch.setitem(site.environment, "HTTP_PROXY", site.environment["AWS_ENDPOINT_URL"])
+    monkeypatch.setitem(site.environment, "NO_PROXY", "*")
+    site.kv("backup", "create", "s3://backups/kv")
+    assert all(path.startswith("/") for path in store.files)
+
+
+def test_a_wrong_address_is_explained(site, store):
+    store.fault = lambda method, _: (307, b"") if method == "PUT" else None
+    assert b"redirect" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
+    site.environment["AWS_ENDPOINT_URL"] += "?region=1"
+    site.kv("backup", "create", "s3://backups/kv", exits=2)

@@ -123,6 +123,12 @@ pub fn interim_configuration(old: &[u8], new: &Bytes) -> Bytes {
     if interim == after { new.clone() } else { codec::encode(&interim) }
 }
 
+/// Whether the `new` stored configuration has lifecycle rules, and other ones than the `old`.
+pub fn brings_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
+    let rules = decode(Some(new)).lifecycle;
+    !rules.is_empty() && rules != decode(Some(old)).lifecycle
+}
+
 kvorum_protocol::wire_struct! {
     /// A bucket's configuration as it is stored. The documents are S3's XML, and empty if they are not set.
     #[derive(Default)]

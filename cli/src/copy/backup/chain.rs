@@ -9,7 +9,7 @@ use kvorum_protocol::{BucketName, ContentHash, Key, Part};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::copy::backup::repository::Repository;
+use crate::copy::backup::repository::{Repository, backup_of};
 use crate::copy::disks::OwnerDisks;
 use crate::copy::scan::ABSENT;
 use crate::terminal::failure::{Failure, Outcome};
@@ -267,6 +267,12 @@ impl Chain {
         &self,
         present: &BTreeMap<String, u64>,
     ) -> Outcome<Vec<String>> {
+        let files = self.needed_files().await?;
+        self.check_present(&files, present).await?;
+        Ok(files)
+    }
+
+    async fn needed_files(&self) -> Outcome<Vec<String>> {
         let mut files = Vec::new();
         for saved in self.saved() {
             let parts = saved.read_parts(&self.repository).await?;
@@ -278,24 +284,36 @@ impl Chain {
                 files.push(list.name.clone());
             }
         }
-        for file in &files {
+        Ok(files)
+    }
+
+    async fn check_present(
+        &self,
+        files: &[String],
+        present: &BTreeMap<String, u64>,
+    ) -> Outcome<()> {
+        for file in files {
             match present.get(file) {
-                // A listing silently omits a file whose `stat` has failed, so only a read shows that it is missing.
+                // A listing may be incomplete, so only a read shows that a file is missing.
                 None => {
                     self.repository.read(file).await?;
                 }
                 // An interrupted copy of the repository leaves such files.
-                Some(0) => return Err(self.repository.damaged(file, "is empty")),
+                Some(0) => return Err(self.repository.damaged(file, "is empty or unreadable")),
                 Some(_) => {}
             }
         }
-        Ok(files)
+        Ok(())
     }
 
     /// The size of the files that the chain needs, after checking that they exist. It falls if an interrupted copy has cut one short.
     pub(super) async fn stored_bytes(&self) -> Outcome<u64> {
-        let present = self.repository.list_backups().await?;
-        let needed = self.check_files(&present).await?;
+        let needed = self.needed_files().await?;
+        let mut present = BTreeMap::new();
+        for number in BTreeSet::from_iter(needed.iter().filter_map(|file| backup_of(file))) {
+            present.append(&mut self.repository.list(&number.to_string()).await?);
+        }
+        self.check_present(&needed, &present).await?;
         Ok(needed.iter().filter_map(|file| present.get(file)).sum())
     }
 

@@ -17,7 +17,7 @@ use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
 use kvorum_ring::NodeId;
 
 use crate::connect::find_and_connect;
-use crate::connect::reports::statuses;
+use crate::connect::reports::{is_cut_off, statuses};
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
@@ -320,12 +320,15 @@ async fn check_source(
 fn warn_of_nodes(client: &Client, statuses: &[(NodeId, Option<StatusDone>)], output: Output) {
     for (node, status) in statuses {
         let fault = match status {
+            Some(status) if is_cut_off(status, statuses) => "is cut off from the others",
             Some(status) if status.node.hinted_keys == 0 => continue,
             Some(_) => "holds hints",
             None => "does not answer",
         };
         let name = client.topology().name_of(*node);
-        output.warn(&format!("node {name} {fault}. Writes that depend on undelivered hints may be only in the next backup."));
+        output.warn(&format!(
+            "node {name} {fault}. Writes that it has not passed on may be only in the next backup."
+        ));
     }
 }
 

@@ -55,11 +55,12 @@ pub(super) async fn list(repository: &Repository, output: Output) -> Outcome<()>
         }
         documents.push(manifest.document());
     }
-    match output.is_json() {
-        true => output.report(&json!({ "backups": documents }))?,
-        false => output.table(&table)?,
-    }
-    result
+    let printed = match output.is_json() {
+        true => output.report(&json!({ "backups": documents })),
+        false => output.table(&table),
+    };
+    // A closed pipe must not hide the damage.
+    result.and(printed)
 }
 
 /// Warns of the possible losses before the backup with this number, if the repository still has a backup from before them.

@@ -4,7 +4,7 @@
 
 use async_trait::async_trait;
 use hyper::Method;
-use hyper::header::{CONTENT_TYPE, ETAG};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -41,26 +41,34 @@ impl HttpService for CheckingClient {
         // A request for credentials is not signed.
         let is_read =
             request.method() == Method::GET && request.headers().contains_key("x-amz-date");
+        let is_delete = request.method() == Method::DELETE;
         let response = self.0.execute(request).await?;
         let content_type = response.headers().get(CONTENT_TYPE);
         let may_be_html = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
         let lacks_etag = is_read && !response.headers().contains_key(ETAG);
-        if !response.status().is_success() || !(is_listing || may_be_html || lacks_etag) {
+        let lacks_length = is_read && !response.headers().contains_key(CONTENT_LENGTH);
+        let needs_body = is_listing || is_delete || may_be_html || lacks_etag || lacks_length;
+        if !response.status().is_success() || !needs_body {
             return Ok(response);
         }
         // Some stores label all their answers as HTML, so the body decides.
-        let (parts, body) = response.into_parts();
+        let (mut parts, body) = response.into_parts();
         let body = body.bytes().await?;
         let head = String::from_utf8_lossy(&body[..body.len().min(HEAD_BYTES)]);
         // A backup's files are compressed, so none is text.
         let is_text = !body.is_empty() && !body.contains(&0) && str::from_utf8(&body).is_ok();
-        let is_page = match is_listing {
-            true => !head.contains("<List"),
-            false => is_html(&head) || lacks_etag && is_text,
+        let is_page = if is_listing {
+            !head.contains("<List") || head.contains("<ListAllMyBuckets")
+        } else if is_delete {
+            !body.trim_ascii().is_empty()
+        } else {
+            is_html(&head) || lacks_etag && is_text
         };
         if is_page {
             return Err(HttpError::new(HttpErrorKind::Decode, ProxyPage));
         }
+        // A proxy may send a file in chunks, but the library needs its length.
+        parts.headers.insert(CONTENT_LENGTH, body.len().into());
         Ok(HttpResponse::from_parts(parts, body.into()))
     }
 }

@@ -29,7 +29,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::backup::store_error::{
-    is_bad_sector, is_empty_404, is_full, is_missing, may_pass, root_cause, status_of,
+    is_bad_sector, is_damage, is_empty_404, is_full, is_missing, may_pass, root_cause, status_of,
 };
 use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
@@ -103,6 +103,8 @@ impl Repository {
         if cause.contains("UnknownIssuer") {
             failure.advise("Name the store's certificate authority in SSL_CERT_FILE. AWS_CA_BUNDLE is not read.")
                 .advise("If AWS_ENDPOINT_URL begins with http://, give the HTTPS address that it redirects to.")
+        } else if matches!(status_of(error), Some(300..400)) {
+            failure.advise("The store redirects this request. Give its final address in AWS_ENDPOINT_URL, and check AWS_REGION.")
         } else if matches!(error, Error::InvalidPath { .. }) {
             failure.advise("That object is no part of a backup. Move it out of the repository.")
         } else if cause.contains("CaUsedAsEndEntity") {
@@ -237,6 +239,19 @@ impl Repository {
                 }
                 read => read?,
             };
+        }
+        self.sync_folders(listed.keys())
+    }
+
+    /// Makes the names of these files durable. An interrupted run, whose parts a backup reuses, may not have done so.
+    fn sync_folders<'a>(&self, files: impl Iterator<Item = &'a String>) -> Outcome<()> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        let folders = files.flat_map(|file| Path::new(file).ancestors().skip(1));
+        for folder in BTreeSet::from_iter(folders) {
+            let path = directory.join(folder);
+            File::open(&path).and_then(|it| it.sync_all()).map_err(|error| {
+                Failure::unavailable(format!("cannot sync {}: {error}", path.display()))
+            })?;
         }
         Ok(())
     }
@@ -495,6 +510,11 @@ fn list_directory(root: &Path, folder: &str, files: &mut BTreeMap<String, u64>) 
         let file = format!("{folder}/{name}");
         let metadata = match fs::metadata(root.join(&file)) {
             Err(error) if is_gone(&error) => continue,
+            // It counts as damaged, like an empty file, and the other files stay usable.
+            Err(error) if is_damage(&error) => {
+                files.insert(file, 0);
+                continue;
+            }
             metadata => metadata?,
         };
         if metadata.is_dir() {

@@ -355,6 +355,12 @@ impl Restore<'_> {
                 ));
             }
             Some(wanted) => {
+                if kvorum_s3::brings_lifecycle_rules(&found, &wanted) {
+                    self.output.warn(&format!(
+                        "bucket {} gets the backup's lifecycle rules. Objects keep their age, so those that are due expire again. --into restores a copy without rules.",
+                        bucket.name
+                    ));
+                }
                 let postponed = buckets::begin_s3_configuration(&self.client, bucket, wanted).await?;
                 if !found.is_empty() {
                     tokio::time::sleep(GATEWAY_DELAY).await;

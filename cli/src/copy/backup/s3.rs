@@ -83,7 +83,8 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
         .with_disable_bulk_delete(true);
     if ENDPOINTS.iter().any(|it| variable(it).is_some()) {
         // Of two variables for this setting, the library would take the later one in the environment.
-        builder = builder.with_endpoint(&endpoint);
+        builder =
+            builder.with_endpoint(&endpoint).with_config(AmazonS3ConfigKey::S3Endpoint, &endpoint);
         // With AWS_VIRTUAL_HOSTED_STYLE_REQUEST, the library assumes that the endpoint names the bucket, and leaves it out of the path.
         if !endpoint.contains(&format!("://{bucket}.")) {
             builder = builder.with_virtual_hosted_style_request(false);
@@ -98,6 +99,11 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     if endpoint.starts_with("http:") && CREDENTIALS[0].iter().all(is_set) {
         builder = builder
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true");
+    }
+    if excludes_all_proxies() {
+        // The library applies `*` only to host names. A proxy that no request uses replaces those of the environment.
+        builder =
+            builder.with_proxy_url("http://unused.invalid").with_proxy_excludes("*,0.0.0.0/0,::/0");
     }
     let build = |builder: AmazonS3Builder| -> Result<Repository, Error> {
         Ok(Repository::new(
@@ -117,6 +123,11 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     // The repository repeats requests itself. The library would send the same signature again, which stores refuse after 15 minutes.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
     build(builder.with_retry(no_retries)).map_err(unusable)
+}
+
+fn excludes_all_proxies() -> bool {
+    let excluded = variable("NO_PROXY").or(variable("no_proxy")).unwrap_or_default();
+    excluded.split(',').any(|it| it.trim() == "*") && !is_set(&"AWS_PROXY_URL")
 }
 
 /// The library pastes the bucket into each URL, where a `?` or `#` would cut off the file's path. Ceph writes `TENANT:BUCKET`.
@@ -179,8 +190,15 @@ fn check_urls(name: &str, bucket: &str) -> Outcome<String> {
         variable("AWS_REGION").or(variable("AWS_DEFAULT_REGION")).unwrap_or("us-east-1".into());
     let endpoint =
         endpoint.and_then(variable).unwrap_or(format!("https://s3.{region}.amazonaws.com"));
+    if endpoint.contains(['?', '#']) {
+        return Err(Failure::usage(format!(
+            "cannot open {name}: the store's address cannot contain ? or #"
+        ))
+        .advise("Write AWS_ENDPOINT_URL like https://s3.example.com:9000."));
+    }
     match is_url(&format!("{endpoint}/{bucket}")) {
-        true => Ok(endpoint),
+        // After a virtual host, the library would make a last slash part of every file's name.
+        true => Ok(endpoint.trim_end_matches('/').to_owned()),
         false => Err(Failure::usage(format!(
             "cannot open {name}: {endpoint}/{bucket} is not an HTTP URL"
         ))),

@@ -74,10 +74,18 @@ fn body_of_404(error: &Error) -> Option<String> {
     Some(body.trim().to_owned())
 }
 
-/// File systems report their own checksum errors in the same way.
 pub(super) fn is_bad_sector(error: &Error) -> bool {
-    let mut numbers = causes(error).filter_map(|it| Errno::from_io_error(it.downcast_ref()?));
-    numbers.any(|it| matches!(it, Errno::IO | Errno::BADMSG))
+    causes(error).filter_map(|it| it.downcast_ref()).any(is_damage)
+}
+
+/// Whether the medium is unreadable, or the file system has found a wrong checksum or a corrupt structure.
+pub(super) fn is_damage(error: &io::Error) -> bool {
+    match Errno::from_io_error(error) {
+        Some(Errno::IO | Errno::BADMSG) => true,
+        #[cfg(target_os = "linux")]
+        Some(Errno::UCLEAN | Errno::NODATA) => true,
+        _ => false,
+    }
 }
 
 #[cfg(test)]
@@ -89,6 +97,8 @@ mod tests {
         let error =
             |number| Error::Generic { store: "local", source: Box::new(io::Error::from(number)) };
         assert!(is_bad_sector(&error(Errno::IO)));
+        #[cfg(target_os = "linux")]
+        assert!(is_bad_sector(&error(Errno::UCLEAN)));
         assert!(!is_bad_sector(&error(Errno::ACCESS)));
     }
 }

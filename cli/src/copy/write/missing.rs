@@ -90,6 +90,7 @@ impl KeyWrite<'_> {
         let is_consensus = self.rule() == MergeRule::Consensus;
         if !missing.is_empty() && extra.len() > lost && (existing == Existing::Keep || is_consensus)
         {
+            self.keeps_lost_version = lost > 0;
             return Ok(Done::Kept);
         }
         // A context replaces all siblings, so use it to overwrite lost large values only if no readable value exists.

@@ -74,7 +74,7 @@ pub(crate) struct Written {
     pub(crate) done: Done,
     /// The versions that the target lacks, and the source has lost.
     pub(crate) lost: Vec<Dot>,
-    /// The target has lost an old version that the source has, and only `--existing replace` could put it back.
+    /// The target has lost a sibling or an old version that the source has, and only `--existing replace` could put it back.
     pub(crate) keeps_lost_version: bool,
 }
 
