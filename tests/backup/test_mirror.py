@@ -620,3 +620,30 @@ def test_large_values_that_have_lost_all_fragments_in_the_target_are_copied_agai
         target.restart("n3")
         source.kv("mirror", *options, "--once")
         assert target.kv("get", "film", "-r", "3") == value
+
+
+def test_released_leases_do_not_hide_that_the_other_keys_are_gone(cluster):
+    source, target = cluster(1), cluster(1)
+    to, leases = target.as_target(), [f"lease-{number}" for number in range(12)]
+    source.load("default", range(10))
+    for key in leases:
+        source.kv("put", key, "holder", "--ttl", "9m")
+    source.kv("mirror", *to, "--once")
+    for key in source.values():
+        source.kv("delete", key)
+    assert b"lacks 10 of the 10 keys" in source.run(KV, "mirror", *to, "--once", exits=5).stderr
+
+
+def test_a_stopped_mirror_waits_for_anti_entropy_after_a_node_has_returned(cluster):
+    east, west = cluster(3), cluster(1)
+    *to, _, _ = west.as_target()
+    east.kv("tasks", "pause", "anti-entropy")
+    # Of two nodes, the one with the lower id starts anti-entropy. That one must stay paused.
+    last = max(east.doc("status", exits=None)["nodes"], key=lambda node: node["id"])["name"]
+    os.kill(east.nodes[last]["pid"], signal.SIGKILL)
+    east.start_node(last)
+    until(lambda: east.is_ready(last))
+    assert stop(east.start("mirror", *to, "--timeout", "2s")) == 6
+    assert "have not completed anti-entropy" in (east.dir / "log").read_text()
+    east.kv("tasks", "resume", "anti-entropy")
+    assert stop(east.start("mirror", *to, "--timeout", "10s")) == 0

@@ -38,7 +38,7 @@ mod state;
 mod status;
 
 use catalog::Task;
-use nodes::{Hints, Nodes};
+use nodes::{Nodes, Purpose};
 use state::State;
 use status::Status;
 
@@ -205,7 +205,7 @@ impl Mirror<'_> {
     /// Waits until a scan can find the writes that the source stores as hints. After a failure, the other writes are still worth copying.
     async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
         let began = Instant::now();
-        while let Some(obstacle) = self.nodes.obstacle(Hints::Deliverable).await {
+        while let Some(obstacle) = self.nodes.obstacle(Purpose::Scan).await {
             if began.elapsed() >= patience {
                 let message = format!("The copy may be incomplete: {obstacle}.");
                 return Err(Failure::new(ExitCode::Unknown, message)
@@ -247,7 +247,7 @@ impl Mirror<'_> {
             sleep(CHECK_EVERY).await;
         }
         loop {
-            *obstacle = self.nodes.obstacle(Hints::All).await;
+            *obstacle = self.nodes.obstacle(Purpose::Drain).await;
             *asked = Instant::now();
             if obstacle.is_none() {
                 break;

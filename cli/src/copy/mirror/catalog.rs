@@ -94,7 +94,8 @@ impl Mirror<'_> {
     pub(super) async fn copy_buckets(&self) -> Outcome<()> {
         let began = Instant::now();
         let (disks, target_disks) =
-            join(self.nodes.source_disks_quickly(began), self.nodes.target_disks()).await;
+            join(self.nodes.source_disks_quickly(began), self.nodes.target_disks_quickly(began))
+                .await;
         let wanted = self.chosen_buckets().await?;
         let pinned = pinned_names(&wanted);
         let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));

@@ -24,23 +24,26 @@ pub(super) struct Nodes {
     target: Client,
     source_disks: Reading<Disks>,
     source_disks_quickly: Reading<Disks>,
+    target_disks: Reading<Disks>,
+    target_disks_quickly: Reading<Disks>,
     history: Mutex<LayoutHistory>,
     lost: Reading<Outcome<LostKeys>>,
 }
 
-/// The hints that the mirror waits for.
-#[derive(Clone, Copy)]
-pub(super) enum Hints {
-    All,
-    /// Those whose delivery could change what a scan finds. A scan does not read the owners that are down.
-    Deliverable,
+/// Why the mirror waits for the source's nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The target must get every write before the mirror stops.
+    Drain,
+    /// A scan does not read the owners that are down, so it does not wait for their hints.
+    Scan,
 }
 
-impl Hints {
-    fn are_held_by(self, status: &StatusDone) -> bool {
+impl Purpose {
+    fn awaits_hints_of(self, status: &StatusDone) -> bool {
         match self {
-            Hints::All => status.node.hinted_keys > 0,
-            Hints::Deliverable => {
+            Purpose::Drain => status.node.hinted_keys > 0,
+            Purpose::Scan => {
                 // After a restart, a node has hints whose owners it has not read yet.
                 let with_known_owner: u64 = status.peers.iter().map(|peer| peer.hinted_keys).sum();
                 status.node.hinted_keys > with_known_owner
@@ -93,6 +96,8 @@ impl Nodes {
             target,
             source_disks: Mutex::default(),
             source_disks_quickly: Mutex::default(),
+            target_disks: Mutex::default(),
+            target_disks_quickly: Mutex::default(),
             history: Mutex::default(),
             lost: Mutex::default(),
         }
@@ -113,23 +118,40 @@ impl Nodes {
         disks
     }
 
-    /// Why a read of the source could miss a write: a node has undelivered hints of this kind, or is cut off.
-    pub(super) async fn obstacle(&self, hints: Hints) -> Option<String> {
+    /// Why a read of the source could miss a write: a node has undelivered hints, or is or has just been cut off.
+    pub(super) async fn obstacle(&self, purpose: Purpose) -> Option<String> {
         let answers = statuses(&self.source, PATIENCE).await;
         for status in answers.iter().filter_map(|(_, status)| status.as_ref()) {
             let name = &status.node.name;
-            if hints.are_held_by(status) {
+            if purpose.awaits_hints_of(status) {
                 return Some(format!("node {name} of the source holds writes as hints"));
             }
             if is_cut_off(status, &answers) {
                 return Some(format!("node {name} of the source is cut off from the others"));
             }
         }
+        if purpose == Purpose::Scan {
+            return None;
+        }
+        // A write with W = 1 during a partition may have no hint. A quorum read can miss it until anti-entropy has copied it.
+        for status in answers.iter().filter_map(|(_, status)| status.as_ref()) {
+            if let Some(peer) = status.peers.iter().find(|peer| peer.up && peer.uncompared) {
+                return Some(format!(
+                    "nodes {} and {} of the source have not completed anti-entropy since they connected",
+                    status.node.name, peer.name
+                ));
+            }
+        }
         None
     }
 
-    pub(super) async fn target_disks(&self) -> Disks {
-        read_disks(&self.target, SHORT_PATIENCE).await
+    pub(super) async fn target_disks(&self, since: Instant) -> Disks {
+        shared(&self.target_disks, since, read_disks(&self.target, PATIENCE)).await
+    }
+
+    /// Like [`Nodes::target_disks`], but a slow node counts as silent.
+    pub(super) async fn target_disks_quickly(&self, since: Instant) -> Disks {
+        shared(&self.target_disks_quickly, since, read_disks(&self.target, SHORT_PATIENCE)).await
     }
 
     pub(super) async fn lost_in_target(&self, since: Instant) -> Outcome<LostKeys> {

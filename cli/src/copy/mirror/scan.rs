@@ -41,14 +41,24 @@ struct Extra {
     of: usize,
 }
 
+/// How many of the target's keys a scan would delete.
+#[derive(Clone, Copy)]
+struct Deletes {
+    keys: usize,
+    of: usize,
+}
+
 impl BucketMirror {
     pub(super) async fn scan(self: Arc<Self>) -> Outcome<()> {
         let bucket = &self.source.bucket;
         let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
-        let target_disks = self.nodes.target_disks().await;
-        let follows_loss = self.target_guard.loss(&target_disks) == Loss::Possible;
+        let mut target_disks = self.nodes.target_disks_quickly(began).await;
+        if self.target_guard.loss(&target_disks) == Loss::Unknown {
+            target_disks = self.nodes.target_disks(began).await;
+        }
+        let follows_loss = self.target_guard.loss(&target_disks) != Loss::Impossible;
         self.status.begin_scan(bucket);
         self.clone().replace_lost_copies(began).await;
         let unwritable = |error| Failure::file("write", &self.pairs, &error);
@@ -57,14 +67,13 @@ impl BucketMirror {
         let refusal = self.pairs.with_extension("refused");
         let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
         extra.of = extra.of.min(earlier.unwrap_or(usize::MAX)).max(extra.keys);
-        if !self.overwrite
-            && !self.only_compares
-            && extra.keys * 2 > extra.of
-            && (extra.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
-            && self.count_deletes(&extra).await.map_err(unwritable)? * 2 > extra.of
-        {
-            write_state(&refusal, extra.of.to_string().as_bytes())?;
-            return Err(self.refusal(&extra));
+        let is_guarded = !self.overwrite && !self.only_compares;
+        if is_guarded && self.are_too_many(Deletes { keys: extra.keys, of: extra.of }).await {
+            let deletes = self.count_deletes(&extra).await.map_err(unwritable)?;
+            if self.are_too_many(deletes).await {
+                write_state(&refusal, extra.of.to_string().as_bytes())?;
+                return Err(self.refusal(deletes));
+            }
         }
         let mut deletes = InFlight::new();
         for keys in extra.batches().map_err(unwritable)? {
@@ -91,10 +100,15 @@ impl BucketMirror {
         Ok(())
     }
 
-    fn refusal(&self, extra: &Extra) -> Failure {
+    async fn are_too_many(&self, deletes: Deletes) -> bool {
+        let are_most = deletes.keys * 2 > deletes.of;
+        are_most && (deletes.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
+    }
+
+    fn refusal(&self, deletes: Deletes) -> Failure {
         let bucket = self.source.bucket.plain();
-        let keys = units::count(extra.keys as u64);
-        let of = units::plural(extra.of as u64, "key");
+        let keys = units::count(deletes.keys as u64);
+        let of = units::plural(deletes.of as u64, "key");
         let message = format!(
             "the source lacks {keys} of the {of} in the target's bucket {bucket}, so the mirror stopped instead of deleting them"
         );
@@ -205,8 +219,9 @@ impl BucketMirror {
         pairs
     }
 
-    /// Counts the extra keys again, without those whose deletion or creation the source has reported during the scan.
-    async fn count_deletes(&self, extra: &Extra) -> io::Result<usize> {
+    /// Counts the extra keys again, without those whose deletion or creation the source has reported during the scan. A key that
+    /// expires soon is left out of the total too.
+    async fn count_deletes(&self, extra: &Extra) -> io::Result<Deletes> {
         let listed_ms = self.changes.now_ms();
         while self.changes.queue().read_through_ms() <= listed_ms {
             sleep(RETRY_PAUSE).await;
@@ -214,18 +229,20 @@ impl BucketMirror {
         let soon_ms = self.copier.target.range.client.time_ms() + EXPIRES_SOON_MS;
         let expires_soon =
             |it: &KeyVersion| it.value.expires_at_ms.is_some_and(|at_ms| at_ms <= soon_ms);
-        let mut deletes = 0;
+        let mut deletes = Deletes { keys: 0, of: extra.of };
         for keys in extra.batches()? {
             let keys = keys?;
             let (ours, theirs) =
                 join(self.source.read(&keys), self.copier.target.range.read(&keys)).await;
             for (ours, theirs) in ours.into_iter().zip(theirs) {
-                // A key that cannot be read counts as a delete, so that the guard errs towards stopping.
-                let is_in_source = ours.is_ok_and(|it| it.digest != ABSENT);
-                let goes_anyway = theirs
-                    .is_ok_and(|it| it.digest == ABSENT || it.versions.iter().all(expires_soon));
-                if !is_in_source && !goes_anyway {
-                    deletes += 1;
+                if ours.is_ok_and(|it| it.digest != ABSENT) {
+                    continue;
+                }
+                match theirs {
+                    Ok(state) if state.digest == ABSENT => {}
+                    Ok(state) if state.versions.iter().all(expires_soon) => deletes.of -= 1,
+                    // A key that cannot be read counts too, so that the guard errs towards stopping.
+                    _ => deletes.keys += 1,
                 }
             }
         }
