@@ -412,13 +412,9 @@ pub(super) async fn head_object(
     let (bucket, version) =
         readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), false).await?;
     let (mut output, _) = describe!(HeadObjectOutput, call, input, bucket, version);
-    // `s3s` applies the overrides only to a get.
+    // `s3s` applies these two overrides only to a get.
     if call.token.is_some() {
         output.content_type = input.response_content_type.or(output.content_type);
-        output.content_disposition = input.response_content_disposition;
-        output.content_encoding = input.response_content_encoding;
-        output.content_language = input.response_content_language;
-        output.cache_control = input.response_cache_control;
         output.expires = input.response_expires;
     }
     Ok(output)
