@@ -14,6 +14,13 @@ from support import Cluster
 class Store(http.server.BaseHTTPRequestHandler):
     """Keeps files in memory. The server's ``fault`` may answer a request instead, with a status and a body."""
 
+    def parse_request(self):
+        is_valid = super().parse_request()
+        if is_valid:
+            # The base class merges leading slashes, which are part of a key.
+            self.path = self.requestline.split()[1]
+        return is_valid
+
     def do_PUT(self):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         answer = self.server.fault(self.command, self.path)
@@ -42,7 +49,7 @@ class Store(http.server.BaseHTTPRequestHandler):
         self.answer(204, b"")
 
     def listing(self, prefix):
-        files = {path.split("/", 2)[2]: body for path, body in self.server.files.items()}
+        files = {path.removeprefix("/backups")[1:]: body for path, body in self.server.files.items()}
         if self.server.unlisted:
             files = {key: body for key, body in files.items() if self.server.unlisted not in key}
         entry = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
@@ -204,3 +211,16 @@ def test_a_wrong_address_is_explained(site, store):
     assert b"redirect" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
     site.environment["AWS_ENDPOINT_URL"] += "?region=1"
     site.kv("backup", "create", "s3://backups/kv", exits=2)
+
+
+def test_a_slash_after_a_virtual_host_is_kept_only_for_backups_that_were_made_with_it(site, store):
+    site.environment["AWS_ENDPOINT_URL"] += "/"
+    # The host 127.0.0.1 begins with this bucket's name.
+    repository = "s3://127/kv"
+    site.kv("backup", "create", repository)
+    assert "/kv/manifests/1" in store.files
+
+    store.files = {f"/{path}": body for path, body in store.files.items()}
+    site.kv("backup", "create", repository)
+    assert "//kv/manifests/2" in store.files
+    assert site.doc("backup", "verify", repository)["intact"] == [1, 2]

@@ -72,7 +72,25 @@ fn builder_from_variables() -> AmazonS3Builder {
 pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     check_bucket(name, bucket)?;
     check_credentials(name)?;
-    let endpoint = check_urls(name, bucket)?;
+    let given = check_urls(name, bucket)?;
+    // After a virtual host, the library makes a last slash part of every file's name, and listings then miss the files.
+    let endpoint = given.trim_end_matches('/');
+    let repository = open_at(endpoint, name, (bucket, path)).await?;
+    if endpoint != given && is_virtual_host(endpoint, bucket) {
+        // An earlier release has stored backups under such names. A store that refuses them has none.
+        let with_slash = open_at(&given, name, (bucket, path)).await?;
+        if with_slash.has_manifest(1).await == Ok(true) {
+            return Ok(with_slash);
+        }
+    }
+    Ok(repository)
+}
+
+fn is_virtual_host(endpoint: &str, bucket: &str) -> bool {
+    endpoint.contains(&format!("://{bucket}."))
+}
+
+async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Outcome<Repository> {
     // This fails only if a provider is installed already.
     let _ = rustls::crypto::ring::default_provider().install_default();
     // Plain HTTP is used only if the endpoint's URL says so. Some stores lack DeleteObjects, which would not save a request here.
@@ -84,9 +102,9 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     if ENDPOINTS.iter().any(|it| variable(it).is_some()) {
         // Of two variables for this setting, the library would take the later one in the environment.
         builder =
-            builder.with_endpoint(&endpoint).with_config(AmazonS3ConfigKey::S3Endpoint, &endpoint);
+            builder.with_endpoint(endpoint).with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
         // With AWS_VIRTUAL_HOSTED_STYLE_REQUEST, the library assumes that the endpoint names the bucket, and leaves it out of the path.
-        if !endpoint.contains(&format!("://{bucket}.")) {
+        if !is_virtual_host(endpoint, bucket) {
             builder = builder.with_virtual_hosted_style_request(false);
         }
     }
@@ -197,8 +215,7 @@ fn check_urls(name: &str, bucket: &str) -> Outcome<String> {
         .advise("Write AWS_ENDPOINT_URL like https://s3.example.com:9000."));
     }
     match is_url(&format!("{endpoint}/{bucket}")) {
-        // After a virtual host, the library would make a last slash part of every file's name.
-        true => Ok(endpoint.trim_end_matches('/').to_owned()),
+        true => Ok(endpoint),
         false => Err(Failure::usage(format!(
             "cannot open {name}: {endpoint}/{bucket} is not an HTTP URL"
         ))),
