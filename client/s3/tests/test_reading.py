@@ -277,6 +277,14 @@ def test_the_habits_of_s3fs_bun_and_fog_are_accepted(site, s3, bucket, at):
     assert raw(site, s3, "PUT", f"/{bucket}/key", "", empty_file).status == 200
     assert raw(site, s3, "PUT", f"/{bucket}/key?response-content-type=a%2Fb", "x").status == 200
     assert s3.head_object(**at, ResponseContentType="a/b")["ContentType"] == "a/b"
+    headers = {
+        "CacheControl": "no-cache",
+        "ContentDisposition": "inline",
+        "ContentEncoding": "br",
+        "ContentLanguage": "de",
+    }
+    head = s3.head_object(**at, **{f"Response{name}": value for name, value in headers.items()})
+    assert {name: head[name] for name in headers} == headers
     tagged = s3.put_bucket_tagging(Bucket=bucket, Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
     assert tagged["ResponseMetadata"]["HTTPStatusCode"] == 204
 
