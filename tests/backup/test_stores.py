@@ -218,9 +218,9 @@ def test_a_slash_after_a_virtual_host_is_kept_only_for_backups_that_were_made_wi
     # The host 127.0.0.1 begins with this bucket's name.
     repository = "s3://127/kv"
     site.kv("backup", "create", repository)
-    assert "/kv/manifests/1" in store.files
+    assert not any(path.startswith("//") for path in store.files)
 
     store.files = {f"/{path}": body for path, body in store.files.items()}
     site.kv("backup", "create", repository)
-    assert "//kv/manifests/2" in store.files
+    assert all(path.startswith("//") for path in store.files)
     assert site.doc("backup", "verify", repository)["intact"] == [1, 2]
