@@ -634,7 +634,7 @@ def test_released_leases_do_not_hide_that_the_other_keys_are_gone(cluster):
     assert b"lacks 10 of the 10 keys" in source.run(KV, "mirror", *to, "--once", exits=5).stderr
 
 
-def test_a_stopped_mirror_waits_for_anti_entropy_after_a_node_has_returned(cluster):
+def test_a_mirror_that_ends_waits_for_anti_entropy_after_a_node_has_returned(cluster):
     east, west = cluster(3), cluster(1)
     *to, _, _ = west.as_target()
     east.kv("tasks", "pause", "anti-entropy")
@@ -645,5 +645,6 @@ def test_a_stopped_mirror_waits_for_anti_entropy_after_a_node_has_returned(clust
     until(lambda: east.is_ready(last))
     assert stop(east.start("mirror", *to, "--timeout", "2s")) == 6
     assert "have not completed anti-entropy" in (east.dir / "log").read_text()
+    east.kv("mirror", *to, "--once", "--timeout", "1s", exits=6)
     east.kv("tasks", "resume", "anti-entropy")
     assert stop(east.start("mirror", *to, "--timeout", "10s")) == 0

@@ -202,14 +202,14 @@ impl Mirror<'_> {
             .advise("Start it again before you move applications to the target."))
     }
 
-    /// Waits until a scan can find the writes that the source stores as hints. After a failure, the other writes are still worth copying.
+    /// Waits until a scan can find the writes that are only in hints or on one owner. After a failure, the others are still worth copying.
     async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
         let began = Instant::now();
         while let Some(obstacle) = self.nodes.obstacle(Purpose::Scan).await {
             if began.elapsed() >= patience {
                 let message = format!("The copy may be incomplete: {obstacle}.");
                 return Err(Failure::new(ExitCode::Unknown, message)
-                    .advise("Check kv status and run kv hints drain against the source. Then run the mirror again."));
+                    .advise("Run kv hints drain against the source, and wait until kv status is healthy. Then run the mirror again."));
             }
             sleep(CHECK_EVERY).await;
         }

@@ -130,9 +130,6 @@ impl Nodes {
                 return Some(format!("node {name} of the source is cut off from the others"));
             }
         }
-        if purpose == Purpose::Scan {
-            return None;
-        }
         // A write with W = 1 during a partition may have no hint. A quorum read can miss it until anti-entropy has copied it.
         for status in answers.iter().filter_map(|(_, status)| status.as_ref()) {
             if let Some(peer) = status.peers.iter().find(|peer| peer.up && peer.uncompared) {

@@ -36,9 +36,7 @@ const EXPIRES_SOON_MS: u64 = 10 * 60 * 1_000;
 /// The keys that a scan found only in the target, in a temporary file.
 struct Extra {
     file: File,
-    keys: usize,
-    /// All keys of the target.
-    of: usize,
+    deletes: Deletes,
 }
 
 /// How many of the target's keys a scan would delete.
@@ -66,12 +64,14 @@ impl BucketMirror {
         // A refused scan has copied the source's new keys. They must not make the same deletes look like a minority.
         let refusal = self.pairs.with_extension("refused");
         let earlier = read_state(&refusal)?.and_then(|it| String::from_utf8(it).ok()?.parse().ok());
-        extra.of = extra.of.min(earlier.unwrap_or(usize::MAX)).max(extra.keys);
+        if let Some(earlier) = earlier {
+            extra.deletes.of = extra.deletes.of.min(earlier).max(extra.deletes.keys);
+        }
         let is_guarded = !self.overwrite && !self.only_compares;
-        if is_guarded && self.are_too_many(Deletes { keys: extra.keys, of: extra.of }).await {
+        if is_guarded && self.are_too_many(extra.deletes).await {
             let deletes = self.count_deletes(&extra).await.map_err(unwritable)?;
             if self.are_too_many(deletes).await {
-                write_state(&refusal, extra.of.to_string().as_bytes())?;
+                write_state(&refusal, extra.deletes.of.to_string().as_bytes())?;
                 return Err(self.refusal(deletes));
             }
         }
@@ -178,7 +178,7 @@ impl BucketMirror {
         }
         out.into_inner()?;
         fs::rename(new, &self.pairs)?;
-        Ok(Extra { file: extra.into_inner()?, keys, of })
+        Ok(Extra { file: extra.into_inner()?, deletes: Deletes { keys, of } })
     }
 
     /// The next key of a listing, however long its cluster is unavailable. It waits while many keys have failed.
@@ -229,7 +229,7 @@ impl BucketMirror {
         let soon_ms = self.copier.target.range.client.time_ms() + EXPIRES_SOON_MS;
         let expires_soon =
             |it: &KeyVersion| it.value.expires_at_ms.is_some_and(|at_ms| at_ms <= soon_ms);
-        let mut deletes = Deletes { keys: 0, of: extra.of };
+        let mut deletes = Deletes { keys: 0, of: extra.deletes.of };
         for keys in extra.batches()? {
             let keys = keys?;
             let (ours, theirs) =
@@ -254,10 +254,9 @@ impl Extra {
     fn batches(&self) -> io::Result<impl Iterator<Item = io::Result<Vec<Key>>>> {
         let mut input = BufReader::new(&self.file);
         input.rewind()?;
-        Ok((0..self.keys).step_by(BATCH_KEYS).map(move |first| {
-            (first..self.keys.min(first + BATCH_KEYS))
-                .map(|_| Ok(read_pair(&mut input)?.0))
-                .collect()
+        let keys = self.deletes.keys;
+        Ok((0..keys).step_by(BATCH_KEYS).map(move |first| {
+            (first..keys.min(first + BATCH_KEYS)).map(|_| Ok(read_pair(&mut input)?.0)).collect()
         }))
     }
 }
