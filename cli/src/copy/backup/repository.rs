@@ -315,13 +315,26 @@ impl Repository {
     /// Whether an intact manifest has appeared. None is expected, so any answer with the status 404 means no.
     pub(super) async fn has_manifest(&self, number: u64) -> Outcome<bool> {
         let file = format!("manifests/{number}");
+        self.is_intact(&file).await.map_err(|error| self.failure("read", &file, &error))
+    }
+
+    /// Whether the first backup is there. A store that refuses the file's name cannot have it.
+    pub(super) async fn has_first_backup(&self) -> Outcome<bool> {
+        let file = "manifests/1";
+        match self.is_intact(file).await {
+            Err(error) if !may_pass(&error) => Ok(false),
+            found => found.map_err(|error| self.failure("read", file, &error)),
+        }
+    }
+
+    async fn is_intact(&self, file: &str) -> Result<bool, Error> {
         let get = || async {
-            match self.store.get(&file.as_str().into()).await {
+            match self.store.get(&file.into()).await {
                 Err(Error::NotFound { .. }) => Ok(false),
                 found => Ok(unpack(&found?.bytes().await?).is_some()),
             }
         };
-        self.request(get).await.map_err(|error| self.failure("read", &file, &error))
+        self.request(get).await
     }
 
     /// The files below a folder, with their sizes.

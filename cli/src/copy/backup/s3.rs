@@ -77,9 +77,9 @@ pub(super) async fn open(name: &str, (bucket, path): (&str, &str)) -> Outcome<Re
     let endpoint = given.trim_end_matches('/');
     let repository = open_at(endpoint, name, (bucket, path)).await?;
     if endpoint != given && is_virtual_host(endpoint, bucket) {
-        // An earlier release has stored backups under such names. A store that refuses them has none.
+        // An earlier release has stored backups under such names.
         let with_slash = open_at(&given, name, (bucket, path)).await?;
-        if with_slash.has_manifest(1).await == Ok(true) {
+        if with_slash.has_first_backup().await? {
             return Ok(with_slash);
         }
     }
