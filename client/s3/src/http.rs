@@ -300,6 +300,9 @@ impl Router {
             let _ =
                 cors::allow(&self.gateway, bucket, request.method(), request.headers(), tracked)
                     .await;
+        } else if matches!(*request.method(), Method::GET | Method::HEAD) {
+            // A cache would otherwise give this response, which has no CORS headers, to a script that needs them.
+            tracked.set_header("vary", "Origin");
         }
         screen::check_request(&mut request)?;
         body::guard(&self.gateway, &mut request, tracked);

@@ -345,3 +345,9 @@ def test_a_304_does_not_undo_an_overridden_header(s3, bucket):
 
     assert header_of_304() == "max-age=9"
     assert header_of_304(ResponseCacheControl="no-cache") == "no-cache"
+
+
+def test_a_cache_learns_that_a_response_without_cors_headers_depends_on_the_origin(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="font")
+    for read in s3.get_object, s3.head_object:
+        assert read(Bucket=bucket, Key="font")["ResponseMetadata"]["HTTPHeaders"]["vary"] == "Origin"
