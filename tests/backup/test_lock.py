@@ -330,3 +330,13 @@ def test_the_job_ends_with_its_lock_although_the_guard_can_open_no_file(site):
     # The job's processes inherit the pipe, so it ends only when they do.
     assert holder.stdout.read() == b""
     assert holder.wait() != 0
+
+
+def test_the_guard_starts_although_an_upgrade_has_removed_the_program(site):
+    script = 'cp "$0" old-kv && exec 3<old-kv && rm old-kv && /proc/self/fd/3 lock upgraded -- echo ran'
+    assert site.run("bash", "-c", script, KV).stdout == b"ran\n"
+
+
+def test_the_guard_starts_if_kv_runs_through_the_dynamic_loader(site):
+    loader = next(word for word in site.run("ldd", KV).stdout.decode().split() if "/ld-" in word)
+    assert site.run(loader, KV, "lock", "loaded", "--", "echo", "", "ran", "").stdout == b" ran \n"

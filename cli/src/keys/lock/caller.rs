@@ -1,8 +1,11 @@
 //! The process that the user has started. It starts the guard, passes signals on to it, and ends as the guard does.
 
 use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, waitpid};
@@ -26,7 +29,7 @@ pub(super) async fn run() -> Outcome<ExitCode> {
     let (mut relay, mut is_interrupted) = (Relay::watch()?, false);
     // A shell that has replaced itself with `kv` may have had children, which are not the command's.
     let unrelated = BTreeSet::from_iter(
-        processes::descendants(&BTreeSet::new()).into_iter().map(Pid::as_raw_pid),
+        processes::descendants(&BTreeSet::new()).await.into_iter().map(Pid::as_raw_pid),
     );
     processes::adopt_orphans();
     let failed =
@@ -56,10 +59,27 @@ pub(super) async fn run() -> Outcome<ExitCode> {
 }
 
 fn start_guard() -> io::Result<Pid> {
-    let mut guard = Command::new(std::env::current_exe()?);
-    guard.arg0(&*GUARD_NAME.to_string_lossy()).args(std::env::args_os().skip(1));
+    let mut program = std::env::current_exe()?;
+    let arguments = arguments_of(&program)?;
+    if cfg!(target_os = "linux") && !program.exists() {
+        // An upgrade has replaced the file.
+        program = "/proc/self/exe".into();
+    }
+    let mut guard = Command::new(program);
+    guard.arg0(&*GUARD_NAME.to_string_lossy()).args(arguments.iter().skip(1));
     guard.env(CALLER_VARIABLE, getpid().as_raw_pid().to_string());
     Ok(Pid::from_child(&guard.spawn()?))
+}
+
+/// The arguments with which the program was started. If it is the dynamic loader, `args_os` lacks the loader's own.
+fn arguments_of(program: &Path) -> io::Result<Vec<OsString>> {
+    let is_loader = program.file_name().is_some_and(|name| name.as_bytes().starts_with(b"ld-"));
+    if !is_loader {
+        return Ok(std::env::args_os().collect());
+    }
+    let line = std::fs::read("/proc/self/cmdline")?;
+    let words = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0);
+    Ok(words.map(|word| OsStr::from_bytes(word).to_owned()).collect())
 }
 
 /// The signal has a handler here, which only `exec` removes.

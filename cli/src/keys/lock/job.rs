@@ -16,7 +16,6 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
-use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::caller::{CALLER_VARIABLE, GUARD_NAME};
@@ -114,6 +113,10 @@ impl Job {
         if group_signal == Some(Signal::KILL) {
             return (code, self.stop(Duration::ZERO).await);
         }
+        // This is the usual case, and needs no scan.
+        if !processes::has_children() {
+            return (code, Vec::new());
+        }
         self.stopped_by = self.stopped_by.or(group_signal.filter(|it| STOPPING.contains(it)));
         if group_signal.is_none() {
             self.probe = start_probe(self.caller.group).await;
@@ -124,7 +127,7 @@ impl Job {
             Some(_) => drop(timeout(GRACE, self.await_end()).await),
             None => drop(timeout(LINGER, self.await_end()).await),
         }
-        let leftovers = self.attached();
+        let leftovers = self.attached().await;
         self.has_ended_leftovers = self.stopped_by.is_none() && !leftovers.is_empty();
         terminate(&leftovers);
         let _ = timeout(GRACE, self.await_end()).await;
@@ -135,14 +138,21 @@ impl Job {
     pub(super) async fn stop(&mut self, grace: Duration) -> Vec<Pid> {
         self.stopped_by = Some(Signal::TERM);
         self.kill_probe();
+        let mut known = self.command_if_running();
         if !grace.is_zero() {
-            terminate(&self.all());
             let ended = async {
-                while !self.all().is_empty() {
+                known = self.all().await;
+                terminate(&known);
+                while !known.is_empty() {
                     sleep(POLL).await;
+                    known = self.all().await;
                 }
             };
             let _ = timeout(grace, ended).await;
+        }
+        // Another scan may outlast the lease. Only on Linux does it still find the children of a killed process.
+        if cfg!(target_os = "linux") {
+            processes::signal(&known, Signal::KILL);
         }
         kill_all(&BTreeSet::new(), |_| true).await
     }
@@ -151,8 +161,8 @@ impl Job {
         self.probe.iter().map(|it| Pid::from_child(it).as_raw_pid()).collect()
     }
 
-    fn all(&self) -> Vec<Pid> {
-        processes::descendants(&self.probe_id())
+    async fn all(&self) -> Vec<Pid> {
+        processes::descendants(&self.probe_id()).await
     }
 
     /// Whether the job is being ended from outside. A session of its own then spares no process, because `su` gives its job one too.
@@ -176,21 +186,22 @@ impl Job {
         Vec::from_iter(self.code.is_none().then_some(self.command))
     }
 
-    fn attached(&self) -> Vec<Pid> {
-        self.all().into_iter().filter(|it| self.is_attached(*it)).collect()
+    async fn attached(&self) -> Vec<Pid> {
+        self.all().await.into_iter().filter(|it| self.is_attached(*it)).collect()
     }
 
     /// Leaves out the guard of a nested `kv lock`, with its command. That guard's caller passes a signal on, so it would arrive twice.
-    fn attached_outside_locks(&self) -> Vec<Pid> {
-        let guards = self.all().into_iter().filter(|it| processes::has_name(*it, GUARD_NAME));
+    async fn attached_outside_locks(&self) -> Vec<Pid> {
+        let guards = self.all().await.into_iter().filter(|it| processes::has_name(*it, GUARD_NAME));
         let mut except = self.probe_id();
         except.extend(guards.map(Pid::as_raw_pid));
-        processes::descendants(&except).into_iter().filter(|it| self.is_attached(*it)).collect()
+        let others = processes::descendants(&except).await;
+        others.into_iter().filter(|it| self.is_attached(*it)).collect()
     }
 
     /// Passes signals on until only daemons are left.
     pub(super) async fn await_end(&mut self) {
-        while !self.attached().is_empty() {
+        while !self.attached().await.is_empty() {
             if let Ok(signal) = timeout(POLL, self.relay.next()).await {
                 self.handle(signal).await;
             }
@@ -220,7 +231,7 @@ impl Job {
         let has_lost_terminal = self.had_terminal && !has_terminal();
         let may_be_reload = signal == Signal::HUP && !has_reached_group && !has_lost_terminal;
         let mut targets = match is_stopping && !may_be_reload {
-            true => self.attached_outside_locks(),
+            true => self.attached_outside_locks().await,
             false => self.command_if_running(),
         };
         if has_reached_group {
@@ -287,7 +298,7 @@ impl Drop for Job {
 /// Like [`processes::kill_all`]. A guard that cannot find the processes kills itself, so that its caller ends them.
 async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Vec<Pid> {
     let survivors = processes::kill_all(except, is_chosen).await;
-    if !processes::can_scan() {
+    if !processes::can_scan().await {
         processes::signal(&[getpid()], Signal::KILL);
     }
     survivors
@@ -327,11 +338,7 @@ async fn start_probe(group: i32) -> Option<Child> {
     if group == 0 {
         return None;
     }
-    let (sender, probe) = oneshot::channel();
-    let start = move || sender.send(probe_command().process_group(group).spawn());
-    // `spawn_blocking` would panic if the command has used up the user's limit of processes.
-    std::thread::Builder::new().spawn(start).ok()?;
-    probe.await.ok()?.ok()
+    processes::on_own_thread(move || probe_command().process_group(group).spawn()).await?.ok()
 }
 
 fn probe_command() -> Command {

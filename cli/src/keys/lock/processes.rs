@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::CStr;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, waitid};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::terminal::failure::{Failure, Outcome};
@@ -44,9 +46,29 @@ pub(super) fn check_visible() -> Outcome<()> {
     Ok(())
 }
 
+/// Includes those that have ended and are not collected yet.
+pub(super) fn has_children() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))
+}
+
 /// Whether a scan finds anything. It does not if no more files can be opened.
-pub(super) fn can_scan() -> bool {
-    all().iter().any(|process| process.id == getpid())
+pub(super) async fn can_scan() -> bool {
+    scan().await.iter().any(|process| process.id == getpid())
+}
+
+/// Lists all processes. That can take seconds on a busy machine, and must delay neither a renewal nor a deadline.
+async fn scan() -> Vec<Process> {
+    on_own_thread(all).await.unwrap_or_else(all)
+}
+
+/// `None` if the command has used up the user's limit of processes. `spawn_blocking` would panic then.
+pub(super) async fn on_own_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, result) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || sender.send(work())).ok()?;
+    result.await.ok()
 }
 
 /// The ids of a process's group and session. An id is 0 if it has no name here: it is from outside the PID namespace, or from the kernel.
@@ -79,8 +101,8 @@ pub(super) fn has_name(process: Pid, name: &CStr) -> bool {
 }
 
 /// Those that have not ended. The descendants of the processes in `except` are left out too.
-pub(super) fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
-    running_ids(&tree(except))
+pub(super) async fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
+    running_ids(&tree(except).await)
 }
 
 /// The parents of a process group's members.
@@ -95,9 +117,9 @@ fn running_ids(processes: &[Process]) -> Vec<Pid> {
 }
 
 /// Parents come before their children.
-fn tree(except: &BTreeSet<i32>) -> Vec<Process> {
+async fn tree(except: &BTreeSet<i32>) -> Vec<Process> {
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
-    for process in all().into_iter().filter(|it| !except.contains(&it.id.as_raw_pid())) {
+    for process in scan().await.into_iter().filter(|it| !except.contains(&it.id.as_raw_pid())) {
         children.entry(process.parent).or_default().push(process);
     }
     let mut children_of = |parent: Pid| {
@@ -146,7 +168,7 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
     let end = Instant::now() + KILL_PATIENCE;
     let mut previous = None;
     loop {
-        let mut found = tree(except);
+        let mut found = tree(except).await;
         found.retain(|it| is_chosen(it.id));
         let running = running_ids(&found);
         signal(&running, Signal::KILL);
