@@ -511,21 +511,33 @@ async fn fetch_from(
 }
 
 /// A node that is cut off from the majority may have outdated buckets. So this tries the members that it cannot reach.
+///
+/// A node from before the catalog does not notice that upgraded members have shut it out. So this then tries another member too.
 async fn prefer_majority(nodes: &Nodes, known: Known) -> Known {
-    if known.topology.reaches_majority() {
+    let told_by = known.topology.told_by;
+    let is_cut_off = !known.topology.reaches_majority();
+    if !is_cut_off && knows_catalog(nodes, told_by) {
         return known;
     }
-    let down = known.topology.nodes.iter().filter(|node| !node.up);
-    let others = Vec::from_iter(down.filter_map(|node| endpoint_of(node, known.transport)));
+    let may_know_better =
+        |node: &&TopologyNode| if is_cut_off { !node.up } else { node.up && node.id != told_by };
+    let others = known.topology.nodes.iter().filter(may_know_better);
+    let others = Vec::from_iter(others.filter_map(|node| endpoint_of(node, known.transport)));
     let fetching = fetch_from(nodes, &others, limits::TOPOLOGY_PATIENCE);
     match timeout(limits::TOPOLOGY_PATIENCE, fetching).await {
         Ok(Ok(other))
-            if other.topology.reaches_majority() && !other.topology.is_behind(&known.topology) =>
+            if (is_cut_off || knows_catalog(nodes, other.topology.told_by))
+                && other.topology.reaches_majority()
+                && !other.topology.is_behind(&known.topology) =>
         {
             other
         }
         _ => known,
     }
+}
+
+fn knows_catalog(nodes: &Nodes, node: NodeId) -> bool {
+    nodes.open_connection(node).is_none_or(|connection| connection.knows(Features::CATALOG))
 }
 
 /// Fetches the topology and the buckets from one node.

@@ -83,6 +83,19 @@ async fn the_topology_of_a_node_that_is_cut_off_is_used_only_without_another() {
 }
 
 #[tokio::test]
+async fn the_topology_of_an_upgraded_node_is_preferred() {
+    let nodes = Cluster::start(3).await.nodes;
+    tell(&nodes, shape(1, &nodes));
+    nodes[0].is_old.store(true, std::sync::atomic::Ordering::Relaxed);
+    let config = || Config::new([Endpoint::loopback(nodes[0].address.port())]);
+    let told_by = async || Client::connect(config()).await.expect("it answers").topology().told_by;
+    let begun = Instant::now();
+    while told_by().await == nodes[0].id {
+        assert!(begun.elapsed() < PATIENCE, "it never asks another node");
+    }
+}
+
+#[tokio::test]
 async fn nodes_that_were_removed_lead_a_request_to_the_new_ones() {
     let unavailable = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
     for error in [RequestError::Moved, RequestError::Stopping, unavailable] {
