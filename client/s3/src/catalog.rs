@@ -129,6 +129,14 @@ pub fn brings_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
     !rules.is_empty() && rules != decode(Some(old)).lifecycle
 }
 
+/// Whether the `new` stored configuration ends the `old` one's lifecycle rules or its public ACL.
+pub fn ends_rules_or_acl(old: &[u8], new: &[u8]) -> bool {
+    let (old, new) = (decode(Some(old)), decode(Some(new)));
+    let ends_rules = !old.lifecycle.is_empty() && old.lifecycle != new.lifecycle;
+    let ends_acl = old.public != Rights::default() && old.public != new.public;
+    ends_rules || ends_acl
+}
+
 kvorum_protocol::wire_struct! {
     /// A bucket's configuration as it is stored. The documents are S3's XML, and empty if they are not set.
     #[derive(Default)]
@@ -493,10 +501,12 @@ impl Catalog {
             change(&mut stored);
             codec::encode(&stored)
         };
-        // Three documents share one inline value.
-        let most = kvorum_protocol::limits::INLINE_VALUE_BYTES / 4;
+        let mut alone = Stored::default();
+        change(&mut alone);
+        let is_lifecycle = !alone.lifecycle.is_empty();
+        let most = if is_lifecycle { limits::LIFECYCLE_BYTES } else { limits::CONFIGURATION_BYTES };
         require!(
-            changed(None).len() <= most,
+            codec::encode(&alone).len() <= most,
             MaxMessageLengthExceeded,
             "A configuration has at most {most} bytes."
         );

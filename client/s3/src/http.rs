@@ -95,7 +95,7 @@ pub(crate) struct Hooks(pub(crate) Arc<Gateway>);
 
 impl Gateway {
     /// The bucket that a host name addresses. Any other host name means a path-style request.
-    fn bucket_in<'a>(&self, host: &'a str) -> Option<&'a str> {
+    fn bucket_in(&self, host: &str) -> Option<String> {
         let name = host.split(':').next()?.trim_end_matches('.');
         let before = |domain: &String| {
             let domain = domain.trim_end_matches('.');
@@ -105,7 +105,8 @@ impl Gateway {
         let rests = self.options.domains.iter().filter_map(before);
         let subdomains = rests.filter(|rest| rest.is_empty() || rest.ends_with('.'));
         // The longest matching domain counts. A domain alone names no bucket.
-        subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')
+        let bucket = subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')?;
+        Some(bucket.to_ascii_lowercase())
     }
 }
 
@@ -252,7 +253,11 @@ impl Router {
             id: format!("{:016X}", rand::random::<u64>()),
             peer,
             method: request.method().clone(),
-            bucket: in_host.or(uri.path().split('/').nth(1)).unwrap_or_default().to_owned(),
+            bucket: in_host
+                .as_deref()
+                .or(uri.path().split('/').nth(1))
+                .unwrap_or_default()
+                .to_owned(),
             uri,
         };
         // `hyper` sends no `100 Continue` for an empty body. boto3 would then take the next one on this connection for a response.

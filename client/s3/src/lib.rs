@@ -33,7 +33,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use catalog::{STATE_BUCKET, brings_lifecycle_rules, configuration_key, interim_configuration};
+pub use catalog::{
+    STATE_BUCKET, brings_lifecycle_rules, configuration_key, ends_rules_or_acl,
+    interim_configuration,
+};
 pub use error::StartError;
 pub use limits::SPARE_PIECES;
 pub use object::without_outdated_digests;

@@ -121,3 +121,9 @@ pub(crate) const CONFLICTS: usize = 16;
 
 /// Concurrent deletes of one call. They share the nodes' syncs.
 pub(crate) const DELETES_AT_ONCE: usize = 32;
+
+/// The size of a bucket's CORS rules, and that of its tags. They share one inline value with its lifecycle rules.
+pub(crate) const CONFIGURATION_BYTES: usize = 256 << 10;
+
+/// The size of a bucket's lifecycle rules: enough for 1,000 ordinary ones.
+pub(crate) const LIFECYCLE_BYTES: usize = 500 << 10;

@@ -165,9 +165,12 @@ def test_a_stopping_gateway_finishes_its_requests(site, bucket):
     assert (end(put, b"ok"), gateway["process"].wait()) == (200, 0)
 
 
-def test_slow_readers_hold_bounded_memory_and_slow_forms_block_no_download(site, s3, bucket, at):
+@pytest.mark.parametrize(
+    ("size", "headers"), [(MIB, ""), (MIB + 1, 'Range: bytes=0-0\r\nIf-Range: "outdated"\r\n')], ids=["small", "range"]
+)
+def test_slow_readers_hold_bounded_memory_and_slow_forms_block_no_download(site, s3, bucket, at, size, headers):
     gateway = site.gateway("--public-acls")
-    s3.put_object(**at, Body=bytes(MIB), ACL="public-read")
+    s3.put_object(**at, Body=bytes(size), ACL="public-read")
     url, port = f"{gateway['endpoint']}/{bucket}/key", urlsplit(gateway["endpoint"]).port
     with contextlib.ExitStack() as clients:
         for _ in range(16):
@@ -180,7 +183,7 @@ def test_slow_readers_hold_bounded_memory_and_slow_forms_block_no_download(site,
             reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32_768)
             reader.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1_400)
             reader.connect(("127.0.0.1", port))
-            reader.sendall(f"GET {urlsplit(url).path} HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode())
+            reader.sendall(f"GET {urlsplit(url).path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{headers}\r\n".encode())
             if not select.select([reader], [], [], 25 if served < 200 else 1)[0]:
                 break
             served += 1

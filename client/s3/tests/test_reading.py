@@ -208,7 +208,7 @@ def test_other_spellings_of_keys_dates_and_metadata_keep_their_meaning(site, s3,
 
 def test_a_host_name_is_read_in_any_case(site, s3, bucket):
     virtual = client(site.gateway("--domain", "s3.test")["endpoint"], site.key)
-    hosts = {"days/0": f"{bucket}.S3.test", "days/1": f"{bucket}.s3.test."}
+    hosts = {"days/0": f"{bucket.upper()}.S3.test", "days/1": f"{bucket}.s3.test."}
     for key, host in hosts.items():
         assert raw(site, virtual, "PUT", f"/{key}", "x", {"Host": host}).status == 200
     assert keys(s3, bucket) == list(hosts)
@@ -351,3 +351,22 @@ def test_a_cache_learns_that_a_response_without_cors_headers_depends_on_the_orig
     s3.put_object(Bucket=bucket, Key="font")
     for read in s3.get_object, s3.head_object:
         assert read(Bucket=bucket, Key="font")["ResponseMetadata"]["HTTPHeaders"]["vary"] == "Origin"
+
+
+def test_the_result_of_a_copy_has_the_namespace(site, s3, bucket, at):
+    s3.put_object(**at)
+    copied = raw(site, s3, "PUT", f"/{bucket}/copy", headers={"x-amz-copy-source": f"{bucket}/key"})
+    assert '<CopyObjectResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">' in copied.text
+
+
+def test_a_get_of_an_uploaded_part_does_not_become_a_listing(site, s3, bucket, at):
+    upload = s3.create_multipart_upload(**at)["UploadId"]
+    assert raw(site, s3, "GET", f"/{bucket}/key?part=&partNumber=1&uploadId={upload}").status == 501
+
+
+def test_a_bucket_takes_a_thousand_lifecycle_rules(s3, bucket):
+    rule = {"Status": "Enabled", "Expiration": {"Days": 9000}}
+    rules = [rule | {"ID": f"{n:0100}", "Filter": {"Prefix": f"{n:0200}/"}} for n in range(1000)]
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
+    assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == rules
+    s3.delete_bucket_lifecycle(Bucket=bucket)

@@ -199,7 +199,7 @@ fn select(
     range: Option<dto::Range>,
     part: Option<i32>,
 ) -> S3Result<Selection> {
-    let etag = format!("\"{}\"", object::etag(value).value());
+    let etag = quoted_etag(value);
     let modified = object::http_date(&object::modified(value));
     let is_modified = check_conditions(call, &CONDITIONS, value)?.is_none();
     // An earlier attempt may have described another version.
@@ -218,9 +218,8 @@ fn select(
         InvalidRequest,
         "Give either a range or a part number."
     );
-    let is_unchanged = call.header("if-range").is_none_or(|it| it == etag || it == modified);
     let mut selection = match (range, part) {
-        (Some(range), _) if is_unchanged => select_range(call, value, range)?,
+        (Some(range), _) if meets_if_range(call, value) => select_range(call, value, range)?,
         (_, Some(number)) => select_part(value, number as usize)?,
         _ => Selection { range: None, checksum: object::checksum(value), parts_count: None },
     };
@@ -232,6 +231,16 @@ fn select(
         call.tracked.set_header("x-amz-tagging-count", tag_count);
     }
     Ok(selection)
+}
+
+/// If not, the whole object is sent instead of the range.
+fn meets_if_range(call: &Call, value: &GetValue) -> bool {
+    let Some(known) = call.header("if-range") else { return true };
+    known == quoted_etag(value) || known == object::http_date(&object::modified(value))
+}
+
+fn quoted_etag(value: &GetValue) -> String {
+    format!("\"{}\"", object::etag(value).value())
 }
 
 fn select_range(call: &Call, value: &GetValue, range: dto::Range) -> S3Result<Selection> {
@@ -348,7 +357,8 @@ pub(super) async fn get_object(
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) =
             readable(&call, (&input.bucket, &input.key, input.version_id.as_deref()), true).await?;
-        let needed = memory_for(&version.value, input.range);
+        let sent_range = input.range.filter(|_| meets_if_range(&call, &version.value));
+        let needed = memory_for(&version.value, sent_range);
         if needed > reserved_bytes {
             drop(reserved);
             reserved_bytes = needed;

@@ -17,6 +17,8 @@ use crate::{Gateway, limits};
 
 const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
 
+const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
+
 /// Returns the response with its error's code.
 pub(super) fn complete(
     gateway: &Gateway,
@@ -105,6 +107,12 @@ fn correct_xml(
         let xml = String::from_utf8_lossy(&bytes)
             .replace("<ETag>\"", "<ETag>")
             .replace("\"</ETag>", "</ETag>");
+        *response.body_mut() = xml.into();
+    }
+    if !is_error && matches!(progress.call.as_deref(), Some("CopyObject" | "UploadPartCopy")) {
+        // `s3s` omits the namespace of these two results, and some clients require it.
+        let root_end = format!(r#"Result xmlns="{NAMESPACE}">"#);
+        let xml = String::from_utf8_lossy(&bytes).replacen("Result>", &root_end, 1);
         *response.body_mut() = xml.into();
     }
     if !is_error && bytes.iter().all(|byte| *byte >= b' ') {

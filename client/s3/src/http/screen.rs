@@ -287,7 +287,8 @@ pub(super) fn check_call(
 fn takes_parameter(call: &str, method: &Method, name: &str) -> bool {
     // The URLs of downloads have all kinds of parameters, for example to bypass caches.
     if method.is_safe() {
-        return !UNKNOWN_SUBRESOURCES.contains(&name);
+        let is_get_part = call == "ListParts" && name == "part";
+        return !UNKNOWN_SUBRESOURCES.contains(&name) && !is_get_part;
     }
     let known: &[&str] = match call {
         "DeleteObject" => &["versionId"],
