@@ -578,16 +578,20 @@ def test_a_prune_keeps_the_last_copies_of_siblings_that_were_lost_one_after_the_
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("command", ["restore", "mirror"])
+@pytest.mark.parametrize("command", ["restore", "import", "mirror"])
 def test_a_corrupt_record_is_replaced(cluster, command):
     site = cluster(1)
     site.kv("put", "first", "PRECIOUS")
     site.load("default", range(1000, 1100))
     site.kv("backup", "create", "repo", "--prefix", "f")
+    site.kv("export", "old.jsonl")
     site.corrupt_records(b"PRECIOUS")
     site.eventually("get", "first", exits=7)
     if command == "restore":
         site.kv("restore", "repo", "--existing", "replace")
+    elif command == "import":
+        assert b"--existing replace" in site.run(KV, "import", "old.jsonl", exits=7).stderr
+        site.kv("import", "old.jsonl", "--existing", "replace", "--bucket", "default", "--prefix", "first")
     else:
         source = cluster(1)
         source.kv("put", "first", "PRECIOUS")
@@ -793,3 +797,27 @@ def test_a_restore_names_a_lost_sibling_that_it_keeps(cluster):
     site.kv("put", "film", "newer", "--sibling")
     destroy()
     assert b"film still has a lost version" in site.run(KV, "restore", "repo", "--existing", "keep").stderr
+
+
+def test_into_omits_the_acls_under_the_same_name_too_and_spares_the_state_of_s3(cluster):
+    site = cluster(1)
+    s3 = site.s3("--public-acls")
+    s3.create_bucket(Bucket="site", ACL="public-read")
+    s3.put_object(Bucket="site", Key="page", ACL="public-read")
+    site.kv("backup", "create", "repo")
+    s3.put_bucket_acl(Bucket="site", ACL="private")
+    s3.delete_object(Bucket="site", Key="page")
+    restore = "restore", "repo", "--bucket", "site", "--existing", "replace", "--into"
+    site.kv(*restore, "s3_state", exits=2)
+    site.kv(*restore, "site")
+    s3 = site.s3("--public-acls")
+    for acl in s3.get_bucket_acl(Bucket="site"), s3.get_object_acl(Bucket="site", Key="page"):
+        assert [grant["Permission"] for grant in acl["Grants"]] == ["FULL_CONTROL"]
+
+
+def test_a_restore_warns_of_a_node_whose_writes_could_undo_it(cluster):
+    site = cluster(3)
+    site.kv("put", "order", "paid")
+    site.kv("backup", "create", "repo")
+    os.kill(site.nodes["n3"]["pid"], signal.SIGKILL)
+    assert b"n3 does not answer" in site.run(KV, "restore", "repo", "--existing", "replace").stderr

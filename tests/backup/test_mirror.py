@@ -648,3 +648,39 @@ def test_a_mirror_that_ends_waits_for_anti_entropy_after_a_node_has_returned(clu
     east.kv("mirror", *to, "--once", "--timeout", "1s", exits=6)
     east.kv("tasks", "resume", "anti-entropy")
     assert stop(east.start("mirror", *to, "--timeout", "10s")) == 0
+
+
+def test_a_fail_back_removes_the_writes_that_only_a_late_node_of_the_target_has(cluster):
+    east, west = cluster(3), cluster(1)
+    *to, _, _ = east.as_target()
+    west.kv("put", "order", "paid")
+    for name in "n2", "n3":
+        os.kill(east.nodes[name]["pid"], signal.SIGKILL)
+    east.eventually("put", "order", "unmirrored", "-w", 1, "--sibling")
+    os.kill(east.nodes["n1"]["pid"], signal.SIGKILL)
+    for name in "n2", "n3":
+        east.start_node(name)
+    east.eventually("bucket", "create", "proves-a-majority")
+    assert stop(west.start("mirror", *to, "--overwrite", "--timeout", "2s")) == 6
+
+    mirror = west.start("mirror", *to, "--overwrite", "--timeout", "10s")
+    east.eventually("get", "order")
+    east.restart("n1")
+    assert stop(mirror) == 0
+    assert east.values() == {"order": ["paid"]}
+
+
+def test_a_mirror_copies_again_what_a_withdrawn_rule_has_expired_only_in_the_target(cluster):
+    east, west = cluster(1), cluster(1)
+    s3 = east.s3()
+    west.s3("--lifecycle-day", "1s")
+    s3.create_bucket(Bucket="docs")
+    s3.put_object(Bucket="docs", Key="plan", Body=b"kept")
+    mirror = east.start("mirror", *west.as_target())
+    west.eventually("get", "plan", "-b", "docs")
+    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}
+    s3.put_bucket_lifecycle_configuration(Bucket="docs", LifecycleConfiguration={"Rules": [rule]})
+    west.eventually("get", "plan", "-b", "docs", exits=1)
+    s3.delete_bucket_lifecycle(Bucket="docs")
+    assert stop(mirror) == 0
+    assert west.kv("get", "plan", "-b", "docs") == b"kept"

@@ -224,3 +224,27 @@ def test_a_slash_after_a_virtual_host_is_kept_only_for_backups_that_were_made_wi
     site.kv("backup", "create", repository)
     assert all(path.startswith("//") for path in store.files)
     assert site.doc("backup", "verify", repository)["intact"] == [1, 2]
+
+
+@pytest.mark.parametrize("body", [b"", b'{"maintenance":true}'])
+def test_one_wrong_answer_does_not_make_a_backup_damaged(site, store, body):
+    site.kv("backup", "create", "s3://backups/kv")
+    answers = [(200, body)]
+    store.fault = lambda _, path: answers.pop() if answers and "/data-" in path else None
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1]
+    assert not answers
+
+
+def test_a_prune_keeps_the_files_that_other_programs_have_put_beside_a_backup(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    checksum = next(path for path in store.files if "/data-" in path) + ".sha256"
+    store.files[checksum] = b"0123"
+    site.kv("backup", "prune", "s3://backups/kv", "--keep-full", 1)
+    assert checksum in store.files
+
+
+def test_a_backup_does_not_skip_the_checks_of_a_manifest_that_reads_as_damaged_at_first(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    answers = [(200, b"")] * 2
+    store.fault = lambda _, path: answers.pop() if answers and path.endswith("/manifests/1") else None
+    site.kv("backup", "create", "s3://backups/kv", "--prefix", "another-scope", exits=7)

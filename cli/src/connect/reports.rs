@@ -49,3 +49,21 @@ pub(crate) fn is_cut_off(status: &StatusDone, statuses: &[(NodeId, Option<Status
     let running = Vec::from_iter(status.peers.iter().filter(|peer| has_answered(peer.node)));
     !running.is_empty() && running.iter().all(|peer| !peer.up)
 }
+
+/// Describes each node that may have writes which are on too few owners for a scan to find them.
+pub(crate) fn nodes_with_unseen_writes(
+    client: &Client,
+    statuses: &[(NodeId, Option<StatusDone>)],
+) -> Vec<String> {
+    let mut found = Vec::new();
+    for (node, status) in statuses {
+        let fault = match status {
+            Some(status) if is_cut_off(status, statuses) => "is cut off from the others",
+            Some(status) if status.node.hinted_keys == 0 => continue,
+            Some(_) => "holds hints",
+            None => "does not answer",
+        };
+        found.push(format!("node {} {fault}", client.topology().name_of(*node)));
+    }
+    found
+}

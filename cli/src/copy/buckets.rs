@@ -1,5 +1,7 @@
 //! Copies the settings of buckets, and their configuration in the S3 gateway.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kvorum_client::Client;
 use kvorum_protocol::message::Bucket;
@@ -12,6 +14,9 @@ use crate::copy::planted::Planted;
 use crate::keys::transfer::failed;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
+
+/// S3 gateways apply ACLs and lifecycle rules for up to a second after their removal.
+const GATEWAY_DELAY: Duration = Duration::from_secs(2);
 
 /// Fetches the target's bucket of this name, if it has one.
 pub(super) async fn show(target: &Client, name: &BucketName) -> Outcome<Option<Bucket>> {
@@ -151,7 +156,7 @@ pub(super) async fn s3_configuration(
 }
 
 /// Sets an S3 configuration without its new ACL and lifecycle rules, which could publish or expire keys that are yet to be replaced.
-/// Returns the whole configuration if it must still be set after that.
+/// Waits until the old ones have no effect either. Returns the whole configuration if it must still be set after the keys.
 pub(super) async fn begin_s3_configuration(
     target: &Client,
     bucket: &Bucket,
@@ -161,6 +166,9 @@ pub(super) async fn begin_s3_configuration(
     let interim = kvorum_s3::interim_configuration(&found, &wanted);
     if interim != found {
         set_s3_configuration(target, bucket, interim.clone()).await?;
+    }
+    if kvorum_s3::ends_rules_or_acl(&found, &interim) {
+        tokio::time::sleep(GATEWAY_DELAY).await;
     }
     Ok((interim != wanted).then_some(wanted))
 }

@@ -471,8 +471,8 @@ impl Tally {
             written == 0 && failures.iter().all(|other| other.code() != ExitCode::Unknown);
         let code = if is_untouched { first.code() } else { ExitCode::Unknown };
         let count = units::plural(failures.len() as u64, "key");
-        let failure =
-            Failure::new(code, format!("{count} could not be imported, so the import stopped"));
+        let effect = if failures.len() >= FAULTS { ", so the import stopped" } else { "" };
+        let failure = Failure::new(code, format!("{count} could not be imported{effect}"));
         let failure = failure.detail("done", counts);
         let failure = failure.advise_all(wrong.iter().map(|wrong| format!("{name}: {wrong}")));
         // Print each cause only once. The cause is the part of the message after the line number.
@@ -485,6 +485,11 @@ impl Tally {
                 failure.advise(format!("  {advice}"))
             })
         });
+        if failures.iter().any(|one| one.code() == ExitCode::Damaged) {
+            return Err(failure.advise(format!(
+                "Done: {done}. To overwrite a corrupt key, add --existing replace --bucket BUCKET --prefix KEY, which also replaces the other keys with this prefix. For a consensus bucket, see docs/operate/disks.md#corruption."
+            )));
+        }
         let next =
             if wrong.is_some() || code == ExitCode::Refused { "Fix it and run" } else { "Run" };
         Err(failure.advise(format!("Done: {done}. {next} this again: imported keys are kept.")))

@@ -2,7 +2,7 @@
 //!
 //! This module starts the mirror and decides when it stops. [`catalog`] copies the buckets, and each [`bucket`] has a task for its keys.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -111,8 +111,10 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
         status: status.clone(),
         stop,
         tasks: Default::default(),
+        awaits_target: Cell::new(options.overwrite),
     };
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
+    mirror.warn_of_target(output).await;
     mirror.copy_buckets_within(patience).await?;
     mirror.warn_of_extra_buckets(output).await;
     let mut signals = Signals::watch()?;
@@ -176,6 +178,8 @@ struct Mirror<'a> {
     /// Takes a failure that ends the mirror.
     stop: mpsc::Sender<Failure>,
     tasks: RefCell<BTreeMap<BucketName, Task>>,
+    /// With `--overwrite`, the target has writes of its own. A scan may miss some until all its nodes have been seen in sync.
+    awaits_target: Cell<bool>,
 }
 
 impl Mirror<'_> {
@@ -202,14 +206,41 @@ impl Mirror<'_> {
             .advise("Start it again before you move applications to the target."))
     }
 
+    /// Why a read of either cluster could miss a write.
+    async fn obstacle(&self, purpose: Purpose) -> Option<String> {
+        match self.target_obstacle(purpose).await {
+            Some(obstacle) => Some(obstacle),
+            None => self.nodes.source_obstacle(purpose).await,
+        }
+    }
+
+    /// Once there is none, the scans that have begun earlier are repeated.
+    async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
+        if !self.awaits_target.get() {
+            return None;
+        }
+        let obstacle = self.nodes.target_obstacle(purpose).await;
+        if obstacle.is_none() {
+            self.awaits_target.set(false);
+            self.tasks.borrow().values().for_each(Task::request_scan);
+        }
+        obstacle
+    }
+
+    async fn warn_of_target(&self, output: Output) {
+        if let Some(obstacle) = self.target_obstacle(Purpose::Drain).await {
+            output.warn(&format!("{obstacle}, so writes of the target may escape --overwrite."));
+        }
+    }
+
     /// Waits until a scan can find the writes that are only in hints or on one owner. After a failure, the others are still worth copying.
     async fn await_handoff(&self, patience: Duration) -> Outcome<()> {
         let began = Instant::now();
-        while let Some(obstacle) = self.nodes.obstacle(Purpose::Scan).await {
+        while let Some(obstacle) = self.obstacle(Purpose::Scan).await {
             if began.elapsed() >= patience {
                 let message = format!("The copy may be incomplete: {obstacle}.");
                 return Err(Failure::new(ExitCode::Unknown, message)
-                    .advise("Run kv hints drain against the source, and wait until kv status is healthy. Then run the mirror again."));
+                    .advise("Run kv hints drain against that cluster, and wait until kv status is healthy. Then run the mirror again."));
             }
             sleep(CHECK_EVERY).await;
         }
@@ -247,7 +278,7 @@ impl Mirror<'_> {
             sleep(CHECK_EVERY).await;
         }
         loop {
-            *obstacle = self.nodes.obstacle(Purpose::Drain).await;
+            *obstacle = self.obstacle(Purpose::Drain).await;
             *asked = Instant::now();
             if obstacle.is_none() {
                 break;

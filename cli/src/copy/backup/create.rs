@@ -12,12 +12,11 @@ use bytes::Bytes;
 use clap::Args;
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::codec::{Wire, Writer, encode};
-use kvorum_protocol::message::{Bucket, KeyVersions, StatusDone};
+use kvorum_protocol::message::{Bucket, KeyVersions};
 use kvorum_protocol::{BucketName, ContentHash, ErrorClass, Versioning};
-use kvorum_ring::NodeId;
 
 use crate::connect::find_and_connect;
-use crate::connect::reports::{is_cut_off, statuses};
+use crate::connect::reports::{nodes_with_unseen_writes, statuses};
 use crate::copy::backup::chain::{
     Chain, Chunk, Counts, Cursor, FORMAT, File, Manifest, SavedBucket, Scope, hex, parts_of,
 };
@@ -73,21 +72,28 @@ pub(crate) struct CreateArguments {
     connection: ConnectionArguments,
 }
 
+impl CreateArguments {
+    fn scope(&self, client: &Client) -> Scope {
+        let named = BTreeSet::from_iter(self.buckets.iter().map(ToString::to_string));
+        Scope {
+            cluster: client.topology().cluster.clone(),
+            buckets: Vec::from_iter(named),
+            prefix: self.prefix.clone().into_vec().into(),
+        }
+    }
+}
+
 pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()> {
     let patience = deadline(&options.connection);
     let (found, client) =
         find_and_connect(&options.connection, output, |it| it.deadline(patience)).await?;
     let began_ms = client.time_ms();
     let repository = options.location.create().await?;
-    let named = BTreeSet::from_iter(options.buckets.iter().map(ToString::to_string));
-    let scope = Scope {
-        cluster: client.topology().cluster.clone(),
-        buckets: Vec::from_iter(named),
-        prefix: options.prefix.clone().into_vec().into(),
-    };
+    let scope = options.scope(&client);
     let numbers = repository.numbers().await?;
-    let last_readable = check_scope(&repository, &numbers, &scope).await?;
     let number = numbers.last().map_or(1, |newest| newest + 1);
+    let last_readable = check_scope(&repository, &numbers, &scope, options).await;
+    let last_readable = unless_overtaken(&repository, number, last_readable).await?;
     let previous = previous(&repository, number - 1, options, output).await;
     let (chain, is_shortened) = unless_overtaken(&repository, number, previous).await?;
     repository.warn_of_other_owner(number - 1, output);
@@ -99,7 +105,11 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
     }
     let statuses = statuses(&client, options.connection.timeout).await;
     let disks = Disks::of(&client, &statuses).of_owners();
-    warn_of_nodes(&client, &statuses, output);
+    for node in nodes_with_unseen_writes(&client, &statuses) {
+        output.warn(&format!(
+            "{node}. Writes that it has not passed on may be only in the next backup."
+        ));
+    }
     if options.buckets.is_empty() && found.token.is_some() && !output.is_json() {
         name_buckets(&buckets, output);
     }
@@ -222,10 +232,12 @@ async fn check_scope(
     repository: &Repository,
     numbers: &[u64],
     scope: &Scope,
+    options: &CreateArguments,
 ) -> Outcome<Option<Manifest>> {
     for number in numbers.iter().rev() {
         let manifest = match Manifest::read(repository, *number).await {
-            Err(failure) if failure.code() == ExitCode::Damaged => continue,
+            // Any other backup needs the newest manifest, and must not skip its checks if a second read succeeds.
+            Err(failure) if failure.code() == ExitCode::Damaged && options.no_reuse => continue,
             manifest => manifest?,
         };
         if manifest.scope == *scope {
@@ -314,22 +326,6 @@ async fn check_source(
         }
     }
     Ok(())
-}
-
-/// A write that was acknowledged with the help of a fallback may be on too few owners for a scan to find it.
-fn warn_of_nodes(client: &Client, statuses: &[(NodeId, Option<StatusDone>)], output: Output) {
-    for (node, status) in statuses {
-        let fault = match status {
-            Some(status) if is_cut_off(status, statuses) => "is cut off from the others",
-            Some(status) if status.node.hinted_keys == 0 => continue,
-            Some(_) => "holds hints",
-            None => "does not answer",
-        };
-        let name = client.topology().name_of(*node);
-        output.warn(&format!(
-            "node {name} {fault}. Writes that it has not passed on may be only in the next backup."
-        ));
-    }
 }
 
 async fn commit(repository: &Repository, manifest: &Manifest, output: Output) -> Outcome<()> {

@@ -299,6 +299,19 @@ impl Repository {
 
     /// The content of a file whose checksum is right.
     pub(super) async fn read(&self, file: &str) -> Outcome<Bytes> {
+        let mut content = self.read_once(file).await?;
+        if content.is_none() && self.directory.is_none() {
+            // A proxy may have replaced the answer or cut it off. A successful listing shows that the store itself answers again.
+            self.request(|| self.probe())
+                .await
+                .map_err(|error| self.failure("read", file, &error))?;
+            content = self.read_once(file).await?;
+        }
+        content.map(Bytes::from).ok_or_else(|| self.damaged(file, "has a wrong checksum"))
+    }
+
+    /// `None` if the checksum is wrong.
+    async fn read_once(&self, file: &str) -> Outcome<Option<Vec<u8>>> {
         let get = || async { self.store.get(&file.into()).await?.bytes().await };
         let packed = match self.request(get).await {
             Err(error) if is_missing(&error) => return Err(self.damaged(file, "is missing")),
@@ -307,9 +320,7 @@ impl Repository {
             }
             read => read.map_err(|error| self.failure("read", file, &error))?,
         };
-        let content =
-            spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic");
-        content.map(Bytes::from).ok_or_else(|| self.damaged(file, "has a wrong checksum"))
+        Ok(spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic"))
     }
 
     /// Whether an intact manifest has appeared. None is expected, so any answer with the status 404 means no.
@@ -574,11 +585,10 @@ pub(super) fn backup_of(file: &str) -> Option<u64> {
         |text: &str, digits| text.len() == digits && text.bytes().all(|it| it.is_ascii_hexdigit());
     match Vec::from_iter(file.split('/'))[..] {
         [number, "parts", _, hash] if is_hex(hash, 32) => number.parse().ok(),
-        [number, attempt, name]
-            if is_hex(attempt, 16)
-                && matches!(name.split_once('-'), Some(("keys" | "data" | "parts", _))) =>
-        {
-            number.parse().ok()
+        [number, attempt, name] if is_hex(attempt, 16) => {
+            let (kind, index) = name.split_once('-')?;
+            let is_ours = matches!(kind, "keys" | "data" | "parts") && index.parse::<u64>().is_ok();
+            number.parse().ok().filter(|_| is_ours)
         }
         _ => None,
     }

@@ -15,6 +15,7 @@ use kvorum_protocol::{ACL_TAG, BucketName, Key, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
+use crate::connect::reports::{nodes_with_unseen_writes, statuses};
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
@@ -45,9 +46,6 @@ Examples:
 
 /// The restore stops once this many keys have failed for reasons of their own.
 const FAILED_KEYS: usize = 100;
-
-/// S3 gateways apply lifecycle rules for up to a second after their removal.
-const GATEWAY_DELAY: Duration = Duration::from_secs(2);
 
 /// Arguments of `kv restore`.
 #[derive(Debug, Clone, Args)]
@@ -112,6 +110,14 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         ));
     }
     warn_of_losses(&repository, backup, output).await;
+    if options.existing == Some(Existing::Replace) || options.delete {
+        let statuses = statuses(&restore.client, options.connection.timeout).await;
+        for node in nodes_with_unseen_writes(&restore.client, &statuses) {
+            output.warn(&format!(
+                "{node}. Writes that it has not passed on may undo the restore, so repeat it when kv status is healthy."
+            ));
+        }
+    }
     let mut tally = Tally { backup, ..Tally::default() };
     let mut targets = Vec::new();
     for (saved, found) in chosen.iter().zip(found) {
@@ -165,6 +171,11 @@ impl RestoreArguments {
         );
         if self.into.is_some() && chosen.len() != 1 {
             return Err(Failure::usage("--into takes the keys of one bucket: give --bucket once"));
+        }
+        if self.into.as_ref().is_some_and(|name| name.as_str() == kvorum_s3::STATE_BUCKET) {
+            return Err(Failure::usage(
+                "s3_state holds the S3 configurations and open uploads: give --into another bucket",
+            ));
         }
         match (Bytes::from(self.prefix.clone().into_vec()), &manifest.scope.prefix) {
             (given, scope) if given.starts_with(scope) => Ok((chosen, given)),
@@ -341,8 +352,8 @@ impl Restore<'_> {
             }
             return Ok(None);
         };
-        // A copy under another name must not become public, or expire its objects.
-        let takes_configuration = takes_settings && bucket.name == saved.bucket.name;
+        // A copy with `--into` must not become public, or expire its objects.
+        let takes_configuration = takes_settings && self.options.into.is_none();
         let wanted = if takes_configuration { saved.s3_configuration.clone() } else { None };
         match wanted {
             Some(wanted) if wanted.is_empty() && Planted::AbsenceNotRestored.is_armed() => {}
@@ -361,11 +372,7 @@ impl Restore<'_> {
                         bucket.name
                     ));
                 }
-                let postponed = buckets::begin_s3_configuration(&self.client, bucket, wanted).await?;
-                if !found.is_empty() {
-                    tokio::time::sleep(GATEWAY_DELAY).await;
-                }
-                return Ok(postponed);
+                return buckets::begin_s3_configuration(&self.client, bucket, wanted).await;
             }
             None if !found.is_empty() && saved.s3_configuration.as_ref() != Some(&found) => self.output.warn(&format!(
                 "bucket {} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects.",
@@ -438,7 +445,7 @@ impl Restore<'_> {
                 if digest != ABSENT && entry.versions.is_empty() {
                     tally.expired += 1;
                 }
-                if bucket.name != saved.bucket.name {
+                if self.options.into.is_some() {
                     make_private(&mut entry);
                 }
                 let is_left_out = saved.left_out.binary_search(&entry.key).is_ok();
@@ -468,7 +475,7 @@ impl Restore<'_> {
     }
 }
 
-/// A copy under another name must not publish objects that have been deleted or made private since the backup.
+/// A copy with `--into` must not publish objects that have been deleted or made private since the backup.
 fn make_private(entry: &mut KeyVersions) {
     for KeyVersion { value, .. } in &mut entry.versions {
         if value.about.tag(ACL_TAG).is_some() {

@@ -37,6 +37,10 @@ pub(super) struct Task {
 }
 
 impl Task {
+    pub(super) fn request_scan(&self) {
+        self.bucket.changes.queue().request_scan();
+    }
+
     /// Remembers when this configuration was first wanted. Returns it once the target has the changes from before that time.
     fn postpone(&mut self, wanted: Option<Bytes>) -> Option<Bytes> {
         let changes = &self.bucket.changes;
@@ -77,6 +81,12 @@ fn pinned_name(bucket: &Bucket) -> BucketName {
 fn can_become(found: &BucketSettings, wanted: &BucketSettings) -> bool {
     let updated = buckets::updated(found.clone(), wanted);
     updated.rule == wanted.rule && updated.versioning() == wanted.versioning()
+}
+
+/// Whether only the target's bucket has versioning, which cannot be turned off.
+fn keeps_history(source: &Bucket, target: &Bucket) -> bool {
+    source.settings.versioning() == Versioning::Off
+        && target.settings.versioning() != Versioning::Off
 }
 
 impl Mirror<'_> {
@@ -191,6 +201,7 @@ impl Mirror<'_> {
             configuration => configuration?,
         };
         let is_equal = configuration.is_none()
+            && !keeps_history(source, &target)
             && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
         if !is_equal && self.may_have_lost_settings(source).await? {
             return Ok(BucketCopy::OtherSettings(target));
@@ -199,6 +210,11 @@ impl Mirror<'_> {
         let mut postponed = None;
         match configuration {
             Some(wanted) if may_have_keys => {
+                let found = buckets::s3_configuration(&self.target, &target).await?;
+                if found.is_some_and(|found| kvorum_s3::ends_rules_or_acl(&found, &wanted)) {
+                    // The target's gateways may have deleted keys that the source still has. The next task begins with a scan.
+                    self.tasks.borrow_mut().remove(&source.name);
+                }
                 postponed = buckets::begin_s3_configuration(&self.target, &target, wanted).await?;
             }
             Some(wanted) => buckets::set_s3_configuration(&self.target, &target, wanted).await?,
@@ -337,8 +353,7 @@ impl Mirror<'_> {
             Mirror::range(&self.target, &pinned_name(&target)),
         ];
         let mut tasks = self.tasks.borrow_mut();
-        let keeps_history = source.settings.versioning() == Versioning::Off
-            && target.settings.versioning() != Versioning::Off;
+        let keeps_history = keeps_history(source, &target);
         let settings = [source.settings.clone(), target.settings];
         let only_compares = stopped.is_some();
         let fits =

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use kvorum_client::Client;
 use kvorum_protocol::message::StatusDone;
 use kvorum_protocol::{BucketName, Key};
+use kvorum_ring::NodeId;
 use tokio::sync::Mutex;
 
 use crate::connect::reports::{is_cut_off, statuses, values_at_risk};
@@ -30,7 +31,7 @@ pub(super) struct Nodes {
     lost: Reading<Outcome<LostKeys>>,
 }
 
-/// Why the mirror waits for the source's nodes.
+/// Why the mirror waits for a cluster's nodes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// The target must get every write before the mirror stops.
@@ -89,6 +90,34 @@ async fn read_disks(client: &Client, patience: Duration) -> Disks {
     Disks::of(client, &statuses(client, patience).await)
 }
 
+/// Why a read of a cluster could miss a write: a node has undelivered hints, or is or has just been cut off.
+fn obstacle(
+    answers: &[(NodeId, Option<StatusDone>)],
+    cluster: &str,
+    purpose: Purpose,
+) -> Option<String> {
+    let statuses = || answers.iter().filter_map(|(_, status)| status.as_ref());
+    for status in statuses() {
+        let name = &status.node.name;
+        if purpose.awaits_hints_of(status) {
+            return Some(format!("node {name} of the {cluster} holds writes as hints"));
+        }
+        if is_cut_off(status, answers) {
+            return Some(format!("node {name} of the {cluster} is cut off from the others"));
+        }
+    }
+    // A write with W = 1 during a partition may have no hint. A quorum read can miss it until anti-entropy has copied it.
+    for status in statuses() {
+        if let Some(peer) = status.peers.iter().find(|peer| peer.up && peer.uncompared) {
+            return Some(format!(
+                "nodes {} and {} of the {cluster} have not completed anti-entropy since they connected",
+                status.node.name, peer.name
+            ));
+        }
+    }
+    None
+}
+
 impl Nodes {
     pub(super) fn new(source: Client, target: Client) -> Nodes {
         Nodes {
@@ -118,28 +147,20 @@ impl Nodes {
         disks
     }
 
-    /// Why a read of the source could miss a write: a node has undelivered hints, or is or has just been cut off.
-    pub(super) async fn obstacle(&self, purpose: Purpose) -> Option<String> {
-        let answers = statuses(&self.source, PATIENCE).await;
-        for status in answers.iter().filter_map(|(_, status)| status.as_ref()) {
-            let name = &status.node.name;
-            if purpose.awaits_hints_of(status) {
-                return Some(format!("node {name} of the source holds writes as hints"));
-            }
-            if is_cut_off(status, &answers) {
-                return Some(format!("node {name} of the source is cut off from the others"));
-            }
-        }
-        // A write with W = 1 during a partition may have no hint. A quorum read can miss it until anti-entropy has copied it.
-        for status in answers.iter().filter_map(|(_, status)| status.as_ref()) {
-            if let Some(peer) = status.peers.iter().find(|peer| peer.up && peer.uncompared) {
-                return Some(format!(
-                    "nodes {} and {} of the source have not completed anti-entropy since they connected",
-                    status.node.name, peer.name
-                ));
-            }
-        }
-        None
+    /// Why a read of the source could miss a write.
+    pub(super) async fn source_obstacle(&self, purpose: Purpose) -> Option<String> {
+        obstacle(&statuses(&self.source, PATIENCE).await, "source", purpose)
+    }
+
+    /// Why a scan could miss one of the target's own writes, which would later replace the source's value.
+    pub(super) async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
+        let answers = statuses(&self.target, PATIENCE).await;
+        let statuses = answers.iter().filter_map(|(_, status)| status.as_ref());
+        let down = statuses.flat_map(|status| &status.peers).find(|peer| !peer.up);
+        obstacle(&answers, "target", purpose).or_else(|| match purpose {
+            Purpose::Drain => Some(format!("node {} of the target is down", down?.name)),
+            Purpose::Scan => None,
+        })
     }
 
     pub(super) async fn target_disks(&self, since: Instant) -> Disks {
