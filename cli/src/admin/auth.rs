@@ -7,6 +7,7 @@ use kvorum_client::{Client, OperationError};
 use kvorum_protocol::access::{PrefixGrant, S3Role, S3Secret};
 use kvorum_protocol::message::{ListedToken, TokenScope, TokenTerms};
 use kvorum_protocol::{AccessToken, Grant, Key, Rights, TokenName};
+use kvorum_ring::NodeId;
 use serde_json::{Value, json};
 
 use crate::admin::stale::{Listed, current_or_local};
@@ -250,9 +251,9 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         if token.revoked_at_ms.is_some() && !output.is_json() {
             output.remark(&format!("kv: nothing to change: token {wanted} is already revoked"));
         }
-        let done = client.revoke_token(token.id, units::now_ms()).await;
-        let done = done.map_err(|error| failed(client, "revoke the token", &error))?;
-        spread_revocation(client, token, output).await;
+        let done = client.revoke_token_and_confirm(token.id, units::now_ms()).await;
+        let (done, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
+        warn_of_missed(client, &missed, token, output);
         revoked.extend(done.answer.tokens);
     }
     if let Some(error) = unconfirmed.as_ref().filter(|_| revoked.is_empty()) {
@@ -282,20 +283,8 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
     ))
 }
 
-/// Tells every member that this machine reaches. The node that has acknowledged the revocation may be cut off from the others.
-async fn spread_revocation(client: &Client, token: &ListedToken, output: Output) {
-    const PATIENCE: std::time::Duration = std::time::Duration::from_secs(2);
-    let (topology, now_ms) = (client.topology(), units::now_ms());
-    let tell =
-        |node| tokio::time::timeout(PATIENCE, client.revoke_token_at(node, token.id, now_ms));
-    let answers =
-        futures_util::future::join_all(topology.nodes.iter().map(|node| tell(node.id))).await;
-    let mut missed = Vec::new();
-    for (node, answer) in topology.nodes.iter().zip(answers) {
-        if !matches!(answer, Ok(Ok(_))) {
-            missed.push(topology.name_of(node.id));
-        }
-    }
+fn warn_of_missed(client: &Client, nodes: &[NodeId], token: &ListedToken, output: Output) {
+    let missed = Vec::from_iter(nodes.iter().map(|node| client.topology().name_of(*node)));
     if !missed.is_empty() {
         output.warn(&format!(
             "{} did not confirm the revocation, and may accept token {} until gossip brings it.",

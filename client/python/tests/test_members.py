@@ -150,3 +150,28 @@ def test_a_removed_node_that_returns_does_not_make_the_client_forget_the_members
             await asyncio.sleep(0)
 
     play(work)
+
+
+def test_a_revocation_goes_to_every_member() -> None:
+    async def revoked(_request: Any) -> Any:
+        return messages.Tokens((messages.ListedToken(1, "app", (), 0, None, 1),))
+
+    async def work(old: list[Node], _new: list[Node], client: aio.Client) -> None:
+        await client.revoke_token(1)
+        assert all(node.asked for node in old)
+
+    play(work, revoked)
+
+
+def test_a_refusal_by_the_rule_of_a_bucket_is_believed_the_second_time() -> None:
+    refusals = [errors.InvalidArgument(errors.Argument.RULE)] * 3
+
+    async def answer(_request: Any) -> Any:
+        return refusals.pop() if refusals else PUT
+
+    async def work(_old: list[Node], _new: list[Node], client: aio.Client) -> None:
+        with pytest.raises(errors.InvalidArgument):
+            await client.bucket().put("k", b"v")
+        await client.bucket().put("k", b"v")
+
+    play(work, answer)

@@ -15,6 +15,8 @@ use kvorum_protocol::message::{
 };
 use kvorum_protocol::{AccessToken, BucketName, Key, TokenId};
 use kvorum_ring::{ClassId, KeyHash, Layout, NodeId, PartitionId};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::call::{Attempts, Call, Outcome, Reply, only};
 use crate::client::Client;
@@ -228,20 +230,6 @@ impl Client {
         self.ask_node(node, Request::AtRisk(list), only!(Response::AtRisk)).await
     }
 
-    /// Like [`Client::revoke_token`], but tells one node, which may be cut off from the others.
-    ///
-    /// # Errors
-    /// As for [`Client::hints_of`].
-    pub async fn revoke_token_at(
-        &self,
-        node: NodeId,
-        id: TokenId,
-        revoked_at_ms: u64,
-    ) -> Result<Tokens, OperationError> {
-        let request = Request::TokenRevoke(TokenRevoke { id, revoked_at_ms });
-        self.ask_node(node, request, only!(Response::Tokens)).await
-    }
-
     /// Generates a random access token. Register it with [`Client::create_token`].
     pub fn draw_token() -> AccessToken {
         AccessToken::new(TokenId(rand::random()), rand::random())
@@ -332,7 +320,7 @@ impl Client {
         self.ask_for_tokens(Request::TokenList(Nothing {}), READ).await
     }
 
-    /// Permanently revokes an access token. Nodes connected to the responding node reject it after one round trip, and the others within
+    /// Permanently revokes an access token. The nodes that this client reaches reject it at once, and the others within
     /// seconds of becoming reachable. `now_ms` is informational. Operator only.
     ///
     /// # Errors
@@ -342,8 +330,36 @@ impl Client {
         id: TokenId,
         now_ms: u64,
     ) -> Result<Reply<Tokens>, OperationError> {
-        self.ask_for_tokens(Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms }), WRITE)
-            .await
+        let (reply, _) = self.revoke_token_and_confirm(id, now_ms).await?;
+        Ok(reply)
+    }
+
+    /// Like [`Client::revoke_token`], but also returns the members that have not confirmed the revocation.
+    ///
+    /// # Errors
+    /// As for [`Client::revoke_token`].
+    pub async fn revoke_token_and_confirm(
+        &self,
+        id: TokenId,
+        now_ms: u64,
+    ) -> Result<(Reply<Tokens>, Vec<NodeId>), OperationError> {
+        let request = Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms });
+        let reply = self.ask_for_tokens(request.clone(), WRITE).await?;
+        // The node that has answered may be cut off from the others.
+        let mut others = JoinSet::new();
+        for node in self.topology().nodes.iter().map(|it| it.id).filter(|it| *it != reply.node) {
+            let (client, request) = (self.clone(), request.clone());
+            others.spawn(async move {
+                let answer = client.ask_node(node, request, only!(Response::Tokens));
+                match timeout(limits::REVOCATION_PATIENCE, answer).await {
+                    Ok(Ok(_)) => None,
+                    _ => Some(node),
+                }
+            });
+        }
+        let mut unconfirmed = Vec::from_iter(others.join_all().await.into_iter().flatten());
+        unconfirmed.sort_unstable();
+        Ok((reply, unconfirmed))
     }
 
     /// Sends one node a DER certificate revocation list to store and distribute; an empty `list` changes nothing. Returns the lists that

@@ -12,6 +12,7 @@ use kvorum_protocol::message::{
     KeyVersions, Nothing, Request, Response,
 };
 use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, VersionEdit, Versioning};
+use kvorum_ring::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -134,6 +135,15 @@ impl Client {
     /// [`OperationError`].
     pub async fn local_buckets(&self) -> Result<Reply<Buckets>, OperationError> {
         self.local_list(CatalogList::Buckets, only!(Response::Buckets)).await
+    }
+
+    /// Like [`Client::local_buckets`], but asks this node.
+    ///
+    /// # Errors
+    /// [`OperationError`] when it cannot be reached or does not answer.
+    pub async fn buckets_of(&self, node: NodeId) -> Result<Buckets, OperationError> {
+        let request = Request::LocalList { list: CatalogList::Buckets };
+        self.ask_node(node, request, only!(Response::Buckets)).await
     }
 
     /// Enables or suspends [versioning](crate::versions) for all later writes.

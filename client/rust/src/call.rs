@@ -314,6 +314,8 @@ struct CallState {
     refresh: bool,
     /// The topology lists the bucket.
     is_bucket_known: bool,
+    /// A node has refused the request because of its bucket's rule.
+    has_met_other_rule: bool,
     can_be_hedged: bool,
     unreachable: Vec<(Endpoint, ConnectError)>,
 }
@@ -334,6 +336,7 @@ impl CallState {
             avoided: Vec::new(),
             refresh: false,
             is_bucket_known: false,
+            has_met_other_rule: false,
             can_be_hedged: false,
             unreachable: Vec::new(),
         }
@@ -399,10 +402,15 @@ impl CallState {
             self.call.request.bucket().is_some_and(|it| it.generation().is_some());
         let is_behind = self.is_bucket_known && !names_generation && lacks_bucket(&outcome);
         let is_misplaced = self.call.is_placed && lacks_holders(&outcome);
+        // A node that is cut off may know only a deleted bucket of this name. A fresh topology puts that node last.
+        let may_be_stale =
+            !self.has_met_other_rule && !names_generation && needs_other_rule(&outcome);
+        self.has_met_other_rule |= may_be_stale;
         self.allow_for_load(&outcome);
         let failed = self.attempts.failed(outcome);
         let next = match failed {
             _ if is_behind => ELSEWHERE,
+            _ if may_be_stale => WITH_FRESH_TOPOLOGY,
             _ if is_misplaced => Next::GiveUp,
             next => next,
         };
@@ -577,6 +585,13 @@ fn needs_stalled_node(outcome: &Outcome) -> bool {
         return false;
     };
     matches!(causes[..], [only] if only.cause == OwnerCause::Stalled && only.node != *asked)
+}
+
+/// Whether a bucket with another merge rule might take the request.
+fn needs_other_rule(outcome: &Outcome) -> bool {
+    let Outcome::Answered(_, error) = outcome else { return false };
+    let RequestError::InvalidArgument { argument } = error.of_attempt() else { return false };
+    matches!(argument, ArgumentKind::Rule | ArgumentKind::Condition | ArgumentKind::Majority)
 }
 
 /// Whether too few fragment holders are available. Holders that are merely overloaded are retried.

@@ -46,6 +46,8 @@ PAGE_ITEMS = 1000
 BATCH_ITEMS = 1024
 OPERATION_ITEMS = 1024
 
+_REVOCATION_PATIENCE_S = 2.0
+
 T = TypeVar("T")
 
 
@@ -336,7 +338,17 @@ class Client:
 
         :raises NoSuchToken: when there is none.
         """
-        return (await self._core.call(messages.RevokeToken(number, _now_ms()), messages.Tokens)).tokens[0]
+        request = messages.RevokeToken(number, _now_ms())
+        revoked = await self._core.call(request, messages.Tokens)
+
+        async def tell(node: bytes) -> None:
+            with contextlib.suppress(errors.KvorumError, TimeoutError):
+                async with asyncio.timeout(_REVOCATION_PATIENCE_S):
+                    await self._core.ask_node(node, request, messages.Tokens)
+
+        # The node that has answered may be cut off from the others.
+        await asyncio.gather(*map(tell, self._core.topology.nodes))
+        return revoked.tokens[0]
 
 
 def _batch(items: Iterable[T]) -> list[T]:

@@ -529,6 +529,7 @@ class _Operation:
         """Nodes to try last, the one that failed most recently at the end."""
         self._refresh = False
         self._knows_bucket = False
+        self._has_met_other_rule = False
         self.node: bytes | None = None
         """The node to try first. After a success, the node that answered."""
 
@@ -676,6 +677,10 @@ class _Operation:
             self._cluster.doubt()
         if isinstance(self._request, _PLACED) and _lacks_holders(error):
             return None
+        if _needs_other_rule(error) and not self._has_met_other_rule:
+            # A node that is cut off may know only a deleted bucket of this name. A fresh topology puts that node last.
+            self._has_met_other_rule = True
+            return Again(refresh=True)
         # If the topology lists the bucket, news of it has not reached this node yet.
         return Again(elsewhere=True) if isinstance(error, NoSuchBucket) and self._knows_bucket else next_step
 
@@ -721,6 +726,12 @@ def _settles_retry(error: RequestError | None) -> bool:
     if isinstance(error, InvalidArgument):
         return error.argument == Argument.NOTHING_TO_DELETE
     return isinstance(error, ConditionFailed | NoSuchVersion | TooManyVersions | NeedsUpload)
+
+
+def _needs_other_rule(error: RequestError) -> bool:
+    """Whether a bucket with another merge rule might take the request."""
+    by_rule = (Argument.RULE, Argument.CONDITION, Argument.MAJORITY)
+    return isinstance(error, InvalidArgument) and error.argument in by_rule
 
 
 def _lacks_holders(error: RequestError) -> bool:

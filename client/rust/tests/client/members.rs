@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::scripted::{Cluster, Node, Reaction, Shape};
 use kvorum_client::{Client, Config, Endpoint};
-use kvorum_protocol::message::RequestError;
+use kvorum_protocol::message::{ArgumentKind, RequestError};
 use kvorum_ring::NodeId;
 
 /// Far longer than anything here takes on a busy machine.
@@ -162,5 +162,19 @@ async fn a_removed_node_that_returns_does_not_make_the_client_forget_the_members
     let begun = Instant::now();
     while version().await != 2 {
         assert!(begun.elapsed() < PATIENCE, "the members are not asked any more");
+    }
+}
+
+#[tokio::test]
+async fn a_refusal_by_the_rule_of_a_bucket_is_believed_the_second_time() {
+    let wrong_rule = RequestError::InvalidArgument { argument: ArgumentKind::Rule };
+    let nodes = Cluster::start(1).await.nodes;
+    let config = Config::new([Endpoint::loopback(nodes[0].address.port())]);
+    let client = Client::connect(config).await.expect("it answers");
+    let bucket = client.bucket("default").expect("a name");
+    for refusals in [1, 2] {
+        nodes[0].script(std::iter::repeat_n(Reaction::Fail(wrong_rule.clone()), refusals));
+        let put = bucket.put("k", "v").deadline(PATIENCE).send().await;
+        assert_eq!(put.is_ok(), refusals == 1);
     }
 }
