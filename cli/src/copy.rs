@@ -16,10 +16,30 @@ mod planted;
 mod scan;
 pub(crate) mod write;
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kvorum_client::Client;
+
+use crate::connect::reports::{nodes_with_unseen_writes, statuses};
+use crate::terminal::output::Output;
+
+/// How long a warning waits for a node's status.
+const STATUS_PATIENCE: Duration = Duration::from_secs(2);
+
 /// A mirror or a backup accepts that fewer keys vanish all at once, as released locks do.
 const GUARDED_DELETES: usize = 10;
 
 /// The ids of a cluster's nodes. Two clusters may have the same name, but they share no node.
-fn members(client: &kvorum_client::Client) -> std::collections::BTreeSet<String> {
+fn members(client: &Client) -> BTreeSet<String> {
     client.topology().nodes.iter().map(|node| disks::name_of(node.id)).collect()
+}
+
+/// A restore or an import replaces only the values that it can read.
+async fn warn_of_late_writes(target: &Client, output: Output) {
+    for node in nodes_with_unseen_writes(target, &statuses(target, STATUS_PATIENCE).await) {
+        output.warn(&format!(
+            "{node}. Writes that it has not passed on are not replaced, so repeat this command when kv status is healthy."
+        ));
+    }
 }

@@ -821,3 +821,13 @@ def test_a_restore_warns_of_a_node_whose_writes_could_undo_it(cluster):
     site.kv("backup", "create", "repo")
     os.kill(site.nodes["n3"]["pid"], signal.SIGKILL)
     assert b"n3 does not answer" in site.run(KV, "restore", "repo", "--existing", "replace").stderr
+
+
+def test_a_restore_deletes_nothing_in_a_bucket_that_cannot_store_its_large_values(cluster):
+    site = cluster(1)
+    site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    site.kv("bucket", "create", "two", "--n", 2)
+    site.kv("put", "a", "mine", "-b", "two")
+    site.kv("restore", "repo", "--into", "two", "--existing", "replace", "--delete", exits=2)
+    assert site.kv("get", "a", "-b", "two") == b"mine"

@@ -684,3 +684,16 @@ def test_a_mirror_copies_again_what_a_withdrawn_rule_has_expired_only_in_the_tar
     s3.delete_bucket_lifecycle(Bucket="docs")
     assert stop(mirror) == 0
     assert west.kv("get", "plan", "-b", "docs") == b"kept"
+
+
+def test_a_running_mirror_copies_no_key_under_an_acl_that_the_source_has_removed(cluster):
+    east, west = cluster(1), cluster(1)
+    ours, theirs = east.s3("--public-acls"), west.s3("--public-acls")
+    ours.create_bucket(Bucket="site", ACL="public-read")
+    ours.put_object(Bucket="site", Key="page")
+    east.start("mirror", *west.as_target())
+    west.eventually("get", "page", "-b", "site")
+    ours.put_bucket_acl(Bucket="site", ACL="private")
+    ours.put_object(Bucket="site", Key="salaries")
+    west.eventually("get", "salaries", "-b", "site")
+    assert [grant["Permission"] for grant in theirs.get_bucket_acl(Bucket="site")["Grants"]] == ["FULL_CONTROL"]

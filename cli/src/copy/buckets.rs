@@ -115,7 +115,7 @@ pub(super) async fn update(
     Ok(())
 }
 
-fn state_bucket() -> BucketName {
+pub(super) fn state_bucket() -> BucketName {
     STATE_BUCKET.parse().expect("a bucket name")
 }
 

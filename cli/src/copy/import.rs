@@ -39,6 +39,7 @@ use crate::copy::import::source::{Item, Source};
 use crate::copy::import::table::{Blanks, TableOptions};
 use crate::copy::line::Held;
 use crate::copy::scan::KeyRange;
+use crate::copy::warn_of_late_writes;
 use crate::copy::write::pieces::Feed;
 use crate::copy::write::target::Target;
 use crate::copy::write::value::Value;
@@ -209,6 +210,9 @@ pub(crate) async fn run(options: &ImportArguments, output: Output) -> Outcome<Ex
         && keys.source.is_table()
     {
         takes_large_values(&buckets[0], &name, line)?;
+    }
+    if options.existing == Existing::Replace {
+        warn_of_late_writes(&client, output).await;
     }
     let target = |bucket: &Bucket| {
         let target = options.target(&client, bucket, keys.source.is_table());

@@ -129,6 +129,12 @@ pub fn brings_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
     !rules.is_empty() && rules != decode(Some(old)).lifecycle
 }
 
+/// Whether both stored configurations have lifecycle rules, and the same ones.
+pub fn keeps_lifecycle_rules(old: &[u8], new: &[u8]) -> bool {
+    let rules = decode(Some(new)).lifecycle;
+    !rules.is_empty() && rules == decode(Some(old)).lifecycle
+}
+
 /// Whether the `new` stored configuration ends the `old` one's lifecycle rules or its public ACL.
 pub fn ends_rules_or_acl(old: &[u8], new: &[u8]) -> bool {
     let (old, new) = (decode(Some(old)), decode(Some(new)));

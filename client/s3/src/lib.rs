@@ -35,7 +35,7 @@ use std::time::Duration;
 
 pub use catalog::{
     STATE_BUCKET, brings_lifecycle_rules, configuration_key, ends_rules_or_acl,
-    interim_configuration,
+    interim_configuration, keeps_lifecycle_rules,
 };
 pub use error::StartError;
 pub use limits::SPARE_PIECES;

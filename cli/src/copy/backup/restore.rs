@@ -10,24 +10,24 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{self, StreamExt};
 use kvorum_client::Client;
+use kvorum_protocol::limits::LARGE_VALUE_COPIES;
 use kvorum_protocol::message::{Bucket, KeyState, KeyVersion, KeyVersions};
 use kvorum_protocol::{ACL_TAG, BucketName, Key, Versioning};
 use serde::Serialize;
 
 use crate::connect::connect_with;
-use crate::connect::reports::{nodes_with_unseen_writes, statuses};
 use crate::copy::backup::chain::{Chain, Manifest, SavedBucket, parts_of};
 use crate::copy::backup::choice::Choice;
 use crate::copy::backup::location::Location;
 use crate::copy::backup::maintain::warn_of_losses;
-use crate::copy::buckets;
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
+use crate::copy::{buckets, warn_of_late_writes};
 use crate::keys::in_flight::InFlight;
-use crate::keys::transfer::deadline;
+use crate::keys::transfer::{deadline, has_large};
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::encoding::{key_text, quoted};
 use crate::terminal::exit_code::ExitCode;
@@ -102,7 +102,8 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
         found.push(restore.check_target(saved).await?);
     }
     restore.check_spares_repository(&chosen, backup).await?;
-    let total = repository.unless_pruned(backup, restore.check_files(&chosen).await).await?;
+    let total =
+        repository.unless_pruned(backup, restore.check_files(&chosen, &found).await).await?;
     if total == 0 && !options.prefix.is_empty() && !options.delete {
         return Err(Failure::new(
             ExitCode::NotFound,
@@ -111,12 +112,7 @@ pub(crate) async fn run(options: &RestoreArguments, output: Output) -> Outcome<E
     }
     warn_of_losses(&repository, backup, output).await;
     if options.existing == Some(Existing::Replace) || options.delete {
-        let statuses = statuses(&restore.client, options.connection.timeout).await;
-        for node in nodes_with_unseen_writes(&restore.client, &statuses) {
-            output.warn(&format!(
-                "{node}. Writes that it has not passed on may undo the restore, so repeat it when kv status is healthy."
-            ));
-        }
+        warn_of_late_writes(&restore.client, output).await;
     }
     let mut tally = Tally { backup, ..Tally::default() };
     let mut targets = Vec::new();
@@ -172,9 +168,9 @@ impl RestoreArguments {
         if self.into.is_some() && chosen.len() != 1 {
             return Err(Failure::usage("--into takes the keys of one bucket: give --bucket once"));
         }
-        if self.into.as_ref().is_some_and(|name| name.as_str() == kvorum_s3::STATE_BUCKET) {
+        if self.into.as_ref().is_some_and(BucketName::is_s3_state) {
             return Err(Failure::usage(
-                "s3_state holds the S3 configurations and open uploads: give --into another bucket",
+                "that bucket holds the configurations or open uploads of S3: give --into another bucket",
             ));
         }
         match (Bytes::from(self.prefix.clone().into_vec()), &manifest.scope.prefix) {
@@ -268,8 +264,8 @@ impl Restore<'_> {
             .advise("Name the other buckets with --bucket."))
     }
 
-    /// Reads all files that the restore needs, and counts its keys.
-    async fn check_files(&self, chosen: &[&SavedBucket]) -> Outcome<u64> {
+    /// Reads all files that the restore needs, and counts its keys. `found` are the target's buckets.
+    async fn check_files(&self, chosen: &[&SavedBucket], found: &[Option<Bucket>]) -> Outcome<u64> {
         let output = self.output;
         let mut progress = KeyProgress::begin(
             output,
@@ -277,7 +273,7 @@ impl Restore<'_> {
             Some(self.chain.manifests[0].counts.keys),
         );
         let mut keys = 0;
-        for saved in chosen {
+        for (saved, target) in chosen.iter().zip(found) {
             let name = &saved.bucket.name;
             for key in self.left_out(saved) {
                 output.warn(&format!("{} of bucket {name} could not be read in full for this backup. It lacks a version or sibling, or has an older state or none.", key_text(key)));
@@ -287,6 +283,11 @@ impl Restore<'_> {
             let mut checked = BTreeSet::new();
             while let Some(key) = cursor.peek().await? {
                 let (_, entry) = cursor.take_entry(key).await?;
+                if let Some(target) = target
+                    && has_large(&entry.versions)
+                {
+                    check_takes_large_value(target, &entry.key)?;
+                }
                 for part in parts_of(&entry) {
                     if checked.insert(part.hash.0) {
                         let bytes = parts.read(&self.chain.repository, part).await?;
@@ -355,6 +356,16 @@ impl Restore<'_> {
         // A copy with `--into` must not become public, or expire its objects.
         let takes_configuration = takes_settings && self.options.into.is_none();
         let wanted = if takes_configuration { saved.s3_configuration.clone() } else { None };
+        if saved
+            .s3_configuration
+            .as_ref()
+            .is_some_and(|it| kvorum_s3::keeps_lifecycle_rules(&found, it))
+        {
+            self.output.warn(&format!(
+                "bucket {} still has the backup's lifecycle rules. Objects keep their age, so those that are due expire again. To undo a rule, remove it and restore with --into.",
+                bucket.name
+            ));
+        }
         match wanted {
             Some(wanted) if wanted.is_empty() && Planted::AbsenceNotRestored.is_armed() => {}
             Some(wanted) if wanted == found => {}
@@ -473,6 +484,17 @@ impl Restore<'_> {
         }
         Ok(())
     }
+}
+
+fn check_takes_large_value(target: &Bucket, key: &Key) -> Outcome<()> {
+    let Some(n) = target.settings.n().filter(|n| *n < LARGE_VALUE_COPIES) else { return Ok(()) };
+    let message = format!(
+        "{} has a large value, which bucket {} cannot store with N = {n}; nothing was written",
+        key_text(key),
+        target.name
+    );
+    Err(Failure::usage(message)
+        .advise("Restore --into another bucket, or choose other keys with --prefix."))
 }
 
 /// A copy with `--into` must not publish objects that have been deleted or made private since the backup.
