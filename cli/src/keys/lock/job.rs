@@ -12,11 +12,12 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::pin::pin;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::caller::{CALLER_VARIABLE, GUARD_NAME};
 use super::processes::{self, Membership, membership};
@@ -138,22 +139,30 @@ impl Job {
     pub(super) async fn stop(&mut self, grace: Duration) -> Vec<Pid> {
         self.stopped_by = Some(Signal::TERM);
         self.kill_probe();
-        let mut known = self.command_if_running();
-        if !grace.is_zero() {
+        let deadline = Instant::now() + grace;
+        let mut first_scan = pin!(self.all());
+        let mut known = match timeout_at(deadline, &mut first_scan).await {
+            Ok(found) => found,
+            Err(_) => {
+                // The scan may outlast the lease. Only on Linux does it still find the children of a killed process.
+                if cfg!(target_os = "linux") {
+                    processes::signal(&processes::listed_descendants(), Signal::KILL);
+                    processes::signal(&self.command_if_running(), Signal::KILL);
+                }
+                first_scan.await
+            }
+        };
+        if Instant::now() < deadline {
+            terminate(&known);
             let ended = async {
-                known = self.all().await;
-                terminate(&known);
                 while !known.is_empty() {
                     sleep(POLL).await;
                     known = self.all().await;
                 }
             };
-            let _ = timeout(grace, ended).await;
+            let _ = timeout_at(deadline, ended).await;
         }
-        // Another scan may outlast the lease. Only on Linux does it still find the children of a killed process.
-        if cfg!(target_os = "linux") {
-            processes::signal(&known, Signal::KILL);
-        }
+        processes::signal(&known, Signal::KILL);
         kill_all(&BTreeSet::new(), |_| true).await
     }
 
@@ -211,7 +220,7 @@ impl Job {
     async fn handle(&mut self, signal: Signal) {
         if signal == Signal::CHILD {
             self.reap();
-            return self.suspension.check_shell();
+            return self.suspension.check_shell().await;
         }
         // The probe ignores this one, so it cannot tell whether the terminal has sent it to the command already.
         if signal == Signal::WINCH {

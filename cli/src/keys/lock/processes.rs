@@ -102,7 +102,12 @@ pub(super) fn has_name(process: Pid, name: &CStr) -> bool {
 
 /// Those that have not ended. The descendants of the processes in `except` are left out too.
 pub(super) async fn descendants(except: &BTreeSet<i32>) -> Vec<Pid> {
-    running_ids(&tree(except).await)
+    running_ids(&tree(scan().await, except))
+}
+
+/// The descendants that are found without a scan. Some kernels list none.
+pub(super) fn listed_descendants() -> Vec<Pid> {
+    running_ids(&tree(Vec::new(), &BTreeSet::new()))
 }
 
 /// The parents of a process group's members.
@@ -117,9 +122,9 @@ fn running_ids(processes: &[Process]) -> Vec<Pid> {
 }
 
 /// Parents come before their children.
-async fn tree(except: &BTreeSet<i32>) -> Vec<Process> {
+fn tree(scanned: Vec<Process>, except: &BTreeSet<i32>) -> Vec<Process> {
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
-    for process in scan().await.into_iter().filter(|it| !except.contains(&it.id.as_raw_pid())) {
+    for process in scanned.into_iter().filter(|it| !except.contains(&it.id.as_raw_pid())) {
         children.entry(process.parent).or_default().push(process);
     }
     let mut children_of = |parent: Pid| {
@@ -168,7 +173,7 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
     let end = Instant::now() + KILL_PATIENCE;
     let mut previous = None;
     loop {
-        let mut found = tree(except).await;
+        let mut found = tree(scan().await, except);
         found.retain(|it| is_chosen(it.id));
         let running = running_ids(&found);
         signal(&running, Signal::KILL);
@@ -177,7 +182,7 @@ pub(super) async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> 
             return running;
         }
         if !running.is_empty() {
-            if Instant::now() >= end {
+            if previous.is_some() && Instant::now() >= end {
                 return running;
             }
             sleep(Duration::from_millis(1)).await;

@@ -8,31 +8,42 @@ use rustix::process::{Pid, Signal};
 use super::caller::GUARD_NAME;
 use super::processes::{self, Membership, membership};
 
+#[derive(Clone, Copy)]
 pub(super) struct Suspension {
     job: Membership,
+    /// The signal that has stopped the command, until [`Suspension::check_shell`] has seen it.
+    new_stop: Option<i32>,
     /// The command is stopped, and had a shell at that time.
     awaits_shell: bool,
 }
 
 impl Suspension {
     pub(super) fn new(job: Membership) -> Suspension {
-        Suspension { job, awaits_shell: false }
+        Suspension { job, new_stop: None, awaits_shell: false }
     }
 
-    /// Records the signal that has stopped the command, or `None` if it runs again or has ended. Without a shell, Ctrl-Z has no effect.
+    /// Records the signal that has stopped the command, or `None` if it runs again or has ended.
     pub(super) fn note(&mut self, signal: Option<i32>) {
-        self.awaits_shell = signal.is_some() && self.may_have_shell();
-        if signal == Some(Signal::TSTP.as_raw()) && !self.awaits_shell {
-            self.signal(Signal::CONT);
-        }
+        self.new_stop = signal;
+        self.awaits_shell = false;
     }
 
-    /// Hangs up a stopped job whose shell has ended.
-    pub(super) fn check_shell(&mut self) {
-        if self.awaits_shell && !self.may_have_shell() {
-            self.awaits_shell = false;
-            self.signal(Signal::HUP);
-            self.signal(Signal::CONT);
+    /// Hangs up a stopped job whose shell has ended. Without a shell, Ctrl-Z has no effect.
+    pub(super) async fn check_shell(&mut self) {
+        if self.new_stop.is_none() && !self.awaits_shell {
+            return;
+        }
+        let this = *self;
+        let scanned = processes::on_own_thread(move || this.may_have_shell()).await;
+        self.awaits_shell = scanned.unwrap_or_else(|| self.may_have_shell());
+        match self.new_stop.take() {
+            _ if self.awaits_shell => {}
+            Some(signal) if signal == Signal::TSTP.as_raw() => self.signal(Signal::CONT),
+            Some(_) => {}
+            None => {
+                self.signal(Signal::HUP);
+                self.signal(Signal::CONT);
+            }
         }
     }
 
