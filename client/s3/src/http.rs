@@ -180,6 +180,7 @@ struct Arrival {
     method: Method,
     uri: Uri,
     bucket: String,
+    is_from_minio_js: bool,
 }
 
 async fn pass(service: &service::S3Service, request: HttpRequest) -> S3Result<HttpResponse> {
@@ -259,6 +260,8 @@ impl Router {
                 .unwrap_or_default()
                 .to_owned(),
             uri,
+            is_from_minio_js: header(request.headers(), "user-agent")
+                .is_some_and(|it| it.contains("minio-js/")),
         };
         // `hyper` sends no `100 Continue` for an empty body. boto3 would then take the next one on this connection for a response.
         let misses_continue = length == Some(0) && request.headers().contains_key(EXPECT);
@@ -277,7 +280,7 @@ impl Router {
         if misses_continue || has_unread_body {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        let Arrival { began, id, peer, method, uri, bucket } = arrival;
+        let Arrival { began, id, peer, method, uri, bucket, .. } = arrival;
         let call = progress.call.as_deref().unwrap_or("None");
         self.gateway.metrics.count(call, response.status(), began.elapsed());
         // The query is left out, because that of a presigned URL is a credential.

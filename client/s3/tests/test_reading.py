@@ -370,3 +370,8 @@ def test_a_bucket_takes_a_thousand_lifecycle_rules(s3, bucket):
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
     assert s3.get_bucket_lifecycle_configuration(Bucket=bucket)["Rules"] == rules
     s3.delete_bucket_lifecycle(Bucket=bucket)
+
+
+def test_minio_js_gets_the_status_that_it_needs_after_tagging_a_bucket(site, s3, bucket):
+    agent = {"User-Agent": "MinIO (linux; x64) minio-js/8.0.5"}
+    assert raw(site, s3, "PUT", f"/{bucket}?tagging", "<Tagging><TagSet/></Tagging>", agent).status == 200

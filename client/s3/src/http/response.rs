@@ -57,8 +57,11 @@ pub(super) fn complete(
     if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
-    // Amazon's model, which `s3s` follows, differs here from Amazon's answer.
-    if response.status() == StatusCode::OK && progress.call.as_deref() == Some("PutBucketTagging") {
+    // Amazon's model, which `s3s` follows, differs here from Amazon's answer. minio-js accepts only the model's.
+    if response.status() == StatusCode::OK
+        && progress.call.as_deref() == Some("PutBucketTagging")
+        && !arrival.is_from_minio_js
+    {
         *response.status_mut() = StatusCode::NO_CONTENT;
     }
     (response, code)
