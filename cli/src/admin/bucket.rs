@@ -8,7 +8,6 @@ use kvorum_client::{Client, ErrorKind, OperationError, Topology, pinned_names};
 use kvorum_protocol::message::{Bucket, BucketSettings};
 use kvorum_protocol::{BucketName, MergeRule, RequestError, Versioning, limits};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use crate::admin::stale::current_or_local;
 use crate::connect::{connect, explain};
@@ -20,9 +19,6 @@ use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Align, Output, Table, units};
 use crate::terminal::progress::KeyProgress;
 use crate::terminal::question;
-
-/// How long a node that its peers cannot reach may take to answer this client.
-const CUT_OFF_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The subcommands of `kv bucket`.
 #[derive(Debug, Clone, Subcommand)]
@@ -275,7 +271,6 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
         Err(error) if is_forbidden(&error) => name.clone(),
         Err(error) => return Err(failure(error)),
     };
-    check_no_stale_writer(client, name).await?;
     // The first try shows that the caller may delete this bucket, before any key is deleted.
     match client.delete_bucket(exact.clone()).await {
         Err(error) if force && error.refusal() == Some(&RequestError::BucketNotEmpty) => {
@@ -314,24 +309,6 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
         output.json(&json!({ "name": name.as_str(), "deleted_keys": keys }))?;
     }
     Ok(ExitCode::Success)
-}
-
-/// Refuses a deletion while a node that is cut off still has W = 1 for the bucket, whatever the majority has decided since. That node would
-/// acknowledge the writes to a new bucket of this name, and drop them later.
-async fn check_no_stale_writer(client: &Client, name: &BucketName) -> Outcome<()> {
-    let topology = client.topology();
-    for node in topology.nodes.iter().filter(|node| !node.up) {
-        let answer = timeout(CUT_OFF_PATIENCE, client.buckets_of(node.id)).await;
-        let Ok(Ok(known)) = answer else { continue };
-        if known.buckets.iter().any(|it| it.name == *name && it.settings.w == Some(1)) {
-            let message = format!(
-                "cannot delete bucket {name}: node {} is cut off, and still acknowledges its writes with W = 1",
-                node.name
-            );
-            return Err(Failure::unavailable(message).advise("Reconnect that node first."));
-        }
-    }
-    Ok(())
 }
 
 async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {

@@ -38,6 +38,7 @@ class Node:
         self.mute = 0
         """The number of topology requests to ignore."""
         self.features = 0
+        self.buckets: tuple[messages.BucketDescription, ...] = (BUCKET, LOCKS)
         self.version = 1
         """The layout version that it reports."""
         self._writers: list[asyncio.StreamWriter] = []
@@ -95,7 +96,7 @@ class Node:
 
     async def _response(self, request: Any) -> Any:
         if isinstance(request, messages.ListBuckets | messages.LocalList):
-            return messages.Buckets((BUCKET, LOCKS))
+            return messages.Buckets(self.buckets)
         if isinstance(request, messages.GetTopology):
             nodes = tuple(
                 messages.TopologyNode(

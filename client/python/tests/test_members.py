@@ -171,7 +171,37 @@ def test_a_refusal_by_the_rule_of_a_bucket_is_believed_the_second_time() -> None
 
     async def work(_old: list[Node], _new: list[Node], client: aio.Client) -> None:
         with pytest.raises(errors.InvalidArgument):
-            await client.bucket().put("k", b"v")
-        await client.bucket().put("k", b"v")
+            await client.bucket().put(b"k", b"v")
+        await client.bucket().put(b"k", b"v")
 
     play(work, answer)
+
+
+def test_a_bucket_is_not_deleted_while_a_node_that_is_cut_off_acknowledges_its_writes() -> None:
+    async def work(_old: list[Node], nodes: list[Node], _client: aio.Client) -> None:
+        stale, *majority = nodes
+        tell(nodes, 1, nodes)
+        for node in nodes:
+            node.features = 2**32 - 1
+            node.down = majority if node is stale else [stale]
+        stale.buckets = (messages.BucketDescription("queue", messages.BucketSettings(w=1)),)
+        async with await aio.connect(majority[0].endpoint) as client:
+            with pytest.raises(errors.Unavailable):
+                await client.delete_bucket("queue")
+        assert not any(node.asked for node in nodes)
+
+    play(work)
+
+
+def test_the_topology_of_an_upgraded_node_is_preferred() -> None:
+    async def work(_old: list[Node], nodes: list[Node], _client: aio.Client) -> None:
+        tell(nodes, 1, nodes)
+        nodes[0].buckets = ()
+        nodes[1].features = 2**32 - 1
+        # The others get only a moment, which a busy machine may miss.
+        while True:
+            async with await aio.connect(nodes[0].endpoint) as client:
+                if client.topology.buckets:
+                    return
+
+    play(work)

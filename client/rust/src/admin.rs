@@ -351,7 +351,7 @@ impl Client {
             let (client, request) = (self.clone(), request.clone());
             others.spawn(async move {
                 let answer = client.ask_node(node, request, only!(Response::Tokens));
-                match timeout(limits::REVOCATION_PATIENCE, answer).await {
+                match timeout(limits::CUT_OFF_PATIENCE, answer).await {
                     Ok(Ok(_)) => None,
                     _ => Some(node),
                 }

@@ -23,8 +23,8 @@ use kvorum_protocol::OperationId;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::error::Retry;
 use kvorum_protocol::message::{
-    ArgumentKind, ErrorClass, GetOutcome, GetValue, OwnerCause, Request, RequestError, Response,
-    StateOutcome,
+    ArgumentKind, ErrorClass, GetOutcome, GetValue, OwnerCause, PutOutcome, Request, RequestError,
+    Response, StateOutcome,
 };
 use kvorum_ring::NodeId;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -182,7 +182,7 @@ impl Shared {
                 else => break,
             };
             let node = ended.connection.node();
-            let outcome = match ended.answer {
+            let outcome = match ended.answer.map(|response| state.refuse_as_whole(response)) {
                 Ok(Response::Error { error }) if error.settles_retry() && ended.is_retry => {
                     return Err(state.settled(node, error));
                 }
@@ -395,6 +395,24 @@ impl CallState {
         }
     }
 
+    /// Whether a refusal may come from a node that is cut off, and knows only a deleted bucket of this name. A fresh topology puts that node
+    /// last, so one retry is enough.
+    fn may_be_stale(&self, error: &RequestError) -> bool {
+        !self.has_met_other_rule && self.rounds < self.attempts.most && needs_other_rule(error)
+    }
+
+    /// Turns a batch whose puts all have such a refusal into an error, so that it is retried too.
+    fn refuse_as_whole(&self, response: Response) -> Response {
+        let Response::BatchPut(done) = response.bare() else { return response };
+        let is_refused = |it: &PutOutcome| matches!(it, PutOutcome::Failed { error } if self.may_be_stale(error));
+        match done.outcomes.first() {
+            Some(PutOutcome::Failed { error }) if done.outcomes.iter().all(is_refused) => {
+                Response::Error { error: error.clone() }
+            }
+            _ => response,
+        }
+    }
+
     fn fail(&mut self, outcome: Outcome) -> Next {
         let node = outcome.node();
         // Only a catalog has generations, and it denies a bucket only if that is certain.
@@ -402,9 +420,7 @@ impl CallState {
             self.call.request.bucket().is_some_and(|it| it.generation().is_some());
         let is_behind = self.is_bucket_known && !names_generation && lacks_bucket(&outcome);
         let is_misplaced = self.call.is_placed && lacks_holders(&outcome);
-        // A node that is cut off may know only a deleted bucket of this name. A fresh topology puts that node last.
-        let may_be_stale =
-            !self.has_met_other_rule && !names_generation && needs_other_rule(&outcome);
+        let may_be_stale = matches!(&outcome, Outcome::Answered(_, error) if self.may_be_stale(error.of_attempt()));
         self.has_met_other_rule |= may_be_stale;
         self.allow_for_load(&outcome);
         let failed = self.attempts.failed(outcome);
@@ -587,11 +603,17 @@ fn needs_stalled_node(outcome: &Outcome) -> bool {
     matches!(causes[..], [only] if only.cause == OwnerCause::Stalled && only.node != *asked)
 }
 
-/// Whether a bucket with another merge rule might take the request.
-fn needs_other_rule(outcome: &Outcome) -> bool {
-    let Outcome::Answered(_, error) = outcome else { return false };
-    let RequestError::InvalidArgument { argument } = error.of_attempt() else { return false };
-    matches!(argument, ArgumentKind::Rule | ArgumentKind::Condition | ArgumentKind::Majority)
+/// Whether a bucket with another merge rule or N might take the request.
+fn needs_other_rule(error: &RequestError) -> bool {
+    let RequestError::InvalidArgument { argument } = error else { return false };
+    matches!(
+        argument,
+        ArgumentKind::Rule
+            | ArgumentKind::Condition
+            | ArgumentKind::Majority
+            | ArgumentKind::Versioning
+            | ArgumentKind::Copies
+    )
 }
 
 /// Whether too few fragment holders are available. Holders that are merely overloaded are retried.

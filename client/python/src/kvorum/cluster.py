@@ -263,7 +263,7 @@ class Cluster:
             link.failure = None
             try:
                 self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
-                return await self._prefer_majority()
+                return self._remember(await self._prefer_majority(self.topology, connection))
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
                 failures.append(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}")
             finally:
@@ -295,8 +295,7 @@ class Cluster:
                 try:
                     fresh = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
                     if fresh.version >= newest.version:
-                        self._remember(fresh)
-                        await self._prefer_majority()
+                        self._remember(await self._prefer_majority(fresh, connection))
                         return self.topology
                     outdated = fresh
                 except Silent:
@@ -385,21 +384,32 @@ class Cluster:
             raise ProtocolError("no topology")
         return Topology(told, listed.buckets)
 
-    async def _prefer_majority(self) -> None:
-        """A node that is cut off from the majority may have outdated buckets. So this asks the members that it cannot reach."""
-        known = self.topology
-        if known.reaches_majority():
-            return
+    async def _prefer_majority(self, known: Topology, told_by: Connection) -> Topology:
+        """A node that is cut off from the majority may have outdated buckets. So this asks the members that it cannot reach.
+
+        A node from before the catalog does not notice that upgraded members have shut it out. So this then asks one of those.
+        """
+        local = messages.LocalList(messages.CatalogList.BUCKETS)
+        is_cut_off = not known.reaches_majority()
+        if is_cut_off:
+            others = [node.id for node in known.nodes.values() if not node.up]
+        elif not told_by.supports(local):
+            others = [node.id for node in known.nodes.values() if node.up and node.id != told_by.node]
+        else:
+            return known
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TOPOLOGY_PATIENCE_S):
-                for node in [node.id for node in known.nodes.values() if not node.up]:
+                for node in others:
                     try:
-                        other = await self._fetch(await self._reach(node, insists=False), TOPOLOGY_PATIENCE_S)
+                        connection = await self._reach(node, insists=False)
+                        if not is_cut_off and not connection.supports(local):
+                            continue
+                        other = await self._fetch(connection, TOPOLOGY_PATIENCE_S)
                     except (KvorumError, NotSent, Lost, TimeoutError):
                         continue
                     if other.reaches_majority() and other.version >= known.version:
-                        self._remember(other)
-                        return
+                        return other
+        return known
 
     def _remember(self, fresh: Topology) -> None:
         if self._newest is None or fresh.version >= self._newest.version:
@@ -642,7 +652,7 @@ class _Operation:
             answer = ended.result()
             if self._session is not None and isinstance(answer, messages.SessionDone):
                 self._session.token, answer = answer.session, answer.response
-            return self._named(answer, node)
+            return self._named(self._refuse_as_whole(answer), node)
         except NotSent:
             return self._attempts.silent(node, sent=False, timed_out=False)
         except Lost:
@@ -651,6 +661,13 @@ class _Operation:
             if isinstance(error, Silent):
                 self._cluster.abandon(connection)
             return self._attempts.silent(node, sent=True, timed_out=True)
+
+    def _refuse_as_whole(self, answer: messages.Response) -> messages.Response:
+        """Turns a batch whose puts a stale node may all have refused into one error, so that it is retried too."""
+        if self._has_met_other_rule or not isinstance(answer, messages.BatchPutDone):
+            return answer
+        refused = [it for it in answer.outcomes if isinstance(it, messages.Failed) and _needs_other_rule(it.error)]
+        return refused[0] if refused and len(refused) == len(answer.outcomes) else answer
 
     def _named(self, answer: messages.Response, node: bytes) -> messages.Response:
         """Replaces the node id in an ``OldNode`` error with the node's name, which the connection does not know."""
@@ -729,8 +746,8 @@ def _settles_retry(error: RequestError | None) -> bool:
 
 
 def _needs_other_rule(error: RequestError) -> bool:
-    """Whether a bucket with another merge rule might take the request."""
-    by_rule = (Argument.RULE, Argument.CONDITION, Argument.MAJORITY)
+    """Whether a bucket with another merge rule or N might take the request."""
+    by_rule = (Argument.RULE, Argument.CONDITION, Argument.MAJORITY, Argument.VERSIONING, Argument.COPIES)
     return isinstance(error, InvalidArgument) and error.argument in by_rule
 
 
