@@ -697,3 +697,16 @@ def test_a_running_mirror_copies_no_key_under_an_acl_that_the_source_has_removed
     ours.put_object(Bucket="site", Key="salaries")
     west.eventually("get", "salaries", "-b", "site")
     assert [grant["Permission"] for grant in theirs.get_bucket_acl(Bucket="site")["Grants"]] == ["FULL_CONTROL"]
+
+
+def test_deletes_that_follow_the_removal_of_an_acl_do_not_stop_the_mirror(cluster):
+    east, west = cluster(1), cluster(1)
+    s3 = east.s3("--public-acls")
+    s3.create_bucket(Bucket="site", ACL="public-read")
+    east.load("site", range(20))
+    mirror = east.start("mirror", *west.as_target())
+    west.eventually("get", *range(20), "-b", "site")
+    s3.put_bucket_acl(Bucket="site", ACL="private")
+    s3.delete_objects(Bucket="site", Delete={"Objects": [{"Key": str(n)} for n in range(1, 20)]})
+    assert stop(mirror) == 0
+    assert list(west.values("-b", "site")) == ["0"]

@@ -16,7 +16,7 @@ use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 
 /// S3 gateways apply ACLs and lifecycle rules for up to a second after their removal.
-const GATEWAY_DELAY: Duration = Duration::from_secs(2);
+pub(super) const GATEWAY_DELAY: Duration = Duration::from_secs(2);
 
 /// Fetches the target's bucket of this name, if it has one.
 pub(super) async fn show(target: &Client, name: &BucketName) -> Outcome<Option<Bucket>> {
@@ -115,22 +115,24 @@ pub(super) async fn update(
     Ok(())
 }
 
-pub(super) fn state_bucket() -> BucketName {
+fn state_bucket() -> BucketName {
     STATE_BUCKET.parse().expect("a bucket name")
 }
 
-/// The configuration of the source's bucket, which may be empty, if the target's has another one.
-pub(super) async fn differing_s3_configuration(
+/// The target's configuration, and the source's if it differs. Both count as empty unless the clients may read both.
+pub(super) async fn compare_s3_configurations(
     (source, from): (&Client, &Bucket),
     (target, to): (&Client, &Bucket),
-) -> Outcome<Option<Bytes>> {
-    let Some(wanted) = s3_configuration(source, from).await? else { return Ok(None) };
-    let Some(found) = s3_configuration(target, to).await? else { return Ok(None) };
+) -> Outcome<(Bytes, Option<Bytes>)> {
+    let Some(wanted) = s3_configuration(source, from).await? else {
+        return Ok((Bytes::new(), None));
+    };
+    let Some(found) = s3_configuration(target, to).await? else { return Ok((Bytes::new(), None)) };
     let is_ignored = wanted.is_empty() && Planted::AbsenceNotMirrored.is_armed();
     if is_ignored || found == wanted {
-        return Ok(None);
+        return Ok((wanted, None));
     }
-    Ok(Some(wanted))
+    Ok((found, Some(wanted)))
 }
 
 /// A bucket's lifecycle rules, CORS rules, tags and ACL. They are empty if it has none, and `None` if the client may not read them.
@@ -156,7 +158,7 @@ pub(super) async fn s3_configuration(
 }
 
 /// Sets an S3 configuration without its new ACL and lifecycle rules, which could publish or expire keys that are yet to be replaced.
-/// Waits until the old ones have no effect either. Returns the whole configuration if it must still be set after the keys.
+/// Returns the whole configuration if it must still be set after the keys.
 pub(super) async fn begin_s3_configuration(
     target: &Client,
     bucket: &Bucket,
@@ -166,9 +168,6 @@ pub(super) async fn begin_s3_configuration(
     let interim = kvorum_s3::interim_configuration(&found, &wanted);
     if interim != found {
         set_s3_configuration(target, bucket, interim.clone()).await?;
-    }
-    if kvorum_s3::ends_rules_or_acl(&found, &interim) {
-        tokio::time::sleep(GATEWAY_DELAY).await;
     }
     Ok((interim != wanted).then_some(wanted))
 }

@@ -4,6 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::terminal::signals::Signals;
 
 mod bucket;
 mod catalog;
+mod configuration;
 mod losses;
 mod metrics;
 mod nodes;
@@ -38,6 +40,7 @@ mod state;
 mod status;
 
 use catalog::Task;
+use configuration::TargetConfiguration;
 use nodes::{Nodes, Purpose};
 use state::State;
 use status::Status;
@@ -111,6 +114,7 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
         status: status.clone(),
         stop,
         tasks: Default::default(),
+        configurations: Default::default(),
         awaits_target: Cell::new(options.overwrite),
     };
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
@@ -178,6 +182,8 @@ struct Mirror<'a> {
     /// Takes a failure that ends the mirror.
     stop: mpsc::Sender<Failure>,
     tasks: RefCell<BTreeMap<BucketName, Task>>,
+    /// They outlast the tasks, which start again when a setting changes.
+    configurations: RefCell<BTreeMap<BucketName, Arc<TargetConfiguration>>>,
     /// With `--overwrite`, the target has writes of its own. A scan may miss some until all its nodes have been seen in sync.
     awaits_target: Cell<bool>,
 }
@@ -188,6 +194,7 @@ impl Mirror<'_> {
         tokio::select! {
             copied = self.watch_progress(step) => return copied,
             failure = self.follow_buckets() => return Err(failure),
+            never = self.follow_target() => match never {},
             () = signals.first() => {}
         }
         let mut asked = Instant::now();
@@ -214,17 +221,25 @@ impl Mirror<'_> {
         }
     }
 
-    /// Once there is none, the scans that have begun earlier are repeated.
+    /// Once all its nodes are in sync, the scans that have begun earlier are repeated.
     async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
         if !self.awaits_target.get() {
             return None;
         }
         let obstacle = self.nodes.target_obstacle(purpose).await;
-        if obstacle.is_none() {
+        if obstacle.is_none() && purpose == Purpose::Drain {
             self.awaits_target.set(false);
             self.tasks.borrow().values().for_each(Task::request_scan);
         }
         obstacle
+    }
+
+    /// Begins that repetition early, so that stopping does not have to wait for it.
+    async fn follow_target(&self) -> Infallible {
+        loop {
+            sleep(BUCKETS_EVERY).await;
+            self.target_obstacle(Purpose::Drain).await;
+        }
     }
 
     async fn warn_of_target(&self, output: Output) {

@@ -282,7 +282,8 @@ impl Restore<'_> {
             let mut cursor = self.chain.cursor(name, &self.prefix);
             let mut checked = BTreeSet::new();
             while let Some(key) = cursor.peek().await? {
-                let (_, entry) = cursor.take_entry(key).await?;
+                let (_, mut entry) = cursor.take_entry(key).await?;
+                drop_expired(&mut entry.versions, self.client.time_ms());
                 if let Some(target) = target
                     && has_large(&entry.versions)
                 {
@@ -383,7 +384,11 @@ impl Restore<'_> {
                         bucket.name
                     ));
                 }
-                return buckets::begin_s3_configuration(&self.client, bucket, wanted).await;
+                let postponed = buckets::begin_s3_configuration(&self.client, bucket, wanted).await?;
+                if !found.is_empty() {
+                    tokio::time::sleep(buckets::GATEWAY_DELAY).await;
+                }
+                return Ok(postponed);
             }
             None if !found.is_empty() && saved.s3_configuration.as_ref() != Some(&found) => self.output.warn(&format!(
                 "bucket {} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects.",

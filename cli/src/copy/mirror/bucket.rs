@@ -5,8 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures_util::future::join3;
+use futures_util::future::join;
 use kvorum_client::changes::Changes;
 use kvorum_protocol::message::{Bucket, KeyState, KeyVersions};
 use kvorum_protocol::{BucketSettings, Dot, Key};
@@ -15,9 +14,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::connect::explain;
-use crate::copy::buckets;
 use crate::copy::disks::{Copies, Disks, Loss};
-use crate::copy::mirror::MirrorArguments;
+use crate::copy::mirror::Mirror;
+use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::nodes::Nodes;
 use crate::copy::mirror::state::Pair;
@@ -59,8 +58,8 @@ pub(super) struct BucketMirror {
     pub(super) status: Arc<Status>,
     /// Remembers the target's disks that have all that was copied.
     pub(super) target_guard: LossGuard,
+    pub(super) configuration: Arc<TargetConfiguration>,
     source_bucket: Bucket,
-    target_bucket: Bucket,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
 }
@@ -98,12 +97,12 @@ impl BucketMirror {
     pub(super) fn new(
         [source, target]: [KeyRange; 2],
         settings: [&BucketSettings; 2],
-        options: &MirrorArguments,
         only_compares: bool,
-        pairs: PathBuf,
-        nodes: Arc<Nodes>,
-        status: Arc<Status>,
+        mirror: &Mirror<'_>,
     ) -> Outcome<BucketMirror> {
+        let Mirror { options, nodes, status, .. } = mirror;
+        let name = source.bucket.plain().into_owned();
+        let pairs = mirror.state.pairs(&name)?;
         let guard = LossGuard::open(
             pairs.with_extension("disks"),
             Copies::of(&source.client, settings[0]),
@@ -120,10 +119,7 @@ impl BucketMirror {
             large_values,
         );
         let changes = Arc::new(source.keys().changes(""));
-        let name = source.bucket.plain().into_owned();
-        let [source_bucket, target_bucket] =
-            settings.map(|settings| Bucket { name: name.clone(), settings: settings.clone() });
-        status.add(name, changes.clone());
+        status.add(name.clone(), changes.clone());
         Ok(BucketMirror {
             source,
             copier,
@@ -132,11 +128,11 @@ impl BucketMirror {
             overwrite: options.overwrite,
             only_compares,
             guard,
-            nodes,
-            status,
+            nodes: nodes.clone(),
+            status: status.clone(),
             target_guard,
-            source_bucket,
-            target_bucket,
+            configuration: mirror.configuration_of(&name),
+            source_bucket: Bucket { name, settings: settings[0].clone() },
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
         })
@@ -254,7 +250,8 @@ impl BucketMirror {
 
     /// Copies keys that were taken from the queue, and finishes them there. Those with large values wait, unless `with_large` is set.
     pub(super) async fn copy(&self, keys: Vec<Key>, with_large: bool) -> Copied {
-        let (ours, theirs) = self.read_both(&keys).await;
+        let (ours, theirs) =
+            join(self.read_source(&keys), self.copier.target.range.read(&keys)).await;
         let mut copied = Copied::default();
         let mut writes = Vec::new();
         let mut digests = Vec::new();
@@ -312,43 +309,20 @@ impl BucketMirror {
         copied
     }
 
-    /// Reads keys in the source and in the target. They fail while the target has a public ACL or lifecycle rules that the source has ended.
-    async fn read_both(&self, keys: &[Key]) -> (Vec<Outcome<KeyState>>, Vec<Outcome<KeyState>>) {
-        let target = &self.copier.target.range;
-        let (ours, theirs, configuration) =
-            join3(self.source.read(keys), target.read(keys), self.target_configuration()).await;
-        match self.check_configuration(configuration).await {
-            Ok(()) => (ours, theirs),
-            // A corrupt configuration must not count as a corrupt key.
-            Err(failure) => {
-                (vec![Err(Failure::unavailable(failure.message())); keys.len()], theirs)
+    /// The keys fail while the target has an S3 configuration under which they must not be written. Deletes are safe under any.
+    async fn read_source(&self, keys: &[Key]) -> Vec<Outcome<KeyState>> {
+        let mut states = self.source.read(keys).await;
+        let exists = |state: &Outcome<KeyState>| state.as_ref().is_ok_and(|it| it.digest != ABSENT);
+        if !self.only_compares
+            && states.iter().any(exists)
+            && let Err(failure) =
+                self.configuration.check(&self.source.client, &self.source_bucket).await
+        {
+            for state in states.iter_mut().filter(|state| exists(state)) {
+                *state = Err(failure.clone());
             }
         }
-    }
-
-    async fn target_configuration(&self) -> Outcome<Bytes> {
-        let client = &self.copier.target.range.client;
-        let has_used_s3 = client.topology().buckets.contains_key(&buckets::state_bucket());
-        if self.only_compares || !has_used_s3 {
-            return Ok(Bytes::new());
-        }
-        Ok(buckets::s3_configuration(client, &self.target_bucket).await?.unwrap_or_default())
-    }
-
-    /// Call this after reading the source's keys, so that it sees every change of the configuration that has preceded them.
-    async fn check_configuration(&self, of_target: Outcome<Bytes>) -> Outcome<()> {
-        let found = of_target?;
-        if found.is_empty() {
-            return Ok(());
-        }
-        let wanted = buckets::s3_configuration(&self.source.client, &self.source_bucket).await?;
-        if wanted.is_some_and(|wanted| kvorum_s3::ends_rules_or_acl(&found, &wanted)) {
-            return Err(Failure::unavailable(format!(
-                "the keys of bucket {} wait until its old ACL or lifecycle rules are removed in the target",
-                self.source_bucket.name
-            )));
-        }
-        Ok(())
+        states
     }
 
     async fn next_step(

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use crate::copy::disks::{Copies, Disks};
 use crate::copy::mirror::Mirror;
 use crate::copy::mirror::bucket::BucketMirror;
+use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::status::Stopped;
 use crate::copy::scan::KeyRange;
@@ -114,6 +115,7 @@ impl Mirror<'_> {
         let is_gone = |name: &BucketName, _: &mut Task| wanted.iter().all(|it| it.name != *name);
         for (name, _) in self.tasks.borrow_mut().extract_if(.., is_gone) {
             self.status.remove(&name);
+            self.configurations.borrow_mut().remove(&name);
         }
         self.confirm_deletions(&wanted).await?;
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
@@ -193,13 +195,14 @@ impl Mirror<'_> {
         };
         self.state.save_generations(pinned, &pinned_name(&target))?;
         let configuration =
-            buckets::differing_s3_configuration((&self.source, source), (&self.target, &target));
-        let configuration = match configuration.await {
+            buckets::compare_s3_configurations((&self.source, source), (&self.target, &target));
+        let (stored, configuration) = match configuration.await {
             Err(failure) if failure.code() == ExitCode::Damaged => {
                 return Ok(BucketCopy::UnknownConfiguration);
             }
             configuration => configuration?,
         };
+        self.observe_configuration(&target, stored.clone());
         let is_equal = configuration.is_none()
             && !keeps_history(source, &target)
             && buckets::updated(target.settings.clone(), &source.settings) == target.settings;
@@ -210,20 +213,36 @@ impl Mirror<'_> {
         let mut postponed = None;
         match configuration {
             Some(wanted) if may_have_keys => {
-                let found = buckets::s3_configuration(&self.target, &target).await?;
-                if found.is_some_and(|found| kvorum_s3::ends_rules_or_acl(&found, &wanted)) {
-                    // The target's gateways may have deleted keys that the source still has. The next task begins with a scan.
-                    self.tasks.borrow_mut().remove(&source.name);
-                }
+                let interim = kvorum_s3::interim_configuration(&stored, &wanted);
                 postponed = buckets::begin_s3_configuration(&self.target, &target, wanted).await?;
+                self.observe_configuration(&target, interim);
             }
-            Some(wanted) => buckets::set_s3_configuration(&self.target, &target, wanted).await?,
+            Some(wanted) => self.extend_configuration(&target, wanted).await?,
             None => {}
         }
         let guard = self.settings_guard(&source.name)?;
         guard.observe(disks)?;
         guard.end_comparison(disks, false)?;
         Ok(BucketCopy::Equal(target, postponed))
+    }
+
+    pub(super) fn configuration_of(&self, bucket: &BucketName) -> Arc<TargetConfiguration> {
+        self.configurations.borrow_mut().entry(bucket.detached()).or_default().clone()
+    }
+
+    /// Starts a scan if rules have ended. Under them, the target's gateways may have deleted keys that the source still has.
+    fn observe_configuration(&self, target: &Bucket, stored: Bytes) {
+        if self.configuration_of(&target.name).observe(stored)
+            && let Some(task) = self.tasks.borrow().get(&target.name)
+        {
+            task.request_scan();
+        }
+    }
+
+    /// Sets a configuration that ends no ACL or rules. It is recorded first, because a write that fails may still be applied.
+    async fn extend_configuration(&self, target: &Bucket, wanted: Bytes) -> Outcome<()> {
+        self.observe_configuration(target, wanted.clone());
+        buckets::set_s3_configuration(&self.target, target, wanted).await
     }
 
     /// Sets a postponed S3 configuration once the changes that preceded it are copied.
@@ -233,7 +252,7 @@ impl Mirror<'_> {
         let wanted = wanted.filter(|_| !self.status.keeps_keys(name));
         let due = self.tasks.borrow_mut().get_mut(name).and_then(|task| task.postpone(wanted));
         let Some(configuration) = due else { return Ok(()) };
-        buckets::set_s3_configuration(&self.target, target, configuration).await?;
+        self.extend_configuration(target, configuration).await?;
         if let Some(task) = self.tasks.borrow_mut().get_mut(name) {
             task.next_configuration = None;
         }
@@ -365,15 +384,7 @@ impl Mirror<'_> {
                     source.name
                 ));
             }
-            let bucket = BucketMirror::new(
-                ranges,
-                settings.each_ref(),
-                self.options,
-                only_compares,
-                self.state.pairs(&source.name)?,
-                self.nodes.clone(),
-                self.status.clone(),
-            )?;
+            let bucket = BucketMirror::new(ranges, settings.each_ref(), only_compares, self)?;
             if let Some(stopped) = stopped {
                 self.status.note_stopped(&source.name, stopped);
             }

@@ -49,6 +49,7 @@ struct Deletes {
 impl BucketMirror {
     pub(super) async fn scan(self: Arc<Self>) -> Outcome<()> {
         let bucket = &self.source.bucket;
+        self.configuration.await_gateways().await;
         let began = Instant::now();
         let disks = self.nodes.source_disks(began).await;
         self.guard.observe(&disks)?;
