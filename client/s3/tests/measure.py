@@ -1,4 +1,4 @@
-"""Measures the gateway on Linux. docs/reference/performance.md has the method and the results.
+"""Measures the gateway on Linux. docs/reference/performance.md has the method and the results of `compare`.
 
 Usage: KV=target/dist/kv python client/s3/tests/measure.py compare [SECONDS] | memory | scale [OBJECTS]
 
