@@ -785,7 +785,7 @@ def test_a_restore_warns_of_the_lifecycle_rules_that_it_brings_back(cluster):
     rule = {"Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Days": 1}}
     s3.put_bucket_lifecycle_configuration(Bucket="files", LifecycleConfiguration={"Rules": [rule]})
     site.kv("backup", "create", "repo")
-    assert b"lifecycle rules" not in site.run(KV, "restore", "repo").stderr
+    assert b"still has the backup's lifecycle rules" in site.run(KV, "restore", "repo").stderr
     s3.delete_bucket_lifecycle(Bucket="files")
     assert b"gets the backup's lifecycle rules" in site.run(KV, "restore", "repo").stderr
 
