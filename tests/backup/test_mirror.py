@@ -710,3 +710,19 @@ def test_deletes_that_follow_the_removal_of_an_acl_do_not_stop_the_mirror(cluste
     s3.delete_objects(Bucket="site", Delete={"Objects": [{"Key": str(n)} for n in range(1, 20)]})
     assert stop(mirror) == 0
     assert list(west.values("-b", "site")) == ["0"]
+
+
+def test_only_lost_keys_are_named_if_the_target_alone_has_versioning(cluster):
+    east, west = cluster(1), cluster(1)
+    east.kv("bucket", "create", "docs", "--rule", "consensus")
+    west.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    east.load("docs", ["intact", "changed", "missing"])
+    east.kv("backup", "create", "repo")
+    to = west.as_target()
+    east.kv("mirror", *to, "--once")
+    east.replace_disks(["n1"])
+    east.eventually("status")
+    east.kv("restore", "repo", "--prefix", "intact")
+    east.kv("put", "changed", "other", "-b", "docs")
+    said = east.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
+    assert [key for key in ["intact", "changed", "missing"] if f"{key} of bucket" in said] == ["changed", "missing"]

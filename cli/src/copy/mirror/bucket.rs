@@ -354,6 +354,12 @@ impl BucketMirror {
             }
         }
         if !is_equal && (self.only_compares || self.may_have_lost_writes(read_at).await?) {
+            if !is_damaged
+                && let Some(theirs) = &theirs
+                && self.copier.differs_only_in_own_history(&entry, theirs).await == Ok(true)
+            {
+                return Ok(Step::Skip([ours.digest, theirs.digest]));
+            }
             return Ok(Step::Keep(Lost::Key(self.name_of(key))));
         }
         let doubts = Doubts { target_may_be_damaged: is_damaged, source_lacks_before_ms: None };

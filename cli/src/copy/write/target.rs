@@ -239,6 +239,26 @@ impl Copier {
         Ok(Written { done, lost: write.lost, keeps_lost_version: write.keeps_lost_version })
     }
 
+    /// Whether the target has the wanted value, apart from a history that only its own bucket keeps.
+    pub(crate) async fn differs_only_in_own_history(
+        &self,
+        wanted: &KeyVersions,
+        found: &KeyState,
+    ) -> Outcome<bool> {
+        if self.copies_history(wanted)
+            || self.target.policy.settings.versioning() == Versioning::Off
+        {
+            return Ok(false);
+        }
+        let current = found.versions.first().filter(|it| !it.is_marker).cloned();
+        let theirs = self.target.found(&wanted.key, current.as_slice());
+        match (&self.values(wanted)[..], &theirs[..]) {
+            ([], []) => Ok(true),
+            ([ours], [theirs]) => Comparison::EXACT.holds(ours, theirs).await,
+            _ => Ok(false),
+        }
+    }
+
     /// Whether the target has exactly the wanted versions. Siblings may be in any order. It does not check that fragments are intact.
     pub(crate) async fn is_equal(&self, wanted: &KeyVersions, found: &KeyState) -> Outcome<bool> {
         if wanted.versions.len() != found.versions.len() {
