@@ -347,8 +347,14 @@ impl Client {
         let reply = self.ask_for_tokens(request.clone(), WRITE).await?;
         // The node that has answered may be cut off from the others.
         let mut others = JoinSet::new();
-        for node in self.topology().nodes.iter().map(|it| it.id).filter(|it| *it != reply.node) {
-            let (client, request) = (self.clone(), request.clone());
+        let topology = self.topology();
+        for member in &topology.nodes {
+            let node = member.id;
+            if node == reply.node {
+                continue;
+            }
+            let client = self.clone();
+            let request = request.clone();
             others.spawn(async move {
                 let answer = client.ask_node(node, request, only!(Response::Tokens));
                 match timeout(limits::CUT_OFF_PATIENCE, answer).await {
