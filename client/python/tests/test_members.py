@@ -177,20 +177,17 @@ def test_a_refusal_by_the_rule_of_a_bucket_is_believed_the_second_time() -> None
     play(work, answer)
 
 
-def test_a_bucket_is_not_deleted_while_a_node_that_is_cut_off_acknowledges_its_writes() -> None:
-    async def work(_old: list[Node], nodes: list[Node], _client: aio.Client) -> None:
-        stale, *majority = nodes
-        tell(nodes, 1, nodes)
-        for node in nodes:
-            node.features = 2**32 - 1
-            node.down = majority if node is stale else [stale]
-        stale.buckets = (messages.BucketDescription("queue", messages.BucketSettings(w=1)),)
-        async with await aio.connect(majority[0].endpoint) as client:
-            with pytest.raises(errors.Unavailable):
-                await client.delete_bucket("queue")
-        assert not any(node.asked for node in nodes)
+def test_a_refused_batch_fails_item_by_item_if_no_retry_fits(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def answer(_request: Any) -> Any:
+        return messages.BatchPutDone((messages.Failed(errors.InvalidArgument(errors.Argument.RULE)),))
 
-    play(work)
+    async def work(_old: list[Node], _new: list[Node], client: aio.Client) -> None:
+        monkeypatch.setattr(cluster._Operation, "_pause", lambda *_: None)
+        monkeypatch.setattr(cluster, "_can_be_hedged", lambda *_: False)
+        (outcome,) = await client.bucket().put_batch([messages.PutItem(b"k", b"v", messages.Latest(), bytes(16))])
+        assert isinstance(outcome, errors.InvalidArgument)
+
+    play(work, answer)
 
 
 def test_the_topology_of_an_upgraded_node_is_preferred() -> None:

@@ -182,7 +182,7 @@ impl Shared {
                 else => break,
             };
             let node = ended.connection.node();
-            let outcome = match ended.answer.map(|response| state.refuse_as_whole(response)) {
+            let outcome = match ended.answer {
                 Ok(Response::Error { error }) if error.settles_retry() && ended.is_retry => {
                     return Err(state.settled(node, error));
                 }
@@ -191,8 +191,9 @@ impl Shared {
                     Outcome::Answered(node, RequestError::LargeValue)
                 }
                 Ok(response) => {
-                    let (is_read, unavailable) = (is_read(&response), batch_failure(&response));
-                    match (accept(response), unavailable) {
+                    let is_read = is_read(&response);
+                    let failure = batch_failure(&response).or(state.batch_refusal(&response));
+                    match (accept(response), failure) {
                         (Some(answer), Some(error)) => {
                             failed_batch = Some(state.reply(node, answer));
                             Outcome::Answered(node, error)
@@ -230,7 +231,7 @@ impl Shared {
                 again => next = state.pause(again),
             }
         }
-        failed_batch.ok_or_else(|| state.verdict())
+        state.give_up(failed_batch)
     }
 
     /// Waits until `at`, then connects to the best node that can be reached; `None` when there is none.
@@ -401,16 +402,24 @@ impl CallState {
         !self.has_met_other_rule && self.rounds < self.attempts.most && needs_other_rule(error)
     }
 
-    /// Turns a batch whose puts all have such a refusal into an error, so that it is retried too.
-    fn refuse_as_whole(&self, response: Response) -> Response {
-        let Response::BatchPut(done) = response.bare() else { return response };
+    /// The error of a batch whose puts all have such a refusal, so that it is retried too.
+    fn batch_refusal(&self, response: &Response) -> Option<RequestError> {
+        let Response::BatchPut(done) = response.bare() else { return None };
         let is_refused = |it: &PutOutcome| matches!(it, PutOutcome::Failed { error } if self.may_be_stale(error));
-        match done.outcomes.first() {
-            Some(PutOutcome::Failed { error }) if done.outcomes.iter().all(is_refused) => {
-                Response::Error { error: error.clone() }
+        match done.outcomes.first()? {
+            PutOutcome::Failed { error } if done.outcomes.iter().all(is_refused) => {
+                Some(error.clone())
             }
-            _ => response,
+            _ => None,
         }
+    }
+
+    /// The result if no attempt has succeeded. A batch's refusal does not hold if a later attempt may have been applied.
+    fn give_up<T>(self, failed_batch: Option<Reply<T>>) -> Result<Reply<T>, OperationError> {
+        let is_write = self.call.is_write;
+        let verdict = self.verdict();
+        let is_refused = verdict.refusal().is_some_and(needs_other_rule);
+        failed_batch.filter(|_| !is_write || is_refused).ok_or(verdict)
     }
 
     fn fail(&mut self, outcome: Outcome) -> Next {

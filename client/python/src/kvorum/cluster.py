@@ -556,7 +556,7 @@ class _Operation:
                     continue
                 attempt = self._in_flight.pop(ended)
                 answer = self._outcome(ended, attempt.connection)
-                batch_failure = _batch_failure(answer)
+                batch_failure = _batch_failure(answer) or self._batch_refusal(answer)
                 if batch_failure is not None and isinstance(answer, kind):
                     failed_batch, answer = answer, batch_failure
                 if isinstance(answer, kind):
@@ -588,9 +588,11 @@ class _Operation:
         finally:
             for task in self._in_flight:
                 task.cancel()
-        if failed_batch is not None:
+        verdict = self._attempts.verdict()
+        # A batch's refusal does not hold if a later attempt may have been applied.
+        if failed_batch is not None and (not isinstance(self._request, _WRITES) or _needs_other_rule(verdict)):
             return failed_batch
-        raise self._attempts.verdict()
+        raise verdict
 
     async def _first_to_end(self, until: float | None) -> asyncio.Task[messages.Response] | None:
         """The first attempt that ends; ``None`` when it is time for another one."""
@@ -652,7 +654,7 @@ class _Operation:
             answer = ended.result()
             if self._session is not None and isinstance(answer, messages.SessionDone):
                 self._session.token, answer = answer.session, answer.response
-            return self._named(self._refuse_as_whole(answer), node)
+            return self._named(answer, node)
         except NotSent:
             return self._attempts.silent(node, sent=False, timed_out=False)
         except Lost:
@@ -662,12 +664,12 @@ class _Operation:
                 self._cluster.abandon(connection)
             return self._attempts.silent(node, sent=True, timed_out=True)
 
-    def _refuse_as_whole(self, answer: messages.Response) -> messages.Response:
-        """Turns a batch whose puts a stale node may all have refused into one error, so that it is retried too."""
+    def _batch_refusal(self, answer: object) -> messages.Failed | None:
+        """The failure of a batch whose puts a stale node may all have refused, so that it is retried too."""
         if self._has_met_other_rule or not isinstance(answer, messages.BatchPutDone):
-            return answer
+            return None
         refused = [it for it in answer.outcomes if isinstance(it, messages.Failed) and _needs_other_rule(it.error)]
-        return refused[0] if refused and len(refused) == len(answer.outcomes) else answer
+        return refused[0] if refused and len(refused) == len(answer.outcomes) else None
 
     def _named(self, answer: messages.Response, node: bytes) -> messages.Response:
         """Replaces the node id in an ``OldNode`` error with the node's name, which the connection does not know."""
@@ -745,7 +747,7 @@ def _settles_retry(error: RequestError | None) -> bool:
     return isinstance(error, ConditionFailed | NoSuchVersion | TooManyVersions | NeedsUpload)
 
 
-def _needs_other_rule(error: RequestError) -> bool:
+def _needs_other_rule(error: Exception) -> bool:
     """Whether a bucket with another merge rule or N might take the request."""
     by_rule = (Argument.RULE, Argument.CONDITION, Argument.MAJORITY, Argument.VERSIONING, Argument.COPIES)
     return isinstance(error, InvalidArgument) and error.argument in by_rule
