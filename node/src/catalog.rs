@@ -15,7 +15,7 @@
 pub(crate) mod intent;
 mod tokens;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use kvorum_protocol::codec::{DecodeError, Reader, Wire, Writer};
@@ -82,6 +82,8 @@ pub struct Catalog {
     token_horizon_ms: Option<u64>,
     /// A token for S3 has been forgotten. Gateways of earlier releases would keep honouring it if they had missed its revocation.
     pub has_forgotten_s3_key: bool,
+    /// The buckets that have or once had W = 1. A node that is cut off may still acknowledge their writes alone.
+    pub(crate) single_copy_buckets: Arc<BTreeSet<BucketName>>,
     recent: RecentEdits,
 }
 
@@ -208,7 +210,9 @@ impl Catalog {
         buckets.retain(|_, settings| !settings.is_deleted());
         buckets.values_mut().for_each(|settings| settings.revision = Some(revision));
         let states = buckets.values().filter_map(|settings| settings.state);
+        let single_copy = buckets.iter().filter(|(_, settings)| writes_single_copy(settings));
         Catalog {
+            single_copy_buckets: Arc::new(single_copy.map(|(name, _)| name.clone()).collect()),
             position,
             first_generation,
             created_ms: states.map(|state| state.created_ms).max().unwrap_or(0),
@@ -228,10 +232,14 @@ impl Catalog {
                     let created_ms = settings.state.unwrap_or_default().created_ms;
                     self.created_ms = self.created_ms.max(created_ms);
                     Arc::make_mut(&mut self.buckets).insert(name.clone(), settings.clone());
+                    if writes_single_copy(settings) {
+                        Arc::make_mut(&mut self.single_copy_buckets).insert(name.clone());
+                    }
                 }
                 Change::RemoveBucket { name, floor } => {
                     self.floor = self.floor.max(*floor);
                     Arc::make_mut(&mut self.buckets).remove(name);
+                    Arc::make_mut(&mut self.single_copy_buckets).remove(name);
                 }
                 Change::SetToken { id, entry } => {
                     Arc::make_mut(&mut self.tokens).insert(*id, entry.clone());
@@ -322,6 +330,11 @@ pub(crate) fn revision_of(settings: &BucketSettings) -> u64 {
     settings.revision.map_or(0, |revision| revision.number)
 }
 
+/// Whether one copy is a write quorum under these settings.
+fn writes_single_copy(settings: &BucketSettings) -> bool {
+    settings.w == Some(1) || settings.n() == Some(1)
+}
+
 /// Whether a deletion has closed a bucket.
 pub(crate) fn is_closed(settings: &BucketSettings) -> bool {
     settings.revision.is_some_and(|revision| revision.is_closed)
@@ -339,6 +352,7 @@ wire_struct! {
         floor: u64,
         token_horizon_ms: Option<u64>,
         has_forgotten_s3_key: bool,
+        single_copy_buckets: Vec<BucketName> = Vec::new(),
     }
 }
 
@@ -354,6 +368,7 @@ impl Wire for Catalog {
             floor: self.floor,
             token_horizon_ms: self.token_horizon_ms,
             has_forgotten_s3_key: self.has_forgotten_s3_key,
+            single_copy_buckets: self.single_copy_buckets.iter().cloned().collect(),
         };
         encoded.write(writer);
     }
@@ -376,6 +391,9 @@ impl Wire for Catalog {
             floor: encoded.floor,
             token_horizon_ms: encoded.token_horizon_ms,
             has_forgotten_s3_key: encoded.has_forgotten_s3_key,
+            single_copy_buckets: Arc::new(
+                encoded.single_copy_buckets.iter().map(BucketName::detached).collect(),
+            ),
             recent: RecentEdits::default(),
         })
     }

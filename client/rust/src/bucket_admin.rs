@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvorum_protocol::limits::DEADLINE_MAX_MS;
 use kvorum_protocol::message::{
     Bucket as BucketDescription, BucketRequest, BucketSet, BucketSettings, Buckets, CatalogList,
-    KeyVersions, Nothing, OwnerCause, OwnerFailure, Request, Response,
+    KeyVersions, Nothing, Request, Response,
 };
 use kvorum_protocol::{BucketName, ErrorClass, MergeRule, RequestError, VersionEdit, Versioning};
 use tokio::task::JoinSet;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::bucket::Bucket;
 use crate::call::{Call, Reply, only};
 use crate::client::Client;
-use crate::error::{ErrorKind, OperationError};
+use crate::error::OperationError;
 use crate::limits;
 use crate::pages::Pages;
 
@@ -156,7 +156,6 @@ impl Client {
     /// # Errors
     /// [`OperationError`]; [`BucketNotEmpty`](kvorum_protocol::RequestError::BucketNotEmpty) if it has keys or versions.
     pub async fn delete_bucket(&self, name: BucketName) -> Result<(), OperationError> {
-        self.check_no_stale_writer(&name).await?;
         let request = Request::BucketDelete(BucketRequest { name: name.clone() });
         // The node may have to scan many tombstones.
         let call = Call::new(
@@ -166,31 +165,6 @@ impl Client {
         );
         self.shared.call(Call { is_write: true, ..call }, only!(Response::Done)).await?;
         self.await_bucket(&name, None).await;
-        Ok(())
-    }
-
-    /// Fails while a node that is cut off still has W = 1 for a bucket, whatever the majority has decided since. That node would acknowledge
-    /// the writes to a new bucket of this name, and drop them later.
-    async fn check_no_stale_writer(&self, name: &BucketName) -> Result<(), OperationError> {
-        // If no node answers, the deletion itself reports that.
-        let _ = self.refresh_topology().await;
-        let topology = self.topology();
-        if topology.is_consensus(name) {
-            return Ok(());
-        }
-        for node in topology.nodes.iter().filter(|node| !node.up).map(|node| node.id) {
-            let request = Request::LocalList { list: CatalogList::Buckets };
-            let answer = self.ask_node(node, request, only!(Response::Buckets));
-            let Ok(Ok(known)) = timeout(limits::CUT_OFF_PATIENCE, answer).await else { continue };
-            let bucket = known.buckets.iter().find(|it| it.name.has_same_plain_name(name));
-            if bucket.is_some_and(|it| it.settings.w == Some(1)) {
-                let causes = vec![OwnerFailure { node, cause: OwnerCause::Unreachable }];
-                let error = RequestError::Unavailable { needed: 1, got: 0, causes };
-                let kind = ErrorKind::Answered { node: topology.told_by, error };
-                let operation = Client::draw_operation();
-                return Err(OperationError { operation, attempts: 0, retried: false, kind });
-            }
-        }
         Ok(())
     }
 

@@ -478,6 +478,8 @@ planted_bugs! {
     PutOutlivesBucket = "400-put-outlives-bucket",
     /// Bug 401: a get succeeds although its coordinator has learned of the bucket's deletion meanwhile.
     GetOutlivesBucket = "401-get-outlives-bucket",
+    /// Bug 402: a deletion ignores that its bucket once had W = 1.
+    DeletionForgetsSingleCopy = "402-deletion-forgets-single-copy",
 }
 
 impl Planted {

@@ -70,6 +70,7 @@ pub(super) struct SettingsChange {
     /// It also sends the change to the next node after this delay.
     pub(super) hedge_us: Option<u32>,
     pub(super) versioning: Option<Versioning>,
+    pub(super) w: Option<u8>,
 }
 
 #[derive(Clone, Debug)]
@@ -330,6 +331,7 @@ impl CatalogRun<'_> {
         let settings = self.admin.new_settings();
         self.history.note_change(id_of(&read.settings), settings);
         read.settings.ttl_ms = settings_of(bucket, settings).ttl_ms;
+        read.settings.w = change.w.or(read.settings.w);
         if let Some(versioning) = change.versioning {
             read.settings = read.settings.with_versioning(versioning);
         }

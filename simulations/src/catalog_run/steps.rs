@@ -71,12 +71,15 @@ impl CatalogRun<'_> {
                 self.create_bucket(node, bucket, copies)
             }
             CatalogStep::SetBucket { bucket, hedge_us } => {
-                self.set_bucket(node, bucket, SettingsChange { hedge_us, versioning: None });
+                self.set_bucket(node, bucket, SettingsChange { hedge_us, ..Default::default() });
             }
             CatalogStep::SetVersioning { bucket, enabled } => {
                 let versioning =
                     Some(if enabled { Versioning::Enabled } else { Versioning::Suspended });
-                self.set_bucket(node, bucket, SettingsChange { hedge_us: None, versioning });
+                self.set_bucket(node, bucket, SettingsChange { versioning, ..Default::default() });
+            }
+            CatalogStep::SetWriteQuorum { bucket, w } => {
+                self.set_bucket(node, bucket, SettingsChange { w: Some(w), ..Default::default() });
             }
             CatalogStep::GossipBucket { versioning } => self.gossip_bucket(node, versioning),
             CatalogStep::DeleteBucket { bucket } => self.delete_bucket(node, bucket),

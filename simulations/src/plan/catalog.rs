@@ -188,6 +188,13 @@ pub enum CatalogStep {
         /// False suspends it.
         enabled: bool,
     },
+    /// Reads the settings of a `siblings` bucket, and changes its W.
+    SetWriteQuorum {
+        /// The bucket.
+        bucket: u8,
+        /// The new W.
+        w: u8,
+    },
     /// Before the upgrade is finished, sends bucket 0 to the other nodes by gossip.
     GossipBucket {
         /// Whether the node enables its versioning first.

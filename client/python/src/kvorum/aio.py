@@ -267,23 +267,7 @@ class Client:
             await self._clear(Bucket(self._core, exact, False), settings.rule)
             await self._delete_empty(exact)
 
-    async def _check_no_stale_writer(self, name: str) -> None:
-        """A node that is cut off with W = 1 would acknowledge the writes to a new bucket of this name, and drop them later."""
-        topology = await self._core.refresh()
-        if topology.is_consensus(name):
-            return
-        request = messages.LocalList(messages.CatalogList.BUCKETS)
-        for node in [node.id for node in topology.nodes.values() if not node.up]:
-            try:
-                async with asyncio.timeout(_CUT_OFF_PATIENCE_S):
-                    known = await self._core.ask_node(node, request, messages.Buckets)
-            except (errors.KvorumError, TimeoutError):
-                continue
-            if any(it.name == name and it.settings.w == 1 for it in known.buckets):
-                raise errors.Unavailable(1, 0, (errors.OwnerFailure(node, errors.OwnerCause.UNREACHABLE),))
-
     async def _delete_empty(self, name: str) -> None:
-        await self._check_no_stale_writer(name.partition("#")[0])
         await self._core.call(messages.DeleteBucket(name), messages.Done, messages.DEADLINE_MAX_MS / 1000)
 
     async def _clear(self, bucket: Bucket[bytes], rule: messages.MergeRule) -> None:

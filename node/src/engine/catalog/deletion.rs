@@ -13,7 +13,8 @@
 //! from here. It accounts for at most one of a write's copies: its own, or a hint for it. So a write with W = 2 may be on a single other
 //! owner, and the second listing scans all of them. If a further node goes down, the deletion fails.
 //!
-//! The absent node can still acknowledge a write with W = 1, which is dropped with the bucket.
+//! No node may be absent if the bucket has ever had W = 1, and the second listing then scans all owners too. In other buckets, the absent
+//! node can still acknowledge a request that asks for W = 1. That write is dropped with the bucket.
 
 use kvorum_protocol::message::{
     List, ListVersions, MergeRule, Nothing, OwnerCause, RequestOptions,
@@ -92,7 +93,7 @@ impl Deletion {
             return fail(turn, error);
         }
         if settings.rule != MergeRule::Consensus
-            && let Err(error) = fence::check_no_sloppy_quorum(turn)
+            && let Err(error) = fence::check_no_sloppy_quorum(turn, stored)
         {
             return fail(turn, error);
         }
@@ -103,8 +104,11 @@ impl Deletion {
     fn list(&mut self, turn: &mut Turn<'_>, step: Step, after: Option<Key>) -> Progress {
         self.step = step;
         let deadline_ms = limits::CATALOG_CHANGE_MS as u32;
+        let may_be_on_one_owner = self.absent.is_some() || fence::is_single_copy(turn, &self.name);
         // A strict listing of a closed bucket scans all owners.
-        let strict = self.absent.is_some() && !Planted::DeletionListsQuorum.is_armed(turn.planted);
+        let strict = self.closed > 0
+            && may_be_on_one_owner
+            && !Planted::DeletionListsQuorum.is_armed(turn.planted);
         let options = RequestOptions { deadline_ms, strict, ..RequestOptions::new(OperationId(0)) };
         let limit = turn.shrink.size(bounds::LIST_PAGE_ITEMS) as u32;
         let list = List { after, limit, ..List::new(self.name.clone(), options) };
@@ -135,7 +139,7 @@ impl Deletion {
             }
             MergeRule::Consensus => fence.with_floor_of(self.name.clone()).begin(turn),
             _ => {
-                if let Err(error) = fence::check_no_sloppy_quorum(turn) {
+                if let Err(error) = fence::check_no_sloppy_quorum(turn, &self.name) {
                     return self.reopen(turn, error);
                 }
                 self.absent = turn.view.epoch.people().into_iter().find(|it| !turn.reaches(*it));

@@ -6,6 +6,7 @@
 //!
 //! Outside `consensus` buckets, any two nodes that hold records can acknowledge a write with a sloppy quorum. The deletion of such a bucket
 //! therefore needs all of them but one. Otherwise they would take writes for the deleted bucket, which clients mean for its successor.
+//! It needs all of them if the bucket has ever had W = 1, because the missing node may not know of a later change.
 //! A coordinator that learns of the deletion during a request refuses that request itself, because its later frames look current.
 //!
 //! The change also waits briefly for the other responsive members, so that the next request usually meets no stale node.
@@ -118,19 +119,38 @@ pub(super) fn check_reachable(turn: &Turn<'_>, class: ClassId) -> Result<(), Req
     Err(too_few_reachable(turn, &owners, owners.len() / 2 + 1))
 }
 
-/// Whether the nodes that hold records, and that `counts` does not select, are enough for a sloppy quorum of two.
-fn leaves_sloppy_quorum(turn: &Turn<'_>, counts: impl Fn(NodeId) -> bool) -> bool {
+/// Whether a bucket has or once had W = 1.
+pub(super) fn is_single_copy(turn: &Turn<'_>, bucket: &BucketName) -> bool {
+    turn.view.catalog.as_ref().is_some_and(|catalog| catalog.single_copy_buckets.contains(bucket))
+        && !Planted::DeletionForgetsSingleCopy.is_armed(turn.planted)
+}
+
+/// How many nodes may miss the deletion of a bucket, because they are too few to acknowledge its writes.
+fn tolerated_absences(turn: &Turn<'_>, bucket: &BucketName) -> usize {
+    if is_single_copy(turn, bucket) { 0 } else { 1 }
+}
+
+/// Whether the nodes that hold records, and that `counts` does not select, may be enough for a sloppy quorum in this bucket.
+fn leaves_sloppy_quorum(
+    turn: &Turn<'_>,
+    bucket: &BucketName,
+    counts: impl Fn(NodeId) -> bool,
+) -> bool {
     let others = turn.view.epoch.people().into_iter().filter(|node| !counts(*node));
-    others.count() > 1 && !Planted::DeletionLeavesSloppyQuorum.is_armed(turn.planted)
+    others.count() > tolerated_absences(turn, bucket)
+        && !Planted::DeletionLeavesSloppyQuorum.is_armed(turn.planted)
 }
 
 /// Fails if too few nodes are reachable for a fence [with hints](Fence::with_hints_of).
-pub(super) fn check_no_sloppy_quorum(turn: &Turn<'_>) -> Result<(), RequestError> {
-    if !leaves_sloppy_quorum(turn, |node| turn.reaches(node)) {
+pub(super) fn check_no_sloppy_quorum(
+    turn: &Turn<'_>,
+    bucket: &BucketName,
+) -> Result<(), RequestError> {
+    if !leaves_sloppy_quorum(turn, bucket, |node| turn.reaches(node)) {
         return Ok(());
     }
     let nodes = Vec::from_iter(turn.view.epoch.people());
-    Err(too_few_reachable(turn, &nodes, nodes.len() - 1))
+    Err(too_few_reachable(turn, &nodes, nodes.len() - tolerated_absences(turn, bucket)))
 }
 
 fn too_few_reachable(turn: &Turn<'_>, nodes: &[NodeId], needed: usize) -> RequestError {
@@ -244,9 +264,10 @@ impl Fence {
         if awaited.iter().any(|node| self.needs_all || is_patient && turn.prefers(*node)) {
             return Progress::Waiting;
         }
+        let sloppy_bucket = self.floor_of.as_ref().filter(|_| self.needs_all);
         let suffice = |counts: &dyn Fn(NodeId) -> bool| {
             self.class.is_none_or(|class| unfenced_owners(turn, class, counts).is_none())
-                && !(self.needs_all && leaves_sloppy_quorum(turn, counts))
+                && !sloppy_bucket.is_some_and(|bucket| leaves_sloppy_quorum(turn, bucket, counts))
         };
         if suffice(&|node| self.confirmed.contains(&node)) {
             return turn.finish(ChildOutcome::Fenced { floor: self.floor });

@@ -183,6 +183,9 @@ impl Draft {
         self.add(100_000, CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
         if self.below(2) == 0 {
             self.add(ms(0), partition(&[], 1_500)).at(0);
+            if self.below(2) == 0 {
+                self.miss_raised_quorum();
+            }
         } else {
             self.plan.members = 5;
             // The cut may also come after the deletion has checked which nodes it reaches.
@@ -194,6 +197,14 @@ impl Draft {
         self.add(ms(1_000), CatalogStep::CreateBucket { bucket: 2, copies: 3 }).at(1);
         self.add(ms(600), CatalogStep::Put { key, deadline_ms: 300, sloppy: true }).at(0);
         self.add(ms(1_500), CatalogStep::Get { key }).repeated(8, 50_000);
+    }
+
+    /// While node 0 is cut off, it acknowledges writes with a W of 1 that the others have raised. A deletion follows its return.
+    fn miss_raised_quorum(&mut self) {
+        self.add(250_000, CatalogStep::SetWriteQuorum { bucket: 2, w: 1 }).at(1);
+        self.add(ms(100), CatalogStep::SetWriteQuorum { bucket: 2, w: 2 }).at(1);
+        self.add(ms(700), CatalogStep::DefaultPut { key: SIBLINGS_KEY }).at(0).repeated(3, 250_000);
+        self.add(ms(1_500), CatalogStep::DeleteBucket { bucket: 2 }).at(1).repeated(3, 50_000);
     }
 
     /// A node has accepted an edit, but does not learn that it was chosen. It answers lists, or is the only one to survive.
