@@ -4,6 +4,7 @@ import contextlib
 import os
 import pty
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -340,3 +341,28 @@ def test_the_guard_starts_although_an_upgrade_has_removed_the_program(site):
 def test_the_guard_starts_if_kv_runs_through_the_dynamic_loader(site):
     loader = next(word for word in site.run("ldd", KV).stdout.decode().split() if "/ld-" in word)
     assert site.run(loader, KV, "lock", "loaded", "--", "echo", "", "ran", "").stdout == b" ran \n"
+
+
+def test_the_job_ends_if_the_guard_is_killed_while_kv_is_suspended(site):
+    script = "sleep 900 & echo $PPID $!; wait"
+    holder = start(site, KV, "lock", "unguarded", "--", "sh", "-c", script, stdout=subprocess.PIPE)
+    guard, worker = map(int, holder.stdout.readline().split())
+    holder.send_signal(signal.SIGSTOP)
+    until(lambda: state(holder.pid) == "T")
+    os.kill(guard, signal.SIGKILL)
+    until(lambda: state(worker) == "Z")
+    assert holder.wait() == -signal.SIGKILL
+
+
+@pytest.mark.skipif(not shutil.which("strace"), reason="strace delays the scans")
+def test_a_worker_gets_sigterm_although_a_scan_takes_longer_than_the_grace_period():
+    slowly = "strace -f --seccomp-bpf -o /dev/null -P /proc -e trace=openat -e inject=openat:delay_enter=2s".split()
+    script = "(trap 'echo ended; exit' TERM; echo began; sleep 900 & wait); true"
+    with Cluster() as site:
+        site.cluster(1).kv("bucket", "create", "locks", "--rule", "consensus")
+        words = *slowly, KV, "lock", "slow", "--ttl", "12s", "--", "bash", "-c", script
+        holder = start(site, *words, stdout=subprocess.PIPE)
+        assert holder.stdout.readline() == b"began\n"
+        site.ready["process"].terminate()
+        assert holder.stdout.read() == b"ended\n"
+        assert holder.wait() == 9

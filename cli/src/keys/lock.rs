@@ -11,6 +11,7 @@ mod processes;
 mod relay;
 mod suspension;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::time::Duration;
 
@@ -229,12 +230,13 @@ async fn supervise(
     if !lease.has_time_left() {
         return Err(lost(lease, "this process was held up, so the command was not started"));
     }
+    caller::continue_at_exit(caller);
     let mut job = Job::start(command, lease.revision, relay)?;
     let ended = async {
         let (code, survivors) = tokio::select! {
             biased;
             result = job.run() => result,
-            () = end_of(caller) => (ExitCode::Unknown as i32, job.stop(Duration::ZERO).await),
+            () = end_of(caller) => (ExitCode::Unknown as i32, job.kill().await),
         };
         if !survivors.is_empty() {
             let ids = ids_text(&survivors);
@@ -247,18 +249,43 @@ async fn supervise(
         }
         Ended { code, has_ended_leftovers: job.has_ended_leftovers && survivors.is_empty() }
     };
+    let mut last_seen = Vec::new();
     let reason = tokio::select! {
         biased;
-        reason = lease.keep() => reason,
+        reason = keep_lease(lease, &mut last_seen) => reason,
         ended = ended => return Ok(ended),
     };
-    let survivors = job.stop(lease.grace()).await;
+    let survivors = job.stop(lease.grace(), last_seen).await;
     if survivors.is_empty() {
         return Err(lost(lease, &format!("{reason}; the command was stopped")));
     }
     let ids = ids_text(&survivors);
     Err(lost(lease, &format!("{reason}; the command could NOT be stopped"))
         .advise(format!("These processes still run, perhaps as another user: {ids}. Stop them.")))
+}
+
+/// Renews the lease for as long as that works. Returns why it is lost.
+///
+/// A scan for the command's processes may take longer than the lease's last moments. So `last_seen` follows them while a renewal is late.
+async fn keep_lease(lease: &mut Lease, last_seen: &mut Vec<Pid>) -> &'static str {
+    loop {
+        lease.await_renewal_time().await;
+        let follow = async {
+            loop {
+                sleep(POLL).await;
+                *last_seen = processes::descendants(&BTreeSet::new()).await;
+            }
+        };
+        let renewed = tokio::select! {
+            biased;
+            renewed = lease.renew_in_time() => renewed,
+            never = follow => never,
+        };
+        if let Err(reason) = renewed {
+            return reason;
+        }
+        last_seen.clear();
+    }
 }
 
 fn ids_text(processes: &[Pid]) -> String {

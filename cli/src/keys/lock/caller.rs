@@ -82,6 +82,30 @@ fn arguments_of(program: &Path) -> io::Result<Vec<OsString>> {
     Ok(words.map(|word| OsStr::from_bytes(word).to_owned()).collect())
 }
 
+/// Has the kernel continue the caller when this process ends. After Ctrl-Z, the caller could otherwise not kill the command.
+///
+/// Both ends of a pipe stay open until then. Whichever is closed first makes the other one send its signal.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code)] // These calls of `fcntl` take only integers, and an open descriptor that nothing else uses.
+pub(super) fn continue_at_exit(caller: Pid) {
+    use std::os::fd::IntoRawFd;
+
+    // `libc` does not define this one.
+    const F_SETSIG: libc::c_int = 10;
+    let Ok((reader, writer)) = io::pipe() else { return };
+    for end in [reader.into_raw_fd(), writer.into_raw_fd()] {
+        unsafe {
+            if libc::fcntl(end, F_SETSIG, libc::SIGCONT) == 0 {
+                libc::fcntl(end, libc::F_SETOWN, caller.as_raw_pid());
+                libc::fcntl(end, libc::F_SETFL, libc::O_ASYNC);
+            }
+        }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn continue_at_exit(_: Pid) {}
+
 /// The signal has a handler here, which only `exec` removes.
 pub(super) fn die_of(signal: i32) -> ! {
     let _ = Command::new("/bin/sh")

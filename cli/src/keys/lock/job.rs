@@ -12,7 +12,6 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::pin::pin;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -112,7 +111,7 @@ impl Job {
         self.end_probe().await;
         let group_signal = self.group_signal.and_then(Signal::from_named_raw);
         if group_signal == Some(Signal::KILL) {
-            return (code, self.stop(Duration::ZERO).await);
+            return (code, self.kill().await);
         }
         // This is the usual case, and needs no scan.
         if !processes::has_children() {
@@ -135,23 +134,17 @@ impl Job {
         (code, kill_all(&self.probe_id(), |it| self.is_attached(it)).await)
     }
 
-    /// Ends all processes, even daemons, within `grace`. Returns those that cannot be killed.
-    pub(super) async fn stop(&mut self, grace: Duration) -> Vec<Pid> {
+    /// Kills all processes at once. Returns those that cannot be killed.
+    pub(super) async fn kill(&mut self) -> Vec<Pid> {
+        self.stop(Duration::ZERO, Vec::new()).await
+    }
+
+    /// Ends all processes, even daemons, within `grace`. Returns those that cannot be killed. `last_seen` is the result of a recent scan.
+    pub(super) async fn stop(&mut self, grace: Duration, last_seen: Vec<Pid>) -> Vec<Pid> {
         self.stopped_by = Some(Signal::TERM);
         self.kill_probe();
         let deadline = Instant::now() + grace;
-        let mut first_scan = pin!(self.all());
-        let mut known = match timeout_at(deadline, &mut first_scan).await {
-            Ok(found) => found,
-            Err(_) => {
-                // The scan may outlast the lease. Only on Linux does it still find the children of a killed process.
-                if cfg!(target_os = "linux") {
-                    processes::signal(&processes::listed_descendants(), Signal::KILL);
-                    processes::signal(&self.command_if_running(), Signal::KILL);
-                }
-                first_scan.await
-            }
-        };
+        let mut known = self.find_within(grace / 2, last_seen).await;
         if Instant::now() < deadline {
             terminate(&known);
             let ended = async {
@@ -163,7 +156,27 @@ impl Job {
             let _ = timeout_at(deadline, ended).await;
         }
         processes::signal(&known, Signal::KILL);
+        processes::signal(&processes::listed_descendants(), Signal::KILL);
         kill_all(&BTreeSet::new(), |_| true).await
+    }
+
+    /// All processes, or those that are known without a new scan if that takes too long.
+    async fn find_within(&self, patience: Duration, last_seen: Vec<Pid>) -> Vec<Pid> {
+        // Only on Linux does a later scan still find the children of a process that has ended.
+        if !cfg!(target_os = "linux") {
+            return self.all().await;
+        }
+        if let Ok(found) = timeout(patience, self.all()).await {
+            return found;
+        }
+        let mut found = self.command_if_running();
+        for process in processes::listed_descendants().into_iter().chain(last_seen) {
+            // Another process may have got the id since.
+            if !found.contains(&process) && processes::is_descendant(process) {
+                found.push(process);
+            }
+        }
+        found
     }
 
     fn probe_id(&self) -> BTreeSet<i32> {

@@ -92,17 +92,21 @@ impl Lease {
         }
     }
 
-    /// Renews the lease for as long as that works. Returns why it is lost.
-    pub(super) async fn keep(&mut self) -> &'static str {
-        loop {
-            sleep_until(self.at(RENEW_AT)).await;
-            tokio::select! {
-                biased;
-                () = sleep_until(self.at(TERMINATE_AT)) => return "it could not be renewed in time",
-                is_renewed = self.renew() => if !is_renewed {
-                    return "its key has expired, or was changed by another client";
-                },
-            }
+    pub(super) async fn await_renewal_time(&self) {
+        sleep_until(self.at(RENEW_AT)).await;
+    }
+
+    /// Renews the lease, or says why it is lost.
+    pub(super) async fn renew_in_time(&mut self) -> Result<(), &'static str> {
+        let is_renewed = tokio::select! {
+            biased;
+            () = sleep_until(self.at(TERMINATE_AT)) => return Err("it could not be renewed in time"),
+            is_renewed = self.renew() => is_renewed,
+        };
+        if is_renewed {
+            Ok(())
+        } else {
+            Err("its key has expired, or was changed by another client")
         }
     }
 

@@ -110,6 +110,15 @@ pub(super) fn listed_descendants() -> Vec<Pid> {
     running_ids(&tree(Vec::new(), &BTreeSet::new()))
 }
 
+/// Follows a process's parents up to this one, which needs no scan. Only Linux can tell.
+pub(super) fn is_descendant(process: Pid) -> bool {
+    let parent_of = |process: &Pid| {
+        let id = process.as_raw_pid().to_string();
+        Pid::from_raw(parse(&id, &status_fields(&id)?)?.parent)
+    };
+    std::iter::successors(parent_of(&process), parent_of).any(|ancestor| ancestor == getpid())
+}
+
 /// The parents of a process group's members.
 pub(super) fn parents_of_group(group: i32) -> Vec<Pid> {
     let is_member = |process: &Process| membership(process.id).is_some_and(|it| it.group == group);
@@ -216,7 +225,6 @@ fn parse(id: &str, rest: &str) -> Option<Process> {
 }
 
 /// The fields of a process's `stat` file that follow its name. The name may contain anything, so it ends at the last parenthesis.
-#[cfg(target_os = "linux")]
 fn status_fields(id: &str) -> Option<String> {
     let stat = std::fs::read(std::path::Path::new("/proc").join(id).join("stat")).ok()?;
     Some(String::from_utf8_lossy(&stat).rsplit_once(')')?.1.to_owned())
