@@ -158,18 +158,18 @@ pub(super) async fn s3_configuration(
 }
 
 /// Sets an S3 configuration without its new ACL and lifecycle rules, which could publish or expire keys that are yet to be replaced.
-/// Returns the whole configuration if it must still be set after the keys.
+/// Returns what is stored now. If that is not the `wanted` one, the caller sets that after the keys.
 pub(super) async fn begin_s3_configuration(
     target: &Client,
     bucket: &Bucket,
-    wanted: Bytes,
-) -> Outcome<Option<Bytes>> {
-    let found = s3_configuration(target, bucket).await?.unwrap_or_default();
-    let interim = kvorum_s3::interim_configuration(&found, &wanted);
+    found: &Bytes,
+    wanted: &Bytes,
+) -> Outcome<Bytes> {
+    let interim = kvorum_s3::interim_configuration(found, wanted);
     if interim != found {
         set_s3_configuration(target, bucket, interim.clone()).await?;
     }
-    Ok((interim != wanted).then_some(wanted))
+    Ok(interim)
 }
 
 pub(super) async fn set_s3_configuration(

@@ -229,7 +229,7 @@ impl Mirror<'_> {
         let obstacle = self.nodes.target_obstacle(purpose).await;
         if obstacle.is_none() && purpose == Purpose::Drain {
             self.awaits_target.set(false);
-            self.tasks.borrow().values().for_each(Task::request_scan);
+            self.tasks.borrow().values().for_each(Task::repeat_scan);
         }
         obstacle
     }
@@ -264,7 +264,11 @@ impl Mirror<'_> {
 
     /// Ends only with `--once`.
     async fn watch_progress(&self, step: &Step) -> Outcome<()> {
-        let is_complete = || self.status.has_caught_up() && !self.has_postponed_configuration();
+        let is_complete = || {
+            self.status.has_caught_up()
+                && !self.is_repeating_scan()
+                && !self.has_postponed_configuration()
+        };
         while !(self.options.once && is_complete()) {
             step.reach_saying(
                 0,

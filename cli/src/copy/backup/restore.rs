@@ -384,11 +384,11 @@ impl Restore<'_> {
                         bucket.name
                     ));
                 }
-                let postponed = buckets::begin_s3_configuration(&self.client, bucket, wanted).await?;
+                let interim = buckets::begin_s3_configuration(&self.client, bucket, &found, &wanted).await?;
                 if !found.is_empty() {
                     tokio::time::sleep(buckets::GATEWAY_DELAY).await;
                 }
-                return Ok(postponed);
+                return Ok((interim != wanted).then_some(wanted));
             }
             None if !found.is_empty() && saved.s3_configuration.as_ref() != Some(&found) => self.output.warn(&format!(
                 "bucket {} keeps its S3 configuration, which is not the backup's. Check that no lifecycle rule expires the restored objects.",

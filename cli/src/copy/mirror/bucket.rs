@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -62,6 +63,7 @@ pub(super) struct BucketMirror {
     source_bucket: Bucket,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
+    has_repeated_scan: AtomicBool,
 }
 
 /// What is known about keys in the queue, until they are finished.
@@ -135,6 +137,7 @@ impl BucketMirror {
             source_bucket: Bucket { name, settings: settings[0].clone() },
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
+            has_repeated_scan: AtomicBool::new(false),
         })
     }
 
@@ -190,10 +193,21 @@ impl BucketMirror {
         }
     }
 
+    /// Starts another scan, because the earlier ones may have missed differences that they should have found.
+    pub(super) fn repeat_scan(&self) {
+        self.has_repeated_scan.store(true, Ordering::Relaxed);
+        self.changes.queue().request_scan();
+    }
+
+    /// Scans after gaps alone do not count, because a busy source may cause them without end.
+    pub(super) fn is_repeating_scan(&self) -> bool {
+        self.has_repeated_scan.load(Ordering::Relaxed) && self.changes.queue().needs_scan()
+    }
+
     /// Starts a scan once a cluster that may have lost writes is rebuilt. No node reports the keys that it has lost.
     pub(super) fn observe_disks(&self, source: &Disks, target: &Disks) -> Outcome<()> {
         if self.guard.observe(source)? && !self.changes.queue().needs_scan() {
-            self.changes.queue().request_scan();
+            self.repeat_scan();
         }
         if self.target_guard.loss(target) == Loss::Possible && !target.is_settled {
             return Err(Failure::unavailable(
@@ -201,7 +215,7 @@ impl BucketMirror {
             ));
         }
         if self.target_guard.observe(target)? && !self.changes.queue().needs_scan() {
-            self.changes.queue().request_scan();
+            self.repeat_scan();
         }
         Ok(())
     }

@@ -38,8 +38,8 @@ pub(super) struct Task {
 }
 
 impl Task {
-    pub(super) fn request_scan(&self) {
-        self.bucket.changes.queue().request_scan();
+    pub(super) fn repeat_scan(&self) {
+        self.bucket.repeat_scan();
     }
 
     /// Remembers when this configuration was first wanted. Returns it once the target has the changes from before that time.
@@ -213,8 +213,10 @@ impl Mirror<'_> {
         let mut postponed = None;
         match configuration {
             Some(wanted) if may_have_keys => {
-                let interim = kvorum_s3::interim_configuration(&stored, &wanted);
-                postponed = buckets::begin_s3_configuration(&self.target, &target, wanted).await?;
+                let interim =
+                    buckets::begin_s3_configuration(&self.target, &target, &stored, &wanted)
+                        .await?;
+                postponed = (interim != wanted).then_some(wanted);
                 self.observe_configuration(&target, interim);
             }
             Some(wanted) => self.extend_configuration(&target, wanted).await?,
@@ -235,7 +237,7 @@ impl Mirror<'_> {
         if self.configuration_of(&target.name).observe(stored)
             && let Some(task) = self.tasks.borrow().get(&target.name)
         {
-            task.request_scan();
+            task.repeat_scan();
         }
     }
 
@@ -262,6 +264,10 @@ impl Mirror<'_> {
     /// Whether a further [`Mirror::copy_buckets`] has an S3 configuration to set.
     pub(super) fn has_postponed_configuration(&self) -> bool {
         self.tasks.borrow().values().any(|task| task.next_configuration.is_some())
+    }
+
+    pub(super) fn is_repeating_scan(&self) -> bool {
+        self.tasks.borrow().values().any(|task| task.bucket.is_repeating_scan())
     }
 
     async fn create_bucket(&self, source: &Bucket) -> Outcome<Bucket> {

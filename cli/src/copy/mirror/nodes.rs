@@ -118,6 +118,16 @@ fn obstacle(
     None
 }
 
+/// A node that is down may have writes or hints that the others know nothing of.
+fn missing_target_node(answers: &[(NodeId, Option<StatusDone>)]) -> Option<String> {
+    let statuses = Vec::from_iter(answers.iter().filter_map(|(_, status)| status.as_ref()));
+    if statuses.is_empty() {
+        return Some("no node of the target reports its status".to_owned());
+    }
+    let down = statuses.iter().flat_map(|status| &status.peers).find(|peer| !peer.up)?;
+    Some(format!("node {} of the target is down", down.name))
+}
+
 impl Nodes {
     pub(super) fn new(source: Client, target: Client) -> Nodes {
         Nodes {
@@ -155,10 +165,8 @@ impl Nodes {
     /// Why a scan could miss one of the target's own writes, which would later replace the source's value.
     pub(super) async fn target_obstacle(&self, purpose: Purpose) -> Option<String> {
         let answers = statuses(&self.target, PATIENCE).await;
-        let statuses = answers.iter().filter_map(|(_, status)| status.as_ref());
-        let down = statuses.flat_map(|status| &status.peers).find(|peer| !peer.up);
         obstacle(&answers, "target", purpose).or_else(|| match purpose {
-            Purpose::Drain => Some(format!("node {} of the target is down", down?.name)),
+            Purpose::Drain => missing_target_node(&answers),
             Purpose::Scan => None,
         })
     }
@@ -198,5 +206,17 @@ impl Nodes {
             }
         }
         Ok(lost)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvorum_ring::NodeId;
+
+    use super::missing_target_node;
+
+    #[test]
+    fn a_target_that_does_not_answer_is_not_taken_for_complete() {
+        assert!(missing_target_node(&[(NodeId(1), None)]).is_some());
     }
 }
