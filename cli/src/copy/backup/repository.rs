@@ -332,7 +332,15 @@ impl Repository {
     /// Whether the first backup is there. A store that refuses the file's name cannot have it.
     pub(super) async fn has_first_backup(&self) -> Outcome<bool> {
         let file = "manifests/1";
-        match self.is_intact(file).await {
+        let find = async {
+            if self.is_intact(file).await? {
+                return Ok(true);
+            }
+            // As in `read`, that answer may have been a proxy's.
+            self.request(|| self.probe()).await?;
+            self.is_intact(file).await
+        };
+        match find.await {
             Err(error) if !may_pass(&error) => Ok(false),
             found => found.map_err(|error| self.failure("read", file, &error)),
         }
