@@ -346,8 +346,15 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     one(&client, &changed.buckets, output)
 }
 
-/// Refuses a time to live for counters, sets, registers and maps: every operation would keep the value alive.
+/// Refuses a time to live for the S3 gateways' own buckets, and for counters, sets, registers and maps, where every operation would keep the value alive.
 fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
+    let expires = options.ttl.is_some_and(|ttl| !ttl.is_zero());
+    if expires && rule == MergeRule::Consensus && options.name.is_s3_state() {
+        return Err(Failure::usage(format!(
+            "bucket {} holds the configurations of S3 buckets, which must not expire; nothing was changed",
+            options.name
+        )));
+    }
     match rule.is_mergeable() && options.ttl.is_some() {
         true => Err(Failure::usage(format!("values of a {} do not expire", rule.name()))),
         false => Ok(()),
