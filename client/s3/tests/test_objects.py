@@ -81,6 +81,13 @@ def test_conditions_are_checked_or_refused(s3, at):
     assert code(s3.put_object, Bucket="default", Key="key", IfNoneMatch="*") == "NotImplemented"
 
 
+def test_a_change_of_versioning_outlasts_the_cache_of_other_gateways(s3, bucket):
+    began = time.monotonic()
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    # A slow machine cannot break this lower bound.
+    assert time.monotonic() - began > 1
+
+
 def test_all_clients_keep_and_read_the_same_versions(site, s3, bucket, at):
     # From the second on, these do not fit into the key's record. None ends in a newline, so kv get adds one.
     data = [random.randbytes(700_000) + b"." for _ in range(4)]

@@ -34,6 +34,13 @@ def test_a_multi_delete_removes_exactly_the_keys_that_it_names(site, s3, bucket)
     assert keys(s3, bucket) == ["a"]
 
 
+def test_answers_that_repeat_a_control_character_are_readable(s3, bucket):
+    s3.put_object(Bucket=bucket, Key="a\x1bb")
+    answer = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a\x1bb"}]})
+    assert answer["Deleted"] == [{"Key": "a\ufffdb"}]
+    assert keys(s3, bucket) == []
+
+
 def test_a_lifecycle_rule_is_stored_as_it_is_written_or_refused(site, s3, bucket):
     def put(selection, days, **headers):
         rule = f"<Status>Enabled</Status><Filter>{selection}</Filter><Expiration><Days>{days}</Days></Expiration>"

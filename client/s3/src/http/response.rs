@@ -121,9 +121,14 @@ fn correct_xml(
     if !is_error && bytes.iter().all(|byte| *byte >= b' ') {
         return None;
     }
+    // Strict parsers refuse most control characters even as references. These answers only repeat a key that the client knows.
+    let must_be_readable = is_error || progress.call.as_deref() == Some("DeleteObjects");
     let mut xml = String::with_capacity(bytes.len());
     for character in String::from_utf8_lossy(&bytes).chars() {
         match character {
+            ..' ' if must_be_readable && !matches!(character, '\t' | '\n' | '\r') => {
+                xml.push(char::REPLACEMENT_CHARACTER)
+            }
             ..' ' => xml += &format!("&#x{:x};", u32::from(character)),
             _ => xml.push(character),
         }
