@@ -4,6 +4,7 @@ import base64
 import hashlib
 import json
 import random
+import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
