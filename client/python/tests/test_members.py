@@ -202,3 +202,13 @@ def test_the_topology_of_an_upgraded_node_is_preferred() -> None:
                     return
 
     play(work)
+
+
+def test_a_first_node_that_has_forgotten_the_others_is_not_believed() -> None:
+    async def work(_old: list[Node], nodes: list[Node], _client: aio.Client) -> None:
+        tell(nodes[:1], 1, nodes[:1])
+        tell(nodes[1:], 2, nodes)
+        async with await aio.connect(",".join(str(node.endpoint) for node in nodes)) as client:
+            assert len(client.topology.nodes) == 3
+
+    play(work)

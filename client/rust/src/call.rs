@@ -555,6 +555,18 @@ fn batch_failure(response: &Response) -> Option<RequestError> {
     }
 }
 
+/// Whether both coordinators lacked nodes, and the first has reached more. One that is cut off would blame the healthy nodes.
+fn has_reached_more(first: &ErrorKind, second: &ErrorKind) -> bool {
+    let reached = |kind: &ErrorKind| match kind {
+        ErrorKind::Answered { error: RequestError::Unavailable { got, .. }, .. } => Some(*got),
+        _ => None,
+    };
+    match (reached(first), reached(second)) {
+        (Some(first), Some(second)) => first > second,
+        _ => false,
+    }
+}
+
 /// Whether a read found a large value.
 fn holds_large(response: &Response) -> bool {
     matches!(response.bare(), Response::Get(done) | Response::Stored(done) if done.values.iter().any(is_large))
@@ -740,7 +752,9 @@ impl Attempts {
         if self.is_write && class_of(&kind) == ErrorClass::Unknown {
             self.remember_doubt(node, kind.clone());
         }
-        self.last = Some(kind);
+        if !self.last.as_ref().is_some_and(|last| has_reached_more(last, &kind)) {
+            self.last = Some(kind);
+        }
         let is_enough = self.made >= self.most || (is_full && self.full >= limits::FULL_NODES);
         // Attempts in flight may still succeed.
         let is_over = is_enough && self.in_flight.is_empty();
@@ -960,6 +974,14 @@ mod tests {
             attempts.failed(outcome);
         }
         attempts.verdict(ErrorKind::NoNode(Vec::new()))
+    }
+
+    #[test]
+    fn the_error_is_that_of_the_node_that_has_reached_most_others() {
+        let error = |got| RequestError::Unavailable { needed: 4, got, causes: Vec::new() };
+        let outcomes =
+            vec![Outcome::Answered(NodeId(1), error(3)), Outcome::Answered(NodeId(2), error(1))];
+        assert!(matches!(verdict(true, outcomes), ErrorKind::Answered { node: NodeId(1), .. }));
     }
 
     #[test]

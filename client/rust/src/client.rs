@@ -231,6 +231,7 @@ impl Client {
             |purpose| Dialler::new(purpose, config.identity.clone(), config.token.clone());
         let nodes = Nodes::new(dialler(Purpose::Requests), config.cluster, config.in_flight);
         let known = fetch_from(&nodes, &config.endpoints, config.deadline).await?;
+        let known = prefer_grown_cluster(&nodes, &config.endpoints, known).await;
         let known = prefer_majority(&nodes, known).await;
         let cluster = Some(known.topology.cluster.as_str().into());
         let clock = ClusterClock::new();
@@ -508,6 +509,24 @@ async fn fetch_from(
         }
         refused = Some(error);
     }
+}
+
+/// The only initial member of a cluster forgets the others with its disk. So if a node knows no other, this tries the remaining seeds.
+async fn prefer_grown_cluster(nodes: &Nodes, seeds: &[Endpoint], known: Known) -> Known {
+    let is_initial = known.topology.layout.name().version == 1;
+    if !is_initial || known.topology.nodes.len() > 1 || seeds.len() == 1 {
+        return known;
+    }
+    for seed in seeds.iter().filter(|seed| seed.node != Some(known.topology.told_by)) {
+        let fetching = fetch_from(nodes, std::slice::from_ref(seed), limits::TOPOLOGY_PATIENCE);
+        if let Ok(Ok(other)) = timeout(limits::TOPOLOGY_PATIENCE, fetching).await
+            && other.topology.cluster == known.topology.cluster
+            && known.topology.is_behind(&other.topology)
+        {
+            return other;
+        }
+    }
+    known
 }
 
 /// A node that is cut off from the majority may have outdated buckets. So this tries the members that it cannot reach.

@@ -242,6 +242,7 @@ class Cluster:
         """
         failures: list[str] = []
         refusal: RequestError | None = None
+        has_topology = False
         for seed in self._seeds:
             try:
                 connection = await Connection.open(seed, self._identity, self._token)
@@ -263,12 +264,18 @@ class Cluster:
             link.failure = None
             try:
                 self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
-                return self._remember(await self._prefer_majority(self.topology, connection))
+                self._remember(await self._prefer_majority(self.topology, connection))
+                has_topology = True
+                # The only initial member of a cluster forgets the others with its disk. Another seed may know them.
+                if not self.topology.is_of_only_initial_member():
+                    return
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
                 failures.append(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}")
             finally:
                 if not is_wanted:
                     connection.give_up()
+        if has_topology:
+            return
         causes = "; ".join(failures or ["none was given"])
         raise ConnectError(f"no endpoint leads to a usable cluster: {causes}", refusal)
 
@@ -816,7 +823,10 @@ class Attempts:
         if isinstance(error, EarlierAttemptUnknown):
             # The client tracks earlier attempts itself, so use only the error of this attempt.
             error = error.refusal
-        self._last = error
+        # A node that is cut off would blame the healthy ones.
+        earlier = self._last
+        if not (isinstance(earlier, Unavailable) and isinstance(error, Unavailable) and earlier.got > error.got):
+            self._last = error
         if self._is_write and not error.not_applied:
             self._remember(node, error)
         if self._is_over:

@@ -104,6 +104,11 @@ class Topology:
         bucket = getattr(request, "bucket", None)
         return not isinstance(bucket, str) or _plain(bucket) in self.buckets
 
+    def is_of_only_initial_member(self) -> bool:
+        """Whether the responding node knows no other node, and no later layout than the first."""
+        _, version = self.version
+        return len(self.nodes) == 1 and version == 1
+
     def reaches_majority(self) -> bool:
         """Whether the node that gave this topology reaches most of the members."""
         return 2 * sum(node.up for node in self.nodes.values()) > len(self.nodes)

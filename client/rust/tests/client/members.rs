@@ -96,6 +96,19 @@ async fn the_topology_of_an_upgraded_node_is_preferred() {
 }
 
 #[tokio::test]
+async fn a_first_node_that_has_forgotten_the_others_is_not_believed() {
+    let nodes = Cluster::start(3).await.nodes;
+    tell(&nodes[..1], shape(1, &nodes[..1]));
+    tell(&nodes[1..], shape(2, &nodes));
+    let seeds = nodes.iter().map(|node| Endpoint::loopback(node.address.port()));
+    let connect = async || Client::connect(Config::new(seeds.clone())).await.expect("it answers");
+    let begun = Instant::now();
+    while connect().await.topology().nodes.len() == 1 {
+        assert!(begun.elapsed() < PATIENCE, "it never asks another seed");
+    }
+}
+
+#[tokio::test]
 async fn nodes_that_were_removed_lead_a_request_to_the_new_ones() {
     let unavailable = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
     for error in [RequestError::Moved, RequestError::Stopping, unavailable] {
