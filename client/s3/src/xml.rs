@@ -108,7 +108,7 @@ fn resolve_control_references(text: &str) -> Cow<'_, str> {
     resolved.into()
 }
 
-fn is_forbidden(character: char) -> bool {
+pub(crate) fn is_forbidden(character: char) -> bool {
     stand_in(character).is_some()
 }
 

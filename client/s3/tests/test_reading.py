@@ -36,6 +36,7 @@ def test_a_multi_delete_removes_exactly_the_keys_that_it_names(site, s3, bucket)
 
 def test_answers_that_repeat_a_control_character_are_readable(s3, bucket):
     s3.put_object(Bucket=bucket, Key="a\x1bb")
+    assert s3.create_multipart_upload(Bucket=bucket, Key="a\uffff")["Key"] == "a\ufffd"
     answer = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a\x1bb"}]})
     assert answer["Deleted"] == [{"Key": "a\ufffdb"}]
     assert keys(s3, bucket) == []

@@ -13,6 +13,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::{Arrival, Progress};
 use crate::memory::{attach, too_busy};
+use crate::xml::is_forbidden;
 use crate::{Gateway, limits};
 
 const DECLARATION: &str = r#"<?xml version="1.0" encoding="UTF-8"?>"#;
@@ -92,6 +93,30 @@ fn split_at_elements<'a>(xml: &'a str, name: &str) -> Option<(&'a str, &'a str, 
     Some((&xml[..start], &xml[start..end], &xml[end..]))
 }
 
+/// The calls whose answers name only keys that the client knows.
+const REPEAT_KEYS: [&str; 5] = [
+    "CompleteMultipartUpload",
+    "CreateMultipartUpload",
+    "DeleteObjects",
+    "ListParts",
+    "PostObject",
+];
+
+/// Strict parsers refuse the characters that XML forbids even as references. So they are replaced where an answer only `repeats_key`.
+fn escape_controls(xml: &str, repeats_key: bool) -> String {
+    let mut escaped = String::with_capacity(xml.len());
+    for character in xml.chars() {
+        if repeats_key && is_forbidden(character) {
+            escaped.push(char::REPLACEMENT_CHARACTER);
+        } else if character < ' ' {
+            escaped += &format!("&#x{:x};", u32::from(character));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
+}
+
 /// Escapes the control characters in an XML body, and adds S3's further elements to an error. Returns the error's code.
 fn correct_xml(
     response: &mut HttpResponse,
@@ -118,21 +143,12 @@ fn correct_xml(
         let xml = String::from_utf8_lossy(&bytes).replacen("Result>", &root_end, 1);
         *response.body_mut() = xml.into();
     }
-    if !is_error && bytes.iter().all(|byte| *byte >= b' ') {
+    let repeats_key =
+        is_error || progress.call.as_deref().is_some_and(|it| REPEAT_KEYS.contains(&it));
+    if !repeats_key && bytes.iter().all(|byte| *byte >= b' ') {
         return None;
     }
-    // Strict parsers refuse most control characters even as references. These answers only repeat a key that the client knows.
-    let must_be_readable = is_error || progress.call.as_deref() == Some("DeleteObjects");
-    let mut xml = String::with_capacity(bytes.len());
-    for character in String::from_utf8_lossy(&bytes).chars() {
-        match character {
-            ..' ' if must_be_readable && !matches!(character, '\t' | '\n' | '\r') => {
-                xml.push(char::REPLACEMENT_CHARACTER)
-            }
-            ..' ' => xml += &format!("&#x{:x};", u32::from(character)),
-            _ => xml.push(character),
-        }
-    }
+    let mut xml = escape_controls(&String::from_utf8_lossy(&bytes), repeats_key);
     if is_error
         && element(&xml, "Message").is_some_and(|it| it.starts_with("invalid credential region"))
     {
