@@ -726,3 +726,16 @@ def test_only_lost_keys_are_named_if_the_target_alone_has_versioning(cluster):
     east.kv("put", "changed", "other", "-b", "docs")
     said = east.run(KV, "mirror", *to, "--once", exits=7).stderr.decode()
     assert [key for key in ["intact", "changed", "missing"] if f"{key} of bucket" in said] == ["changed", "missing"]
+
+
+def test_a_bucket_that_the_target_cannot_delete_holds_up_no_other(cluster):
+    east, west = cluster(1), cluster(3)
+    to = west.as_target()
+    east.kv("bucket", "create", "cache", "--n", 1)
+    east.kv("mirror", *to, "--once")
+    os.kill(west.nodes["n3"]["pid"], signal.SIGKILL)
+    for command in "bucket delete cache", "bucket create cache", "bucket create new", "put k v -b new":
+        east.kv(*command.split())
+    mirror = east.start("mirror", *to, "--timeout", "3s")
+    west.eventually("get", "k", "-b", "new")
+    assert stop(mirror) == 6

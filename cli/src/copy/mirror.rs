@@ -85,6 +85,9 @@ const BUCKETS_EVERY: Duration = Duration::from_secs(2);
 /// The interval for showing progress, and for checking whether the mirror may stop.
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 
+/// The failures of a change of buckets that may pass.
+const TEMPORARY: [ExitCode; 3] = [ExitCode::Unavailable, ExitCode::Unknown, ExitCode::Conflict];
+
 /// Nobody presses Ctrl-C twice within this time.
 const REPEATED_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 
@@ -119,7 +122,7 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
     };
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
     mirror.warn_of_target(output).await;
-    mirror.copy_buckets_within(patience).await?;
+    let left_out = mirror.start_buckets(patience).await?;
     mirror.warn_of_extra_buckets(output).await;
     let mut signals = Signals::watch()?;
     let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
@@ -132,10 +135,15 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
         )),
     }
     let step = Step::measured(output, "Mirroring", 0);
-    tokio::select! {
-        ended = mirror.follow(&step, &mut signals) => ended?,
+    let ended = tokio::select! {
+        ended = mirror.follow(&step, &mut signals) => ended,
         Some(failure) = stopped.recv() => return Err(failure),
+    };
+    // Otherwise the mirror has compared the buckets again before it stopped.
+    if let Some(failure) = left_out.filter(|_| options.once) {
+        return Err(failure);
     }
+    ended?;
     step.end(&status.summary());
     if output.is_json() {
         output.report(&status.counts())?;
@@ -315,13 +323,19 @@ impl Mirror<'_> {
         Ok(())
     }
 
+    /// Starts the buckets' tasks. If only some have started, it returns why the others have not.
+    async fn start_buckets(&self, patience: Duration) -> Outcome<Option<Failure>> {
+        let Err(failure) = self.copy_buckets_within(patience).await else { return Ok(None) };
+        let may_continue = TEMPORARY.contains(&failure.code()) && !self.tasks.borrow().is_empty();
+        if may_continue { Ok(Some(failure)) } else { Err(failure) }
+    }
+
     /// Repeats [`Mirror::copy_buckets`] until it succeeds.
     ///
     /// A creation that has timed out, or that a signal has interrupted, may still be applied. It then conflicts with the next attempt, and
     /// the one after that finds the bucket.
     async fn copy_buckets_within(&self, patience: Duration) -> Outcome<()> {
-        let temporary = [ExitCode::Unavailable, ExitCode::Unknown, ExitCode::Conflict];
-        retry_after(&temporary, patience, || self.copy_buckets()).await
+        retry_after(&TEMPORARY, patience, || self.copy_buckets()).await
     }
 
     /// With `--overwrite`, the target is expected to become equal to the source. But a bucket that the source lacks is never deleted.

@@ -16,11 +16,11 @@ use kvorum_protocol::{BucketName, BucketSettings, Versioning};
 use tokio::task::JoinSet;
 
 use crate::copy::disks::{Copies, Disks};
-use crate::copy::mirror::Mirror;
 use crate::copy::mirror::bucket::BucketMirror;
 use crate::copy::mirror::configuration::TargetConfiguration;
 use crate::copy::mirror::losses::LossGuard;
 use crate::copy::mirror::status::Stopped;
+use crate::copy::mirror::{Mirror, TEMPORARY};
 use crate::copy::scan::KeyRange;
 use crate::copy::{GUARDED_DELETES, buckets, export};
 use crate::terminal::exit_code::ExitCode;
@@ -118,29 +118,47 @@ impl Mirror<'_> {
             self.configurations.borrow_mut().remove(&name);
         }
         self.confirm_deletions(&wanted).await?;
+        let mut outcome = Ok(());
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
-            match self.copy_bucket(source, pinned, found, &disks).await? {
-                BucketCopy::Equal(target, configuration) => {
-                    self.start_bucket(source, pinned, target.clone(), None)?;
-                    self.finish_configuration(&target, configuration).await?;
-                }
-                BucketCopy::OtherSettings(target) => {
-                    self.start_bucket(source, pinned, target, Some(Stopped::OtherSettings))?;
-                }
-                BucketCopy::Outdated => {
-                    self.tasks.borrow_mut().remove(&source.name);
-                    self.status.note_stopped(&source.name, Stopped::Recreated);
-                }
-                BucketCopy::UnknownConfiguration => {
-                    self.tasks.borrow_mut().remove(&source.name);
-                    self.status.note_corrupt_configuration(&source.name);
-                }
+            match self.follow_bucket(source, pinned, found, &disks).await {
+                // One bucket's failure must not hold up the others.
+                Err(failure) if TEMPORARY.contains(&failure.code()) => outcome = Err(failure),
+                followed => followed?,
             }
         }
         for task in self.tasks.borrow().values() {
             task.bucket.observe_disks(&disks, &target_disks)?;
         }
+        outcome?;
         self.status.note_buckets(began);
+        Ok(())
+    }
+
+    /// Copies one bucket's settings, and starts or stops the task for its keys.
+    async fn follow_bucket(
+        &self,
+        source: &Bucket,
+        pinned: &BucketName,
+        found: InTarget,
+        disks: &Disks,
+    ) -> Outcome<()> {
+        match self.copy_bucket(source, pinned, found, disks).await? {
+            BucketCopy::Equal(target, configuration) => {
+                self.start_bucket(source, pinned, target.clone(), None)?;
+                self.finish_configuration(&target, configuration).await?;
+            }
+            BucketCopy::OtherSettings(target) => {
+                self.start_bucket(source, pinned, target, Some(Stopped::OtherSettings))?;
+            }
+            BucketCopy::Outdated => {
+                self.tasks.borrow_mut().remove(&source.name);
+                self.status.note_stopped(&source.name, Stopped::Recreated);
+            }
+            BucketCopy::UnknownConfiguration => {
+                self.tasks.borrow_mut().remove(&source.name);
+                self.status.note_corrupt_configuration(&source.name);
+            }
+        }
         Ok(())
     }
 

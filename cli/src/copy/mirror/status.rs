@@ -17,7 +17,7 @@ use crate::terminal::output::{Output, units};
 const WARN_EVERY: Duration = Duration::from_secs(10);
 
 /// Once the buckets have not been compared for this long, that counts as lag: a new one may be missing.
-const BUCKETS_LATE: Duration = Duration::from_secs(30);
+const BUCKETS_LATE: Duration = Duration::from_secs(10);
 
 /// The most keys of a bucket with lost values to remember, and to warn of. Further ones are only counted.
 const INCOMPLETE_KEYS: usize = 10_000;
