@@ -238,6 +238,9 @@ async fn list(client: &Client) -> Outcome<Listed<Vec<ListedToken>>> {
         .map_err(|error| failed(client, "list the tokens", &error))
 }
 
+/// How many of a name's latest revocations are sent again. Years of rotation leave many, and each may wait for a node that is down.
+const REPEATED_REVOCATIONS: usize = 5;
+
 async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCode> {
     let named =
         |token: &&ListedToken| token.name.as_str() == wanted || token.id.to_string() == wanted;
@@ -255,6 +258,16 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         let (done, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
         warn_of_missed(client, &missed, token, output);
         revoked.extend(done.answer.tokens);
+    }
+    if revoked.is_empty() {
+        // The command may be repeated because a node has missed the revocation.
+        let mut earlier = Vec::from_iter(known.iter().filter(named));
+        earlier.sort_by_key(|token| token.revoked_at_ms);
+        for token in earlier.iter().rev().take(REPEATED_REVOCATIONS) {
+            let done = client.revoke_token_and_confirm(token.id, units::now_ms()).await;
+            let (_, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
+            warn_of_missed(client, &missed, token, output);
+        }
     }
     if let Some(error) = unconfirmed.as_ref().filter(|_| revoked.is_empty()) {
         return Err(failed(client, "find the token", error));
