@@ -199,6 +199,7 @@ async fn create(
     output: Output,
 ) -> Outcome<ExitCode> {
     check_ttl(rule, options)?;
+    check_fits_s3_state(rule, options)?;
     check_quorums(n, options)?;
     let settings = BucketSettings { rule, ..BucketSettings::default() }.with_n(n);
     let settings =
@@ -253,6 +254,14 @@ fn confirm_delete(options: &DeleteArguments, output: Output) -> Outcome<()> {
     Err(Failure::new(ExitCode::Refused, "nothing was deleted"))
 }
 
+fn needs_every_node(client: &Client, bucket: &BucketName, error: &OperationError) -> bool {
+    let Some(RequestError::Unavailable { needed, .. }) = error.refusal() else { return false };
+    let topology = client.topology();
+    let nodes = topology.layout.members().len();
+    // With fewer nodes, a majority is all of them too.
+    nodes > 2 && usize::from(*needed) >= nodes && !topology.is_consensus(&bucket.plain())
+}
+
 fn is_forbidden(error: &OperationError) -> bool {
     matches!(error.refusal(), Some(RequestError::Forbidden { .. }))
 }
@@ -303,6 +312,10 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
             progress.end(&units::plural(keys, "key"));
             client.delete_bucket(exact).await.map_err(unfinished)?;
         }
+        Err(error) if needs_every_node(client, &exact, &error) => {
+            return Err(failure(error)
+                .advise("Deleting a bucket that has ever had W = 1 needs every node."));
+        }
         deleted => deleted.map_err(failure)?,
     }
     if output.is_json() {
@@ -324,6 +337,7 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     let mut is_in_place = false;
     let change = |held: BucketSettings| -> Outcome<BucketSettings> {
         check_ttl(held.rule, options)?;
+        check_fits_s3_state(held.rule, options)?;
         if let Some(n) = held.n() {
             check_quorums(n, options)?;
         }
@@ -346,15 +360,21 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     one(&client, &changed.buckets, output)
 }
 
-/// Refuses a time to live for the S3 gateways' own buckets, and for counters, sets, registers and maps, where every operation would keep the value alive.
-fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
+/// Refuses settings under which the S3 gateways would lose their records, or reach the limit of versions.
+fn check_fits_s3_state(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
     let expires = options.ttl.is_some_and(|ttl| !ttl.is_zero());
-    if expires && rule == MergeRule::Consensus && options.name.is_s3_state() {
+    let is_harmful = expires || options.versioning == Some(Versioning::Enabled);
+    if is_harmful && rule == MergeRule::Consensus && options.name.is_s3_state() {
         return Err(Failure::usage(format!(
-            "bucket {} holds the configurations of S3 buckets, which must not expire; nothing was changed",
+            "bucket {} holds the S3 gateways' records, which must not expire or keep versions; nothing was changed",
             options.name
         )));
     }
+    Ok(())
+}
+
+/// Refuses a time to live for counters, sets, registers and maps: every operation would keep the value alive.
+fn check_ttl(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
     match rule.is_mergeable() && options.ttl.is_some() {
         true => Err(Failure::usage(format!("values of a {} do not expire", rule.name()))),
         false => Ok(()),

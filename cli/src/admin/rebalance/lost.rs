@@ -94,7 +94,7 @@ pub(super) fn lines(survey: &Survey, loss: &Loss, style: Style) -> Vec<String> {
     }
     if lines.len() == 1 {
         lines.push(
-            "no data is lost: every write that met its bucket's write quorum is on a remaining node".to_owned(),
+            "every write that met its bucket's current W is on a remaining node. One with a lower W, by its request or by earlier settings, may be gone".to_owned(),
         );
     }
     lines
