@@ -44,6 +44,8 @@ pub(super) struct Disks {
     /// The disks of the nodes that own partitions. Nodes of older releases report no id.
     ids: DiskIds,
     layout_version: u64,
+    /// The number of forced recoveries before the layout.
+    generation: u64,
     /// The layout changes after this version have been observed.
     observed_since_version: u64,
     /// The nodes that became owners in those changes.
@@ -54,12 +56,16 @@ pub(super) struct Disks {
     silent: BTreeSet<String>,
     /// The members that no node reaches.
     down: BTreeSet<String>,
+    /// The owners that were declared lost, and are not replaced yet.
+    lost: BTreeSet<String>,
     /// The members that report corrupt or unreadable records.
     corrupt: BTreeSet<String>,
     /// The machine of each owner.
     machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
     pub(super) is_settled: bool,
+    /// A node was asked that the others no longer list.
+    pub(super) has_former_member: bool,
 }
 
 /// How a node became an owner.
@@ -105,8 +111,12 @@ fn machines(layout: &Layout) -> BTreeMap<String, String> {
 
 impl Disks {
     pub(super) fn of(client: &Client, statuses: &[(NodeId, Option<StatusDone>)]) -> Disks {
-        let layout = &client.topology().layout;
+        let topology = client.topology();
+        let layout = &topology.layout;
+        let lost = layout.members().iter().filter(|owner| topology.node(owner.id).is_none());
         let mut disks = Disks {
+            lost: lost.map(|owner| name_of(owner.id)).collect(),
+            generation: layout.name().lineage,
             machines: machines(layout),
             layout_version: layout.name().version,
             observed_since_version: layout.name().version,
@@ -144,7 +154,10 @@ impl Disks {
         let mut is_down = !answers.is_empty();
         for status in answers {
             // The client's topology may still list a node that has left, or was declared lost.
-            let Some(peer) = status.peers.iter().find(|peer| peer.node == node) else { return };
+            let Some(peer) = status.peers.iter().find(|peer| peer.node == node) else {
+                self.has_former_member = true;
+                return;
+            };
             is_down &= !peer.up;
         }
         let name = name_of(node);
@@ -269,6 +282,11 @@ pub(super) struct LayoutHistory {
 impl LayoutHistory {
     /// Takes each reading, and adds what the earlier ones have shown.
     pub(super) fn complete(&mut self, disks: &mut Disks) {
+        // A forced recovery may undo a change by which a node has left.
+        if self.previous.as_ref().is_some_and(|(_, it)| it.generation != disks.generation) {
+            self.answers.clear();
+            self.left.clear();
+        }
         self.add_arrivals(disks);
         self.add_departures(disks);
     }
@@ -292,7 +310,7 @@ impl LayoutHistory {
     }
 
     /// Adds the disks of the nodes that have left in order, and so have handed their records over. The cluster does not record whether a
-    /// node has left or was declared lost, but a lost node is down first.
+    /// node has left or was declared lost, but a lost node is down first, and then stays in the layout until it is replaced.
     fn add_departures(&mut self, disks: &mut Disks) {
         for (node, id) in disks.ids.iter().chain(&disks.others).filter(|(_, id)| **id != UNSEEN) {
             self.answers.insert(node.clone(), (Instant::now(), *id));
@@ -307,6 +325,7 @@ impl LayoutHistory {
                 self.left.insert(node, id);
             }
         }
+        self.left.retain(|node, _| !disks.lost.contains(node));
         disks.others.extend(self.left.clone());
     }
 }
@@ -434,6 +453,12 @@ mod tests {
         };
         assert_eq!(after(disks(&[("a", 1)], &["b", "c"], &[])), Loss::Impossible);
         assert_eq!(after(disks(&[("a", 1)], &[], &["b", "c"])), Loss::Possible);
+        let alone = || disks(&[("a", 1)], &[], &[]);
+        assert_eq!(
+            after(Disks { lost: ["b", "c"].map(String::from).into(), ..alone() }),
+            Loss::Possible
+        );
+        assert_eq!(after(Disks { generation: 1, ..alone() }), Loss::Possible);
         assert_eq!(after(disks(&[("a", 1), ("b", 8), ("c", 9)], &[], &[])), Loss::Possible);
     }
 }

@@ -16,6 +16,7 @@ use kvorum_protocol::BucketName;
 use kvorum_protocol::message::Bucket;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::connect::find::Environment;
@@ -120,6 +121,8 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
         configurations: Default::default(),
         awaits_target: Cell::new(options.overwrite),
     };
+    // Dropping the set ends its task.
+    let _following = JoinSet::from_iter([mirror.nodes.clone().follow_source()]);
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
     mirror.warn_of_target(output).await;
     let left_out = mirror.start_buckets(patience).await?;

@@ -1,6 +1,7 @@
 //! What the nodes of both clusters report about their disks and lost values. The tasks of all buckets share each reading.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvorum_client::Client;
@@ -8,6 +9,7 @@ use kvorum_protocol::message::StatusDone;
 use kvorum_protocol::{BucketName, Key};
 use kvorum_ring::NodeId;
 use tokio::sync::Mutex;
+use tokio::time::sleep;
 
 use crate::connect::reports::{is_cut_off, statuses, values_at_risk};
 use crate::copy::disks::{Disks, LayoutHistory};
@@ -19,6 +21,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The same where changes wait for the answer, so that a node that hangs delays it little.
 const SHORT_PATIENCE: Duration = Duration::from_secs(1);
+
+const FOLLOW_EVERY: Duration = Duration::from_secs(2);
 
 pub(super) struct Nodes {
     source: Client,
@@ -151,8 +155,22 @@ impl Nodes {
         shared(&self.source_disks_quickly, since, self.read_source(SHORT_PATIENCE)).await
     }
 
+    /// Keeps reading the source's disks while no other task does, as without a majority. A node that fails must be seen down.
+    pub(super) async fn follow_source(self: Arc<Self>) {
+        loop {
+            let since = Instant::now();
+            sleep(FOLLOW_EVERY).await;
+            self.source_disks_quickly(since).await;
+        }
+    }
+
     async fn read_source(&self, patience: Duration) -> Disks {
-        let mut disks = read_disks(&self.source, patience).await;
+        let statuses = statuses(&self.source, patience).await;
+        let mut disks = Disks::of(&self.source, &statuses);
+        // Only a current topology shows whether a former member has left or was declared lost.
+        if disks.has_former_member && self.source.refresh_topology().await.is_ok() {
+            disks = Disks::of(&self.source, &statuses);
+        }
         self.history.lock().await.complete(&mut disks);
         disks
     }
