@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kvorum_protocol::message::{ArgumentKind, Features, MergeRule};
+use kvorum_protocol::message::{ArgumentKind, Features, MergeRule, OwnerCause, OwnerFailure};
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
 use tokio::sync::oneshot;
@@ -66,6 +66,14 @@ impl Driver {
             self.parts.engine.check_gossip_is_shared()?;
         }
         let view = self.parts.cluster.view();
+        // The others may have begun to import the buckets from gossip, and would then ignore this node's change.
+        let changes_bucket = matches!(
+            request,
+            Request::BucketCreate(_) | Request::BucketSet(_) | Request::BucketDelete(_)
+        );
+        if changes_bucket && view.uses_gossip() {
+            self.check_majority()?;
+        }
         // Such a gateway keeps a key that is no longer listed, even if it has missed the revocation.
         if matches!(request, Request::GatewayTokens(_))
             && view.catalog.as_ref().is_some_and(|catalog| catalog.has_forgotten_s3_key)
@@ -95,16 +103,27 @@ impl Driver {
             request,
             Request::BucketList(_) | Request::TokenList(_) | Request::GatewayTokens(_)
         );
-        let has_no_choice =
-            is_list && self.clients.lacks(client, Features::CATALOG) && !self.reaches_majority();
+        let has_no_choice = is_list
+            && self.clients.lacks(client, Features::CATALOG)
+            && self.check_majority().is_err();
         let is_local = is_connecting || has_no_choice || self.parts.cluster.view().uses_gossip();
         is_for_catalog(request) && !is_local
     }
 
-    fn reaches_majority(&self) -> bool {
+    /// Fails unless this node reaches a majority of the voters.
+    fn check_majority(&self) -> Result<(), RequestError> {
         let voters = self.parts.cluster.view().epoch.voters();
-        let is_reached = |node: &&NodeId| **node == self.parts.me || self.peers.is_up(**node);
-        2 * voters.iter().filter(is_reached).count() > voters.len()
+        let is_down = |node: &NodeId| *node != self.parts.me && !self.peers.is_up(*node);
+        let down = voters.iter().copied().filter(is_down);
+        let causes =
+            Vec::from_iter(down.map(|node| OwnerFailure { node, cause: OwnerCause::Unreachable }));
+        let needed = voters.len() / 2 + 1;
+        let got = voters.len() - causes.len();
+        if got >= needed {
+            return Ok(());
+        }
+        let [needed, got] = [needed, got].map(|count| u8::try_from(count).unwrap_or(u8::MAX));
+        Err(RequestError::Unavailable { needed, got, causes })
     }
 
     /// Sends a reply, without the buckets and keys that the client has no right to see.
