@@ -739,3 +739,20 @@ def test_a_bucket_that_the_target_cannot_delete_holds_up_no_other(cluster):
     mirror = east.start("mirror", *to, "--timeout", "3s")
     west.eventually("get", "k", "-b", "new")
     assert stop(mirror) == 6
+
+
+def test_new_replication_factors_are_no_loss(cluster):
+    east, west = cluster(1), cluster(1)
+    to = west.as_target()
+    east.kv("mirror", *to, "--once")
+    for command in "bucket create two --n 2", "bucket create five --n 5", "put k v":
+        east.kv(*command.split())
+    assert east.doc("mirror", *to, "--once")["written"] == 1
+
+
+def test_the_gateways_own_bucket_is_neither_mirrored_nor_restored(cluster):
+    east, west = cluster(1), cluster(1)
+    east.s3()
+    east.kv("mirror", *west.as_target(), "--once", "-b", "s3_state", exits=2)
+    east.kv("backup", "create", "repository", "-b", "s3_state")
+    west.kv("restore", east.dir / "repository", exits=2)

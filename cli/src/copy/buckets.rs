@@ -34,6 +34,14 @@ pub(super) async fn remaining(client: &Client, names: &[BucketName]) -> Outcome<
     Ok(buckets)
 }
 
+pub(super) fn refusal_of_s3_state(state: &Bucket) -> Failure {
+    Failure::usage(format!(
+        "the keys of {} would replace the S3 configurations of all the target's buckets; nothing was written",
+        state.name
+    ))
+    .advise("Name only the other buckets with --bucket. Each brings its own S3 configuration.")
+}
+
 /// Like [`show`], but refuses a bucket with another merge rule.
 pub(super) async fn find(target: &Client, wanted: &Bucket) -> Outcome<Option<Bucket>> {
     let Bucket { name, settings } = wanted;

@@ -97,6 +97,12 @@ pub(super) fn name_of(node: NodeId) -> String {
     format!("{:032x}", node.0)
 }
 
+/// A layout's version, without the changes that have only added a replication factor. Those move no data.
+fn version_of_owners(layout: &Layout) -> u64 {
+    let added_classes = layout.classes().skip(1).count() as u64;
+    layout.name().version.saturating_sub(added_classes)
+}
+
 fn machines(layout: &Layout) -> BTreeMap<String, String> {
     let mut machines = BTreeMap::new();
     for member in layout.members() {
@@ -118,8 +124,8 @@ impl Disks {
             lost: lost.map(|owner| name_of(owner.id)).collect(),
             generation: layout.name().lineage,
             machines: machines(layout),
-            layout_version: layout.name().version,
-            observed_since_version: layout.name().version,
+            layout_version: version_of_owners(layout),
+            observed_since_version: version_of_owners(layout),
             is_settled: true,
             ..Disks::default()
         };

@@ -202,8 +202,12 @@ pub(super) async fn listed(client: &Client) -> Outcome<Vec<Bucket>> {
 
 pub(super) fn is_chosen(bucket: &Bucket, names: &[BucketName]) -> bool {
     // An import of the S3 gateways' state would revive ended uploads and deleted lifecycle rules.
-    let is_state = bucket.name.is_s3_state() && bucket.settings.rule == MergeRule::Consensus;
-    names.is_empty() && !is_state || names.contains(&bucket.name)
+    names.is_empty() && !is_s3_state(bucket) || names.contains(&bucket.name)
+}
+
+/// Whether a bucket holds the S3 gateways' own records. Their keys are valid only in that cluster.
+pub(super) fn is_s3_state(bucket: &Bucket) -> bool {
+    bucket.name.is_s3_state() && bucket.settings.rule == MergeRule::Consensus
 }
 
 /// The number of keys, for the progress bar.

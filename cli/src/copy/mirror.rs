@@ -138,22 +138,25 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
         )),
     }
     let step = Step::measured(output, "Mirroring", 0);
-    let ended = tokio::select! {
-        ended = mirror.follow(&step, &mut signals) => ended,
+    tokio::select! {
+        ended = mirror.follow(&step, &mut signals) => ended?,
         Some(failure) = stopped.recv() => return Err(failure),
-    };
-    // Otherwise the mirror has compared the buckets again before it stopped.
-    if let Some(failure) = left_out.filter(|_| options.once) {
-        return Err(failure);
     }
-    ended?;
     step.end(&status.summary());
     if output.is_json() {
         output.report(&status.counts())?;
     }
     status.check_complete()?;
     handoff?;
+    // Without `--once`, the mirror has compared the buckets again before it stopped.
+    if let Some(failure) = left_out.filter(|_| options.once) {
+        return Err(incomplete(&failure));
+    }
     Ok(ExitCode::Success)
+}
+
+fn incomplete(cause: &Failure) -> Failure {
+    Failure::new(ExitCode::Unknown, format!("The copy is incomplete: {cause}"))
 }
 
 /// Waits for a further signal. `timeout` signals a process and then its group, which counts as one.
@@ -288,10 +291,7 @@ impl Mirror<'_> {
             if self.options.once
                 && let Some(failure) = self.status.stuck_for(deadline(&self.options.connection))
             {
-                return Err(Failure::new(
-                    ExitCode::Unknown,
-                    format!("The copy is incomplete: {failure}"),
-                ));
+                return Err(incomplete(&failure));
             }
             sleep(CHECK_EVERY).await;
         }

@@ -25,7 +25,7 @@ use crate::copy::scan::{ABSENT, Batch, KeyRange, lower};
 use crate::copy::write::target::{Copier, Wanted, Written, drop_expired};
 use crate::copy::write::value::LargeValues;
 use crate::copy::write::{Done, Doubts, Existing};
-use crate::copy::{buckets, warn_of_late_writes};
+use crate::copy::{buckets, export, warn_of_late_writes};
 use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::{deadline, has_large};
 use crate::terminal::args::ConnectionArguments;
@@ -172,6 +172,11 @@ impl RestoreArguments {
             return Err(Failure::usage(
                 "that bucket holds the configurations or open uploads of S3: give --into another bucket",
             ));
+        }
+        if self.into.is_none()
+            && let Some(state) = chosen.iter().find(|it| export::is_s3_state(&it.bucket))
+        {
+            return Err(buckets::refusal_of_s3_state(&state.bucket));
         }
         match (Bytes::from(self.prefix.clone().into_vec()), &manifest.scope.prefix) {
             (given, scope) if given.starts_with(scope) => Ok((chosen, given)),

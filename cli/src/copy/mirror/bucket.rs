@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -63,7 +63,8 @@ pub(super) struct BucketMirror {
     source_bucket: Bucket,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
-    has_repeated_scan: AtomicBool,
+    /// When a scan was last repeated, by the clock of `changes`.
+    repeated_at_ms: AtomicU64,
 }
 
 /// What is known about keys in the queue, until they are finished.
@@ -137,7 +138,7 @@ impl BucketMirror {
             source_bucket: Bucket { name, settings: settings[0].clone() },
             large_copies: Semaphore::new(LARGE_COPIES),
             marks: Mutex::default(),
-            has_repeated_scan: AtomicBool::new(false),
+            repeated_at_ms: AtomicU64::new(0),
         })
     }
 
@@ -195,13 +196,13 @@ impl BucketMirror {
 
     /// Starts another scan, because the earlier ones may have missed differences that they should have found.
     pub(super) fn repeat_scan(&self) {
-        self.has_repeated_scan.store(true, Ordering::Relaxed);
+        self.repeated_at_ms.store(self.changes.now_ms(), Ordering::Relaxed);
         self.changes.queue().request_scan();
     }
 
-    /// Scans after gaps alone do not count, because a busy source may cause them without end.
+    /// Whether that scan, or a key that it has found, is unfinished.
     pub(super) fn is_repeating_scan(&self) -> bool {
-        self.has_repeated_scan.load(Ordering::Relaxed) && self.changes.queue().needs_scan()
+        self.changes.queue().complete_ms() <= self.repeated_at_ms.load(Ordering::Relaxed)
     }
 
     /// Starts a scan once a cluster that may have lost writes is rebuilt. No node reports the keys that it has lost.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::{join, try_join_all};
+use futures_util::future::{join, join_all};
 use kvorum_client::{Client, pinned_names};
 use kvorum_protocol::message::Bucket;
 use kvorum_protocol::{BucketName, BucketSettings, Versioning};
@@ -108,9 +108,21 @@ impl Mirror<'_> {
             join(self.nodes.source_disks_quickly(began), self.nodes.target_disks_quickly(began))
                 .await;
         let wanted = self.chosen_buckets().await?;
+        if let Some(state) = wanted.iter().find(|it| export::is_s3_state(it)) {
+            return Err(buckets::refusal_of_s3_state(state));
+        }
         let pinned = pinned_names(&wanted);
         let checks = wanted.iter().zip(&pinned).map(|(it, pinned)| self.check_bucket(it, pinned));
-        let found = try_join_all(checks).await?;
+        let found = join_all(checks).await;
+        for (source, checked) in wanted.iter().zip(&found) {
+            let Err(failure) = checked else { continue };
+            // A bucket that has never passed the check may be the one to show that source and target are swapped.
+            let may_be_left_out =
+                TEMPORARY.contains(&failure.code()) && self.state.knows(&source.name);
+            if !may_be_left_out {
+                return Err(failure.clone());
+            }
+        }
         self.state.save_members([&self.source, &self.target])?;
         let is_gone = |name: &BucketName, _: &mut Task| wanted.iter().all(|it| it.name != *name);
         for (name, _) in self.tasks.borrow_mut().extract_if(.., is_gone) {
@@ -120,7 +132,11 @@ impl Mirror<'_> {
         self.confirm_deletions(&wanted).await?;
         let mut outcome = Ok(());
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {
-            match self.follow_bucket(source, pinned, found, &disks).await {
+            let followed = match found {
+                Ok(found) => self.follow_bucket(source, pinned, found, &disks).await,
+                Err(failure) => Err(failure),
+            };
+            match followed {
                 // One bucket's failure must not hold up the others.
                 Err(failure) if TEMPORARY.contains(&failure.code()) => outcome = Err(failure),
                 followed => followed?,
