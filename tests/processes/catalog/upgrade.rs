@@ -272,6 +272,12 @@ fn finishing_an_upgrade_needs_every_member_and_frees_deleted_names_and_revoked_t
 
     site.stop("n3");
     site.kv(&["cluster", "upgrade", "finish", "--timeout", "1s"]).expect(UNAVAILABLE);
+    site.stop("n2");
+    until("n1 alone changes no bucket", || {
+        let create = site.kv(&["bucket", "create", "orders", "--timeout", "1s"]);
+        (create.code == Some(UNAVAILABLE)).then_some(())
+    });
+    site.start_node("n2");
     site.start_node("n3");
     site.is_healthy();
     finish_and_restart(&mut site, |site| release.is_served(site));
