@@ -756,3 +756,24 @@ def test_the_gateways_own_bucket_is_neither_mirrored_nor_restored(cluster):
     east.kv("mirror", *west.as_target(), "--once", "-b", "s3_state", exits=2)
     east.kv("backup", "create", "repository", "-b", "s3_state")
     west.kv("restore", east.dir / "repository", exits=2)
+
+
+def test_nodes_that_are_declared_lost_between_two_looks_of_the_mirror_are_a_loss(cluster):
+    east, west = cluster(5), cluster(1)
+    east.kv("bucket", "create", "pairs", "--n", 2)
+    east.load("pairs", range(200))
+    to = west.as_target()
+    east.kv("mirror", *to, "--once")
+    mirror = east.start("mirror", *to)["process"]
+    mirror.send_signal(signal.SIGSTOP)
+    for name in "n4", "n5":
+        os.kill(east.nodes[name]["pid"], signal.SIGKILL)
+    east.eventually("cluster", "lost", "n4", "n5", "--yes")
+    mirror.send_signal(signal.SIGCONT)
+    east.eventually("put", "probe", "v")
+    until(lambda: "keeps its state of probe" in (east.dir / "log").read_text())
+    east.kv("cluster", "leave", "n4", "n5", "--yes", "--wait")
+    mirror.kill()
+    mirror.wait()
+    east.kv("mirror", *to, "--once", exits=7)
+    assert len(west.kv("ls", "-b", "pairs").split()) == 200

@@ -38,6 +38,9 @@ const UNSEEN: u64 = 0;
 /// Readings that are at most this far apart count as one uninterrupted observation.
 const LONGEST_GAP: Duration = Duration::from_secs(30);
 
+/// In a longer pause between readings, a script may have declared a failed node lost and removed it.
+const QUICKEST_REMOVAL: Duration = Duration::from_secs(8);
+
 /// The members' disks at one time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disks {
@@ -56,7 +59,7 @@ pub(super) struct Disks {
     silent: BTreeSet<String>,
     /// The members that no node reaches.
     down: BTreeSet<String>,
-    /// The owners that were declared lost, and are not replaced yet.
+    /// The owners that are no members. They were declared lost, unless the client's topology is outdated.
     lost: BTreeSet<String>,
     /// The members that report corrupt or unreadable records.
     corrupt: BTreeSet<String>,
@@ -64,8 +67,6 @@ pub(super) struct Disks {
     machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
     pub(super) is_settled: bool,
-    /// A node was asked that the others no longer list.
-    pub(super) has_former_member: bool,
 }
 
 /// How a node became an owner.
@@ -117,11 +118,8 @@ fn machines(layout: &Layout) -> BTreeMap<String, String> {
 
 impl Disks {
     pub(super) fn of(client: &Client, statuses: &[(NodeId, Option<StatusDone>)]) -> Disks {
-        let topology = client.topology();
-        let layout = &topology.layout;
-        let lost = layout.members().iter().filter(|owner| topology.node(owner.id).is_none());
+        let layout = &client.topology().layout;
         let mut disks = Disks {
-            lost: lost.map(|owner| name_of(owner.id)).collect(),
             generation: layout.name().lineage,
             machines: machines(layout),
             layout_version: version_of_owners(layout),
@@ -157,16 +155,18 @@ impl Disks {
     }
 
     fn add_absent(&mut self, node: NodeId, answers: &[&StatusDone]) {
+        let name = name_of(node);
         let mut is_down = !answers.is_empty();
         for status in answers {
             // The client's topology may still list a node that has left, or was declared lost.
             let Some(peer) = status.peers.iter().find(|peer| peer.node == node) else {
-                self.has_former_member = true;
+                if self.machines.contains_key(&name) {
+                    self.lost.insert(name);
+                }
                 return;
             };
             is_down &= !peer.up;
         }
-        let name = name_of(node);
         self.is_settled = false;
         if self.machines.contains_key(&name) {
             self.ids.insert(name.clone(), UNSEEN);
@@ -176,6 +176,11 @@ impl Disks {
         } else {
             self.silent.insert(name);
         }
+    }
+
+    /// Whether a node may have left the layout since the client's topology was fetched.
+    pub(super) fn needs_current_topology(&self) -> bool {
+        !self.lost.is_empty() || !self.down.is_empty()
     }
 
     fn disk_of(&self, node: &str) -> Option<u64> {
@@ -228,7 +233,8 @@ impl Disks {
                 unreliable.push(node);
             } else if self.silent.contains(node) {
                 silent.push(node);
-            } else if self.down.contains(node) {
+            } else if self.down.contains(node) && self.ids.contains_key(node) {
+                // A former owner that is down counts as gone instead, because reads no longer need it.
                 down.push(node);
             } else if self.disk_of(node) != Some(*id) {
                 gone.push(node);
@@ -293,6 +299,9 @@ impl LayoutHistory {
             self.answers.clear();
             self.left.clear();
         }
+        if self.previous.as_ref().is_some_and(|(at, _)| at.elapsed() > QUICKEST_REMOVAL) {
+            self.answers.clear();
+        }
         self.add_arrivals(disks);
         self.add_departures(disks);
     }
@@ -348,7 +357,9 @@ mod tests {
 
     fn disks(answers: &[(&str, u64)], silent: &[&str], down: &[&str]) -> Disks {
         let names = |list: &[&str]| list.iter().map(ToString::to_string).collect();
-        Disks { ids: ids(answers), silent: names(silent), down: names(down), ..Disks::default() }
+        let mut ids = ids(answers);
+        ids.extend(down.iter().map(|node| (node.to_string(), UNSEEN)));
+        Disks { ids, silent: names(silent), down: names(down), ..Disks::default() }
     }
 
     fn owners(list: &[(&str, u64)]) -> OwnerDisks {
@@ -387,6 +398,12 @@ mod tests {
         assert_eq!(loss(&disks(&[("a", 1)], &[], &["b", "c"])), Loss::Impossible);
         assert_eq!(loss(&disks(&[("a", 1)], &["b"], &["c"])), Loss::Unknown);
         assert_eq!(loss(&disks(&[("a", 1), ("b", 9)], &[], &["c"])), Loss::Unknown);
+    }
+
+    #[test]
+    fn nodes_that_are_down_and_own_nothing_any_more_are_gone() {
+        let handing_over = Disks { ids: ids(&[("a", 1)]), ..disks(&[], &[], &["b", "c"]) };
+        assert_eq!(loss(&handing_over), Loss::Possible);
     }
 
     #[test]

@@ -167,8 +167,7 @@ impl Nodes {
     async fn read_source(&self, patience: Duration) -> Disks {
         let statuses = statuses(&self.source, patience).await;
         let mut disks = Disks::of(&self.source, &statuses);
-        // Only a current topology shows whether a former member has left or was declared lost.
-        if disks.has_former_member && self.source.refresh_topology().await.is_ok() {
+        if disks.needs_current_topology() && self.source.refresh_topology().await.is_ok() {
             disks = Disks::of(&self.source, &statuses);
         }
         self.history.lock().await.complete(&mut disks);
