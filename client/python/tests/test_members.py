@@ -212,3 +212,21 @@ def test_a_first_node_that_has_forgotten_the_others_is_not_believed() -> None:
             assert len(client.topology.nodes) == 3
 
     play(work)
+
+
+def test_no_retry_goes_to_a_node_that_has_forgotten_the_others() -> None:
+    async def unavailable(_request: Any) -> Any:
+        return errors.Unavailable(2, 1, ())
+
+    async def work(nodes: list[Node], _new: list[Node], _client: aio.Client) -> None:
+        wiped, *others = nodes
+        tell([wiped], 1, [wiped])
+        tell(others, 2, nodes)
+        for node in others:
+            node.down = [wiped]
+        async with await aio.connect(others[0].endpoint) as client:
+            with pytest.raises(errors.Unavailable):
+                await client.bucket().put(b"k", b"v")
+        assert not wiped.asked
+
+    play(work, unavailable)

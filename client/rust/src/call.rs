@@ -257,7 +257,12 @@ impl Shared {
             let Some(node) = topology.node(node) else { continue };
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
             match timeout_at(state.end, reaching).await {
-                Ok(Ok(connection)) => return Some(connection),
+                Ok(Ok(connection)) => {
+                    let is_forgotten = topology.may_be_forgotten_by(node, &connection);
+                    if !timeout_at(state.end, is_forgotten).await.ok()? {
+                        return Some(connection);
+                    }
+                }
                 Ok(Err(failure)) => {
                     self.doubt_topology();
                     state.unreachable.push(failure);

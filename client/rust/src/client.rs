@@ -511,13 +511,16 @@ async fn fetch_from(
     }
 }
 
-/// The only initial member of a cluster forgets the others with its disk. So if a node knows no other, this tries the remaining seeds.
+/// Initial members forget the later ones with their disks. So if a node has the first layout, this tries the seeds that it does not know.
 async fn prefer_grown_cluster(nodes: &Nodes, seeds: &[Endpoint], known: Known) -> Known {
-    let is_initial = known.topology.layout.name().version == 1;
-    if !is_initial || known.topology.nodes.len() > 1 || seeds.len() == 1 {
+    if !known.topology.has_first_layout() {
         return known;
     }
-    for seed in seeds.iter().filter(|seed| seed.node != Some(known.topology.told_by)) {
+    let may_be_unknown = |seed: &&Endpoint| match seed.node {
+        Some(node) => known.topology.node(node).is_none(),
+        None => seeds.len() > known.topology.nodes.len(),
+    };
+    for seed in seeds.iter().filter(may_be_unknown) {
         let fetching = fetch_from(nodes, std::slice::from_ref(seed), limits::TOPOLOGY_PATIENCE);
         if let Ok(Ok(other)) = timeout(limits::TOPOLOGY_PATIENCE, fetching).await
             && other.topology.cluster == known.topology.cluster
@@ -661,6 +664,26 @@ impl Topology {
     fn is_behind(&self, other: &Topology) -> bool {
         let (own, other) = (self.layout.name(), other.layout.name());
         (own.lineage, own.version) < (other.lineage, other.version)
+    }
+
+    fn has_first_layout(&self) -> bool {
+        self.layout.name().version == 1
+    }
+
+    /// Whether a node that the others cannot reach may have forgotten them with its disk. It would answer as an empty cluster.
+    pub(crate) async fn may_be_forgotten_by(
+        &self,
+        node: &TopologyNode,
+        connection: &Connection,
+    ) -> bool {
+        if node.up || self.has_first_layout() {
+            return false;
+        }
+        let answer = connection.ask(&Request::Topology(Nothing {}), limits::CUT_OFF_PATIENCE).await;
+        let Ok(Response::Topology(told)) = answer else { return answer.is_err() };
+        let is_listed = |owner: NodeId| told.nodes.iter().any(|node| node.id == owner);
+        let is_older = told.layout_name.version < self.layout.name().version;
+        is_older && !self.layout.members().iter().all(|owner| is_listed(owner.id))
     }
 
     /// A member by its id.

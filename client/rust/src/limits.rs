@@ -163,5 +163,5 @@ pub const WATCH_BATCH_KEYS: usize = 128;
 /// The keys of an oversized batch that are read at once.
 pub const SINGLE_READS: usize = 16;
 
-/// How long a revocation waits for a member that may be cut off from the others.
+/// How long to wait for the answer of a member that may be cut off from the others.
 pub const CUT_OFF_PATIENCE: Duration = Duration::from_secs(2);

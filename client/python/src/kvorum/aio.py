@@ -29,7 +29,7 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack, cast, over
 from kvorum import config, download, errors, messages, upload
 from kvorum.about import described
 from kvorum.blake3 import derived
-from kvorum.cluster import Cluster
+from kvorum.cluster import CUT_OFF_PATIENCE_S, Cluster
 from kvorum.consensus import Updater, send_retiming
 from kvorum.data import Data, returned, sent
 from kvorum.endpoint import Endpoint, Identity, bare
@@ -45,8 +45,6 @@ KEY_BYTES = 4096
 PAGE_ITEMS = 1000
 BATCH_ITEMS = 1024
 OPERATION_ITEMS = 1024
-
-_CUT_OFF_PATIENCE_S = 2.0
 
 T = TypeVar("T")
 
@@ -344,7 +342,7 @@ class Client:
 
         async def tell(node: bytes) -> None:
             with contextlib.suppress(errors.KvorumError, TimeoutError):
-                async with asyncio.timeout(_CUT_OFF_PATIENCE_S):
+                async with asyncio.timeout(CUT_OFF_PATIENCE_S):
                     await self._core.ask_node(node, request, messages.Tokens)
 
         # The node that has answered may be cut off from the others.

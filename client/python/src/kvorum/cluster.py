@@ -58,6 +58,8 @@ TOPOLOGY_AGE_S = 30.0
 TOPOLOGY_PAUSE_S = 0.2
 """The shortest time between two fetches of the topology: failures must not add load."""
 
+CUT_OFF_PATIENCE_S = 2.0
+"""How long to wait for the answer of a member that may be cut off from the others."""
 TOPOLOGY_PATIENCE_S = 0.5
 """How long one node may take to send the topology while others could send it."""
 
@@ -266,8 +268,8 @@ class Cluster:
                 self._remember(await self._fetch(connection, CONNECT_PATIENCE_S))
                 self._remember(await self._prefer_majority(self.topology, connection))
                 has_topology = True
-                # The only initial member of a cluster forgets the others with its disk. Another seed may know them.
-                if not self.topology.is_of_only_initial_member():
+                # Initial members forget the later ones with their disks. Another seed may know them.
+                if not (self.topology.has_first_layout() and self._has_unknown_seed()):
                     return
             except (KvorumError, NotSent, Lost, TimeoutError) as error:
                 failures.append(f"{seed}: cannot fetch the topology: {str(error) or type(error).__name__}")
@@ -278,6 +280,10 @@ class Cluster:
             return
         causes = "; ".join(failures or ["none was given"])
         raise ConnectError(f"no endpoint leads to a usable cluster: {causes}", refusal)
+
+    def _has_unknown_seed(self) -> bool:
+        nodes = self.topology.nodes
+        return len(self._seeds) > len(nodes) or any(seed.node and seed.node not in nodes for seed in self._seeds)
 
     @property
     def topology(self) -> Topology:
@@ -437,13 +443,30 @@ class Cluster:
         for node in order:
             try:
                 async with asyncio.timeout(max(end - _now(), 0)):
-                    return await self._reach(node, insists=False)
+                    connection = await self._reach(node, insists=False)
+                    await self._check_knows_members(connection)
+                    return connection
             except ConnectError as error:
                 self._doubted = True
                 failures.append(str(error))
             except TimeoutError:
                 break
         raise ConnectError("no node could be reached: " + "; ".join(failures))
+
+    async def _check_knows_members(self, connection: Connection) -> None:
+        """A node that the others cannot reach may have forgotten them with its disk. It would answer as an empty cluster."""
+        known = self.topology
+        node = known.nodes.get(connection.node)
+        if node is None or node.up or known.has_first_layout():
+            return
+        try:
+            told = await connection.ask(messages.GetTopology(), CUT_OFF_PATIENCE_S)
+        except (NotSent, Lost, TimeoutError):
+            raise ConnectError(f"{node.name}: no answer") from None
+        if isinstance(told, messages.TopologyDone):
+            its = Topology(told, ())
+            if its.version < known.version and not known.nodes.keys() <= its.nodes.keys():
+                raise ConnectError(f"{node.name}: it has forgotten other members")
 
     async def _reach(self, node: bytes, insists: bool) -> Connection:
         """The connection to a node. Unless ``insists`` is set, waits only briefly and lets it open in the background."""

@@ -104,10 +104,10 @@ class Topology:
         bucket = getattr(request, "bucket", None)
         return not isinstance(bucket, str) or _plain(bucket) in self.buckets
 
-    def is_of_only_initial_member(self) -> bool:
-        """Whether the responding node knows no other node, and no later layout than the first."""
+    def has_first_layout(self) -> bool:
+        """Whether the layout is the one with which the cluster was created."""
         _, version = self.version
-        return len(self.nodes) == 1 and version == 1
+        return version == 1
 
     def reaches_majority(self) -> bool:
         """Whether the node that gave this topology reaches most of the members."""
