@@ -23,8 +23,16 @@ use crate::streams::Purpose;
 use crate::violation::Violation;
 use crate::world::{Event, World};
 
-/// The voters that promised, each with the proposal that it had previously accepted, if any.
-type Promises = BTreeMap<u16, Option<Accepted>>;
+/// The promises that a proposer has received for one ballot.
+#[derive(Debug, Default)]
+struct Promises {
+    /// The voters that promised, each with the proposal that it had previously accepted, if any.
+    accepted: BTreeMap<u16, Option<Accepted>>,
+    /// Those whose stores the epoch lists, so that they count towards a majority.
+    counted: BTreeSet<u16>,
+    /// Those that followed a majority. A proposer chooses its proposal without them, but sends it only when it reaches a voter.
+    late: BTreeSet<u16>,
+}
 
 /// The global record of epochs and Paxos votes.
 #[derive(Debug)]
@@ -219,14 +227,18 @@ impl World {
     }
 
     /// Records an incoming Paxos promise.
-    pub(crate) fn note_promise(&mut self, from: u16, frame: &PeerFrame) {
-        if let PeerMessage::Voted { vote, has_taken: false, .. } = &frame.message
-            && let Some(ballot) = vote.promised
-            && frame.token == ballot.token
-            && let Some(promises) =
-                self.epochs.promises.entry((frame.epoch, ballot)).or_insert(Some(Promises::new()))
-        {
-            promises.insert(from, vote.accepted.clone());
+    pub(crate) fn note_promise(&mut self, proposer: u16, from: u16, frame: &PeerFrame) {
+        let PeerMessage::Voted { store, vote, has_taken: false } = &frame.message else { return };
+        let Some(ballot) = vote.promised.filter(|it| it.token == frame.token) else { return };
+        let present = self.epoch_of(proposer).clone();
+        let entry = self.epochs.promises.entry((frame.epoch, ballot));
+        let Some(promises) = entry.or_insert(Some(Promises::default())) else { return };
+        let is_new = promises.accepted.insert(from, vote.accepted.clone()).is_none();
+        if is_new && 2 * promises.counted.len() > present.voters().len() {
+            promises.late.insert(from);
+        }
+        if present.names_store(self.nodes[usize::from(from)].id, *store) {
+            promises.counted.insert(from);
         }
     }
 
@@ -239,17 +251,20 @@ impl World {
         let present = self.epoch_of(number);
         // A forced recovery has different voters and ignores accepted proposals.
         let is_forced = proposed.lineage() > present.lineage();
-        let Some(promises) = promises.unwrap_or(Some(Promises::new())).filter(|_| !is_forced)
+        let Some(promises) = promises.unwrap_or(Some(Promises::default())).filter(|_| !is_forced)
         else {
             return;
         };
         let voters: Vec<u16> = present.voters().into_iter().map(|id| self.number_of(id)).collect();
-        let has_promised = |node: &&u16| **node == number || promises.contains_key(node);
+        let has_promised = |node: &&u16| **node == number || promises.accepted.contains_key(node);
         let promised = voters.iter().filter(has_promised).count();
-        let highest = promises.values().flatten().max_by_key(|it| it.ballot);
+        let in_time = promises.accepted.iter().filter(|(node, _)| !promises.late.contains(node));
+        let highest = in_time.filter_map(|(_, it)| it.as_ref()).max_by_key(|it| it.ballot);
         let is_adopted = highest.is_none_or(|highest| {
             let own = self.epochs.accepted.iter().filter(|(_, voters)| voters.contains(&number));
-            let mut allowed = own.map(|it| &it.0).filter(|it| it.ballot > highest.ballot);
+            let reported = promises.accepted.values().flatten();
+            let mut allowed =
+                own.map(|it| &it.0).chain(reported).filter(|it| it.ballot > highest.ballot);
             let is_proposed = |it: &Accepted| it.epoch.as_ref() == Some(proposed);
             is_proposed(highest) || allowed.any(is_proposed)
         });

@@ -842,7 +842,7 @@ impl World {
         self.trace.hash.word(digest);
         self.note_asked(to, from, &frame);
         self.note_round(to, from, &frame);
-        self.note_promise(from, &frame);
+        self.note_promise(to, from, &frame);
         self.note_rebuild_message(to, from, &frame);
         let from = self.nodes[usize::from(from)].id;
         self.feed(to, Input::Peer { from, frame });
