@@ -2,6 +2,7 @@
 //!
 //! Methods marked "operator only" require the operator's certificate. No access token permits them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -285,12 +286,21 @@ impl Client {
         self.ask_node(node, request, only!(Response::Tokens)).await
     }
 
-    /// Like [`Client::list_tokens`], from one node's copy. It needs no majority, and may be stale.
+    /// Like [`Client::list_tokens`], from the copies of the reachable nodes. It needs no majority, and may be stale.
     ///
     /// # Errors
     /// As for [`Client::create_token`].
     pub async fn local_tokens(&self) -> Result<Reply<Tokens>, OperationError> {
-        self.local_list(CatalogList::Tokens, only!(Response::Tokens)).await
+        let list = CatalogList::Tokens;
+        let mut reply = self.local_list(list, only!(Response::Tokens)).await?;
+        let mut listed = BTreeSet::from_iter(reply.tokens.iter().map(|token| token.id));
+        for (_, answer) in self.ask_others_for_tokens(reply.node, Request::LocalList { list }).await
+        {
+            let Some(Tokens { mut tokens }) = answer else { continue };
+            tokens.retain(|token| listed.insert(token.id));
+            reply.answer.tokens.extend(tokens);
+        }
+        Ok(reply)
     }
 
     pub(crate) async fn local_list<T>(
@@ -345,12 +355,22 @@ impl Client {
     ) -> Result<(Reply<Tokens>, Vec<NodeId>), OperationError> {
         let request = Request::TokenRevoke(TokenRevoke { id, revoked_at_ms: now_ms });
         let reply = self.ask_for_tokens(request.clone(), WRITE).await?;
-        // The node that has answered may be cut off from the others.
+        let mut answers = self.ask_others_for_tokens(reply.node, request).await;
+        answers.retain(|_, answer| answer.is_none());
+        Ok((reply, answers.into_keys().collect()))
+    }
+
+    /// Repeats a request at all other members, because the node that has `answered` may be cut off from them.
+    async fn ask_others_for_tokens(
+        &self,
+        answered: NodeId,
+        request: Request,
+    ) -> BTreeMap<NodeId, Option<Tokens>> {
         let mut others = JoinSet::new();
         let topology = self.topology();
         for member in &topology.nodes {
             let node = member.id;
-            if node == reply.node {
+            if node == answered {
                 continue;
             }
             let client = self.clone();
@@ -358,14 +378,12 @@ impl Client {
             others.spawn(async move {
                 let answer = client.ask_node(node, request, only!(Response::Tokens));
                 match timeout(limits::CUT_OFF_PATIENCE, answer).await {
-                    Ok(Ok(_)) => None,
-                    _ => Some(node),
+                    Ok(Ok(tokens)) => (node, Some(tokens)),
+                    _ => (node, None),
                 }
             });
         }
-        let mut unconfirmed = Vec::from_iter(others.join_all().await.into_iter().flatten());
-        unconfirmed.sort_unstable();
-        Ok((reply, unconfirmed))
+        others.join_all().await.into_iter().collect()
     }
 
     /// Sends one node a DER certificate revocation list to store and distribute; an empty `list` changes nothing. Returns the lists that
