@@ -223,8 +223,9 @@ impl Mirror<'_> {
             None => self.status.behind(asked).unwrap_or("the buckets could not be compared".into()),
         };
         let message = format!("The mirror stopped before the target had every change: {behind}.");
-        Err(Failure::new(ExitCode::Unknown, message)
-            .advise("Start it again before you move applications to the target."))
+        Err(Failure::new(ExitCode::Unknown, message).advise(
+            "Start it again with the same options before you move applications to the target.",
+        ))
     }
 
     /// Why a read of either cluster could miss a write.
@@ -330,7 +331,11 @@ impl Mirror<'_> {
     async fn start_buckets(&self, patience: Duration) -> Outcome<Option<Failure>> {
         let Err(failure) = self.copy_buckets_within(patience).await else { return Ok(None) };
         let may_continue = TEMPORARY.contains(&failure.code()) && !self.tasks.borrow().is_empty();
-        if may_continue { Ok(Some(failure)) } else { Err(failure) }
+        if !may_continue {
+            return Err(failure);
+        }
+        self.status.note_failure(failure.clone());
+        Ok(Some(failure))
     }
 
     /// Repeats [`Mirror::copy_buckets`] until it succeeds.

@@ -159,7 +159,7 @@ impl RestoreArguments {
         if let Some(name) = self.buckets.iter().find(|it| !names.contains(&it.as_str())) {
             return lacks(format!("no bucket {name}, only {}", names.join(", ")));
         }
-        let chosen = Vec::from_iter(
+        let mut chosen = Vec::from_iter(
             manifest
                 .buckets
                 .iter()
@@ -173,10 +173,14 @@ impl RestoreArguments {
                 "that bucket holds the configurations or open uploads of S3: give --into another bucket",
             ));
         }
-        if self.into.is_none()
-            && let Some(state) = chosen.iter().find(|it| export::is_s3_state(&it.bucket))
-        {
-            return Err(buckets::refusal_of_s3_state(&state.bucket));
+        if self.into.is_none() {
+            let states =
+                Vec::from_iter(chosen.extract_if(.., |it| export::is_s3_state(&it.bucket)));
+            // An earlier release may have saved such a bucket without being asked to.
+            let is_asked_for = !self.buckets.is_empty() || chosen.is_empty();
+            if let Some(state) = states.first().filter(|_| is_asked_for) {
+                return Err(buckets::refusal_of_s3_state(&state.bucket));
+            }
         }
         match (Bytes::from(self.prefix.clone().into_vec()), &manifest.scope.prefix) {
             (given, scope) if given.starts_with(scope) => Ok((chosen, given)),

@@ -129,6 +129,13 @@ impl Mirror<'_> {
             self.status.remove(&name);
             self.configurations.borrow_mut().remove(&name);
         }
+        // The task of an earlier bucket of the same name could only fail, and would hide why its successor has not started.
+        let current = BTreeSet::from_iter(&pinned);
+        let is_earlier =
+            |_: &BucketName, task: &mut Task| !current.contains(&task.bucket.source.bucket);
+        for (name, _) in self.tasks.borrow_mut().extract_if(.., is_earlier) {
+            self.status.await_successor(&name);
+        }
         self.confirm_deletions(&wanted).await?;
         let mut outcome = Ok(());
         for ((source, pinned), found) in wanted.iter().zip(&pinned).zip(found) {

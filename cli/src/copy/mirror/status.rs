@@ -40,6 +40,8 @@ pub(super) struct Status {
 struct Progress {
     buckets: BTreeMap<BucketName, Arc<Changes>>,
     compared_at: Instant,
+    /// A bucket was created again since then.
+    awaits_successor: bool,
     counts: Counts,
     failing: Option<Failing>,
     warned_at: Option<Instant>,
@@ -92,6 +94,7 @@ impl Status {
         let progress = Progress {
             buckets: BTreeMap::new(),
             compared_at: Instant::now(),
+            awaits_successor: false,
             counts: Counts::default(),
             failing: None,
             warned_at: None,
@@ -144,6 +147,13 @@ impl Status {
         }
     }
 
+    /// Forgets the changes of a bucket whose successor has no task yet.
+    pub(super) fn await_successor(&self, bucket: &BucketName) {
+        let mut progress = self.progress();
+        progress.buckets.remove(bucket);
+        progress.awaits_successor = true;
+    }
+
     pub(super) fn remove(&self, bucket: &BucketName) {
         self.progress().buckets.remove(bucket);
         self.progress().lost.remove(bucket);
@@ -157,7 +167,9 @@ impl Status {
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
-        self.progress().compared_at = compared_at;
+        let mut progress = self.progress();
+        progress.compared_at = compared_at;
+        progress.awaits_successor = false;
     }
 
     /// Increments a count after a success.
@@ -359,7 +371,9 @@ impl Status {
 
     /// Whether the first scan of each bucket is over, and all its keys are copied.
     pub(super) fn has_caught_up(&self) -> bool {
-        self.progress().buckets.values().all(|it| it.queue().complete_ms() > 0)
+        let progress = self.progress();
+        !progress.awaits_successor
+            && progress.buckets.values().all(|it| it.queue().complete_ms() > 0)
     }
 
     /// Why the target may lack a change from before this time, if it may.
