@@ -25,6 +25,17 @@ STOP_SECONDS = 60
 
 
 @contextlib.contextmanager
+def _ended_with_this_process(pid: int) -> Iterator[None]:
+    """Stops a process if pytest is killed. A shell waits for the end of a pipe that only this process holds open."""
+    words = ["/bin/sh", "-c", f"read line; kill {pid}"]
+    with subprocess.Popen(words, stdin=subprocess.PIPE) as shell:  # noqa: S603
+        try:
+            yield
+        finally:
+            shell.kill()
+
+
+@contextlib.contextmanager
 def cluster(nodes: int = 3) -> Iterator[list[str]]:
     """Runs ``kv dev`` on free ports, and gives its endpoints. At the end, it stops the nodes and deletes their data."""
     program = shutil.which("kv", path=sysconfig.get_path("scripts")) or shutil.which("kv")
@@ -34,6 +45,7 @@ def cluster(nodes: int = 3) -> Iterator[list[str]]:
     with (
         tempfile.TemporaryFile("w+") as log,
         subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log) as process,  # noqa: S603
+        _ended_with_this_process(process.pid),
     ):
         try:
             assert process.stdout is not None
