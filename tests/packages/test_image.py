@@ -124,3 +124,8 @@ def test_the_compose_file_forms_a_healthy_cluster_and_keeps_its_data(image, pack
                 client = ["ip", "netns", "exec", engine.namespace("s3"), sys.executable, "-c", S3_CALLS]
                 stored = subprocess.run(client, env=variables, check=True, stdout=subprocess.PIPE, text=True).stdout
                 assert ("stored" in stored) == is_first
+
+
+def test_the_image_can_also_be_read_as_an_archive_of_docker(package, tmp_path):
+    store = ["--root", tmp_path / "images", "--runroot", tmp_path / "run", "--storage-driver", "vfs"]
+    subprocess.run(["buildah", *store, "pull", f"docker-archive:{package('*-image-*.tar')}"], check=True)

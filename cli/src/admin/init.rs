@@ -226,7 +226,7 @@ fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path
     let mut step = 1..;
     let mut number = || step.next().unwrap_or_default();
     if !elsewhere.is_empty() {
-        text.push_str(&format!("\n{}. Copy each node's directory to its machine:\n", number()));
+        text.push_str(&format!("\n{}. Copy each node's directory to its machine. If the target exists, as with the Debian package, add /* to the source:\n", number()));
         for node in &elsewhere {
             let target = quoted(format!("{}:{}", node.bracketed_host(), home(node, nodes)));
             text.push_str(&format!("     scp -rp {} {target}\n", at(&node.name)));
