@@ -356,11 +356,11 @@ def test_the_job_ends_if_the_guard_is_killed_while_kv_is_suspended(site):
 
 @pytest.mark.skipif(not shutil.which("strace"), reason="strace delays the scans")
 def test_a_worker_gets_sigterm_although_a_scan_takes_longer_than_the_grace_period():
-    slowly = "strace -f --seccomp-bpf -o /dev/null -P /proc -e trace=openat -e inject=openat:delay_enter=2s".split()
+    slowly = "strace -f --seccomp-bpf -o /dev/null -P /proc -e trace=openat -e inject=openat:delay_enter=2s"
     script = "(trap 'echo ended; exit' TERM; echo began; sleep 900 & wait); true"
     with Cluster() as site:
         site.cluster(1).kv("bucket", "create", "locks", "--rule", "consensus")
-        words = *slowly, KV, "lock", "slow", "--ttl", "12s", "--", "bash", "-c", script
+        words = *slowly.split(), KV, "lock", "slow", "--ttl", "12s", "--", "bash", "-c", script
         holder = start(site, *words, stdout=subprocess.PIPE)
         assert holder.stdout.readline() == b"began\n"
         site.ready["process"].terminate()
