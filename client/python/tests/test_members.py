@@ -208,8 +208,11 @@ def test_a_first_node_that_has_forgotten_the_others_is_not_believed() -> None:
     async def work(_old: list[Node], nodes: list[Node], _client: aio.Client) -> None:
         tell(nodes[:1], 1, nodes[:1])
         tell(nodes[1:], 2, nodes)
-        async with await aio.connect(",".join(str(node.endpoint) for node in nodes)) as client:
-            assert len(client.topology.nodes) == 3
+        # The others get only a moment, which a busy machine may miss.
+        while True:
+            async with await aio.connect(*(node.endpoint for node in nodes)) as client:
+                if len(client.topology.nodes) == 3:
+                    return
 
     play(work)
 

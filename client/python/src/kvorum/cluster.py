@@ -247,7 +247,10 @@ class Cluster:
         has_topology = False
         for seed in self._seeds:
             try:
-                connection = await Connection.open(seed, self._identity, self._token)
+                async with asyncio.timeout(TOPOLOGY_PATIENCE_S if has_topology else None):
+                    connection = await Connection.open(seed, self._identity, self._token)
+            except TimeoutError:
+                continue
             except ConnectError as error:
                 failures.append(str(error))
                 refusal = refusal or error.refusal
@@ -465,7 +468,8 @@ class Cluster:
             raise ConnectError(f"{node.name}: no answer") from None
         if isinstance(told, messages.TopologyDone):
             its = Topology(told, ())
-            if its.version < known.version and not known.nodes.keys() <= its.nodes.keys():
+            owners = set(known.nodes if known.layout is None else known.layout.members)
+            if its.version < known.version and not owners.issubset(its.nodes):
                 raise ConnectError(f"{node.name}: it has forgotten other members")
 
     async def _reach(self, node: bytes, insists: bool) -> Connection:

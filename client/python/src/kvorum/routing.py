@@ -49,7 +49,7 @@ class Layout:
         form, _lineage, _version, self.partitions, members, tables = msgpack.unpackb(body)[:6]
         if form != _FORMAT:
             raise ValueError(f"a layout of format {form}")
-        self._members: list[bytes] = [member[0] for member in members]
+        self.members: list[bytes] = [member[0] for member in members]
         self._tables: dict[int, _Table] = {}
         for (class_id, n, *_), cells, *_ in tables:
             owners, width = min(n, len(members)), min(2 * n, len(members))
@@ -67,7 +67,7 @@ class Layout:
         partition = int.from_bytes(digest) >> (128 - (self.partitions.bit_length() - 1))
         start = partition * table.width * 2
         row = table.cells[start : start + table.width * 2]
-        nodes = [self._members[int.from_bytes(row[at : at + 2])] for at in range(0, len(row), 2)]
+        nodes = [self.members[int.from_bytes(row[at : at + 2])] for at in range(0, len(row), 2)]
         return Place(digest, partition, tuple(nodes[: table.owners]), tuple(nodes[table.owners :]))
 
 
