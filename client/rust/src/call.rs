@@ -258,9 +258,13 @@ impl Shared {
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
             match timeout_at(state.end, reaching).await {
                 Ok(Ok(connection)) => {
-                    let is_forgotten = topology.may_be_forgotten_by(node, &connection);
-                    if !timeout_at(state.end, is_forgotten).await.ok()? {
-                        return Some(connection);
+                    let is_forgotten = topology.is_forgotten_by(node, &connection);
+                    match timeout_at(state.end, is_forgotten).await.ok()? {
+                        Ok(false) => return Some(connection),
+                        Err(NoAnswer::Silent) => {
+                            self.nodes(state.call.purpose).abandon(&connection)
+                        }
+                        Ok(true) | Err(_) => {}
                     }
                 }
                 Ok(Err(failure)) => {

@@ -670,20 +670,21 @@ impl Topology {
         self.layout.name().version == 1
     }
 
-    /// Whether a node that the others cannot reach may have forgotten them with its disk. It would answer as an empty cluster.
-    pub(crate) async fn may_be_forgotten_by(
+    /// Whether a node that the others cannot reach has forgotten them with its disk. It would answer as an empty cluster.
+    pub(crate) async fn is_forgotten_by(
         &self,
         node: &TopologyNode,
         connection: &Connection,
-    ) -> bool {
+    ) -> Result<bool, NoAnswer> {
         if node.up || self.has_first_layout() {
-            return false;
+            return Ok(false);
         }
-        let answer = connection.ask(&Request::Topology(Nothing {}), limits::CUT_OFF_PATIENCE).await;
-        let Ok(Response::Topology(told)) = answer else { return answer.is_err() };
+        let answer =
+            connection.ask(&Request::Topology(Nothing {}), limits::CUT_OFF_PATIENCE).await?;
+        let Response::Topology(told) = answer else { return Ok(false) };
         let is_listed = |owner: NodeId| told.nodes.iter().any(|node| node.id == owner);
         let is_older = told.layout_name.version < self.layout.name().version;
-        is_older && !self.layout.members().iter().all(|owner| is_listed(owner.id))
+        Ok(is_older && !self.layout.members().iter().all(|owner| is_listed(owner.id)))
     }
 
     /// A member by its id.

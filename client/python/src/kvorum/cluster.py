@@ -464,7 +464,9 @@ class Cluster:
             return
         try:
             told = await connection.ask(messages.GetTopology(), CUT_OFF_PATIENCE_S)
-        except (NotSent, Lost, TimeoutError):
+        except (NotSent, Lost, TimeoutError) as error:
+            if isinstance(error, Silent):
+                self.abandon(connection)
             raise ConnectError(f"{node.name}: no answer") from None
         if isinstance(told, messages.TopologyDone):
             its = Topology(told, ())
