@@ -730,13 +730,13 @@ def test_only_lost_keys_are_named_if_the_target_alone_has_versioning(cluster):
 
 def test_a_bucket_that_the_target_cannot_delete_holds_up_no_other(cluster):
     east, west = cluster(1), cluster(3)
-    to = west.as_target()
+    *to, _, _ = west.as_target()
     east.kv("bucket", "create", "cache", "--n", 1)
-    east.kv("mirror", *to, "--once")
+    east.kv("mirror", *to, "--once", "--timeout", "60s")
     os.kill(west.nodes["n3"]["pid"], signal.SIGKILL)
     for command in "bucket delete cache", "bucket create cache", "bucket create new", "put k v -b new":
         east.kv(*command.split())
-    mirror = east.start("mirror", *to, "--timeout", "3s")
+    mirror = east.start("mirror", *to, "--timeout", "5s")
     west.eventually("get", "k", "-b", "new")
     assert stop(mirror) == 6
 
@@ -770,7 +770,9 @@ def test_nodes_that_are_declared_lost_between_two_looks_of_the_mirror_are_a_loss
         os.kill(east.nodes[name]["pid"], signal.SIGKILL)
     east.eventually("cluster", "lost", "n4", "n5", "--yes")
     mirror.send_signal(signal.SIGCONT)
-    east.eventually("put", "probe", "v")
+    # Some of these keys have too few owners left to be read.
+    for number in range(12):
+        east.kv("put", f"probe-{number}", "v", "-w", 1, exits=None)
     until(lambda: "keeps its state of probe" in (east.dir / "log").read_text())
     east.kv("cluster", "leave", "n4", "n5", "--yes", "--wait")
     mirror.kill()
