@@ -193,6 +193,8 @@ pub enum StoreRequest {
         key: RecordKey,
         /// The digest of the set that the owners stored.
         digest: SetDigest,
+        /// A quorum hint for one of these nodes counts as changed too. A hint can become one and keep its digest.
+        kept_for: Vec<NodeId>,
     },
     /// List recently changed keys: answered by `Recent`, or by `Refused`.
     Recent {

@@ -296,8 +296,8 @@ impl Shard {
             StoreRequest::AllHints { token, after, limit } => {
                 self.list_all_hints(token, after.as_ref(), limit);
             }
-            StoreRequest::Release { token, key, digest } => {
-                self.release(token, slot, (&key, digest));
+            StoreRequest::Release { token, key, digest, kept_for } => {
+                self.release(token, slot, (&key, digest), &kept_for);
             }
             StoreRequest::Sync { token } => self.sync(token),
             StoreRequest::Recent { token, request, is_copying } => {

@@ -248,9 +248,13 @@ impl Shard {
         token: Token,
         slot: Option<Slot>,
         (key, digest): (&RecordKey, SetDigest),
+        kept_for: &[NodeId],
     ) {
+        let is_kept = |record: &Record| {
+            !record.spare && record.hinted_for.iter().any(|node| kept_for.contains(node))
+        };
         let is_same = match slot.map(|slot| &self.table.entry(slot).body) {
-            Some(Body::Record(record)) => record.set.digest() == digest,
+            Some(Body::Record(record)) => record.set.digest() == digest && !is_kept(record),
             Some(Body::Damaged) => false,
             Some(Body::Removed { .. } | Body::Gone) | None => true,
         };

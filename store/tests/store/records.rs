@@ -204,7 +204,12 @@ fn a_record_is_released_by_its_digest_in_the_index_and_stays_removed() {
             false => digest.0[0] ^= 1,
         }
         store.at_once = true;
-        let token = store.submit(|token| StoreRequest::Release { token, key: key("k0"), digest });
+        let token = store.submit(|token| StoreRequest::Release {
+            token,
+            key: key("k0"),
+            digest,
+            kept_for: Vec::new(),
+        });
         store.settle();
         assert_eq!(store.outcome(token).durable, is_same);
         store.close();
@@ -243,7 +248,12 @@ fn a_record_is_released_only_as_its_owners_have_it() {
     let mut store = Store::open(&files, &disk, ShardOptions::small(), 1).unwrap();
     let release = |store: &mut Store, set: &EncodedSet| {
         let (key, digest) = (key("k"), set.digest());
-        let token = store.submit(|token| StoreRequest::Release { token, key, digest });
+        let token = store.submit(|token| StoreRequest::Release {
+            token,
+            key,
+            digest,
+            kept_for: Vec::new(),
+        });
         store.settle();
         store.outcome(token).durable
     };

@@ -237,7 +237,8 @@ impl World {
         if is_new && 2 * promises.counted.len() > present.voters().len() {
             promises.late.insert(from);
         }
-        if present.names_store(self.nodes[usize::from(from)].id, *store) {
+        let voter = self.nodes[usize::from(from)].id;
+        if present.voters().contains(&voter) && present.names_store(voter, *store) {
             promises.counted.insert(from);
         }
     }

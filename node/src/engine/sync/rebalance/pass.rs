@@ -11,7 +11,7 @@ use crate::engine::kernel::registry::Kind;
 use crate::engine::planted::Planted;
 use crate::engine::replica::wrong_place;
 use crate::engine::sync::rebalance::Rebalancing;
-use crate::engine::sync::rebalance::record::{Handovers, RecordHandover};
+use crate::engine::sync::rebalance::record::{Handovers, RecordHandover, covered_lost_owners};
 use crate::engine::sync::rebalance::scan::PartitionScan;
 use crate::limits;
 
@@ -114,8 +114,7 @@ impl HandoverPass {
                 continue;
             }
             if best_effort.binary_search(&key).is_err()
-                && stands_in_for_lost_owner(turn, &key, &targets)
-                && !Planted::LostOwnersHintDropped.is_armed(turn.planted)
+                && covered_lost_owners(turn, &key).iter().any(|lost| targets.contains(lost))
             {
                 self.handovers.waiting.push_back(RecordHandover::keeping(key, owners));
                 continue;
@@ -129,17 +128,6 @@ impl HandoverPass {
             self.handovers.waiting.push_back(RecordHandover::new(key, to));
         }
     }
-}
-
-/// Whether a layout that takes writes has this node as a fallback of the key, and a lost node among the `targets` as an owner. The remaining
-/// owners are then fewer than N, so a quorum hint may still be one of its write's W copies. A joining node is a fallback only in the target.
-fn stands_in_for_lost_owner(turn: &Turn<'_>, key: &RecordKey, targets: &[NodeId]) -> bool {
-    let epoch = &turn.view.epoch;
-    let layouts = std::iter::once(turn.view.layout()).chain(epoch.target());
-    layouts.filter_map(|layout| layout.preference(key.class, key.partition)).any(|list| {
-        let is_lost_owner = |node: &NodeId| epoch.gone.contains(node) && list.is_owner(*node);
-        list.fallbacks().any(|node| node == turn.me) && targets.iter().any(is_lost_owner)
-    })
 }
 
 impl Writes<Epochs> for HandoverPass {}

@@ -199,7 +199,14 @@ impl RecordHandover {
         }
         turn.alarm_ns = None;
         turn.peers.write(self).hand_over();
-        turn.store(StoreRequest::Release { token: turn.token, key: self.key.clone(), digest });
+        // A write may have counted this hint for its quorum since it was listed.
+        let kept_for = covered_lost_owners(turn, &self.key);
+        turn.store(StoreRequest::Release {
+            token: turn.token,
+            key: self.key.clone(),
+            digest,
+            kept_for,
+        });
         Progress::Waiting
     }
 
@@ -211,6 +218,24 @@ impl RecordHandover {
         turn.epochs.write(self).count(self.bytes);
         turn.finish(ChildOutcome::Done)
     }
+}
+
+/// The lost owners of a key, in the layouts that take writes and have this node as its fallback. The remaining owners are fewer than N, so
+/// a quorum hint for a lost one may still be one of its write's W copies. A joining node is a fallback only in the target.
+pub(super) fn covered_lost_owners(turn: &Turn<'_>, key: &RecordKey) -> Vec<NodeId> {
+    let epoch = &turn.view.epoch;
+    let mut lost = Vec::new();
+    if Planted::LostOwnersHintDropped.is_armed(turn.planted) {
+        return lost;
+    }
+    for layout in std::iter::once(turn.view.layout()).chain(epoch.target()) {
+        if let Some(list) = layout.preference(key.class, key.partition)
+            && list.fallbacks().any(|node| node == turn.me)
+        {
+            lost.extend(list.owners().filter(|node| epoch.gone.contains(node)));
+        }
+    }
+    lost
 }
 
 impl Writes<Peers> for RecordHandover {}

@@ -41,7 +41,12 @@ impl Machine for RemovalBatch {
             std::mem::take(&mut self.records).into_iter().enumerate()
         {
             turn.peers.write(self).hand_over();
-            turn.store(StoreRequest::Release { token: item_token(turn.token, index), key, digest });
+            turn.store(StoreRequest::Release {
+                token: item_token(turn.token, index),
+                key,
+                digest,
+                kept_for: Vec::new(),
+            });
         }
         Progress::Waiting
     }
