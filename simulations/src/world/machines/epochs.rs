@@ -262,12 +262,14 @@ impl World {
         let in_time = promises.accepted.iter().filter(|(node, _)| !promises.late.contains(node));
         let highest = in_time.filter_map(|(_, it)| it.as_ref()).max_by_key(|it| it.ballot);
         let is_adopted = highest.is_none_or(|highest| {
-            let own = self.epochs.accepted.iter().filter(|(_, voters)| voters.contains(&number));
-            let reported = promises.accepted.values().flatten();
-            let mut allowed =
-                own.map(|it| &it.0).chain(reported).filter(|it| it.ballot > highest.ballot);
             let is_proposed = |it: &Accepted| it.epoch.as_ref() == Some(proposed);
-            is_proposed(highest) || allowed.any(is_proposed)
+            // The proposer may know a higher ballot from its own vote, or from a late promise.
+            let is_proposed_above = |it: &Accepted| it.ballot > highest.ballot && is_proposed(it);
+            let mut own =
+                self.epochs.accepted.iter().filter(|(_, voters)| voters.contains(&number));
+            let follows_own_vote = own.any(|(accepted, _)| is_proposed_above(accepted));
+            let follows_late_promise = promises.accepted.values().flatten().any(is_proposed_above);
+            is_proposed(highest) || follows_own_vote || follows_late_promise
         });
         let checked = p10_epochs::check_proposal((promised, voters.len()), is_adopted);
         self.report(checked, Some(number), None);
