@@ -226,10 +226,13 @@ fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path
     let mut step = 1..;
     let mut number = || step.next().unwrap_or_default();
     if !elsewhere.is_empty() {
-        text.push_str(&format!("\n{}. Copy each node's directory to its machine. If the target exists, as with the Debian package, add /* to the source:\n", number()));
+        text.push_str(&format!("\n{}. Copy each node's directory to its machine:\n", number()));
         for node in &elsewhere {
-            let target = quoted(format!("{}:{}", node.bracketed_host(), home(node, nodes)));
-            text.push_str(&format!("     scp -rp {} {target}\n", at(&node.name)));
+            // The Debian package creates the target, and `scp` would put the directory inside it. So the contents are copied.
+            let home = home(node, nodes);
+            let target = quoted(format!("{}:{home}/", node.bracketed_host()));
+            text.push_str(&format!("     ssh -n {} mkdir -p -m 700 {home}\n", quoted(&node.host)));
+            text.push_str(&format!("     scp -rp {}/* {target}\n", at(&node.name)));
         }
         text.push_str(&format!(
             "\n{}. Start each node there, by hand or as a service:\n",
@@ -365,11 +368,11 @@ mod tests {
         }
     }
 
-    /// Runs the commands of a text in a shell with stubs for `scp` and `kv`, and returns the calls that the stubs logged.
+    /// Runs the commands of a text in a shell with stubs for `ssh`, `scp` and `kv`, and returns the calls that the stubs logged.
     fn pasted(text: &str, place: &Path) -> Vec<String> {
         let (bin, notes) = (place.join("bin"), place.join("notes"));
         fs::create_dir_all(&bin).expect("created");
-        for name in ["scp", "kv"] {
+        for name in ["ssh", "scp", "kv"] {
             let script =
                 "#!/bin/sh\n(printf '%s' \"${0##*/}\"; printf '|%s' \"$@\"; echo) >>\"$NOTES\"\n";
             fs::write(bin.join(name), script).expect("written");
@@ -401,9 +404,10 @@ mod tests {
         let notes = pasted(&text, place.path());
         let out = out.display();
         for expected in [
-            format!("scp|-rp|{out}/n1|[fd00::1]:/var/lib/kvorum"),
-            format!("scp|-rp|{out}/n2|host-b:/var/lib/kvorum-n2"),
-            format!("scp|-rp|{out}/n3|host-b:/var/lib/kvorum-n3"),
+            "ssh|-n|fd00::1|mkdir|-p|-m|700|/var/lib/kvorum".to_owned(),
+            format!("scp|-rp|{out}/n1/*|[fd00::1]:/var/lib/kvorum/"),
+            format!("scp|-rp|{out}/n2/*|host-b:/var/lib/kvorum-n2/"),
+            format!("scp|-rp|{out}/n3/*|host-b:/var/lib/kvorum-n3/"),
             "kv|node|start|/var/lib/kvorum".to_owned(),
             "kv|node|start|/var/lib/kvorum-n3".to_owned(),
             format!("kv|node|start|{out}/n4"),
