@@ -35,6 +35,13 @@ fn members(client: &Client) -> BTreeSet<String> {
     client.topology().nodes.iter().map(|node| disks::name_of(node.id)).collect()
 }
 
+/// An export has only the values that it can read.
+async fn warn_of_missed_writes(source: &Client, output: Output) {
+    for node in nodes_with_unseen_writes(source, &statuses(source, STATUS_PATIENCE).await) {
+        output.warn(&format!("{node}. Writes that it has not passed on may be missing."));
+    }
+}
+
 /// A restore or an import replaces only the values that it can read.
 async fn warn_of_late_writes(target: &Client, output: Output) {
     for node in nodes_with_unseen_writes(target, &statuses(target, STATUS_PATIENCE).await) {

@@ -1,11 +1,12 @@
 //! Asks nodes for what only they know: their status, and the large values that they have found at risk.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvorum_client::pages::Pages;
 use kvorum_client::{Client, OperationError};
-use kvorum_protocol::message::{StatusDone, ValueAtRisk};
+use kvorum_protocol::message::{PeerStatus, StatusDone, ValueAtRisk};
 use kvorum_ring::NodeId;
 use tokio::time::timeout;
 
@@ -50,6 +51,21 @@ pub(crate) fn is_cut_off(status: &StatusDone, statuses: &[(NodeId, Option<Status
     !running.is_empty() && running.iter().all(|peer| !peer.up)
 }
 
+/// Whether a node has records that it has not compared with a peer since the two reconnected. A write with W = 1 may have no hint.
+fn has_unshared_records(status: &StatusDone, statuses: &[(NodeId, Option<StatusDone>)]) -> bool {
+    // Only the node with the lower id reports on a pair.
+    let mut uncompared = BTreeSet::new();
+    for (node, answer) in statuses {
+        for peer in answer.iter().flat_map(|answer| &answer.peers).filter(|peer| peer.uncompared) {
+            uncompared.extend([(*node, peer.node), (peer.node, *node)]);
+        }
+    }
+    let may_lack = |peer: &PeerStatus| {
+        peer.up && peer.may_lack && uncompared.contains(&(status.node.node, peer.node))
+    };
+    status.peers.iter().any(may_lack)
+}
+
 /// Describes each node that may have writes which are on too few owners for a scan to find them.
 pub(crate) fn nodes_with_unseen_writes(
     client: &Client,
@@ -59,8 +75,11 @@ pub(crate) fn nodes_with_unseen_writes(
     for (node, status) in statuses {
         let fault = match status {
             Some(status) if is_cut_off(status, statuses) => "is cut off from the others",
-            Some(status) if status.node.hinted_keys == 0 => continue,
-            Some(_) => "holds hints",
+            Some(status) if status.node.hinted_keys > 0 => "holds hints",
+            Some(status) if has_unshared_records(status, statuses) => {
+                "has not completed anti-entropy since it reconnected to a peer"
+            }
+            Some(_) => continue,
             None => "does not answer",
         };
         found.push(format!("node {} {fault}", client.topology().name_of(*node)));

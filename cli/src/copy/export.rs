@@ -104,6 +104,7 @@ async fn export(options: &ExportArguments, output: Output) -> Outcome<ExitCode> 
             names.join(", ")
         ));
     }
+    super::warn_of_missed_writes(&client, output).await;
     let total = match output.is_watched() {
         true => Some(count(&client, &buckets, options).await?),
         false => None,
