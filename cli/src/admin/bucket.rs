@@ -199,7 +199,6 @@ async fn create(
     output: Output,
 ) -> Outcome<ExitCode> {
     check_ttl(rule, options)?;
-    check_fits_s3_state(rule, options)?;
     check_quorums(n, options)?;
     let settings = BucketSettings { rule, ..BucketSettings::default() }.with_n(n);
     let settings =
@@ -337,7 +336,6 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
     let mut is_in_place = false;
     let change = |held: BucketSettings| -> Outcome<BucketSettings> {
         check_ttl(held.rule, options)?;
-        check_fits_s3_state(held.rule, options)?;
         if let Some(n) = held.n() {
             check_quorums(n, options)?;
         }
@@ -358,19 +356,6 @@ async fn set(options: &SettingsArguments, output: Output) -> Outcome<ExitCode> {
         warn_of_shrinking(&client, &changed.buckets, output).await;
     }
     one(&client, &changed.buckets, output)
-}
-
-/// Refuses settings under which the S3 gateways would lose their records, or reach the limit of versions.
-fn check_fits_s3_state(rule: MergeRule, options: &SettingsArguments) -> Outcome<()> {
-    let expires = options.ttl.is_some_and(|ttl| !ttl.is_zero());
-    let is_harmful = expires || options.versioning == Some(Versioning::Enabled);
-    if is_harmful && rule == MergeRule::Consensus && options.name.is_s3_state() {
-        return Err(Failure::usage(format!(
-            "bucket {} holds the S3 gateways' records, which must not expire or keep versions; nothing was changed",
-            options.name
-        )));
-    }
-    Ok(())
 }
 
 /// Refuses a time to live for counters, sets, registers and maps: every operation would keep the value alive.

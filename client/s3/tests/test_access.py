@@ -152,6 +152,8 @@ def test_a_key_that_may_read_the_bucket_may_read_its_settings(site, s3, bucket):
 def test_the_state_bucket_is_not_deleted_by_accident(site, bucket):
     assert b"--s3-state" in site.run(KV, "bucket", "delete", "s3_state", "--force", "--yes", exits=5).stderr
     assert b"must not expire" in site.run(KV, "bucket", "set", "s3_state", "--ttl", "1h", exits=2).stderr
+    for versioning in "enabled", "suspended":
+        site.run(KV, "bucket", "set", "s3_state", "--versioning", versioning, exits=2)
 
 
 def test_a_gateway_follows_cluster_time_and_names_why_it_is_not_ready():

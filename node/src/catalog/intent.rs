@@ -116,7 +116,7 @@ impl Planner<'_> {
         if read.is_some_and(|read| read.generation != stored.generation().unwrap_or(0)) {
             return Err(RequestError::BucketChanged);
         }
-        let changed = changed_settings(held, settings);
+        let changed = changed_settings(name, held, settings);
         // A retry finds its own change under a later revision.
         if changed.as_ref() == Ok(held) {
             return Ok(Plan { changes: Vec::new(), response: described(stored, held) });
@@ -250,6 +250,7 @@ pub(crate) fn new_settings(
     }
     check_versioning(Versioning::Off, wanted)?;
     check_settings(wanted)?;
+    check_s3_state(name, &BucketSettings::default(), wanted)?;
     let state = BucketState { versioning: wanted.versioning(), created_ms, is_deleted: false };
     let has_state = wanted.state.is_some() || wanted.rule == MergeRule::Consensus;
     Ok(BucketSettings { state: has_state.then_some(state), revision: None, ..wanted.clone() })
@@ -257,6 +258,7 @@ pub(crate) fn new_settings(
 
 /// Validates a change of settings, and keeps what the client cannot change or does not know.
 pub(crate) fn changed_settings(
+    name: &BucketName,
     held: &BucketSettings,
     wanted: &BucketSettings,
 ) -> Result<BucketSettings, RequestError> {
@@ -273,7 +275,27 @@ pub(crate) fn changed_settings(
     if settings.surplus.is_empty() {
         settings.surplus = held.surplus.clone();
     }
+    check_s3_state(name, held, &settings)?;
     Ok(settings)
+}
+
+/// Refuses settings under which the S3 gateways' records would expire, or pile up as versions and delete markers. What an earlier release
+/// has accepted can still be removed or suspended.
+fn check_s3_state(
+    name: &BucketName,
+    before: &BucketSettings,
+    after: &BucketSettings,
+) -> Result<(), RequestError> {
+    if after.rule != MergeRule::Consensus || !name.is_s3_state() {
+        return Ok(());
+    }
+    let sets_ttl = after.ttl_ms.is_some() && after.ttl_ms != before.ttl_ms;
+    let adds_versions =
+        after.versioning() != before.versioning() && before.versioning() != Versioning::Enabled;
+    if sets_ttl || adds_versions {
+        return Err(invalid(ArgumentKind::S3State));
+    }
+    Ok(())
 }
 
 fn check_versioning(before: Versioning, settings: &BucketSettings) -> Result<(), RequestError> {

@@ -584,6 +584,9 @@ crate::wire_enum! {
         /// A token whose creation time is far ahead, or not after that of every token that the cluster has forgotten.
         #[error("the token's creation time is too old or too far ahead: check this machine's clock, and create a new token")]
         35 = TokenTime,
+        /// A time to live or versioning for a bucket of the S3 gateways' own records.
+        #[error("this bucket holds the S3 gateways' records, which must not expire or keep versions")]
+        36 = S3State,
     } else {
         /// A kind that a later version added.
         #[error("argument {0}")]

@@ -107,6 +107,7 @@ class Argument(OpenEnum):
     VERSIONING = 27
     DEFAULT_BUCKET = 28
     TOKEN_TIME = 35
+    S3_STATE = 36
 
 
 _REMEDIES = {
@@ -116,6 +117,7 @@ _REMEDIES = {
     Argument.VERSIONING: "versions need a consensus bucket; once enabled, versioning can only be suspended",
     Argument.DEFAULT_BUCKET: "the bucket default cannot be deleted",
     Argument.TOKEN_TIME: "the token's creation time is too old or too far ahead: check this machine's clock",
+    Argument.S3_STATE: "this bucket holds the S3 gateways' records, which must not expire or keep versions",
     Argument.MAJORITY: "a consensus bucket keeps 3 copies or more and always uses a majority: leave out r and w",
 }
 

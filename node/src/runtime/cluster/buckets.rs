@@ -91,7 +91,7 @@ impl Cluster {
 
     fn check_set(&self, bucket: &Bucket) -> Result<BucketSettings, RequestError> {
         let held = self.settings_of(&bucket.name)?;
-        let settings = changed_settings(held, &bucket.settings)?;
+        let settings = changed_settings(&bucket.name, held, &bucket.settings)?;
         if settings.versioning() != held.versioning() {
             self.view.knows(Features::OBJECTS)?;
         }
