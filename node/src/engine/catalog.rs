@@ -129,6 +129,36 @@ impl Engine {
         })
     }
 
+    /// Checks that a request may read or change the buckets and tokens, if this node still keeps them in gossip.
+    pub(crate) fn check_use_of_gossip(&self, request: &Request) -> Result<(), RequestError> {
+        if !self.view.uses_gossip() {
+            return Ok(());
+        }
+        let is_revocation = matches!(request, Request::TokenRevoke(_));
+        if request.bucket().is_some() || super::is_for_catalog(request) || is_revocation {
+            self.check_gossip_is_shared()?;
+        }
+        match request {
+            // The others may have begun to import the buckets and tokens, and would then ignore this node's change.
+            Request::BucketCreate(_)
+            | Request::BucketSet(_)
+            | Request::BucketDelete(_)
+            | Request::TokenCreate(_) => self.check_majority(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless this node reaches a majority of the voters.
+    pub(crate) fn check_majority(&self) -> Result<(), RequestError> {
+        let voters = Vec::from_iter(self.view.epoch.voters());
+        let reaches = |node: NodeId| node == self.me || self.peers.is_up(node);
+        let needed = voters.len() / 2 + 1;
+        if voters.iter().filter(|node| reaches(**node)).count() < needed {
+            return Err(fence::too_few_reachable(&voters, needed, reaches));
+        }
+        Ok(())
+    }
+
     /// Whether this node has records of buckets that it no longer knows.
     pub fn has_lost_catalog(&self) -> bool {
         self.epochs.has_lost_catalog(&self.view)

@@ -116,7 +116,7 @@ pub(super) fn check_reachable(turn: &Turn<'_>, class: ClassId) -> Result<(), Req
     let Some(owners) = unfenced_owners(turn, class, |node| turn.reaches(node)) else {
         return Ok(());
     };
-    Err(too_few_reachable(turn, &owners, owners.len() / 2 + 1))
+    Err(too_few_reachable(&owners, owners.len() / 2 + 1, |node| turn.reaches(node)))
 }
 
 /// Whether a bucket has or once had W = 1.
@@ -150,11 +150,18 @@ pub(super) fn check_no_sloppy_quorum(
         return Ok(());
     }
     let nodes = Vec::from_iter(turn.view.epoch.people());
-    Err(too_few_reachable(turn, &nodes, nodes.len() - tolerated_absences(turn, bucket)))
+    Err(too_few_reachable(&nodes, nodes.len() - tolerated_absences(turn, bucket), |node| {
+        turn.reaches(node)
+    }))
 }
 
-fn too_few_reachable(turn: &Turn<'_>, nodes: &[NodeId], needed: usize) -> RequestError {
-    let unreachable = nodes.iter().filter(|node| !turn.reaches(**node));
+/// The refusal of a request that needs more of `nodes` than this node `reaches`.
+pub(super) fn too_few_reachable(
+    nodes: &[NodeId],
+    needed: usize,
+    reaches: impl Fn(NodeId) -> bool,
+) -> RequestError {
+    let unreachable = nodes.iter().filter(|node| !reaches(**node));
     let causes: Vec<OwnerFailure> = unreachable
         .map(|node| OwnerFailure { node: *node, cause: OwnerCause::Unreachable })
         .collect();

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kvorum_protocol::message::{ArgumentKind, Features, MergeRule, OwnerCause, OwnerFailure};
+use kvorum_protocol::message::{ArgumentKind, Features, MergeRule};
 use kvorum_protocol::{Request, RequestError, Response};
-use kvorum_ring::NodeId;
 use tokio::sync::oneshot;
 
 use crate::catalog::{Catalog, Change, Update};
@@ -61,19 +60,8 @@ impl Driver {
         client: ClientNumber,
         request: &mut Request,
     ) -> Result<bool, RequestError> {
-        let is_revocation = matches!(request, Request::TokenRevoke(_));
-        if request.bucket().is_some() || is_for_catalog(request) || is_revocation {
-            self.parts.engine.check_gossip_is_shared()?;
-        }
+        self.parts.engine.check_use_of_gossip(request)?;
         let view = self.parts.cluster.view();
-        // The others may have begun to import the buckets from gossip, and would then ignore this node's change.
-        let changes_bucket = matches!(
-            request,
-            Request::BucketCreate(_) | Request::BucketSet(_) | Request::BucketDelete(_)
-        );
-        if changes_bucket && view.uses_gossip() {
-            self.check_majority()?;
-        }
         // Such a gateway keeps a key that is no longer listed, even if it has missed the revocation.
         if matches!(request, Request::GatewayTokens(_))
             && view.catalog.as_ref().is_some_and(|catalog| catalog.has_forgotten_s3_key)
@@ -105,25 +93,9 @@ impl Driver {
         );
         let has_no_choice = is_list
             && self.clients.lacks(client, Features::CATALOG)
-            && self.check_majority().is_err();
+            && self.parts.engine.check_majority().is_err();
         let is_local = is_connecting || has_no_choice || self.parts.cluster.view().uses_gossip();
         is_for_catalog(request) && !is_local
-    }
-
-    /// Fails unless this node reaches a majority of the voters.
-    fn check_majority(&self) -> Result<(), RequestError> {
-        let voters = self.parts.cluster.view().epoch.voters();
-        let is_down = |node: &NodeId| *node != self.parts.me && !self.peers.is_up(*node);
-        let down = voters.iter().copied().filter(is_down);
-        let causes =
-            Vec::from_iter(down.map(|node| OwnerFailure { node, cause: OwnerCause::Unreachable }));
-        let needed = voters.len() / 2 + 1;
-        let got = voters.len() - causes.len();
-        if got >= needed {
-            return Ok(());
-        }
-        let [needed, got] = [needed, got].map(|count| u8::try_from(count).unwrap_or(u8::MAX));
-        Err(RequestError::Unavailable { needed, got, causes })
     }
 
     /// Sends a reply, without the buckets and keys that the client has no right to see.
