@@ -55,6 +55,9 @@ pub struct Epoch {
     pub consensus: Option<u32>,
     /// Whether the cluster has a [catalog](crate::catalog).
     pub catalog: CatalogPhase,
+    /// The nodes in `gone` that handed all their data over, each with the [id of its disk](kvorum_protocol::message::NodeStatus::store) at
+    /// that time. Backups and the mirror need it to tell a leave from a loss.
+    pub departed: BTreeMap<NodeId, u64>,
 }
 
 kvorum_protocol::wire_enum! {
@@ -101,6 +104,7 @@ impl Epoch {
             stores: BTreeMap::new(),
             consensus: None,
             catalog: CatalogPhase::Absent,
+            departed: BTreeMap::new(),
         }
     }
 
@@ -280,6 +284,17 @@ impl Epoch {
         next
     }
 
+    /// Removes leaving nodes that have handed over everything on these disks.
+    pub(crate) fn after_departure(&self, disks: BTreeMap<NodeId, u64>) -> Epoch {
+        let nodes: Vec<NodeId> = disks.keys().copied().collect();
+        let mut next = self.without(&nodes, false);
+        // Until there is a catalog, a member may run an older release. It would drop the field, and so have another epoch.
+        if self.catalog != CatalogPhase::Absent {
+            next.departed.extend(disks);
+        }
+        next
+    }
+
     /// Adds a replication class, which holds no data yet.
     pub(crate) fn widened(&self, layout: Arc<Layout>) -> Epoch {
         Epoch { last_version: layout.name().version, layout, ..self.next() }
@@ -310,6 +325,7 @@ kvorum_protocol::wire_struct! {
         stores: Vec<(NodeId, u128)>,
         consensus: Option<u32> = None,
         catalog: CatalogPhase = CatalogPhase::Absent,
+        departed: Vec<(NodeId, u64)> = Vec::new(),
     }
 }
 
@@ -327,6 +343,7 @@ impl Wire for Epoch {
             stores: self.stores.iter().map(|(node, store)| (*node, *store)).collect(),
             consensus: self.consensus,
             catalog: self.catalog,
+            departed: self.departed.iter().map(|(node, disk)| (*node, *disk)).collect(),
         };
         encoded.write(writer);
     }
@@ -361,6 +378,7 @@ impl Wire for Epoch {
             stores: encoded.stores.into_iter().collect(),
             consensus: encoded.consensus,
             catalog: encoded.catalog,
+            departed: encoded.departed.into_iter().collect(),
         })
     }
 }

@@ -297,6 +297,8 @@ wire_enum! {
             store: u128,
             /// The progress.
             duty: Box<Duty>,
+            /// The sender's disk id, as in its status.
+            disk: u64 = 0,
         },
         /// I hold these records, and you own them. Which do you lack?
         66 = Offer {

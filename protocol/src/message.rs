@@ -30,10 +30,10 @@ pub use change::{
     Duty, FragmentsLeft, MemberState,
 };
 pub use cluster::{
-    CorruptKey, DiskFault, DiskRoom, HintsAsk, HintsDone, LayoutHash, LayoutLabel, LogStatus,
-    NodeStatus, PeerStatus, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
-    RepairedOwner, RepairedValue, StatusDone, TargetHints, Task, TaskKind, TaskState, TaskStatus,
-    TasksAsk, TasksDone, TombstonesDone, TopologyDone, TopologyNode, WaitingTombstones,
+    CorruptKey, DepartedNode, DiskFault, DiskRoom, HintsAsk, HintsDone, LayoutHash, LayoutLabel,
+    LogStatus, NodeStatus, PeerStatus, ReclaimState, Repair, RepairDone, RepairHolding,
+    RepairTarget, RepairedOwner, RepairedValue, StatusDone, TargetHints, Task, TaskKind, TaskState,
+    TaskStatus, TasksAsk, TasksDone, TombstonesDone, TopologyDone, TopologyNode, WaitingTombstones,
 };
 pub use error::{
     ArgumentKind, ErrorClass, LimitKind, OwnerCause, OwnerFailure, RequestError, Retry,

@@ -385,6 +385,17 @@ def test_nodes_that_leave_together_do_not_stop_a_running_mirror(cluster):
     mirror["process"].kill()
 
 
+def test_nodes_that_leave_between_two_runs_are_no_loss(cluster):
+    east, west = cluster(5), cluster(1)
+    to = west.as_target()
+    east.kv("put", "page", "old")
+    east.kv("mirror", *to, "--once")
+    east.kv("cluster", "leave", "n4", "n5", "--yes", "--wait")
+    east.kv("put", "page", "new")
+    east.kv("mirror", *to, "--once")
+    assert west.values() == {"page": ["new"]}
+
+
 def test_a_lost_file_of_the_log_counts_as_a_lost_disk(cluster):
     east, west = cluster(1), cluster(1)
     to = west.as_target()

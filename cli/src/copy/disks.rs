@@ -38,17 +38,12 @@ const UNSEEN: u64 = 0;
 /// Readings that are at most this far apart count as one uninterrupted observation.
 const LONGEST_GAP: Duration = Duration::from_secs(30);
 
-/// In a longer pause between readings, a script may have declared a failed node lost and removed it.
-const QUICKEST_REMOVAL: Duration = Duration::from_secs(8);
-
 /// The members' disks at one time.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disks {
     /// The disks of the nodes that own partitions. Nodes of older releases report no id.
     ids: DiskIds,
     layout_version: u64,
-    /// The number of forced recoveries before the layout.
-    generation: u64,
     /// The layout changes after this version have been observed.
     observed_since_version: u64,
     /// The nodes that became owners in those changes.
@@ -59,14 +54,14 @@ pub(super) struct Disks {
     silent: BTreeSet<String>,
     /// The members that no node reaches.
     down: BTreeSet<String>,
-    /// The owners that are no members. They were declared lost, unless the client's topology is outdated.
-    lost: BTreeSet<String>,
     /// The members that report corrupt or unreadable records.
     corrupt: BTreeSet<String>,
     /// The machine of each owner.
     machines: BTreeMap<String, String>,
     /// All members have answered, and none is being rebuilt. So every write that is left has all its copies.
     pub(super) is_settled: bool,
+    /// No node has answered, so not even the departures are known.
+    is_unreachable: bool,
 }
 
 /// How a node became an owner.
@@ -120,7 +115,6 @@ impl Disks {
     pub(super) fn of(client: &Client, statuses: &[(NodeId, Option<StatusDone>)]) -> Disks {
         let layout = &client.topology().layout;
         let mut disks = Disks {
-            generation: layout.name().lineage,
             machines: machines(layout),
             layout_version: version_of_owners(layout),
             observed_since_version: version_of_owners(layout),
@@ -128,6 +122,7 @@ impl Disks {
             ..Disks::default()
         };
         let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
+        disks.is_unreachable = answers.is_empty();
         for (node, status) in statuses {
             match status {
                 Some(status) => disks.add_answer(status),
@@ -143,6 +138,9 @@ impl Disks {
             !status.node.refilling && !status.large.is_some_and(|it| it.has_new_disk);
         if status.corrupt_records > 0 {
             self.corrupt.insert(name.clone());
+        }
+        for departed in &status.departed {
+            self.others.insert(name_of(departed.node), departed.store);
         }
         if status.node.store == 0 {
             return;
@@ -160,9 +158,6 @@ impl Disks {
         for status in answers {
             // The client's topology may still list a node that has left, or was declared lost.
             let Some(peer) = status.peers.iter().find(|peer| peer.node == node) else {
-                if self.machines.contains_key(&name) {
-                    self.lost.insert(name);
-                }
                 return;
             };
             is_down &= !peer.up;
@@ -180,7 +175,7 @@ impl Disks {
 
     /// Whether a node may have left the layout since the client's topology was fetched.
     pub(super) fn needs_current_topology(&self) -> bool {
-        !self.lost.is_empty() || !self.down.is_empty()
+        !self.down.is_empty() || self.machines.keys().any(|owner| !self.ids.contains_key(owner))
     }
 
     fn disk_of(&self, node: &str) -> Option<u64> {
@@ -195,6 +190,11 @@ impl Disks {
         if earlier.is_empty() {
             return Loss::Impossible;
         }
+        if self.is_unreachable {
+            return Loss::Unknown;
+        }
+        // In a small cluster, a write has fewer copies than its bucket asks for.
+        let copies = Copies { count: copies.count.min(earlier.ids.len() / 2 + 1), ..copies };
         let earlier_version = earlier.layout_version.unwrap_or(self.layout_version);
         let mut known = earlier.ids.clone();
         for (node, arrival) in &self.arrivals {
@@ -234,8 +234,10 @@ impl Disks {
             } else if self.silent.contains(node) {
                 silent.push(node);
             } else if self.down.contains(node) && self.ids.contains_key(node) {
-                // A former owner that is down counts as gone instead, because reads no longer need it.
                 down.push(node);
+            } else if self.down.contains(node) {
+                // Reads no longer need a former owner, so they can show its loss even while it is down.
+                silent.push(node);
             } else if self.disk_of(node) != Some(*id) {
                 gone.push(node);
             } else if self.corrupt.contains(node) {
@@ -281,32 +283,16 @@ impl Copies {
     }
 }
 
-/// Follows the nodes that join and leave, so that an orderly layout change does not look like a loss.
+/// Follows the nodes that join, so that an orderly layout change does not look like a loss.
 #[derive(Default)]
 pub(super) struct LayoutHistory {
     /// The last reading that a node answered, with its time.
     previous: Option<(Instant, Disks)>,
-    /// Each member's last answer, with the id of its disk.
-    answers: BTreeMap<String, (Instant, u64)>,
-    left: DiskIds,
 }
 
 impl LayoutHistory {
     /// Takes each reading, and adds what the earlier ones have shown.
     pub(super) fn complete(&mut self, disks: &mut Disks) {
-        // A forced recovery may undo a change by which a node has left.
-        if self.previous.as_ref().is_some_and(|(_, it)| it.generation != disks.generation) {
-            self.answers.clear();
-            self.left.clear();
-        }
-        if self.previous.as_ref().is_some_and(|(at, _)| at.elapsed() > QUICKEST_REMOVAL) {
-            self.answers.clear();
-        }
-        self.add_arrivals(disks);
-        self.add_departures(disks);
-    }
-
-    fn add_arrivals(&mut self, disks: &mut Disks) {
         if let Some((at, previous)) = &self.previous
             && (at.elapsed() < LONGEST_GAP || previous.layout_version == disks.layout_version)
         {
@@ -322,26 +308,6 @@ impl LayoutHistory {
         if disks.ids.values().any(|id| *id != UNSEEN) {
             self.previous = Some((Instant::now(), disks.clone()));
         }
-    }
-
-    /// Adds the disks of the nodes that have left in order, and so have handed their records over. The cluster does not record whether a
-    /// node has left or was declared lost, but a lost node is down first, and then stays in the layout until it is replaced.
-    fn add_departures(&mut self, disks: &mut Disks) {
-        for (node, id) in disks.ids.iter().chain(&disks.others).filter(|(_, id)| **id != UNSEEN) {
-            self.answers.insert(node.clone(), (Instant::now(), *id));
-        }
-        for (node, (at, id)) in std::mem::take(&mut self.answers) {
-            if disks.down.contains(&node) {
-                continue;
-            }
-            if disks.silent.contains(&node) || disks.disk_of(&node).is_some() {
-                self.answers.insert(node, (at, id));
-            } else if at.elapsed() < LONGEST_GAP {
-                self.left.insert(node, id);
-            }
-        }
-        self.left.retain(|node, _| !disks.lost.contains(node));
-        disks.others.extend(self.left.clone());
     }
 }
 
@@ -401,9 +367,9 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_down_and_own_nothing_any_more_are_gone() {
+    fn nodes_that_are_down_and_own_nothing_any_more_are_in_doubt() {
         let handing_over = Disks { ids: ids(&[("a", 1)]), ..disks(&[], &[], &["b", "c"]) };
-        assert_eq!(loss(&handing_over), Loss::Possible);
+        assert_eq!(loss(&handing_over), Loss::Unknown);
     }
 
     #[test]
@@ -421,6 +387,12 @@ mod tests {
             loss(&now)
         };
         assert_eq!((with_disk(1), with_disk(9)), (Loss::Impossible, Loss::Possible));
+    }
+
+    #[test]
+    fn a_cluster_that_has_shrunk_to_one_node_has_one_copy() {
+        let now = disks(&[("a", 9)], &[], &[]);
+        assert_eq!(now.loss_since(&owners(&[("a", 1)]), TWO), Loss::Possible);
     }
 
     #[test]
@@ -466,22 +438,11 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_leave_are_no_loss_unless_they_were_down() {
-        let after = |between: Disks| {
-            let mut history = LayoutHistory::default();
-            let all = disks(&[("a", 1), ("b", 2), ("c", 3)], &[], &[]);
-            let mut readings = [all, between, disks(&[("a", 1)], &[], &[])];
-            readings.iter_mut().for_each(|reading| history.complete(reading));
-            loss(&readings[2])
-        };
-        assert_eq!(after(disks(&[("a", 1)], &["b", "c"], &[])), Loss::Impossible);
-        assert_eq!(after(disks(&[("a", 1)], &[], &["b", "c"])), Loss::Possible);
-        let alone = || disks(&[("a", 1)], &[], &[]);
-        assert_eq!(
-            after(Disks { lost: ["b", "c"].map(String::from).into(), ..alone() }),
-            Loss::Possible
-        );
-        assert_eq!(after(Disks { generation: 1, ..alone() }), Loss::Possible);
-        assert_eq!(after(disks(&[("a", 1), ("b", 8), ("c", 9)], &[], &[])), Loss::Possible);
+    fn nodes_that_leave_are_no_loss_if_they_have_handed_over_the_same_disks() {
+        let after =
+            |departed| loss(&Disks { others: ids(departed), ..disks(&[("a", 1)], &[], &[]) });
+        assert_eq!(after(&[("b", 2), ("c", 3)]), Loss::Impossible);
+        assert_eq!(after(&[("b", 8), ("c", 9)]), Loss::Possible);
+        assert_eq!(after(&[]), Loss::Possible, "they were declared lost");
     }
 }

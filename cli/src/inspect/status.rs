@@ -476,6 +476,7 @@ mod tests {
             catalog: None,
             corrupt_records: 0,
             corrupt_keys: Vec::new(),
+            departed: Vec::new(),
             log: None,
         };
         NodeHealth {

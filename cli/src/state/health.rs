@@ -887,6 +887,7 @@ pub(crate) mod tests {
                     catalog: None,
                     corrupt_records: 0,
                     corrupt_keys: Vec::new(),
+                    departed: Vec::new(),
                     log: None,
                 }),
             )

@@ -225,8 +225,6 @@ def test_no_retry_goes_to_a_node_that_has_forgotten_the_others() -> None:
         wiped, *others = nodes
         tell([wiped], 1, [wiped])
         tell(others, 2, nodes)
-        for node in others:
-            node.down = [wiped]
         async with await aio.connect(others[0].endpoint) as client:
             with pytest.raises(errors.Unavailable):
                 await client.bucket().put(b"k", b"v")

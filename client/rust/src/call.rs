@@ -258,7 +258,7 @@ impl Shared {
             let reaching = self.reach(node, state.call.purpose, Destination::AnyNode);
             match timeout_at(state.end, reaching).await {
                 Ok(Ok(connection)) => {
-                    let is_forgotten = topology.is_forgotten_by(node, &connection);
+                    let is_forgotten = topology.is_forgotten_by(&connection);
                     match timeout_at(state.end, is_forgotten).await.ok()? {
                         Ok(false) => return Some(connection),
                         Err(NoAnswer::Silent) => {

@@ -670,21 +670,20 @@ impl Topology {
         self.layout.name().version == 1
     }
 
-    /// Whether a node that the others cannot reach has forgotten them with its disk. It would answer as an empty cluster.
-    pub(crate) async fn is_forgotten_by(
-        &self,
-        node: &TopologyNode,
-        connection: &Connection,
-    ) -> Result<bool, NoAnswer> {
-        if node.up || self.has_first_layout() {
+    /// Whether a node has forgotten the other members with its disk. It would answer as an empty cluster.
+    pub(crate) async fn is_forgotten_by(&self, connection: &Connection) -> Result<bool, NoAnswer> {
+        if !connection.may_be_alone() || self.has_first_layout() || self.nodes.len() == 1 {
             return Ok(false);
         }
         let answer =
             connection.ask(&Request::Topology(Nothing {}), limits::CUT_OFF_PATIENCE).await?;
-        let Response::Topology(told) = answer else { return Ok(false) };
-        let is_listed = |owner: NodeId| told.nodes.iter().any(|node| node.id == owner);
-        let is_older = told.layout_name.version < self.layout.name().version;
-        Ok(is_older && !self.layout.members().iter().all(|owner| is_listed(owner.id)))
+        let Response::Topology(told) = answer else { return Ok(true) };
+        // With a later layout, the others have left.
+        if told.nodes.len() == 1 {
+            return Ok(told.layout_name.version < self.layout.name().version);
+        }
+        connection.note_not_alone();
+        Ok(false)
     }
 
     /// A member by its id.

@@ -14,7 +14,7 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -51,6 +51,8 @@ pub(crate) struct Connection {
     node: NodeId,
     features: Features,
     cluster: Arc<str>,
+    /// The node knew no other member when it greeted, and has not shown since that it does.
+    may_be_alone: AtomicBool,
     transport: Transport,
     frames: mpsc::Sender<Vec<u8>>,
     pending: Arc<Pending>,
@@ -91,6 +93,7 @@ impl Connection {
             node: welcome.node,
             features: welcome.features,
             cluster: welcome.cluster_name.into(),
+            may_be_alone: AtomicBool::new(welcome.is_alone),
             transport,
             frames,
             pending,
@@ -105,6 +108,14 @@ impl Connection {
 
     pub(crate) fn cluster(&self) -> &Arc<str> {
         &self.cluster
+    }
+
+    pub(crate) fn may_be_alone(&self) -> bool {
+        self.may_be_alone.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_not_alone(&self) {
+        self.may_be_alone.store(false, Ordering::Relaxed);
     }
 
     pub(crate) fn transport(&self) -> Transport {

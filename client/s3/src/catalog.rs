@@ -10,9 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use kvorum_client::{Bucket, Client, ErrorKind, OperationError, has_catalog, pinned_names};
 use kvorum_protocol::access::S3Role;
-use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken};
+use kvorum_protocol::message::{Bucket as BucketDescription, ListedToken, PutDone};
 use kvorum_protocol::{
-    BucketName, BucketSettings, MergeRule, RequestError, Rights, S3_STATE_BUCKETS, TokenId, codec,
+    BucketName, BucketSettings, MergeRule, RequestError, Rights, S3_STATE_BUCKETS, TokenId,
+    Versioning, codec,
 };
 use s3s::dto::{
     BucketLifecycleConfiguration, CORSConfiguration, CORSRule, LifecycleRule, Tag, Tagging,
@@ -78,6 +79,11 @@ pub(crate) struct S3Bucket {
 }
 
 impl S3Bucket {
+    /// The versioning under which a write was stored. The cached setting may be outdated, so it serves only for nodes of older releases.
+    pub(crate) fn versioning_of(&self, done: &PutDone) -> Versioning {
+        done.versioning.unwrap_or(self.settings.versioning())
+    }
+
     pub(crate) fn is_consensus(&self) -> bool {
         self.settings.rule == MergeRule::Consensus
     }

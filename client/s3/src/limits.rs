@@ -76,9 +76,6 @@ pub(crate) const STOP_PATIENCE: Duration = Duration::from_secs(25);
 /// How long keys, buckets and their configurations are cached.
 pub(crate) const REFRESH: Duration = Duration::from_secs(1);
 
-/// How long a change of versioning waits for the other gateways: one [`REFRESH`], and the time for its requests.
-pub(crate) const VERSIONING_SPREAD: Duration = Duration::from_millis(1_300);
-
 /// After this long without a refresh, the gateway refuses requests, because it may have missed a revocation.
 pub(crate) const STALE: Duration = Duration::from_secs(15);
 

@@ -82,11 +82,15 @@ def test_conditions_are_checked_or_refused(s3, at):
     assert code(s3.put_object, Bucket="default", Key="key", IfNoneMatch="*") == "NotImplemented"
 
 
-def test_a_change_of_versioning_outlasts_the_cache_of_other_gateways(s3, bucket):
-    began = time.monotonic()
+def test_other_gateways_report_version_ids_at_once(s3, other, bucket, at):
+    assert "VersionId" not in other.put_object(**at)
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
-    # A slow machine cannot break this lower bound.
-    assert time.monotonic() - began > 1
+    assert other.put_object(**at)["VersionId"] == other.head_object(**at)["VersionId"]
+    assert other.delete_object(**at)["VersionId"] != "null"
+    other.get_bucket_versioning(Bucket=bucket)
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Suspended"})
+    assert "VersionId" not in other.put_object(**at)
+    assert other.delete_object(**at)["VersionId"] == "null"
 
 
 def test_all_clients_keep_and_read_the_same_versions(site, s3, bucket, at):

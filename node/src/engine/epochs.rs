@@ -79,6 +79,8 @@ pub(crate) struct Epochs {
     coordinator: coordinator::ChangeCoordinator,
     /// When the engine last adopted an epoch, or else the time of its first input, in monotonic nanoseconds.
     adopted_ns: Option<u64>,
+    /// See [`Engine::note_last_loss`].
+    pub(in crate::engine) last_loss: u64,
 }
 
 impl Epochs {
@@ -98,6 +100,7 @@ impl Epochs {
             moved: (0, 0),
             coordinator: coordinator::ChangeCoordinator::default(),
             adopted_ns: None,
+            last_loss: 0,
         }
     }
 
@@ -563,7 +566,8 @@ impl Engine {
             PeerMessage::Edits { catalog } => self.learn(now, asker.0, decree(None, Some(catalog))),
             PeerMessage::AskDuty => {
                 let (store, duty) = (self.epochs.kept.store, Box::new(self.duty()));
-                self.send_to_any(now, asker.0, asker.1, PeerMessage::Duty { store, duty });
+                let answer = PeerMessage::Duty { store, duty, disk: self.disk_id() };
+                self.send_to_any(now, asker.0, asker.1, answer);
             }
             PeerMessage::Propose { ballot, epoch, catalog } => {
                 let is_prepare = epoch.is_none() && catalog.is_none();

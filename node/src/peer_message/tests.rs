@@ -168,7 +168,7 @@ fn changing() -> Vec<PeerFrame> {
         PeerMessage::Propose { ballot, epoch: None, catalog: None },
         PeerMessage::Voted { store: 5, vote: Box::new(vote()), has_taken: false },
         PeerMessage::AskDuty,
-        PeerMessage::Duty { store: 5, duty },
+        PeerMessage::Duty { store: 5, duty, disk: 0 },
         PeerMessage::Offer { number: 1, page },
         PeerMessage::Lacking { number: 1, places: Some(vec![0]), fingerprints: Vec::new() },
     ];
@@ -404,6 +404,9 @@ fn messages_have_the_bytes_of_the_first_release() {
         {
             // Likewise `base` and `catalog`, as a nil.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0xc0]].concat());
+        } else if let PeerMessage::Duty { .. } = frame.message {
+            // Likewise `disk`, as a zero.
+            assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0]].concat());
         } else if let PeerMessage::Lacking { .. } = frame.message {
             // Likewise `fingerprints`, as an empty array.
             assert_eq!(encode(&frame)[..], [&[bytes[0] + 1], &bytes[1..], &[0x90]].concat());

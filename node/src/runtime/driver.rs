@@ -589,6 +589,7 @@ impl Driver {
         }
         // A possible loss is recorded before the commit that would hide it.
         self.parts.last_loss.follow(&self.parts.shard);
+        self.parts.engine.note_last_loss(self.parts.last_loss.number());
         while let Some(job) = self.parts.shard.poll_job() {
             self.parts.workers.dispatch(job);
         }

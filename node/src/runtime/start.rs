@@ -156,11 +156,13 @@ async fn work(directory: &mut Directory, config: &Config, ready: Ready) -> Resul
     let guard = Guard::new(known_access, clock, client_events, &meters);
     let (admission, clock_off) = (guard.admission.clone(), guard.clock_off.clone());
     let acceptors = acceptors(config, &security, process, guard);
+    let mut engine = engine(directory, config, &cluster, resumed);
+    engine.note_last_loss(last_loss.number());
     let driver = Driver::new(Parts {
         me: config.node.id,
         clock,
         clock_off,
-        engine: engine(directory, config, &cluster, resumed),
+        engine,
         shard,
         workers: start_workers(store_workers, &reports, directory, config)?,
         bulk: bulk_thread,

@@ -238,6 +238,18 @@ crate::wire_struct! {
         pub corrupt_keys: Vec<CorruptKey> = Vec::new(),
         /// How far its log is synced; `None` from a release that does not report it. Boxed, because this is the largest response.
         pub log: Option<Box<LogStatus>> = None,
+        /// The nodes that have left the cluster after handing all their data over. Nodes that were declared lost are not listed.
+        pub departed: Vec<DepartedNode> = Vec::new(),
+    }
+}
+
+crate::wire_struct! {
+    /// A node that has left the cluster in order.
+    pub struct DepartedNode {
+        /// Its id.
+        pub node: NodeId,
+        /// The [disk](NodeStatus::store) whose data it handed over.
+        pub store: u64,
     }
 }
 

@@ -12,6 +12,7 @@ use super::upload::{PartHolders, PieceDone, Placed, RangeDone, Sealed, UploadedP
 use super::versions::{KeyVersions, VersionPage};
 use super::watch::{BatchStateDone, DigestPage, KeyState, RecentPage};
 use super::why::WhyDone;
+use crate::Versioning;
 use crate::about::About;
 use crate::access::Tokens;
 use crate::certificate::RevocationLists;
@@ -40,6 +41,8 @@ crate::wire_struct! {
         pub needed: u8,
         /// False if this was a retry and the node could not rule out an earlier attempt. The operation may then have been applied twice.
         pub retry_checked: bool = true,
+        /// The versioning under which a `consensus` bucket has stored the write. `None` for other rules, and from an older release.
+        pub versioning: Option<Versioning> = None,
     }
 }
 

@@ -113,6 +113,22 @@ impl VersionSet {
         all
     }
 
+    /// The versioning under which the write with this dot was stored. It differs from the bucket's `current` one if a retry follows a
+    /// change of the setting. Of a write that is no longer stored, `current` is assumed.
+    pub fn versioning_of(&self, dot: Dot, current: Versioning) -> Versioning {
+        if !self.written().any(|it| it.0 == dot) {
+            return current;
+        }
+        let entry = self.entry(dot);
+        if !entry.is_null {
+            Versioning::Enabled
+        } else if entry.is_marker || current != Versioning::Off {
+            Versioning::Suspended
+        } else {
+            Versioning::Off
+        }
+    }
+
     /// A null version that is a value needs no stored entry, so buckets without versioning have none.
     fn entry(&self, dot: Dot) -> HistoryEntry {
         let (entries, revision) = (self.agreement().map_or(&[][..], |it| &it.history), dot.counter);

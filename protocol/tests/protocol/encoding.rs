@@ -237,7 +237,10 @@ fn an_older_writers_missing_fields_take_their_defaults() {
     assert_eq!(decode::<RequestOptions>(cut_to(&options, 0)), Err(DecodeError::MissingField));
 
     let done = samples::put_done();
-    assert_eq!(decode(cut_to(&done, 6)), Ok(PutDone { retry_checked: true, ..done.clone() }));
+    assert_eq!(
+        decode(cut_to(&done, 6)),
+        Ok(PutDone { retry_checked: true, versioning: None, ..done.clone() })
+    );
     assert_eq!(decode::<PutDone>(cut_to(&done, 5)), Err(DecodeError::MissingField));
 
     let hello = Hello::current();

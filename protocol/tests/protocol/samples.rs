@@ -15,17 +15,17 @@ use kvorum_protocol::message::{
     AccessRefusal, ArgumentKind, AtRiskPage, BatchGet, BatchGetDone, BatchPut, BatchPutDone,
     BeginUpload, Bucket, BucketRequest, BucketRevision, BucketSet, BucketSettings, Buckets,
     CatalogList, CatalogState, CatalogStatus, CertificateErrors, CertificateRevoke, ChangeRefusal,
-    CorruptKey, Delete, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features, FinishUpload,
-    Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk, HintsDone,
-    LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem, ListedToken,
-    LocatePart, LogStatus, MergedDone, Needed, NodeStatus, Nothing, OpenUpload, OwnerCause,
-    OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone, PutItem,
-    PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding, RepairTarget,
-    RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response, RevocationLists,
-    SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind, TaskState, TaskStatus,
-    TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens, TombstonesDone,
-    TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart, UploadedParts,
-    Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
+    CorruptKey, Delete, DepartedNode, Diag, DiagSection, Diagnosis, DiskFault, DiskRoom, Features,
+    FinishUpload, Get, GetDone, GetOutcome, GetRange, GetValue, Greeting, Hello, HintsAsk,
+    HintsDone, LargeValueStatus, LayoutLabel, LimitKind, List, ListAtRisk, ListDone, ListItem,
+    ListedToken, LocatePart, LogStatus, MergedDone, Needed, NodeStatus, Nothing, OpenUpload,
+    OwnerCause, OwnerFailure, PartHolders, PeerStatus, PieceDone, PlacePart, Placed, Put, PutDone,
+    PutItem, PutOutcome, PutPiece, RangeDone, ReclaimState, Repair, RepairDone, RepairHolding,
+    RepairTarget, RepairedOwner, RepairedValue, Request, RequestError, RequestOptions, Response,
+    RevocationLists, SealPart, Sealed, StatusDone, TakeParts, TargetHints, Task, TaskKind,
+    TaskState, TaskStatus, TasksAsk, TasksDone, TokenCreate, TokenRevoke, TokenTerms, Tokens,
+    TombstonesDone, TopologyDone, TopologyNode, Update, UpdateDone, UploadRequest, UploadedPart,
+    UploadedParts, Uploads, ValueAtRisk, ValueCount, WaitingTombstones, Welcome, Why,
 };
 use kvorum_protocol::{
     About, AccessToken, Actor, BucketName, Change, Clock, Coding, ContentHash, Context,
@@ -546,6 +546,7 @@ pub(crate) fn put_done() -> PutDone {
         acked_fallbacks: 1,
         needed: 2,
         retry_checked: false,
+        versioning: Some(kvorum_protocol::Versioning::Enabled),
     }
 }
 
@@ -663,6 +664,7 @@ pub(crate) fn status() -> StatusDone {
         catalog: Some(catalog_status()),
         corrupt_records: 2,
         corrupt_keys: corrupt_keys(),
+        departed: vec![DepartedNode { node: NODE, store: 9 }],
         log: Some(Box::new(LogStatus { newest: 12, synced: 9, hung_ms: 15_000 })),
     }
 }
@@ -916,6 +918,7 @@ pub(crate) fn greetings() -> Vec<Greeting> {
             features: Features(5),
             node: NODE,
             cluster_name: "demo".to_owned(),
+            is_alone: true,
         }),
         Greeting::Refused { error: RequestError::UnsupportedVersion { min: 1, max: 1 } },
         Greeting::Hello(Hello::current().with_token(&token())),

@@ -223,6 +223,9 @@ const APPENDED: &[(&str, u32)] = &[
     ("version-page-response", 2),
     ("state-response", 2),
     ("batch-state-response", 2),
+    ("put-response", 2),
+    ("batch-put-response", 2),
+    ("welcome", 2),
 ];
 
 /// The number of a message's newest vector file.
@@ -491,6 +494,7 @@ fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
     status.peers.iter_mut().for_each(|peer| peer.is_ahead = false);
     (status.catalog, status.node.store) = (None, 0);
+    status.departed.clear();
     (status.corrupt_records, status.corrupt_keys, status.log) = (0, Vec::new(), None);
     status.large.iter_mut().for_each(|large| (large.has_new_disk, large.unreadable) = (false, 0));
     assert_eq!(decode_older::<Response>("status-response-6"), Response::Status(status.clone()));

@@ -155,7 +155,7 @@ impl Nodes {
         shared(&self.source_disks_quickly, since, self.read_source(SHORT_PATIENCE)).await
     }
 
-    /// Keeps reading the source's disks while no other task does, as without a majority. A node that fails must be seen down.
+    /// Keeps reading the source's disks while no other task does, as without a majority. A node that joins must be seen with its first disk.
     pub(super) async fn follow_source(self: Arc<Self>) {
         loop {
             let since = Instant::now();

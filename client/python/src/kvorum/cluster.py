@@ -457,10 +457,10 @@ class Cluster:
         raise ConnectError("no node could be reached: " + "; ".join(failures))
 
     async def _check_knows_members(self, connection: Connection) -> None:
-        """A node that the others cannot reach may have forgotten them with its disk. It would answer as an empty cluster."""
+        """A node may have forgotten the other members with its disk. It would answer as an empty cluster."""
         known = self.topology
         node = known.nodes.get(connection.node)
-        if node is None or node.up or known.has_first_layout():
+        if node is None or not connection.may_be_alone or known.has_first_layout() or len(known.nodes) == 1:
             return
         try:
             told = await connection.ask(messages.GetTopology(), CUT_OFF_PATIENCE_S)
@@ -468,11 +468,12 @@ class Cluster:
             if isinstance(error, Silent):
                 self.abandon(connection)
             raise ConnectError(f"{node.name}: no answer") from None
-        if isinstance(told, messages.TopologyDone):
-            its = Topology(told, ())
-            owners = set(known.nodes if known.layout is None else known.layout.members)
-            if its.version < known.version and not owners.issubset(its.nodes):
-                raise ConnectError(f"{node.name}: it has forgotten other members")
+        if not isinstance(told, messages.TopologyDone):
+            raise ConnectError(f"{node.name}: it does not name its members")
+        if len(told.nodes) > 1:
+            connection.may_be_alone = False
+        elif Topology(told, ()).version < known.version:
+            raise ConnectError(f"{node.name}: it has forgotten the other members")
 
     async def _reach(self, node: bytes, insists: bool) -> Connection:
         """The connection to a node. Unless ``insists`` is set, waits only briefly and lets it open in the background."""

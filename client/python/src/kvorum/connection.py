@@ -51,6 +51,8 @@ class Connection(asyncio.Protocol, Inherited):
     def __init__(self) -> None:
         self.node = b""
         self.cluster = ""
+        self.may_be_alone = False
+        """The node knew no other member when it greeted, and has not shown since that it does."""
         self.is_plain = True
         self._features = 0
         self.heard = 0
@@ -134,6 +136,7 @@ class Connection(asyncio.Protocol, Inherited):
         if endpoint.node is not None and answer.node != endpoint.node:
             raise ConnectError(f"{endpoint}: another node answered: {answer.node.hex()}")
         self.node, self.cluster = answer.node, answer.cluster_name
+        self.may_be_alone = answer.is_alone
         self._features = answer.features
 
     @property

@@ -65,6 +65,8 @@ class Welcome:
     features: int
     node: bytes
     cluster_name: str
+    is_alone: bool = False
+    """It knows no other member."""
 
 
 @dataclass(frozen=True)
@@ -1011,6 +1013,8 @@ class PutDone:
     needed: int
     retry_checked: bool = True
     """``False`` if this was a retry that may have been applied twice."""
+    versioning: Versioning | None = None
+    """The versioning under which a ``consensus`` bucket has stored the write."""
 
     @property
     def revision(self) -> int:
@@ -1413,6 +1417,14 @@ class CorruptKey:
 
 
 @dataclass(frozen=True)
+class DepartedNode:
+    """A node that has left the cluster in order, and the disk whose data it handed over."""
+
+    node: bytes
+    store: int
+
+
+@dataclass(frozen=True)
 class LogStatus:
     """How far a node's log is synced, by the sequence numbers of its current run."""
 
@@ -1436,6 +1448,7 @@ class StatusDone:
     corrupt_records: int = 0
     corrupt_keys: tuple[CorruptKey, ...] = ()
     log: LogStatus | None = None
+    departed: tuple[DepartedNode, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -50,7 +50,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Node<S> {
         let (id, _) = read_message::<Greeting>(node.next().await).expect("a greeting");
         let (protocol, features, node_id) = (PROTOCOL_VERSION, Features::NONE, NodeId(1));
         let cluster_name = "test".to_owned();
-        let welcome = Welcome { protocol, features, node: node_id, cluster_name };
+        let welcome = Welcome { protocol, features, node: node_id, cluster_name, is_alone: false };
         node.say(&frame(id, &Greeting::Welcome(welcome))).await;
         node
     }
@@ -161,7 +161,13 @@ async fn a_response_left_unread_by_cpu_starvation_is_accepted() {
 
 fn welcome(protocol: u16) -> Greeting {
     let (node, cluster_name) = (NodeId(7), "prod".to_owned());
-    Greeting::Welcome(Welcome { protocol, features: Features::NONE, node, cluster_name })
+    Greeting::Welcome(Welcome {
+        protocol,
+        features: Features::NONE,
+        node,
+        cluster_name,
+        is_alone: false,
+    })
 }
 
 #[test]

@@ -109,6 +109,25 @@ async fn a_first_node_that_has_forgotten_the_others_is_not_believed() {
 }
 
 #[tokio::test]
+async fn no_request_goes_to_a_node_that_has_forgotten_the_others_until_it_knows_them() {
+    let nodes = Cluster::start(3).await.nodes;
+    tell(&nodes[..1], shape(1, &nodes[..1]));
+    tell(&nodes[1..], shape(2, &nodes));
+    let seed = Endpoint::loopback(nodes[1].address.port());
+    let client = Client::connect(Config::new([seed])).await.expect("it answers");
+    let is_first_used = async || {
+        let mut coordinators = Vec::new();
+        for number in 0..30 {
+            coordinators.push(put(&client, format!("k{number}")).await);
+        }
+        coordinators.contains(&0)
+    };
+    assert!(!is_first_used().await);
+    tell(&nodes, shape(2, &nodes));
+    assert!(is_first_used().await);
+}
+
+#[tokio::test]
 async fn nodes_that_were_removed_lead_a_request_to_the_new_ones() {
     let unavailable = RequestError::Unavailable { needed: 2, got: 1, causes: Vec::new() };
     for error in [RequestError::Moved, RequestError::Stopping, unavailable] {

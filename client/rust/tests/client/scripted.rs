@@ -287,6 +287,7 @@ pub(crate) async fn speak(
     let Some(hello) = next(&mut reader, &mut decoder).await else { return };
     let (id, greeting) = read_message::<Greeting>(hello).expect("a greeting");
     assert!(matches!(greeting, Greeting::Hello(_)));
+    let changed = node.changed.lock().expect("not poisoned").clone();
     let welcome = Welcome {
         protocol: 1,
         features: if node.is_old.load(Ordering::Relaxed) {
@@ -296,6 +297,7 @@ pub(crate) async fn speak(
         },
         node: node.id,
         cluster_name: shape.cluster.clone(),
+        is_alone: changed.as_ref().unwrap_or(&shape).addresses.len() == 1,
     };
     send(&mut writer, id, &Greeting::Welcome(welcome)).await;
     let mut gathered: Vec<(u64, Response)> = Vec::new();
@@ -421,6 +423,7 @@ fn put_done(dot: Dot) -> PutDone {
         acked_fallbacks: 0,
         needed: 2,
         retry_checked: true,
+        versioning: None,
     }
 }
 

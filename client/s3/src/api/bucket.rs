@@ -191,7 +191,5 @@ pub(super) async fn put_bucket_versioning(
         .await
         .map_err(translate)?;
     catalog.refresh().await.map_err(translate)?;
-    // The other gateways leave the version ids out of their answers until their next refresh.
-    tokio::time::sleep(limits::VERSIONING_SPREAD).await;
     Ok(dto::PutBucketVersioningOutput::default())
 }

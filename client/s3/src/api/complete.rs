@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvorum_client::Client;
-use kvorum_protocol::message::{GetValue, StatusDone};
+use kvorum_protocol::message::{KeyVersion, StatusDone};
 use kvorum_protocol::{About, ContentHash, Part, RequestError, codec};
 use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{self, ChecksumType, CompletedPart};
@@ -14,7 +14,7 @@ use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::lifecycle;
 use super::multipart::{Open, StoredPart, Upload};
-use super::write::{Payload, Target};
+use super::write::{Payload, Stored, Target};
 use crate::access::Call;
 use crate::checksum::{Algorithm, Checksum, checksum_fields, with_checksum};
 use crate::error::{refusal, require, translate};
@@ -35,10 +35,11 @@ pub(super) async fn complete_multipart_upload(
     );
     let digests = Vec::from_iter(listed.iter().filter_map(md5_of));
     let etag = format!("{}-{}", object::hex(Md5::checksum(digests.as_flattened())), listed.len());
-    let stored = match complete(&call, &target, &upload, listed, &etag).await {
-        Ok(stored) => stored,
-        Err(error) => completed_before(&target, &upload, &etag, error).await?,
-    };
+    let Stored { value: stored, version_id } =
+        match complete(&call, &target, &upload, listed, &etag).await {
+            Ok(stored) => stored,
+            Err(error) => completed_before(&target, &upload, &etag, error).await?,
+        };
     // The object is stored, so the clean-up may fail. An empty object has left its native upload open.
     if stored.size() == 0 {
         let _ = upload.abort().await;
@@ -54,7 +55,7 @@ pub(super) async fn complete_multipart_upload(
             e_tag: Some(object::etag(&stored)),
             expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
             location,
-            version_id: target.version_id(&stored),
+            version_id,
             bucket: Some(input.bucket),
             key: Some(input.key),
             ..Default::default()
@@ -68,20 +69,30 @@ async fn completed_before(
     upload: &Upload,
     etag: &str,
     error: S3Error,
-) -> S3Result<GetValue> {
+) -> S3Result<Stored> {
     let has_ended = match error.code() {
         S3ErrorCode::NoSuchUpload => true,
         S3ErrorCode::InvalidPart | S3ErrorCode::PreconditionFailed => false,
         _ => return Err(error),
     };
-    let stat = target.bucket.keys.stat(target.key.to_bytes()).strict_majority();
-    let read = stat.send().await.map_err(translate)?;
-    let is_same = |value: &GetValue| {
-        // An empty object is stored by a plain put, so its dot does not name the upload.
-        let is_of_upload = value.dot.actor == upload.native || (value.size() == 0 && has_ended);
-        is_of_upload && object::etag(value).value() == etag
+    let keys = &target.bucket.keys;
+    let versions = if target.bucket.is_consensus() {
+        keys.versions(target.key.to_bytes(), None).await.map_err(translate)?.answer.versions
+    } else {
+        let stat = keys.stat(target.key.to_bytes()).strict_majority();
+        let read = stat.send().await.map_err(translate)?;
+        read.answer.values.into_iter().map(KeyVersion::unversioned).collect()
     };
-    read.answer.values.into_iter().find(is_same).ok_or(error)
+    for (index, KeyVersion { value, is_null, .. }) in versions.into_iter().enumerate() {
+        // An empty object is stored by a plain put, so its dot does not name the upload.
+        let is_current = index == 0 || !target.bucket.is_consensus();
+        let may_be_empty_upload = value.size() == 0 && has_ended && is_current;
+        let is_of_upload = value.dot.actor == upload.native || may_be_empty_upload;
+        if is_of_upload && object::etag(&value).value() == etag {
+            return Ok(Stored::new(value, !is_null));
+        }
+    }
+    Err(error)
 }
 
 fn md5_of(part: &CompletedPart) -> Option<[u8; 16]> {
@@ -94,7 +105,7 @@ async fn complete(
     upload: &Upload,
     listed: Vec<CompletedPart>,
     etag: &str,
-) -> S3Result<GetValue> {
+) -> S3Result<Stored> {
     let open = upload.open().await?;
     let numbers = Vec::from_iter(listed.iter().map(|it| it.part_number.unwrap_or(0)));
     let parts = chosen_parts(upload, listed, &numbers).await?;

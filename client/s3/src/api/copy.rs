@@ -7,7 +7,7 @@ use s3s::{S3Result, s3_error};
 
 use super::content::Content;
 use super::multipart::{self, Upload};
-use super::write::{Condition, Target, complete_metadata};
+use super::write::{Condition, Stored, Target, complete_metadata};
 use super::{lifecycle, read, tagging};
 use crate::access::Call;
 use crate::checksum::{Algorithm, with_checksum};
@@ -133,7 +133,7 @@ pub(super) async fn copy_object(
         || target.bucket.settings.versioning() == Versioning::Enabled;
     call.tracked.lock().keep_alive_after =
         Some(if needs_head { limits::LATE_KEEP_ALIVE } else { limits::KEEP_ALIVE });
-    let stored = target.store(&call, content, about).await?;
+    let Stored { value: stored, version_id } = target.store(&call, content, about).await?;
     let result = dto::CopyObjectResult {
         e_tag: Some(object::etag(&stored)),
         last_modified: Some(object::modified(&stored)),
@@ -142,7 +142,7 @@ pub(super) async fn copy_object(
     Ok(dto::CopyObjectOutput {
         copy_object_result: Some(with_checksum!(object::checksum(&stored), result)),
         expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
-        version_id: target.version_id(&stored),
+        version_id,
         ..Default::default()
     })
 }

@@ -80,7 +80,7 @@ async fn delete_current(
     request: DeleteRequest,
 ) -> Result<Option<String>, OperationError> {
     let done = request.send().await?;
-    Ok(match bucket.settings.versioning() {
+    Ok(match bucket.versioning_of(&done) {
         Versioning::Off => None,
         Versioning::Enabled => Some(object::dot_id(done.dot)),
         Versioning::Suspended => Some("null".into()),

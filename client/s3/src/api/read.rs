@@ -42,7 +42,7 @@ pub(super) async fn find(
         None => Some(0),
     };
     let is_wanted = |it: &KeyVersion| has_id(it, id);
-    if !bucket.is_consensus() || id.is_none() && bucket.settings.versioning() == Versioning::Off {
+    if !bucket.is_consensus() {
         let get = if with_bytes { bucket.keys.get(key).any_size() } else { bucket.keys.stat(key) };
         let read = get.strict_majority().send().await.map_err(translate)?;
         return Ok(object::newest(read.answer.values).filter(is_wanted));

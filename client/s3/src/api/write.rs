@@ -91,7 +91,7 @@ impl Target {
         call: &Call,
         content: Content,
         about: About,
-    ) -> S3Result<GetValue> {
+    ) -> S3Result<Stored> {
         self.try_store(call, content, about).await.map_err(|error| match error.code() {
             // The client has named no upload, and would take a 404 for a missing bucket.
             S3ErrorCode::NoSuchUpload => {
@@ -104,12 +104,7 @@ impl Target {
         })
     }
 
-    async fn try_store(
-        &self,
-        call: &Call,
-        mut content: Content,
-        about: About,
-    ) -> S3Result<GetValue> {
+    async fn try_store(&self, call: &Call, mut content: Content, about: About) -> S3Result<Stored> {
         let mut is_large = content.announced.is_some_and(|it| it > INLINE_VALUE_BYTES as u64);
         let expected_bytes = if is_large { 0 } else { content.announced.unwrap_or(0) };
         let mut head = BytesMut::with_capacity(expected_bytes as usize);
@@ -163,7 +158,7 @@ impl Target {
         payload: &Payload,
         mut about: About,
         size: u64,
-    ) -> S3Result<GetValue> {
+    ) -> S3Result<Stored> {
         let bytes = if let Payload::Inline(bytes) = payload { bytes.clone() } else { Bytes::new() };
         let is_create =
             self.condition == Condition { matching: None, not_matching: Some(ETagCondition::Any) };
@@ -192,11 +187,13 @@ impl Target {
             match result {
                 Ok(done) => {
                     about.written_ms.get_or_insert(gateway.now_ms());
-                    return Ok(GetValue {
+                    let value = GetValue {
                         about,
                         left_out: Some(size),
                         ..GetValue::new(done.dot, Bytes::new())
-                    });
+                    };
+                    let is_version = self.bucket.versioning_of(&done) == Versioning::Enabled;
+                    return Ok(Stored::new(value, is_version));
                 }
                 Err(error) if error.failed_at_revision().is_none() => return Err(translate(error)),
                 Err(_) if is_create => return Err(precondition_failed("If-None-Match")),
@@ -206,11 +203,19 @@ impl Target {
         }
         Err(conflict())
     }
+}
 
-    /// The id to report for a new version.
-    pub(super) fn version_id(&self, stored: &GetValue) -> Option<String> {
-        (self.bucket.settings.versioning() == Versioning::Enabled)
-            .then(|| object::dot_id(stored.dot))
+/// An object that has just been written.
+pub(super) struct Stored {
+    /// Its metadata.
+    pub(super) value: GetValue,
+    /// The id to report. A null version has none.
+    pub(super) version_id: Option<String>,
+}
+
+impl Stored {
+    pub(super) fn new(value: GetValue, is_version: bool) -> Stored {
+        Stored { version_id: is_version.then(|| object::dot_id(value.dot)), value }
     }
 }
 
@@ -261,9 +266,9 @@ pub(super) async fn put_object(
     let target = Target::of(&call, &input.bucket, &input.key).await?;
     let about = complete_metadata(&call, &object::described(&call.headers)?, &tags)?;
     let content = Content::of_body(&call, input.body, input.content_length, None)?;
-    let stored = target.store(&call, content, about).await?;
+    let Stored { value: stored, version_id } = target.store(&call, content, about).await?;
     // `s3s` leaves these out of its answer to a form.
-    if let Some(id) = target.version_id(&stored) {
+    if let Some(id) = version_id.clone() {
         call.tracked.set_header("x-amz-version-id", id);
     }
     call.tracked.set_header("etag", format!("\"{}\"", object::etag(&stored).value()));
@@ -274,7 +279,7 @@ pub(super) async fn put_object(
             checksum_type: checksum.as_ref().map(|it| it.kind()),
             e_tag: Some(object::etag(&stored)),
             expiration: lifecycle::expiration(&call, &target.bucket, &input.key, &stored).await,
-            version_id: target.version_id(&stored),
+            version_id,
             ..Default::default()
         }
     ))

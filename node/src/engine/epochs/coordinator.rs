@@ -153,8 +153,8 @@ impl Advance {
         if epoch.is_resting() {
             let fragments = |node: &NodeId| self.survey.duty(*node)?.fragments;
             nodes.retain(|node| is_done(node) && fragments(node).is_some_and(|it| it.held == 0));
-            let left: Vec<NodeId> = nodes.into_iter().collect();
-            return (!left.is_empty()).then(|| epoch.without(&left, false));
+            let disks = self.survey.disks().filter(|(node, _)| nodes.contains(node)).collect();
+            return (!nodes.is_empty()).then(|| epoch.after_departure(disks));
         }
         let can_serve = || !epoch.is_stuck() || Planted::AdvancesOntoLost.is_armed(turn.planted);
         (nodes.iter().all(is_done) && can_serve()).then(|| {

@@ -13,9 +13,16 @@ use crate::peer_message::PeerMessage;
 #[derive(Clone, Default)]
 pub(crate) struct Survey {
     awaited: BTreeSet<NodeId>,
-    /// Each reply, with its sender's store id.
-    answers: BTreeMap<NodeId, (u128, Duty)>,
+    answers: BTreeMap<NodeId, Answer>,
     until_ns: u64,
+}
+
+/// The fields of a [`PeerMessage::Duty`].
+#[derive(Clone)]
+struct Answer {
+    store: u128,
+    duty: Duty,
+    disk: u64,
 }
 
 impl Survey {
@@ -49,10 +56,10 @@ impl Survey {
     }
 
     pub(crate) fn receive(&mut self, from: NodeId, message: PeerMessage) {
-        if let PeerMessage::Duty { store, duty } = message
+        if let PeerMessage::Duty { store, duty, disk } = message
             && self.awaited.remove(&from)
         {
-            self.answers.insert(from, (store, *duty));
+            self.answers.insert(from, Answer { store, duty: *duty, disk });
         }
     }
 
@@ -66,16 +73,21 @@ impl Survey {
     }
 
     pub(crate) fn duty(&self, node: NodeId) -> Option<Duty> {
-        self.answers.get(&node).map(|(_, duty)| *duty)
+        self.answers.get(&node).map(|answer| answer.duty)
     }
 
     /// The store id of a node that has replied.
     pub(crate) fn store(&self, node: NodeId) -> Option<u128> {
-        self.answers.get(&node).map(|(store, _)| *store)
+        self.answers.get(&node).map(|answer| answer.store)
     }
 
     /// The store ids of the nodes that have replied.
     pub(crate) fn stores(&self) -> impl Iterator<Item = (NodeId, u128)> + '_ {
-        self.answers.iter().map(|(node, (store, _))| (*node, *store))
+        self.answers.iter().map(|(node, answer)| (*node, answer.store))
+    }
+
+    /// The disk ids of the nodes that have replied.
+    pub(crate) fn disks(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
+        self.answers.iter().map(|(node, answer)| (*node, answer.disk))
     }
 }

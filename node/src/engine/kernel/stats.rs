@@ -170,9 +170,14 @@ impl Engine {
         (!self.clocks.is_unconfirmed()).then(|| self.time(now).wall_ms)
     }
 
-    /// The low half of the random id of this node's disk.
-    pub(crate) fn store_id(&self) -> u64 {
-        self.epochs.kept().store as u64
+    /// Identifies this node's data. It changes with the store, and whenever the store may have lost a write.
+    pub(crate) fn disk_id(&self) -> u64 {
+        self.epochs.kept().store as u64 ^ self.epochs.last_loss
+    }
+
+    /// Sets the random number that identifies the last time that the store may have lost a write.
+    pub(crate) fn note_last_loss(&mut self, number: u64) {
+        self.epochs.last_loss = number;
     }
 
     /// The number of peers whose clocks are known.

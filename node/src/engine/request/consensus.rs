@@ -271,6 +271,7 @@ impl Consensus {
             acked_fallbacks: 0,
             needed: self.paxos.needed(),
             retry_checked: true,
+            versioning: Some(set.versioning_of(dot, write.versioning)),
         }))
     }
 

@@ -3,9 +3,9 @@
 use std::fmt::Write;
 
 use kvorum_protocol::message::{
-    ArgumentKind, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel, LogStatus,
-    NodeStatus, PeerStatus, StatusDone, TargetHints, Task, TaskKind, TaskState, TaskStatus,
-    TasksDone, TopologyDone, TopologyNode,
+    ArgumentKind, DepartedNode, DiagSection, Diagnosis, HintsDone, LayoutHash, LayoutLabel,
+    LogStatus, NodeStatus, PeerStatus, StatusDone, TargetHints, Task, TaskKind, TaskState,
+    TaskStatus, TasksDone, TopologyDone, TopologyNode,
 };
 use kvorum_protocol::{Request, RequestError, Response};
 use kvorum_ring::NodeId;
@@ -101,6 +101,7 @@ impl Cluster {
         let store = &snapshot.store;
         let corrupt_records =
             store.records_in_doubt + store.records_unreadable + store.hints.unreadable;
+        let departed = self.view.epoch.departed.iter();
         let done = StatusDone {
             node,
             peers,
@@ -116,6 +117,7 @@ impl Cluster {
                 synced: store.synced_sequence,
                 hung_ms: snapshot.hung_ms.unwrap_or(0),
             })),
+            departed: departed.map(|(&node, &store)| DepartedNode { node, store }).collect(),
         };
         Response::Status(done)
     }

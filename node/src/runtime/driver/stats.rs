@@ -44,7 +44,7 @@ impl Driver {
             index_limit_bytes: reported_limit_bytes(&store),
             disk_fault: disks.fault(),
             certificate_errors: (errors != CertificateErrors::default()).then(|| Box::new(errors)),
-            store: engine.store_id() ^ self.parts.last_loss.number(),
+            store: engine.disk_id(),
         };
         let is_up = |node: NodeId| node == *me || self.peers.is_up(node);
         let members = cluster.view().members.iter().map(|member| member.id);

@@ -178,7 +178,8 @@ async fn welcome(
     })?;
     let caller = port.caller(shown, &hello.auth).await?;
     let cluster_name = port.cluster.clone();
-    Ok((caller, Welcome { protocol, features, node: port.me, cluster_name }))
+    let is_alone = port.members.borrow().keys().all(|member| *member == port.me);
+    Ok((caller, Welcome { protocol, features, node: port.me, cluster_name, is_alone }))
 }
 
 /// Logs why a connection ended. Only authentication failures are logged above level `debug`.

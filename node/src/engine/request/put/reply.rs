@@ -56,6 +56,7 @@ impl Put {
                     acked_fallbacks,
                     needed,
                     retry_checked,
+                    versioning: None,
                 })
             }
         };
