@@ -228,11 +228,13 @@ fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path
     if !elsewhere.is_empty() {
         text.push_str(&format!("\n{}. Copy each node's directory to its machine:\n", number()));
         for node in &elsewhere {
-            // The Debian package creates the target, and `scp` would put the directory inside it. So the contents are copied.
+            // The target may exist, as with the Debian package, so the contents are copied. They must not replace another node's.
             let home = home(node, nodes);
-            let target = quoted(format!("{}:{home}/", node.bracketed_host()));
-            text.push_str(&format!("     ssh -n {} mkdir -p -m 700 {home}\n", quoted(&node.host)));
-            text.push_str(&format!("     scp -rp {}/* {target}\n", at(&node.name)));
+            let login = quoted(format!("root@{}", node.host));
+            let prepare = prepare_command(&home);
+            let target = quoted(format!("root@{}:{home}/", node.bracketed_host()));
+            text.push_str(&format!("     ssh -n {login} '{prepare}' &&\n"));
+            text.push_str(&format!("       scp -rp {}/* {target}\n", at(&node.name)));
         }
         text.push_str(&format!(
             "\n{}. Start each node there, by hand or as a service:\n",
@@ -268,6 +270,12 @@ fn instructions(options: &InitArguments, out: &Path, client_config: Option<&Path
         out.join(AUTHORITY_DIRECTORY).display(),
     ));
     text
+}
+
+/// A shell command that creates a directory, and fails if that already has files. It may be the root of a file system.
+fn prepare_command(home: &str) -> String {
+    let refuse_files = "if ls | grep -qvx lost+found; then echo $PWD is not empty; exit 1; fi";
+    format!("mkdir -p -m 700 {home} && cd {home} && {refuse_files}")
 }
 
 /// The node's directory on its machine. It includes the node's name if several nodes share the machine.
@@ -368,6 +376,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_node_is_copied_into_an_empty_directory_but_not_over_another_node() {
+        let place = tempfile::tempdir().expect("a temporary directory");
+        let is_prepared = || {
+            let mut shell = std::process::Command::new("sh");
+            shell.current_dir(&place).args(["-c", &super::prepare_command("home")]);
+            shell.output().expect("it runs").status.success()
+        };
+        assert!(is_prepared());
+        fs::create_dir(place.path().join("home/lost+found")).expect("created");
+        assert!(is_prepared());
+        fs::write(place.path().join("home/kvorum.toml"), "").expect("written");
+        assert!(!is_prepared());
+    }
+
     /// Runs the commands of a text in a shell with stubs for `ssh`, `scp` and `kv`, and returns the calls that the stubs logged.
     fn pasted(text: &str, place: &Path) -> Vec<String> {
         let (bin, notes) = (place.join("bin"), place.join("notes"));
@@ -404,10 +427,9 @@ mod tests {
         let notes = pasted(&text, place.path());
         let out = out.display();
         for expected in [
-            "ssh|-n|fd00::1|mkdir|-p|-m|700|/var/lib/kvorum".to_owned(),
-            format!("scp|-rp|{out}/n1/*|[fd00::1]:/var/lib/kvorum/"),
-            format!("scp|-rp|{out}/n2/*|host-b:/var/lib/kvorum-n2/"),
-            format!("scp|-rp|{out}/n3/*|host-b:/var/lib/kvorum-n3/"),
+            format!("scp|-rp|{out}/n1/*|root@[fd00::1]:/var/lib/kvorum/"),
+            format!("scp|-rp|{out}/n2/*|root@host-b:/var/lib/kvorum-n2/"),
+            format!("scp|-rp|{out}/n3/*|root@host-b:/var/lib/kvorum-n3/"),
             "kv|node|start|/var/lib/kvorum".to_owned(),
             "kv|node|start|/var/lib/kvorum-n3".to_owned(),
             format!("kv|node|start|{out}/n4"),
