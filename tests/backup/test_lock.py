@@ -1,6 +1,7 @@
 """``kv lock`` with terminals and signals. The lease itself is tested in ``tests/processes/locks.rs``."""
 
 import contextlib
+import fcntl
 import os
 import pty
 import resource
@@ -366,3 +367,25 @@ def test_a_worker_gets_sigterm_although_a_scan_takes_longer_than_the_grace_perio
         site.ready["process"].terminate()
         assert holder.stdout.read() == b"ended\n"
         assert holder.wait() == 9
+
+
+def test_the_lease_is_renewed_while_the_program_loads(site):
+    program = site.dir / "slow-program"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o755)
+    revisions = set()
+
+    def has_renewed():
+        revisions.add(site.doc("get", "loading", "-b", "locks", exits=None).get("revision"))
+        return len(revisions - {None, 0}) > 1
+
+    # A file lease holds up `exec`, as a slow network file system does. The kernel asks its owner with SIGIO to give it up.
+    previous = signal.signal(signal.SIGIO, lambda *_: None)
+    try:
+        with program.open() as file:
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            lock = start(site, KV, "lock", "loading", "--", program)
+            until(has_renewed)
+    finally:
+        signal.signal(signal.SIGIO, previous)
+    assert lock.wait() == 0

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kvorum_client::{Client, ErrorKind, OperationError};
-use kvorum_protocol::{BucketName, ErrorClass, RequestError, Versioning};
+use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError, Versioning};
 use rustix::process::{Pid, Signal, getpid, getppid};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -101,7 +101,7 @@ pub(crate) async fn run(options: &LockArguments, output: Output) -> Outcome<Exit
     match released {
         Ok(true) => {}
         Ok(false) => {
-            return Err(lost(&lease, "its key had expired or changed when the command ended"));
+            return Err(lost(&lease.key, "its key had expired or changed when the command ended"));
         }
         Err(error) => output
             .remark(&format!("kv: cannot release the lock {name}, so it will expire: {error}")),
@@ -156,13 +156,32 @@ async fn take_lease(
     let bucket = client.bucket_named(options.bucket.clone());
     let mut lease = Lease::new(bucket, key, holder.into(), options.ttl, options.connection.timeout);
     let mut relay = Relay::watch()?;
-    let signal = tokio::select! {
-        acquired = acquire(&mut lease, &client, options, output) => return acquired.map(|()| (lease, relay)),
-        signal = relay.next_fatal() => signal,
-    };
-    // The lease may just have been taken.
-    let _ = timeout(RELEASE_PATIENCE, lease.release()).await;
-    caller::die_of(signal.as_raw())
+    tokio::select! {
+        acquired = acquire(&mut lease, &client, options, output) => {
+            if acquired.is_err() {
+                abandon(&lease, output).await;
+            }
+            acquired.map(|()| (lease, relay))
+        }
+        signal = relay.next_fatal() => {
+            abandon(&lease, output).await;
+            caller::die_of(signal.as_raw())
+        }
+    }
+}
+
+/// Releases a lease that an unanswered write may have taken.
+async fn abandon(lease: &Lease, output: Output) {
+    if !lease.may_be_taken {
+        return;
+    }
+    let is_released = matches!(timeout(RELEASE_PATIENCE, lease.release()).await, Ok(Ok(_)));
+    if !is_released {
+        let name = key_text(&lease.key);
+        output.warn(&format!(
+            "the lock {name} may have been taken, and then stays held until it expires."
+        ));
+    }
 }
 
 /// Waits for the lease. An outage ends the wait only if the cluster was unavailable from the start.
@@ -228,10 +247,17 @@ async fn supervise(
     output: Output,
 ) -> Outcome<Ended> {
     if !lease.has_time_left() {
-        return Err(lost(lease, "this process was held up, so the command was not started"));
+        return Err(lost(&lease.key, "this process was held up, so the command was not started"));
     }
     caller::continue_at_exit(caller);
-    let mut job = Job::start(command, lease.revision, relay)?;
+    let (key, token) = (lease.key.clone(), lease.revision);
+    let mut last_seen = Vec::new();
+    let mut renewals = Box::pin(keep_lease(lease, &mut last_seen));
+    let lost_at_start = async {
+        let reason = renewals.as_mut().await;
+        lost(&key, &format!("{reason}; the command was stopped while it started"))
+    };
+    let mut job = Job::start(command, token, relay, lost_at_start).await?;
     let ended = async {
         let (code, survivors) = tokio::select! {
             biased;
@@ -249,18 +275,17 @@ async fn supervise(
         }
         Ended { code, has_ended_leftovers: job.has_ended_leftovers && survivors.is_empty() }
     };
-    let mut last_seen = Vec::new();
     let reason = tokio::select! {
         biased;
-        reason = keep_lease(lease, &mut last_seen) => reason,
+        reason = renewals => reason,
         ended = ended => return Ok(ended),
     };
     let survivors = job.stop(lease.grace(), last_seen).await;
     if survivors.is_empty() {
-        return Err(lost(lease, &format!("{reason}; the command was stopped")));
+        return Err(lost(&lease.key, &format!("{reason}; the command was stopped")));
     }
     let ids = ids_text(&survivors);
-    Err(lost(lease, &format!("{reason}; the command could NOT be stopped"))
+    Err(lost(&lease.key, &format!("{reason}; the command could NOT be stopped"))
         .advise(format!("These processes still run, perhaps as another user: {ids}. Stop them.")))
 }
 
@@ -292,6 +317,6 @@ fn ids_text(processes: &[Pid]) -> String {
     Vec::from_iter(processes.iter().map(|it| it.as_raw_pid().to_string())).join(", ")
 }
 
-fn lost(lease: &Lease, reason: &str) -> Failure {
-    Failure::new(ExitCode::LockLost, format!("lost the lock {}: {reason}", key_text(&lease.key)))
+fn lost(key: &Key, reason: &str) -> Failure {
+    Failure::new(ExitCode::LockLost, format!("lost the lock {}: {reason}", key_text(key)))
 }

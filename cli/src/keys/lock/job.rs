@@ -16,6 +16,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, setpgid, wait};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::caller::{CALLER_VARIABLE, GUARD_NAME};
@@ -63,7 +64,15 @@ pub(super) struct Job {
 
 impl Job {
     /// Leaves the caller's process group, and starts the program `words[0]` in it, with the fencing token in its environment.
-    pub(super) fn start(words: &[OsString], token: u64, relay: Relay) -> Outcome<Job> {
+    ///
+    /// Loading a program from a network file system can take long. If `lease_lost` completes first, the program is killed, and that
+    /// failure is returned.
+    pub(super) async fn start(
+        words: &[OsString],
+        token: u64,
+        relay: Relay,
+        lease_lost: impl Future<Output = Failure>,
+    ) -> Outcome<Job> {
         let caller = membership(getpid())
             .ok_or_else(|| Failure::unavailable("cannot find the process group of kv"))?;
         processes::adopt_orphans();
@@ -75,11 +84,17 @@ impl Job {
             .env("KV_LOCK_TOKEN", token.to_string())
             .env_remove(CALLER_VARIABLE);
         die_with_parent(&mut command);
-        let command =
-            Pid::from_child(&spawn_and_leave(&mut command, caller.group).map_err(|error| {
-                rejoin(caller.group);
-                Failure::file("run", words[0].as_ref(), &error)
-            })?);
+        let spawned = tokio::select! {
+            biased;
+            spawned = spawn_on_own_thread(command, caller.group) => {
+                spawned.map_err(|error| Failure::file("run", words[0].as_ref(), &error))
+            }
+            failure = lease_lost => {
+                kill_all(&BTreeSet::new(), |_| true).await;
+                Err(failure)
+            }
+        };
+        let command = Pid::from_child(&spawned.inspect_err(|_| rejoin(caller.group))?);
         Ok(Job {
             relay,
             caller,
@@ -324,6 +339,20 @@ async fn kill_all(except: &BTreeSet<i32>, is_chosen: impl Fn(Pid) -> bool) -> Ve
         processes::signal(&[getpid()], Signal::KILL);
     }
     survivors
+}
+
+/// Starting a command blocks until its program is loaded, which must not hold up the renewals.
+async fn spawn_on_own_thread(mut command: Command, group: i32) -> io::Result<Child> {
+    let (sender, spawned) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || {
+        if sender.send(spawn_and_leave(&mut command, group)).is_ok() {
+            // Because of `die_with_parent`, the command is killed when this thread ends.
+            loop {
+                std::thread::park();
+            }
+        }
+    })?;
+    spawned.await.map_err(io::Error::other)?
 }
 
 /// Starts the command in this process's group, and leaves that group. It leaves first if it can, so that Ctrl-Z never stops both.

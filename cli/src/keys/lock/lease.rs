@@ -28,6 +28,8 @@ pub(super) struct Lease {
     /// The revision of the last acknowledged write, and when that write was sent.
     pub(super) revision: u64,
     sent: Duration,
+    /// A write may have been applied since the key was last seen with another holder.
+    pub(super) may_be_taken: bool,
 }
 
 impl Lease {
@@ -46,6 +48,7 @@ impl Lease {
             timeout: timeout.min(ttl / 2),
             revision: 0,
             sent: since_boot(),
+            may_be_taken: false,
         }
     }
 
@@ -82,11 +85,16 @@ impl Lease {
         loop {
             let (holder, revision) = self.read().await?;
             if holder.as_ref().is_some_and(|holder| *holder != self.holder) {
+                self.may_be_taken = false;
                 return Ok(holder);
             }
+            let was_in_doubt = std::mem::replace(&mut self.may_be_taken, true);
             match self.write(revision).await {
                 Ok(()) if self.has_time_left() => return Ok(None),
-                Err(error) if error.failed_at_revision().is_none() => return Err(error),
+                Err(error) if error.failed_at_revision().is_none() => {
+                    self.may_be_taken = was_in_doubt || !error.is_not_applied();
+                    return Err(error);
+                }
                 _ => {}
             }
         }
