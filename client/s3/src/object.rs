@@ -118,6 +118,8 @@ pub(crate) fn http_date(time: &Timestamp) -> String {
 
 /// A time in any format of RFC 9110, or in one of those that older SDKs send.
 pub(crate) fn parse_date(text: &str) -> Option<Timestamp> {
+    // Go's format for RFC 1123 names the zone UTC.
+    let text = &text.replace(" UTC", " GMT");
     let other =
         || OffsetDateTime::parse(text, &Rfc2822).or_else(|_| OffsetDateTime::parse(text, &Rfc3339));
     httpdate::parse_http_date(text)

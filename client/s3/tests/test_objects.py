@@ -4,7 +4,6 @@ import base64
 import hashlib
 import json
 import random
-import time
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 
@@ -91,6 +90,16 @@ def test_other_gateways_report_version_ids_at_once(s3, other, bucket, at):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Suspended"})
     assert "VersionId" not in other.put_object(**at)
     assert other.delete_object(**at)["VersionId"] == "null"
+
+
+def test_a_copy_onto_itself_does_not_undo_a_concurrent_put(site, s3, other, bucket, at):
+    s3.put_object(**at, Body=random.randbytes(24 * MIB))
+    with ThreadPoolExecutor() as pool:
+        copy = pool.submit(s3.copy_object, **at, CopySource=at, MetadataDirective="REPLACE")
+        while not copy.done() and b"key" not in site.kv("uploads", "ls", "-b", bucket):
+            pass
+        other.put_object(**at, Body=b"new")
+    assert s3.head_object(**at)["ContentLength"] == 3
 
 
 def test_all_clients_keep_and_read_the_same_versions(site, s3, bucket, at):

@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import socket
+import urllib.error
 import urllib.request
 from urllib.parse import urlsplit
 
@@ -212,6 +213,17 @@ def test_other_spellings_of_keys_dates_and_metadata_keep_their_meaning(site, s3,
         site, s3, "PUT", f"/{bucket}?lifecycle", f"<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>"
     )
     assert "2040-01-01T00:00:00" in raw(site, s3, "GET", f"/{bucket}?lifecycle").text
+
+
+def test_a_download_reads_dates_in_utc_and_ignores_the_parameters_of_trackers(site, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="key")
+    since = {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 UTC"}
+    assert raw(site, s3, "GET", f"/{bucket}/key", "", since).status == 412
+    # An unsigned request is denied only after its query has been accepted.
+    for query, status in ("utm_campaign=%E9", 403), ("versionId=%E9", 400):
+        with pytest.raises(urllib.error.HTTPError) as refused:
+            urllib.request.urlopen(f"{s3.meta.endpoint_url}/{bucket}/key?{query}")
+        assert refused.value.code == status
 
 
 def test_a_host_name_is_read_in_any_case(site, s3, bucket):

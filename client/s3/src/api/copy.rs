@@ -105,17 +105,17 @@ pub(super) async fn copy_object(
     call: Call,
     input: dto::CopyObjectInput,
 ) -> S3Result<dto::CopyObjectOutput> {
-    let target = Target::of(&call, &input.bucket, &input.key).await?;
+    let mut target = Target::of(&call, &input.bucket, &input.key).await?;
     let source = address(&input.copy_source)?;
     let algorithm =
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let (original, content) = open(&call, source, None, algorithm).await?;
+    let is_onto_itself = source == (&input.bucket, &input.key, None);
+    target.copied_revision = is_onto_itself.then_some(original.dot.counter);
     let about = if replaces(&call, "x-amz-metadata-directive")? {
         object::described(&call.headers)?
     } else {
-        let changes = source != (&input.bucket, &input.key, None)
-            || algorithm.is_some()
-            || input.storage_class.is_some();
+        let changes = !is_onto_itself || algorithm.is_some() || input.storage_class.is_some();
         require!(
             changes,
             InvalidRequest,

@@ -58,6 +58,8 @@ pub(super) struct Target {
     pub(super) bucket: S3Bucket,
     pub(super) key: Key,
     pub(super) condition: Condition,
+    /// The revision that a copy of the object onto itself has read. Replacing a later one would bring the old bytes back.
+    pub(super) copied_revision: Option<u64>,
 }
 
 pub(super) enum Payload {
@@ -72,7 +74,7 @@ impl Target {
         if condition != Condition::default() {
             bucket.require_consensus("A conditional write")?;
         }
-        Ok(Target { bucket, key: object::key(key)?, condition })
+        Ok(Target { bucket, key: object::key(key)?, condition, copied_revision: None })
     }
 
     /// Checks the condition now, and returns the revision at which it holds.
@@ -151,6 +153,12 @@ impl Target {
         Ok((verified, Payload::Uploaded(upload, parts)))
     }
 
+    /// Checks the condition, and returns the only revision that the write may replace.
+    async fn expected_revision(&self) -> S3Result<Option<u64>> {
+        let checked = self.check().await?;
+        Ok(self.copied_revision.or(checked))
+    }
+
     /// Makes an object visible if the condition holds, and returns its metadata.
     pub(super) async fn commit(
         &self,
@@ -174,7 +182,7 @@ impl Target {
                 put = put.strict().context(read.answer.context.unwrap_or(Context::EMPTY));
             } else if is_create {
                 put = put.if_absent();
-            } else if let Some(revision) = self.check().await? {
+            } else if let Some(revision) = self.expected_revision().await? {
                 put = put.if_revision(revision);
             }
             let put = put.about(about.clone());
@@ -197,6 +205,13 @@ impl Target {
                 }
                 Err(error) if error.failed_at_revision().is_none() => return Err(translate(error)),
                 Err(_) if is_create => return Err(precondition_failed("If-None-Match")),
+                // Clients repeat the request, which then reads the new object.
+                Err(_) if self.copied_revision.is_some() => {
+                    return Err(s3_error!(
+                        SlowDown,
+                        "The object has changed while it was copied onto itself."
+                    ));
+                }
                 // Another write has intervened, so the condition is checked again.
                 Err(_) => {}
             }

@@ -7,7 +7,6 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, Uri};
 use s3s::{HttpRequest, S3Result, s3_error};
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc2822;
 
 use super::header;
 use crate::error::require;
@@ -59,7 +58,12 @@ pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 pub(super) fn query(uri: &Uri) -> S3Result<Query<'_>> {
     let mut query = Query::new();
     let text = uri.query().unwrap_or_default();
-    require!(is_encoded_text(text), InvalidURI, "The query is not percent-encoded UTF-8.");
+    for parameter in text.split('&').filter(|parameter| !is_encoded_text(parameter)) {
+        // S3 has no name with an underscore. Links get such parameters from trackers, in any encoding.
+        let name = parameter.split_once('=').map_or(parameter, |(name, _)| name);
+        let is_foreign = name.contains('_') && !is_neutral(name);
+        require!(is_foreign, InvalidURI, "The query is not percent-encoded UTF-8.");
+    }
     for (name, value) in form_urlencoded::parse(text.as_bytes()) {
         require!(
             query.insert(name, value).is_none(),
@@ -204,7 +208,8 @@ fn check_signed(headers: &HeaderMap, signed: &str) -> S3Result<()> {
 /// Without this check, a request with a V2 signature could be replayed for ever.
 fn check_date(date: Option<&str>) -> S3Result<()> {
     let at_s = date
-        .and_then(|it| OffsetDateTime::parse(it, &Rfc2822).ok())
+        .and_then(object::parse_date)
+        .map(OffsetDateTime::from)
         .and_then(|it| u64::try_from(it.unix_timestamp()).ok());
     let at_s = at_s.ok_or_else(|| {
         s3_error!(AccessDenied, "A signature needs a valid Date or x-amz-date header.")
