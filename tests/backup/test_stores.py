@@ -148,11 +148,19 @@ def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, f
     site.kv("backup", "ls", "s3://backups/kv", exits=3)
 
 
-def test_a_prune_frees_a_full_store(site, store):
+def test_a_store_may_answer_403_for_a_missing_file(site, store):
+    store.fault = lambda method, path: (403, b"") if method == "GET" and path not in store.files else None
+    for _ in range(2):
+        site.kv("backup", "create", "s3://backups/kv")
+    assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 2]
+
+
+@pytest.mark.parametrize("answer", [(507, b""), (403, b"<Error><Code>QuotaExceeded</Code></Error>")])
+def test_a_prune_frees_a_full_store(site, store, answer):
     for _ in range(2):
         site.kv("backup", "create", "s3://backups/kv", "--full")
     room = len(store.files)
-    store.fault = lambda method, _: (507, b"") if method == "PUT" and len(store.files) >= room else None
+    store.fault = lambda method, _: answer if method == "PUT" and len(store.files) >= room else None
     assert site.doc("backup", "prune", "s3://backups/kv", "--keep-full", 1)["kept"] == [2]
 
 

@@ -105,6 +105,10 @@ impl Repository {
                 .advise("If AWS_ENDPOINT_URL begins with http://, give the HTTPS address that it redirects to.")
         } else if matches!(status_of(error), Some(300..400)) {
             failure.advise("The store redirects this request. Give its final address in AWS_ENDPOINT_URL, and check AWS_REGION.")
+        } else if cause.contains("x-amz-checksum") {
+            failure.advise("The store requires checksums. Set AWS_CHECKSUM_ALGORITHM=sha256.")
+        } else if is_full(error) && self.directory.is_none() {
+            failure.advise("Free space with kv backup prune. If the store counts it late, repeat that after some minutes.")
         } else if matches!(error, Error::InvalidPath { .. }) {
             failure.advise("That object is no part of a backup. Move it out of the repository.")
         } else if cause.contains("CaUsedAsEndEntity") {
@@ -326,7 +330,11 @@ impl Repository {
     /// Whether an intact manifest has appeared. None is expected, so any answer with the status 404 means no.
     pub(super) async fn has_manifest(&self, number: u64) -> Outcome<bool> {
         let file = format!("manifests/{number}");
-        self.is_intact(&file).await.map_err(|error| self.failure("read", &file, &error))
+        match self.is_intact(&file).await {
+            // With the right to list only a prefix, some stores answer 403 for a missing file.
+            Err(Error::PermissionDenied { .. }) => Ok(self.highest("manifests").await? >= number),
+            found => found.map_err(|error| self.failure("read", &file, &error)),
+        }
     }
 
     /// Whether the first backup is there. A store that refuses the file's name cannot have it.

@@ -18,6 +18,9 @@ use crate::terminal::failure::{Failure, Outcome};
 /// The default time for one request: enough for a part of 64 MiB at 1 Mbit/s.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The default time for connecting. It includes the lookup, which waits five seconds for each name server that is down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// How long the store may take for its first answer.
 const FIRST_ANSWER: Duration = Duration::from_secs(30);
 
@@ -108,13 +111,17 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
             builder = builder.with_virtual_hosted_style_request(false);
         }
     }
-    if !is_set(&"AWS_TIMEOUT") {
-        builder = builder.with_config(
-            AmazonS3ConfigKey::Client(ClientConfigKey::Timeout),
-            format!("{}s", TIMEOUT.as_secs()),
-        );
+    for (variable, setting, default) in [
+        ("AWS_TIMEOUT", ClientConfigKey::Timeout, TIMEOUT),
+        ("AWS_CONNECT_TIMEOUT", ClientConfigKey::ConnectTimeout, CONNECT_TIMEOUT),
+    ] {
+        if !is_set(&variable) {
+            let seconds = format!("{}s", default.as_secs());
+            builder = builder.with_config(AmazonS3ConfigKey::Client(setting), seconds);
+        }
     }
-    if endpoint.starts_with("http:") && CREDENTIALS[0].iter().all(is_set) {
+    // The library cannot be set up on a machine without root certificates, which plain HTTP does not need.
+    if endpoint.starts_with("http:") && builder.clone().build().is_err() {
         builder = builder
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true");
     }

@@ -8,14 +8,25 @@ use rustix::io::Errno;
 /// The HTTP status of a full store.
 const INSUFFICIENT_STORAGE: u16 = 507;
 
-/// S3's codes for a request that was cut off, changed on its way, or has met another one.
-const PASSING_CODES: [&str; 5] = [
+/// S3's codes for a request that was cut off, changed on its way, or has met another one. The last two are from the renewal of credentials.
+const PASSING_CODES: [&str; 8] = [
+    "BadDigest",
     "RequestTimeout",
     "IncompleteBody",
     "XAmzContentSHA256Mismatch",
     "ConditionalRequestConflict",
     "OperationAborted",
+    "Throttling",
+    "IDPCommunicationError",
 ];
+
+/// Ceph's and MinIO's codes for a bucket that is over its quota.
+const QUOTA_CODES: [&str; 2] = ["QuotaExceeded", "XMinioAdminBucketQuotaExceeded"];
+
+fn has_code(error: &Error, codes: &[&str]) -> bool {
+    let text = error.to_string();
+    codes.iter().any(|code| text.contains(&format!("<Code>{code}</Code>")))
+}
 
 fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source())
@@ -34,12 +45,9 @@ pub(super) fn status_of(error: &Error) -> Option<u16> {
 
 /// Whether a request has failed in the network, or because the store is busy or down.
 pub(super) fn may_pass(error: &Error) -> bool {
-    let text = error.to_string();
     match status_of(error) {
         None => matches!(error, Error::Generic { .. }),
-        Some(400 | 409) => {
-            PASSING_CODES.iter().any(|code| text.contains(&format!("<Code>{code}</Code>")))
-        }
+        Some(400 | 409) => has_code(error, &PASSING_CODES),
         Some(404) => is_page_of_proxy(error),
         // Not implemented, and a full store.
         Some(501 | INSUFFICIENT_STORAGE) => false,
@@ -51,6 +59,7 @@ pub(super) fn is_full(error: &Error) -> bool {
     let mut kinds = causes(error).filter_map(|it| Some(it.downcast_ref::<io::Error>()?.kind()));
     kinds.any(|it| matches!(it, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
         || status_of(error) == Some(INSUFFICIENT_STORAGE)
+        || has_code(error, &QUOTA_CODES)
 }
 
 /// Whether the store itself says that a file does not exist.
