@@ -97,10 +97,12 @@ pub(crate) async fn connect_in(
     };
     let topology = client.topology();
     let is_by_config = matches!(found.origin, Origin::ConfigFile(_));
-    if let Some(Err(error)) =
-        found.members.as_ref().map(|file| file.save(&client.endpoints(), is_by_config))
-    {
-        output.detail(|| format!("cannot save the members beside the config file: {error}"));
+    if let Some(file) = &found.members {
+        file.check_not_forgotten_by(&topology)?;
+        let version = topology.layout.name().version;
+        if let Err(error) = file.save(&client.endpoints(), version, is_by_config) {
+            output.detail(|| format!("cannot save the members beside the config file: {error}"));
+        }
     }
     output.detail(|| {
         format!(

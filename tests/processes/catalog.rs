@@ -292,6 +292,34 @@ fn the_only_initial_member_starts_no_second_catalog_after_losing_its_disk() {
 }
 
 #[test]
+fn the_first_node_of_a_grown_cluster_is_not_taken_for_an_empty_cluster() {
+    let mut site = Site::make(1);
+    copy(&site, "n1", "n1.new");
+    site.start_node("n1");
+    site.patiently(&["bucket", "create", "flags"]);
+    site.add("n2");
+    site.patiently(&["cluster", "commit", "--join", "n2", "--yes", "--wait"]);
+    site.patiently(&["put", "order", "paid"]);
+    site.stop("n2");
+    site.stop("n1");
+    fs::remove_dir_all(site.directory("n1")).expect("removed");
+    copy(&site, "n1.new", "n1");
+    site.start_node("n1");
+    let refusal = until("kv names the loss", || {
+        Some(run(&site, "get order").expect(3).stderr).filter(|it| it.contains("lost its data"))
+    });
+
+    // An operator who gives n2 up too early starts a second catalog.
+    let cache = refusal.split_whitespace().find(|word| word.ends_with(".members"));
+    fs::remove_file(cache.expect("the advice names the cache")).expect("removed");
+    site.patiently(&["bucket", "create", "second"]);
+    site.start_node("n2");
+    until("n1 no longer denies the key", || {
+        (run(&site, "get order").code == Some(3)).then_some(())
+    });
+}
+
+#[test]
 fn the_only_node_finds_its_buckets_beside_its_log_in_a_new_directory() {
     let mut site = Site::make(1);
     copy(&site, "n1", "n1.new");

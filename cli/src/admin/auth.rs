@@ -241,6 +241,18 @@ async fn list(client: &Client) -> Outcome<Listed<Vec<ListedToken>>> {
 /// How many of a name's latest revocations are sent again. Years of rotation leave many, and each may wait for a node that is down.
 const REPEATED_REVOCATIONS: usize = 5;
 
+/// Revokes a token, warns of the nodes that have missed that, and returns the token as it is listed now.
+async fn revoke_one(
+    client: &Client,
+    token: &ListedToken,
+    output: Output,
+) -> Outcome<Vec<ListedToken>> {
+    let done = client.revoke_token_and_confirm(token.id, units::now_ms()).await;
+    let (done, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
+    warn_of_missed(client, &missed, token, output);
+    Ok(done.answer.tokens)
+}
+
 async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCode> {
     let named =
         |token: &&ListedToken| token.name.as_str() == wanted || token.id.to_string() == wanted;
@@ -254,19 +266,14 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         if token.revoked_at_ms.is_some() && !output.is_json() {
             output.remark(&format!("kv: nothing to change: token {wanted} is already revoked"));
         }
-        let done = client.revoke_token_and_confirm(token.id, units::now_ms()).await;
-        let (done, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
-        warn_of_missed(client, &missed, token, output);
-        revoked.extend(done.answer.tokens);
+        revoked.extend(revoke_one(client, token, output).await?);
     }
     if revoked.is_empty() {
         // The command may be repeated because a node has missed the revocation.
         let mut earlier = Vec::from_iter(known.iter().filter(named));
         earlier.sort_by_key(|token| token.revoked_at_ms);
         for token in earlier.iter().rev().take(REPEATED_REVOCATIONS) {
-            let done = client.revoke_token_and_confirm(token.id, units::now_ms()).await;
-            let (_, missed) = done.map_err(|error| failed(client, "revoke the token", &error))?;
-            warn_of_missed(client, &missed, token, output);
+            revoke_one(client, token, output).await?;
         }
     }
     if let Some(error) = unconfirmed.as_ref().filter(|_| revoked.is_empty()) {
@@ -282,7 +289,9 @@ async fn revoke(client: &Client, wanted: &str, output: Output) -> Outcome<ExitCo
         );
     }
     let is_by_name = revoked.iter().all(|token| token.id.to_string() != wanted);
-    if unconfirmed.is_none() || !is_by_name {
+    // Until an upgrade is finished, a node lists its own tokens even without a majority.
+    let is_confirmed = unconfirmed.is_none() && client.topology().reaches_majority();
+    if is_confirmed || !is_by_name {
         return print(&revoked, output);
     }
     // A closed pipe must not turn the incomplete revocation into a success.

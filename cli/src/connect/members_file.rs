@@ -9,12 +9,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use kvorum_client::{Endpoint, Transport};
+use kvorum_client::{Endpoint, Topology, Transport};
 use kvorum_ring::limits::MAX_MEMBERS;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use crate::connect::config_file::ClientConfig;
+use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::read_text;
 
 const HEADER: &str =
@@ -27,6 +28,9 @@ struct MembersText {
     configured: Vec<String>,
     /// `ID@HOST:PORT` of each member.
     members: Vec<String>,
+    /// Whether the cluster has changed its first layout.
+    #[serde(default)]
+    has_later_layout: bool,
 }
 
 /// The file `CONFIG.members`.
@@ -35,6 +39,7 @@ pub(crate) struct MembersFile {
     path: PathBuf,
     configured: Vec<Endpoint>,
     members: Vec<Endpoint>,
+    has_later_layout: bool,
 }
 
 impl MembersFile {
@@ -54,7 +59,26 @@ impl MembersFile {
         let members = saved.iter().flat_map(|saved| &saved.members);
         let members = members.filter_map(|text| text.parse::<Endpoint>().ok());
         let members = members.filter(|member| member.node.is_some() && member.transport.is_none());
-        MembersFile { members: members.collect(), path, configured }
+        let has_later_layout = saved.as_ref().is_some_and(|saved| saved.has_later_layout);
+        MembersFile { members: members.collect(), has_later_layout, path, configured }
+    }
+
+    /// Refuses an initial member that has forgotten the later ones with its disk. It would answer as an empty cluster.
+    pub(crate) fn check_not_forgotten_by(&self, topology: &Topology) -> Outcome<()> {
+        let cached = Vec::from_iter(self.members.iter().filter_map(|member| member.node));
+        let is_back_at_start = self.has_later_layout && topology.layout.name().version == 1;
+        let lacks_member = cached.iter().any(|node| topology.node(*node).is_none());
+        if !(is_back_at_start && lacks_member && cached.contains(&topology.told_by)) {
+            return Ok(());
+        }
+        let name = topology.name_of(topology.told_by);
+        let message = format!(
+            "node {name} may have lost its data: it does not know the members that joined later, and none of those answers"
+        );
+        Err(Failure::unavailable(message).advise(format!(
+            "Start the other nodes. If they are lost for good, delete {} to use the cluster without their data.",
+            self.path.display()
+        )))
     }
 
     /// Whether any members are cached.
@@ -83,7 +107,12 @@ impl MembersFile {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub(crate) fn save(&self, seen: &[Endpoint], is_by_config: bool) -> io::Result<()> {
+    pub(crate) fn save(
+        &self,
+        seen: &[Endpoint],
+        layout_version: u64,
+        is_by_config: bool,
+    ) -> io::Result<()> {
         if seen.iter().any(|member| member.transport == Some(Transport::Plain)) {
             return Ok(());
         }
@@ -92,10 +121,15 @@ impl MembersFile {
         let new: Vec<String> = texts(seen).into_iter().filter(|it| !members.contains(it)).collect();
         members.extend(new);
         members.drain(..members.len().saturating_sub(2 * MAX_MEMBERS));
-        if members == saved {
+        let has_later_layout = self.has_later_layout || is_by_config && layout_version > 1;
+        if members == saved && has_later_layout == self.has_later_layout {
             return Ok(());
         }
-        let text = toml::to_string(&MembersText { configured: texts(&self.configured), members });
+        let text = toml::to_string(&MembersText {
+            configured: texts(&self.configured),
+            members,
+            has_later_layout,
+        });
         let mut file = NamedTempFile::new_in(self.path.parent().unwrap_or(Path::new(".")))?;
         write!(file, "{HEADER}{}", text.map_err(io::Error::other)?)?;
         file.as_file().set_permissions(Permissions::from_mode(0o644))?;
@@ -129,14 +163,14 @@ mod tests {
         let file =
             |configured| MembersFile::read(directory.path().join("members"), nodes(configured));
         assert_eq!(file(&[1, 2]).endpoints(), nodes(&[1, 2]));
-        file(&[1, 2]).save(&nodes(&[2, 3]), true).expect("saved");
+        file(&[1, 2]).save(&nodes(&[2, 3]), 1, true).expect("saved");
         assert_eq!(file(&[1, 2]).endpoints(), nodes(&[2, 3, 1]));
         assert_eq!(file(&[9]).endpoints(), nodes(&[9]), "another cluster");
-        file(&[1, 2]).save(&nodes(&[4]), false).expect("saved");
+        file(&[1, 2]).save(&nodes(&[4]), 1, false).expect("saved");
         assert_eq!(file(&[1, 2]).endpoints(), nodes(&[2, 3, 4, 1]));
-        file(&[1, 2]).save(&nodes(&[4]), true).expect("saved");
+        file(&[1, 2]).save(&nodes(&[4]), 1, true).expect("saved");
         let plain = Endpoint { transport: Some(Transport::Plain), ..nodes(&[5]).remove(0) };
-        file(&[1, 2]).save(&[plain], true).expect("ignored");
+        file(&[1, 2]).save(&[plain], 1, true).expect("ignored");
         assert_eq!(file(&[1, 2]).endpoints(), nodes(&[4, 1, 2]));
     }
 }

@@ -72,7 +72,9 @@ class Node:
                 body = await reader.readexactly(wire.frame_length(await reader.readexactly(4)))
                 tag, request_id, fields = wire.read_head(body)
                 if request_id == 0:
-                    greeting: Any = messages.Welcome(1, self.features, self.id, "test", self.members == [self])
+                    greeting: Any = messages.Welcome(
+                        1, self.features, self.id, "test", tuple(it.id for it in self.members)
+                    )
                     greeting = messages.Refused(self._refusal) if self._refusal else greeting
                     writer.write(wire.write_frame(messages.GREETING, 0, greeting))
                     continue

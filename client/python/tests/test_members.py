@@ -137,16 +137,16 @@ def test_an_owner_that_is_lost_for_good_is_passed_over() -> None:
 
 def test_a_removed_node_that_returns_does_not_make_the_client_forget_the_members() -> None:
     async def work(old: list[Node], new: list[Node], client: aio.Client) -> None:
-        tell(old + new, 2, new)
+        tell(old + new, 3, new)
         await client.refresh_topology()
         # The seed node restarts from an old disk while the current members are unresponsive.
-        tell(old, 1, old)
+        tell(old, 2, old)
         for node in new:
             node.mute = 1_000
-        assert (await client.refresh_topology()).version == (1, 1), "nobody tells better"
+        assert (await client.refresh_topology()).version == (1, 2), "nobody tells better"
         for node in new:
             node.mute = 0
-        while (await client.refresh_topology()).version != (1, 2):
+        while (await client.refresh_topology()).version != (1, 3):
             await asyncio.sleep(0)
 
     play(work)
@@ -213,6 +213,19 @@ def test_a_first_node_that_has_forgotten_the_others_is_not_believed() -> None:
             async with await aio.connect(*(node.endpoint for node in nodes)) as client:
                 if len(client.topology.nodes) == 3:
                     return
+
+    play(work)
+
+
+def test_a_running_client_keeps_its_members_if_only_a_wiped_node_answers() -> None:
+    async def work(nodes: list[Node], _new: list[Node], _client: aio.Client) -> None:
+        wiped, *others = nodes
+        tell(nodes, 2, nodes)
+        async with await aio.connect(others[0].endpoint) as client:
+            tell([wiped], 1, [wiped])
+            for node in others:
+                node.stop()
+            assert len((await client.refresh_topology()).nodes) == len(nodes)
 
     play(work)
 

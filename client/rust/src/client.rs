@@ -444,6 +444,9 @@ impl Shared {
         self.clock.set(fresh.reading);
         let newest = self.known().newest;
         if fresh.topology.is_behind(&newest) {
+            if newest.is_forgotten_in(fresh.topology.layout.name().version, &fresh.topology.nodes) {
+                fresh.topology = Arc::clone(&newest);
+            }
             fresh.newest = newest;
         }
         let listed = fresh.topology.nodes.iter().chain(&fresh.newest.nodes);
@@ -517,6 +520,8 @@ async fn prefer_grown_cluster(nodes: &Nodes, seeds: &[Endpoint], known: Known) -
         return known;
     }
     let may_be_unknown = |seed: &&Endpoint| match seed.node {
+        // If it has started a second catalog meanwhile, it lists the others but never learns their layout.
+        Some(node) if known.topology.has_only_first_owner() => node != known.topology.told_by,
         Some(node) => known.topology.node(node).is_none(),
         None => seeds.len() > known.topology.nodes.len(),
     };
@@ -656,7 +661,8 @@ impl Topology {
         })
     }
 
-    fn reaches_majority(&self) -> bool {
+    /// Whether the responding node reaches most members.
+    pub fn reaches_majority(&self) -> bool {
         self.nodes.iter().filter(|node| node.up).count() * 2 > self.nodes.len()
     }
 
@@ -670,19 +676,36 @@ impl Topology {
         self.layout.name().version == 1
     }
 
-    /// Whether a node has forgotten the other members with its disk. It would answer as an empty cluster.
+    /// Whether this is the first layout of a cluster that was created with one node.
+    fn has_only_first_owner(&self) -> bool {
+        self.has_first_layout() && self.layout.members().len() == 1
+    }
+
+    fn has_owner_outside(&self, members: &[NodeId]) -> bool {
+        self.layout.members().iter().any(|owner| !members.contains(&owner.id))
+    }
+
+    /// Whether a node with this layout version and these members is an initial member that has forgotten later owners with its disk.
+    /// It would answer as an empty cluster.
+    fn is_forgotten_in(&self, version: u64, nodes: &[TopologyNode]) -> bool {
+        let members = Vec::from_iter(nodes.iter().map(|node| node.id));
+        version == 1 && !self.has_first_layout() && self.has_owner_outside(&members)
+    }
+
+    /// The same for the node of a connection. It is asked only if its greeting has lacked an owner.
     pub(crate) async fn is_forgotten_by(&self, connection: &Connection) -> Result<bool, NoAnswer> {
-        if !connection.may_be_alone() || self.has_first_layout() || self.nodes.len() == 1 {
+        if connection.knows_owners() || self.has_first_layout() {
             return Ok(false);
         }
-        let answer =
-            connection.ask(&Request::Topology(Nothing {}), limits::CUT_OFF_PATIENCE).await?;
-        let Response::Topology(told) = answer else { return Ok(true) };
-        // With a later layout, the others have left.
-        if told.nodes.len() == 1 {
-            return Ok(told.layout_name.version < self.layout.name().version);
+        if self.has_owner_outside(connection.members()) {
+            let answer =
+                connection.ask(&Request::Topology(Nothing {}), limits::CUT_OFF_PATIENCE).await?;
+            let Response::Topology(told) = answer else { return Ok(true) };
+            if self.is_forgotten_in(told.layout_name.version, &told.nodes) {
+                return Ok(true);
+            }
         }
-        connection.note_not_alone();
+        connection.note_knows_owners();
         Ok(false)
     }
 

@@ -51,8 +51,10 @@ pub(crate) struct Connection {
     node: NodeId,
     features: Features,
     cluster: Arc<str>,
-    /// The node knew no other member when it greeted, and has not shown since that it does.
-    may_be_alone: AtomicBool,
+    /// The members that the node knew when it greeted.
+    members: Vec<NodeId>,
+    /// The node was found not to have forgotten any owner. That holds until it restarts.
+    knows_owners: AtomicBool,
     transport: Transport,
     frames: mpsc::Sender<Vec<u8>>,
     pending: Arc<Pending>,
@@ -93,7 +95,9 @@ impl Connection {
             node: welcome.node,
             features: welcome.features,
             cluster: welcome.cluster_name.into(),
-            may_be_alone: AtomicBool::new(welcome.is_alone),
+            // An older release does not say.
+            knows_owners: AtomicBool::new(welcome.members.is_empty()),
+            members: welcome.members,
             transport,
             frames,
             pending,
@@ -110,12 +114,16 @@ impl Connection {
         &self.cluster
     }
 
-    pub(crate) fn may_be_alone(&self) -> bool {
-        self.may_be_alone.load(Ordering::Relaxed)
+    pub(crate) fn members(&self) -> &[NodeId] {
+        &self.members
     }
 
-    pub(crate) fn note_not_alone(&self) {
-        self.may_be_alone.store(false, Ordering::Relaxed);
+    pub(crate) fn knows_owners(&self) -> bool {
+        self.knows_owners.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_knows_owners(&self) {
+        self.knows_owners.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn transport(&self) -> Transport {

@@ -27,6 +27,9 @@ pub const READ_BYTES: usize = 16 * 1024;
 /// The connect timeout, including the handshake. Short, because connecting takes milliseconds on a LAN and other nodes can be tried.
 pub const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 
+/// The timeout for resolving a host name. By default, glibc waits five seconds for each name server that is down.
+pub const LOOKUP_PATIENCE: Duration = Duration::from_secs(12);
+
 /// The connect timeout while another transport remains to be tried. It is shorter because an unused UDP port does not respond.
 pub const OTHERWISE_PATIENCE: Duration = Duration::from_millis(700);
 

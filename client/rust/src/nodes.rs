@@ -240,7 +240,7 @@ async fn dial(
     expected: Expected,
     in_flight: usize,
 ) -> Result<Connection, ConnectError> {
-    let found = timeout(limits::CONNECT_PATIENCE, dialler.addresses(&endpoint)).await;
+    let found = timeout(limits::LOOKUP_PATIENCE, dialler.addresses(&endpoint)).await;
     let addresses = found.unwrap_or(Err(ConnectError::Resolve(io::ErrorKind::TimedOut)))?;
     let mut last = ConnectError::NoAddress;
     let transports = dialler.transports(&endpoint);

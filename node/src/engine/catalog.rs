@@ -110,14 +110,21 @@ impl Engine {
         self.catalog.conflicts.contains(&peer)
     }
 
-    /// Checks that this node may use the buckets and tokens that it keeps in gossip. It may not if at least half of the members have a
-    /// catalog that was started without them, as after an earlier release has run in a new directory.
+    /// Checks that this node may use its buckets and tokens. It may not if at least half of the members have another catalog, and this
+    /// node is evidently the one that has started anew. It then keeps them in gossip, as after an earlier release has run in a new
+    /// directory. Or it has the first layout, in which those members own nothing, so that its quorums would not need them.
     ///
     /// # Errors
     /// [`RequestError::Unavailable`], which names those members.
-    pub fn check_gossip_is_shared(&self) -> Result<(), RequestError> {
+    pub fn check_catalog_is_shared(&self) -> Result<(), RequestError> {
         let (conflicts, members) = (&self.catalog.conflicts, self.view.members.len());
-        if 2 * conflicts.len() < members || !self.view.uses_gossip() {
+        if 2 * conflicts.len() < members {
+            return Ok(());
+        }
+        let layout = self.view.layout();
+        let has_forgotten_owners = layout.name().version == 1
+            && conflicts.iter().any(|node| layout.member(*node).is_none());
+        if !has_forgotten_owners && !self.view.uses_gossip() {
             return Ok(());
         }
         let unreachable =
@@ -129,21 +136,22 @@ impl Engine {
         })
     }
 
-    /// Checks that a request may read or change the buckets and tokens, if this node still keeps them in gossip.
-    pub(crate) fn check_use_of_gossip(&self, request: &Request) -> Result<(), RequestError> {
-        if !self.view.uses_gossip() {
-            return Ok(());
-        }
+    /// Checks that a request may read or change the buckets and tokens of this node.
+    pub(crate) fn check_use_of_catalog(&self, request: &Request) -> Result<(), RequestError> {
         let is_revocation = matches!(request, Request::TokenRevoke(_));
         if request.bucket().is_some() || super::is_for_catalog(request) || is_revocation {
-            self.check_gossip_is_shared()?;
+            self.check_catalog_is_shared()?;
         }
         match request {
             // The others may have begun to import the buckets and tokens, and would then ignore this node's change.
             Request::BucketCreate(_)
             | Request::BucketSet(_)
             | Request::BucketDelete(_)
-            | Request::TokenCreate(_) => self.check_majority(),
+            | Request::TokenCreate(_)
+                if self.view.uses_gossip() =>
+            {
+                self.check_majority()
+            }
             _ => Ok(()),
         }
     }

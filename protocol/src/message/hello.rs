@@ -111,8 +111,8 @@ crate::wire_struct! {
         pub node: NodeId,
         /// The cluster it belongs to.
         pub cluster_name: String,
-        /// The node knows no other member. In a larger cluster, it has forgotten them with its disk.
-        pub is_alone: bool = false,
+        /// The members that the node knows; empty from an older release. An initial member forgets the later ones with its disk.
+        pub members: Vec<NodeId> = Vec::new(),
     }
 }
 

@@ -918,7 +918,7 @@ pub(crate) fn greetings() -> Vec<Greeting> {
             features: Features(5),
             node: NODE,
             cluster_name: "demo".to_owned(),
-            is_alone: true,
+            members: vec![NODE],
         }),
         Greeting::Refused { error: RequestError::UnsupportedVersion { min: 1, max: 1 } },
         Greeting::Hello(Hello::current().with_token(&token())),

@@ -430,6 +430,8 @@ class Cluster:
     def _remember(self, fresh: Topology) -> None:
         if self._newest is None or fresh.version >= self._newest.version:
             self._newest = fresh
+        elif self._newest.is_forgotten_in(fresh):
+            fresh = self._newest
         self._topology, self._fetched_at = fresh, _now()
         self._drop_former()
 
@@ -457,23 +459,21 @@ class Cluster:
         raise ConnectError("no node could be reached: " + "; ".join(failures))
 
     async def _check_knows_members(self, connection: Connection) -> None:
-        """A node may have forgotten the other members with its disk. It would answer as an empty cluster."""
+        """Refuses a node that has forgotten owners with its disk. It is asked only if its greeting has lacked one."""
         known = self.topology
         node = known.nodes.get(connection.node)
-        if node is None or not connection.may_be_alone or known.has_first_layout() or len(known.nodes) == 1:
+        if node is None or connection.knows_owners or known.has_first_layout():
             return
-        try:
-            told = await connection.ask(messages.GetTopology(), CUT_OFF_PATIENCE_S)
-        except (NotSent, Lost, TimeoutError) as error:
-            if isinstance(error, Silent):
-                self.abandon(connection)
-            raise ConnectError(f"{node.name}: no answer") from None
-        if not isinstance(told, messages.TopologyDone):
-            raise ConnectError(f"{node.name}: it does not name its members")
-        if len(told.nodes) > 1:
-            connection.may_be_alone = False
-        elif Topology(told, ()).version < known.version:
-            raise ConnectError(f"{node.name}: it has forgotten the other members")
+        if connection.members and not known.all_owners().issubset(connection.members):
+            try:
+                told = await connection.ask(messages.GetTopology(), CUT_OFF_PATIENCE_S)
+            except (NotSent, Lost, TimeoutError) as error:
+                if isinstance(error, Silent):
+                    self.abandon(connection)
+                raise ConnectError(f"{node.name}: no answer") from None
+            if not isinstance(told, messages.TopologyDone) or known.is_forgotten_in(Topology(told, ())):
+                raise ConnectError(f"{node.name}: it may have forgotten other members")
+        connection.knows_owners = True
 
     async def _reach(self, node: bytes, insists: bool) -> Connection:
         """The connection to a node. Unless ``insists`` is set, waits only briefly and lets it open in the background."""

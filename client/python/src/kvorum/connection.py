@@ -51,8 +51,10 @@ class Connection(asyncio.Protocol, Inherited):
     def __init__(self) -> None:
         self.node = b""
         self.cluster = ""
-        self.may_be_alone = False
-        """The node knew no other member when it greeted, and has not shown since that it does."""
+        self.members: tuple[bytes, ...] = ()
+        """The members that the node knew when it greeted. An older release names none."""
+        self.knows_owners = False
+        """The node was found not to have forgotten any owner. That holds until it restarts."""
         self.is_plain = True
         self._features = 0
         self.heard = 0
@@ -136,7 +138,7 @@ class Connection(asyncio.Protocol, Inherited):
         if endpoint.node is not None and answer.node != endpoint.node:
             raise ConnectError(f"{endpoint}: another node answered: {answer.node.hex()}")
         self.node, self.cluster = answer.node, answer.cluster_name
-        self.may_be_alone = answer.is_alone
+        self.members = answer.members
         self._features = answer.features
 
     @property

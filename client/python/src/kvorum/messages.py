@@ -65,8 +65,8 @@ class Welcome:
     features: int
     node: bytes
     cluster_name: str
-    is_alone: bool = False
-    """It knows no other member."""
+    members: tuple[bytes, ...] = ()
+    """The members that it knows."""
 
 
 @dataclass(frozen=True)

@@ -104,6 +104,14 @@ class Topology:
         bucket = getattr(request, "bucket", None)
         return not isinstance(bucket, str) or _plain(bucket) in self.buckets
 
+    def all_owners(self) -> set[bytes]:
+        """The members that own partitions, or all if the layout cannot be read."""
+        return set(self.nodes if self.layout is None else self.layout.members)
+
+    def is_forgotten_in(self, other: Topology) -> bool:
+        """Whether ``other`` is from an initial member that has forgotten later owners with its disk."""
+        return other.has_first_layout() and not self.has_first_layout() and not self.all_owners().issubset(other.nodes)
+
     def has_first_layout(self) -> bool:
         """Whether the layout is the one with which the cluster was created."""
         _, version = self.version

@@ -50,7 +50,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Node<S> {
         let (id, _) = read_message::<Greeting>(node.next().await).expect("a greeting");
         let (protocol, features, node_id) = (PROTOCOL_VERSION, Features::NONE, NodeId(1));
         let cluster_name = "test".to_owned();
-        let welcome = Welcome { protocol, features, node: node_id, cluster_name, is_alone: false };
+        let welcome =
+            Welcome { protocol, features, node: node_id, cluster_name, members: Vec::new() };
         node.say(&frame(id, &Greeting::Welcome(welcome))).await;
         node
     }
@@ -166,7 +167,7 @@ fn welcome(protocol: u16) -> Greeting {
         features: Features::NONE,
         node,
         cluster_name,
-        is_alone: false,
+        members: Vec::new(),
     })
 }
 

@@ -180,19 +180,19 @@ async fn an_owner_that_is_lost_for_good_is_passed_over() {
 #[tokio::test]
 async fn a_removed_node_that_returns_does_not_make_the_client_forget_the_members() {
     let (nodes, client) = before(NEVER).await;
-    tell(&nodes, shape(2, &nodes[NEW]));
+    tell(&nodes, shape(3, &nodes[NEW]));
     client.refresh_topology().await.expect("fetched");
     // The seed node restarts from an old disk while the current members are unresponsive.
-    tell(&nodes[OLD], shape(1, &nodes[OLD]));
+    tell(&nodes[OLD], shape(2, &nodes[OLD]));
     nodes[NEW].iter().for_each(|node| node.mute(usize::MAX));
     let version = async || {
         let fetched = client.refresh_topology().await;
         fetched.map_or(0, |topology| topology.layout.name().version)
     };
-    assert_eq!(version().await, 1, "nobody tells better");
+    assert_eq!(version().await, 2, "nobody tells better");
     nodes[NEW].iter().for_each(|node| node.mute(0));
     let begun = Instant::now();
-    while version().await != 2 {
+    while version().await != 3 {
         assert!(begun.elapsed() < PATIENCE, "the members are not asked any more");
     }
 }

@@ -297,7 +297,7 @@ pub(crate) async fn speak(
         },
         node: node.id,
         cluster_name: shape.cluster.clone(),
-        is_alone: changed.as_ref().unwrap_or(&shape).addresses.len() == 1,
+        members: changed.as_ref().unwrap_or(&shape).addresses.iter().map(|(id, _)| *id).collect(),
     };
     send(&mut writer, id, &Greeting::Welcome(welcome)).await;
     let mut gathered: Vec<(u64, Response)> = Vec::new();

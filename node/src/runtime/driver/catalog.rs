@@ -41,7 +41,7 @@ impl Driver {
         now: Now,
         current: oneshot::Sender<Result<(), RequestError>>,
     ) {
-        if let Err(error) = self.parts.engine.check_gossip_is_shared() {
+        if let Err(error) = self.parts.engine.check_catalog_is_shared() {
             // The client may have disconnected.
             let _ = current.send(Err(error));
             return;
@@ -60,7 +60,7 @@ impl Driver {
         client: ClientNumber,
         request: &mut Request,
     ) -> Result<bool, RequestError> {
-        self.parts.engine.check_use_of_gossip(request)?;
+        self.parts.engine.check_use_of_catalog(request)?;
         let view = self.parts.cluster.view();
         // Such a gateway keeps a key that is no longer listed, even if it has missed the revocation.
         if matches!(request, Request::GatewayTokens(_))

@@ -178,8 +178,8 @@ async fn welcome(
     })?;
     let caller = port.caller(shown, &hello.auth).await?;
     let cluster_name = port.cluster.clone();
-    let is_alone = port.members.borrow().keys().all(|member| *member == port.me);
-    Ok((caller, Welcome { protocol, features, node: port.me, cluster_name, is_alone }))
+    let members = port.members.borrow().keys().copied().collect();
+    Ok((caller, Welcome { protocol, features, node: port.me, cluster_name, members }))
 }
 
 /// Logs why a connection ended. Only authentication failures are logged above level `debug`.
