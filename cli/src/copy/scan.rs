@@ -17,7 +17,7 @@ use crate::terminal::failure::{Failure, Outcome};
 
 pub(crate) const BATCH_KEYS: usize = 256;
 
-/// A batch ends at this size, and counts as at least this size, so that eight are in flight.
+/// A batch ends at this size, and counts as at least this size, so that at most eight are in flight.
 const BATCH_BYTES: u64 = BYTES_IN_FLIGHT / 8;
 
 /// The digest of a key that does not exist.

@@ -1,24 +1,37 @@
 //! Pipelines the requests of a command over many keys, within a limit on their number and size.
+//!
+//! The limit on the size follows the requests' durations. On a slow link, they would otherwise queue beyond their deadlines, and their
+//! retries would lengthen the queue.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 /// The limit on keys in flight: enough to keep a cluster busy, far fewer than one connection allows.
 const KEYS_IN_FLIGHT: usize = 128;
 
-/// The limit on value bytes in flight. A key that exceeds it is processed alone.
+/// The highest limit on value bytes in flight. A key that exceeds it is processed alone.
 pub(crate) const BYTES_IN_FLIGHT: u64 = 32 * 1024 * 1024;
+
+/// The first and lowest limit.
+const FEWEST_BYTES: u64 = BYTES_IN_FLIGHT / 8;
+
+/// A request that takes longer halves the limit. By default, an attempt times out after 15 seconds.
+const SLOW: Duration = Duration::from_secs(4);
 
 /// Requests in flight, the oldest first.
 pub(crate) struct InFlight<T> {
-    tasks: VecDeque<(u64, JoinHandle<T>)>,
+    tasks: VecDeque<(u64, JoinHandle<(T, Duration)>)>,
     bytes: u64,
+    limit_bytes: u64,
 }
 
 impl<T: Send + 'static> InFlight<T> {
     pub(crate) fn new() -> InFlight<T> {
-        InFlight { tasks: VecDeque::new(), bytes: 0 }
+        InFlight { tasks: VecDeque::new(), bytes: 0, limit_bytes: FEWEST_BYTES }
     }
 
     /// Starts a request of about this size. If the window is full, first waits for the oldest requests, and returns their results.
@@ -28,14 +41,16 @@ impl<T: Send + 'static> InFlight<T> {
         work: impl Future<Output = T> + Send + 'static,
     ) -> Vec<T> {
         let mut ended = Vec::new();
-        while self.tasks.len() >= KEYS_IN_FLIGHT || self.bytes + bytes > BYTES_IN_FLIGHT {
+        while self.tasks.len() >= KEYS_IN_FLIGHT || self.bytes + bytes > self.limit_bytes {
             match self.next().await {
                 Some(result) => ended.push(result),
                 None => break,
             }
         }
         self.bytes += bytes;
-        self.tasks.push_back((bytes, tokio::spawn(work)));
+        let began = Instant::now();
+        let timed = work.map(move |result| (result, began.elapsed()));
+        self.tasks.push_back((bytes, tokio::spawn(timed)));
         ended
     }
 
@@ -43,7 +58,10 @@ impl<T: Send + 'static> InFlight<T> {
     pub(crate) async fn next(&mut self) -> Option<T> {
         let (bytes, task) = self.tasks.pop_front()?;
         self.bytes -= bytes;
-        Some(task.await.expect("a request does not panic"))
+        let (result, took) = task.await.expect("a request does not panic");
+        let limit_bytes = if took > SLOW { self.limit_bytes / 2 } else { self.limit_bytes + bytes };
+        self.limit_bytes = limit_bytes.clamp(FEWEST_BYTES, BYTES_IN_FLIGHT);
+        Some(result)
     }
 }
 
@@ -51,5 +69,21 @@ impl<T: Send + 'static> InFlight<T> {
 impl<T> Drop for InFlight<T> {
     fn drop(&mut self) {
         self.tasks.iter().for_each(|(_, task)| task.abort());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FEWEST_BYTES, InFlight, SLOW};
+
+    #[tokio::test(start_paused = true)]
+    async fn the_window_grows_with_quick_requests_and_shrinks_with_slow_ones() {
+        let mut window = InFlight::new();
+        for (took, expected) in [(SLOW * 2, 1), (SLOW / 2, 8), (SLOW * 2, 1)] {
+            for _ in 0..20 {
+                window.begin(FEWEST_BYTES, async move { tokio::time::sleep(took).await }).await;
+            }
+            assert_eq!(window.tasks.len(), expected);
+        }
     }
 }

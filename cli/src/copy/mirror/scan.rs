@@ -73,7 +73,7 @@ impl BucketMirror {
             let deletes = self.count_deletes(&extra).await.map_err(unwritable)?;
             if self.are_too_many(deletes).await {
                 write_state(&refusal, extra.deletes.of.to_string().as_bytes())?;
-                return Err(self.refusal(deletes));
+                return Err(self.refusal(deletes, self.guard.loss(&disks)));
             }
         }
         let mut deletes = InFlight::new();
@@ -106,14 +106,18 @@ impl BucketMirror {
         are_most && (deletes.keys >= GUARDED_DELETES || self.source.cluster_looks_empty().await)
     }
 
-    fn refusal(&self, deletes: Deletes) -> Failure {
+    fn refusal(&self, deletes: Deletes, loss: Loss) -> Failure {
         let bucket = self.source.bucket.plain();
         let keys = units::count(deletes.keys as u64);
         let of = units::plural(deletes.of as u64, "key");
         let message = format!(
             "the source lacks {keys} of the {of} in the target's bucket {bucket}, so the mirror stopped instead of deleting them"
         );
-        Failure::new(ExitCode::Refused, message).advise(format!(
+        let mut failure = Failure::new(ExitCode::Refused, message);
+        if loss == Loss::Possible {
+            failure = failure.advise(format!("Enough of the source's disks were replaced to lose these keys. To bring them back, run kv backup create --bucket {bucket} on the target, and kv restore --existing keep on the source."));
+        }
+        failure.advise(format!(
             "If the source has lost data, the target still has it. If the deletes are intended, run the mirror with --once --overwrite --bucket {bucket}."
         ))
     }
