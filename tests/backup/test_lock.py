@@ -369,7 +369,7 @@ def test_a_worker_gets_sigterm_although_a_scan_takes_longer_than_the_grace_perio
         assert holder.wait() == 9
 
 
-def test_the_lease_is_renewed_while_the_program_loads(site):
+def test_the_lease_is_renewed_and_signals_count_while_the_program_loads(site):
     program = site.dir / "slow-program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
@@ -386,6 +386,8 @@ def test_the_lease_is_renewed_while_the_program_loads(site):
             fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
             lock = start(site, KV, "lock", "loading", "--", program)
             until(has_renewed)
+            lock.terminate()
+            assert lock.wait(30) in (-signal.SIGTERM, 128 + signal.SIGTERM)
     finally:
         signal.signal(signal.SIGIO, previous)
-    assert lock.wait() == 0
+    site.kv("lock", "loading", "--no-wait", "--", "true")

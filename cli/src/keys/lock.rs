@@ -21,7 +21,7 @@ use kvorum_protocol::{BucketName, ErrorClass, Key, RequestError, Versioning};
 use rustix::process::{Pid, Signal, getpid, getppid};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::job::Job;
+use self::job::{Job, Start};
 use self::lease::{Lease, POLL};
 use self::relay::Relay;
 use crate::connect::request::check_consensus;
@@ -253,11 +253,18 @@ async fn supervise(
     let (key, token) = (lease.key.clone(), lease.revision);
     let mut last_seen = Vec::new();
     let mut renewals = Box::pin(keep_lease(lease, &mut last_seen));
-    let lost_at_start = async {
-        let reason = renewals.as_mut().await;
-        lost(&key, &format!("{reason}; the command was stopped while it started"))
+    let interruption = async |relay: &mut Relay| {
+        tokio::select! {
+            reason = renewals.as_mut() => {
+                Err(lost(&key, &format!("{reason}; the command was stopped while it started")))
+            }
+            code = end_of_slow_start(caller, relay) => Ok(Ended { code, has_ended_leftovers: false }),
+        }
     };
-    let mut job = Job::start(command, token, relay, lost_at_start).await?;
+    let mut job = match Job::start(command, token, relay, interruption).await? {
+        Start::Running(job) => job,
+        Start::Interrupted(ended) => return ended,
+    };
     let ended = async {
         let (code, survivors) = tokio::select! {
             biased;
@@ -287,6 +294,16 @@ async fn supervise(
     let ids = ids_text(&survivors);
     Err(lost(&lease.key, &format!("{reason}; the command could NOT be stopped"))
         .advise(format!("These processes still run, perhaps as another user: {ids}. Stop them.")))
+}
+
+/// Returns the exit code if `kv` is told to end while the command does not start. A command that starts in time gets the signals itself.
+async fn end_of_slow_start(caller: Pid, relay: &mut Relay) -> i32 {
+    const USUAL_START: Duration = Duration::from_secs(2);
+    sleep(USUAL_START).await;
+    tokio::select! {
+        signal = relay.next_fatal() => 128 + signal.as_raw(),
+        () = end_of(caller) => ExitCode::Unknown as i32,
+    }
 }
 
 /// Renews the lease for as long as that works. Returns why it is lost.

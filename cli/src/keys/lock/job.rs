@@ -62,17 +62,22 @@ pub(super) struct Job {
     pub(super) has_ended_leftovers: bool,
 }
 
+/// The result of [`Job::start`].
+pub(super) enum Start<T> {
+    Running(Job),
+    Interrupted(T),
+}
+
 impl Job {
     /// Leaves the caller's process group, and starts the program `words[0]` in it, with the fencing token in its environment.
     ///
-    /// Loading a program from a network file system can take long. If `lease_lost` completes first, the program is killed, and that
-    /// failure is returned.
-    pub(super) async fn start(
+    /// Loading a program from a network file system can take long. If `interruption` completes first, the program is killed.
+    pub(super) async fn start<T>(
         words: &[OsString],
         token: u64,
-        relay: Relay,
-        lease_lost: impl Future<Output = Failure>,
-    ) -> Outcome<Job> {
+        mut relay: Relay,
+        interruption: impl AsyncFnOnce(&mut Relay) -> T,
+    ) -> Outcome<Start<T>> {
         let caller = membership(getpid())
             .ok_or_else(|| Failure::unavailable("cannot find the process group of kv"))?;
         processes::adopt_orphans();
@@ -89,13 +94,14 @@ impl Job {
             spawned = spawn_on_own_thread(command, caller.group) => {
                 spawned.map_err(|error| Failure::file("run", words[0].as_ref(), &error))
             }
-            failure = lease_lost => {
+            cause = interruption(&mut relay) => {
                 kill_all(&BTreeSet::new(), |_| true).await;
-                Err(failure)
+                rejoin(caller.group);
+                return Ok(Start::Interrupted(cause));
             }
         };
         let command = Pid::from_child(&spawned.inspect_err(|_| rejoin(caller.group))?);
-        Ok(Job {
+        Ok(Start::Running(Job {
             relay,
             caller,
             command,
@@ -107,7 +113,7 @@ impl Job {
             suspension: Suspension::new(caller),
             had_terminal,
             has_ended_leftovers: false,
-        })
+        }))
     }
 
     /// Passes signals on until the command and its background processes have ended. Returns the command's exit code, and the processes
