@@ -111,7 +111,7 @@ pub(super) async fn copy_object(
         input.checksum_algorithm.as_ref().map(|it| Algorithm::named(it.as_str())).transpose()?;
     let (original, content) = open(&call, source, None, algorithm).await?;
     let is_onto_itself = source == (&input.bucket, &input.key, None);
-    target.copied_revision = is_onto_itself.then_some(original.dot.counter);
+    target.original = is_onto_itself.then(|| (original.dot, original.about.clone()));
     let about = if replaces(&call, "x-amz-metadata-directive")? {
         object::described(&call.headers)?
     } else {

@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use kvorum_client::Bucket;
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::GetValue;
-use kvorum_protocol::{About, Actor, Context, Key, Part, Versioning};
+use kvorum_protocol::{About, Actor, Context, Dot, Key, Part, Versioning};
 use s3s::dto::{self, ETagCondition};
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
@@ -58,8 +58,8 @@ pub(super) struct Target {
     pub(super) bucket: S3Bucket,
     pub(super) key: Key,
     pub(super) condition: Condition,
-    /// The revision that a copy of the object onto itself has read. Replacing a later one would bring the old bytes back.
-    pub(super) copied_revision: Option<u64>,
+    /// What a copy of the object onto itself has read. Replacing anything else would undo a concurrent write.
+    pub(super) original: Option<(Dot, About)>,
 }
 
 pub(super) enum Payload {
@@ -74,16 +74,18 @@ impl Target {
         if condition != Condition::default() {
             bucket.require_consensus("A conditional write")?;
         }
-        Ok(Target { bucket, key: object::key(key)?, condition, copied_revision: None })
+        Ok(Target { bucket, key: object::key(key)?, condition, original: None })
     }
 
     /// Checks the condition now, and returns the revision at which it holds.
     async fn check(&self) -> S3Result<Option<u64>> {
-        if self.condition == Condition::default() {
+        if self.condition == Condition::default() && self.original.is_none() {
             return Ok(None);
         }
-        let read = self.bucket.keys.stat(self.key.to_bytes()).send().await.map_err(translate)?;
+        let stat = self.bucket.keys.stat(self.key.to_bytes()).strict_majority();
+        let read = stat.send().await.map_err(translate)?;
         self.condition.check(read.values.first())?;
+        self.check_original(&read.values)?;
         Ok(Some(read.revision()))
     }
 
@@ -153,10 +155,20 @@ impl Target {
         Ok((verified, Payload::Uploaded(upload, parts)))
     }
 
-    /// Checks the condition, and returns the only revision that the write may replace.
-    async fn expected_revision(&self) -> S3Result<Option<u64>> {
-        let checked = self.check().await?;
-        Ok(self.copied_revision.or(checked))
+    /// Fails if the object has changed while it was copied onto itself. Clients then repeat the request.
+    fn check_original(&self, values: &[GetValue]) -> S3Result<()> {
+        if self.original.is_none() {
+            return Ok(());
+        }
+        let newest =
+            object::newest(values.iter().cloned()).map(|it| (it.value.dot, it.value.about));
+        if newest != self.original {
+            return Err(s3_error!(
+                SlowDown,
+                "The object has changed while it was copied onto itself."
+            ));
+        }
+        Ok(())
     }
 
     /// Makes an object visible if the condition holds, and returns its metadata.
@@ -176,13 +188,14 @@ impl Target {
                 // The new value must count as the newest even beside a sibling from a fast clock.
                 let stat = self.bucket.keys.stat(self.key.to_bytes()).strict_majority();
                 let read = stat.send().await.map_err(translate)?;
+                self.check_original(&read.values)?;
                 let newest_ms = read.values.iter().filter_map(|it| it.about.written_ms).max();
                 about.written_ms =
                     Some(gateway.now_ms().max(newest_ms.unwrap_or(0).saturating_add(1)));
                 put = put.strict().context(read.answer.context.unwrap_or(Context::EMPTY));
             } else if is_create {
                 put = put.if_absent();
-            } else if let Some(revision) = self.expected_revision().await? {
+            } else if let Some(revision) = self.check().await? {
                 put = put.if_revision(revision);
             }
             let put = put.about(about.clone());
@@ -205,13 +218,6 @@ impl Target {
                 }
                 Err(error) if error.failed_at_revision().is_none() => return Err(translate(error)),
                 Err(_) if is_create => return Err(precondition_failed("If-None-Match")),
-                // Clients repeat the request, which then reads the new object.
-                Err(_) if self.copied_revision.is_some() => {
-                    return Err(s3_error!(
-                        SlowDown,
-                        "The object has changed while it was copied onto itself."
-                    ));
-                }
                 // Another write has intervened, so the condition is checked again.
                 Err(_) => {}
             }
