@@ -108,6 +108,13 @@ impl Epoch {
         }
     }
 
+    /// The changes that were cancelled since the layout came into force.
+    pub(crate) fn cancelled_changes(&self) -> u32 {
+        let begun = self.last_version.saturating_sub(self.layout.name().version);
+        let cancelled = begun.saturating_sub(self.target().is_some().into());
+        u32::try_from(cancelled).unwrap_or(u32::MAX)
+    }
+
     /// The generation: the number of forced recoveries after the loss of a majority.
     pub fn lineage(&self) -> u64 {
         self.number >> GENERATION_SHIFT

@@ -389,6 +389,12 @@ def test_nodes_that_leave_between_two_runs_are_no_loss(cluster):
     east, west = cluster(5), cluster(1)
     to = west.as_target()
     east.kv("put", "page", "old")
+    # A cancelled change uses up a layout version.
+    east.kv("tasks", "pause", "rebalancing")
+    east.kv("cluster", "leave", "n5", "--yes")
+    east.kv("cluster", "cancel", "--yes")
+    east.kv("tasks", "resume", "rebalancing")
+    east.kv("cluster", "status", "--wait")
     east.kv("mirror", *to, "--once")
     east.kv("cluster", "leave", "n4", "n5", "--yes", "--wait")
     east.kv("put", "page", "new")

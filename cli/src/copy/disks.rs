@@ -114,15 +114,18 @@ fn machines(layout: &Layout) -> BTreeMap<String, String> {
 impl Disks {
     pub(super) fn of(client: &Client, statuses: &[(NodeId, Option<StatusDone>)]) -> Disks {
         let layout = &client.topology().layout;
+        let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
+        // The next change skips the versions of cancelled ones, and must not count as several.
+        let cancelled = answers.iter().map(|status| status.cancelled_changes).min().unwrap_or(0);
+        let layout_version = version_of_owners(layout) + u64::from(cancelled);
         let mut disks = Disks {
             machines: machines(layout),
-            layout_version: version_of_owners(layout),
-            observed_since_version: version_of_owners(layout),
+            layout_version,
+            observed_since_version: layout_version,
+            is_unreachable: answers.is_empty(),
             is_settled: true,
             ..Disks::default()
         };
-        let answers = Vec::from_iter(statuses.iter().filter_map(|(_, status)| status.as_ref()));
-        disks.is_unreachable = answers.is_empty();
         for (node, status) in statuses {
             match status {
                 Some(status) => disks.add_answer(status),

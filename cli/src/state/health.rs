@@ -888,6 +888,7 @@ pub(crate) mod tests {
                     corrupt_records: 0,
                     corrupt_keys: Vec::new(),
                     departed: Vec::new(),
+                    cancelled_changes: 0,
                     log: None,
                 }),
             )

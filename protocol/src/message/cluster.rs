@@ -240,6 +240,8 @@ crate::wire_struct! {
         pub log: Option<Box<LogStatus>> = None,
         /// The nodes that have left the cluster after handing all their data over. Nodes that were declared lost are not listed.
         pub departed: Vec<DepartedNode> = Vec::new(),
+        /// The changes that were cancelled since its layout came into force. Each has used up a layout version.
+        pub cancelled_changes: u32 = 0,
     }
 }
 

@@ -665,6 +665,7 @@ pub(crate) fn status() -> StatusDone {
         corrupt_records: 2,
         corrupt_keys: corrupt_keys(),
         departed: vec![DepartedNode { node: NODE, store: 9 }],
+        cancelled_changes: 1,
         log: Some(Box::new(LogStatus { newest: 12, synced: 9, hung_ms: 15_000 })),
     }
 }

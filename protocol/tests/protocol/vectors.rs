@@ -494,7 +494,7 @@ fn messages_of_older_releases_decode_with_defaults() {
     let mut status = samples::status();
     status.peers.iter_mut().for_each(|peer| peer.is_ahead = false);
     (status.catalog, status.node.store) = (None, 0);
-    status.departed.clear();
+    (status.departed, status.cancelled_changes) = (Vec::new(), 0);
     (status.corrupt_records, status.corrupt_keys, status.log) = (0, Vec::new(), None);
     status.large.iter_mut().for_each(|large| (large.has_new_disk, large.unreadable) = (false, 0));
     assert_eq!(decode_older::<Response>("status-response-6"), Response::Status(status.clone()));

@@ -1449,6 +1449,7 @@ class StatusDone:
     corrupt_keys: tuple[CorruptKey, ...] = ()
     log: LogStatus | None = None
     departed: tuple[DepartedNode, ...] = ()
+    cancelled_changes: int = 0
 
 
 @dataclass(frozen=True)

@@ -118,6 +118,7 @@ impl Cluster {
                 hung_ms: snapshot.hung_ms.unwrap_or(0),
             })),
             departed: departed.map(|(&node, &store)| DepartedNode { node, store }).collect(),
+            cancelled_changes: self.view.epoch.cancelled_changes(),
         };
         Response::Status(done)
     }
