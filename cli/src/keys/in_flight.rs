@@ -59,10 +59,15 @@ impl<T: Send + 'static> InFlight<T> {
         let (bytes, task) = self.tasks.pop_front()?;
         self.bytes -= bytes;
         let (result, took) = task.await.expect("a request does not panic");
-        let limit_bytes = if took > SLOW { self.limit_bytes / 2 } else { self.limit_bytes + bytes };
-        self.limit_bytes = limit_bytes.clamp(FEWEST_BYTES, BYTES_IN_FLIGHT);
+        self.limit_bytes = next_limit(self.limit_bytes, bytes, took);
         Some(result)
     }
+}
+
+/// The limit after a request of this size and duration.
+fn next_limit(limit_bytes: u64, bytes: u64, took: Duration) -> u64 {
+    let wanted = if took > SLOW { limit_bytes / 2 } else { limit_bytes + bytes };
+    wanted.clamp(FEWEST_BYTES, BYTES_IN_FLIGHT)
 }
 
 /// Cancels all requests.
@@ -74,16 +79,16 @@ impl<T> Drop for InFlight<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::{FEWEST_BYTES, InFlight, SLOW};
+    use super::{BYTES_IN_FLIGHT, FEWEST_BYTES, SLOW, next_limit};
 
-    #[tokio::test(start_paused = true)]
-    async fn the_window_grows_with_quick_requests_and_shrinks_with_slow_ones() {
-        let mut window = InFlight::new();
-        for (took, expected) in [(SLOW * 2, 1), (SLOW / 2, 8), (SLOW * 2, 1)] {
-            for _ in 0..20 {
-                window.begin(FEWEST_BYTES, async move { tokio::time::sleep(took).await }).await;
+    #[test]
+    fn the_window_grows_with_quick_requests_and_shrinks_with_slow_ones() {
+        let mut limit_bytes = FEWEST_BYTES;
+        for (took, expected) in [(SLOW / 2, BYTES_IN_FLIGHT), (SLOW * 2, FEWEST_BYTES)] {
+            for _ in 0..10 {
+                limit_bytes = next_limit(limit_bytes, FEWEST_BYTES, took);
             }
-            assert_eq!(window.tasks.len(), expected);
+            assert_eq!(limit_bytes, expected);
         }
     }
 }

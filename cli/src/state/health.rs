@@ -938,11 +938,11 @@ pub(crate) mod tests {
     #[test]
     fn owners_with_conflicting_catalogs_do_not_reach_each_other() {
         let mut answers = whole();
-        status(&mut answers, 3).catalog = Some(kvorum_protocol::message::CatalogStatus {
+        status(&mut answers, 3).catalog = Some(Box::new(kvorum_protocol::message::CatalogStatus {
             state: super::CatalogState::Active,
             revision: 1,
             conflicts: vec![NodeId(1), NodeId(2)],
-        });
+        }));
         assert_eq!(Health::evaluate(&topology(), None, &[], answers).partitions.healthy, 0);
     }
 
@@ -1170,7 +1170,8 @@ pub(crate) mod tests {
         assert_eq!(evaluated(answers.clone()).0, ExitCode::BelowQuorum);
         status(&mut answers, 3).node.disk = DiskRoom::Enough;
         let (state, conflicts) = (CatalogState::Stalled, Vec::new());
-        status(&mut answers, 3).catalog = Some(CatalogStatus { state, revision: 1, conflicts });
+        status(&mut answers, 3).catalog =
+            Some(Box::new(CatalogStatus { state, revision: 1, conflicts }));
         assert_eq!(evaluated(answers).0, ExitCode::BelowQuorum);
     }
 }

@@ -230,8 +230,8 @@ crate::wire_struct! {
         pub degraded: u32 = 0,
         /// The redundancy of its large values; `None` from a release that does not report it.
         pub large: Option<LargeValueStatus> = None,
-        /// Its copy of the catalog; `None` from a release without one.
-        pub catalog: Option<CatalogStatus> = None,
+        /// Its copy of the catalog; `None` from a release without one. Boxed like `log`.
+        pub catalog: Option<Box<CatalogStatus>> = None,
         /// The number of its records that were found corrupt, and are not repaired yet.
         pub corrupt_records: u64 = 0,
         /// The first of these records. Empty for an access token that may not read all buckets.

@@ -661,7 +661,7 @@ pub(crate) fn status() -> StatusDone {
         below_quorum: 1,
         degraded: 70_000,
         large: Some(large),
-        catalog: Some(catalog_status()),
+        catalog: Some(Box::new(catalog_status())),
         corrupt_records: 2,
         corrupt_keys: corrupt_keys(),
         departed: vec![DepartedNode { node: NODE, store: 9 }],

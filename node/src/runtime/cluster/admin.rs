@@ -109,7 +109,7 @@ impl Cluster {
             below_quorum,
             degraded,
             large: Some(snapshot.large().status),
-            catalog: Some(snapshot.catalog.clone()),
+            catalog: Some(Box::new(snapshot.catalog.clone())),
             corrupt_records: corrupt_records as u64,
             corrupt_keys: snapshot.corrupt_keys.clone(),
             log: Some(Box::new(LogStatus {
