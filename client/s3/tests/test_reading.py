@@ -37,6 +37,7 @@ def test_a_multi_delete_removes_exactly_the_keys_that_it_names(site, s3, bucket)
 
 def test_answers_that_repeat_a_control_character_are_readable(s3, bucket):
     s3.put_object(Bucket=bucket, Key="a\x1bb")
+    assert s3.list_objects(Bucket=bucket, Prefix="a\x1b")["Contents"][0]["Key"] == "a\x1bb"
     assert s3.create_multipart_upload(Bucket=bucket, Key="a\uffff")["Key"] == "a\ufffd"
     answer = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a\x1bb"}]})
     assert answer["Deleted"] == [{"Key": "a\ufffdb"}]
@@ -232,6 +233,11 @@ def test_a_host_name_is_read_in_any_case(site, s3, bucket):
     for key, host in hosts.items():
         assert raw(site, virtual, "PUT", f"/{key}", "x", {"Host": host}).status == 200
     assert keys(s3, bucket) == list(hosts)
+
+
+@pytest.mark.parametrize("query", ["list-type=2", "encoding-type=url", "versions", "uploads"])
+def test_a_listing_under_an_unknown_domain_does_not_look_empty(site, s3, bucket, query):
+    assert raw(site, s3, "GET", f"/?{query}", "", {"Host": f"{bucket}.unknown.test"}).status == 400
 
 
 def test_a_call_that_has_lost_a_parameter_does_not_become_another(site, s3, bucket, at):

@@ -52,6 +52,17 @@ pub(super) fn requested(call: &Call, policy: Option<AccessControlPolicy>) -> S3R
     Ok(public)
 }
 
+/// The same for the calls that change an ACL. Unlike a put, they have no default.
+fn replacement(call: &Call, policy: Option<AccessControlPolicy>) -> S3Result<Rights> {
+    let has_canned_acl = call.header("x-amz-acl").is_some_and(|acl| !acl.is_empty());
+    require!(
+        has_canned_acl || policy.is_some(),
+        MissingSecurityHeader,
+        "Name the ACL in the header x-amz-acl, or in the body."
+    );
+    requested(call, policy)
+}
+
 /// The tag for an object's ACL. As in S3, the permission to write means nothing on an object.
 pub(super) fn tag(public: Rights) -> Option<Tag> {
     public.contains(Rights::READ).then(|| object::tag(ACL, "public-read"))
@@ -103,7 +114,7 @@ pub(super) async fn put_bucket_acl(
     input: dto::PutBucketAclInput,
 ) -> S3Result<dto::PutBucketAclOutput> {
     let bucket = call.current_bucket(&input.bucket, Need::Admin).await?;
-    let public = requested(&call, input.access_control_policy)?;
+    let public = replacement(&call, input.access_control_policy)?;
     if public != call.gateway.catalog.read_configuration(&bucket).await?.public {
         call.gateway.catalog.configure(&bucket, |it| it.public = public).await?;
     }
@@ -130,7 +141,7 @@ pub(super) async fn put_object_acl(
     call: Call,
     input: dto::PutObjectAclInput,
 ) -> S3Result<dto::PutObjectAclOutput> {
-    let public = requested(&call, input.access_control_policy)?;
+    let public = replacement(&call, input.access_control_policy)?;
     let tags = Vec::from_iter(tag(public));
     let id = input.version_id.as_deref();
     if !tags.is_empty() {

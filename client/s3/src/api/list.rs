@@ -16,6 +16,7 @@ use super::multipart;
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::error::{require, translate};
+use crate::xml::is_forbidden;
 use crate::{limits, object};
 
 /// A native listing, one key at a time. A common prefix is a key without versions.
@@ -277,7 +278,7 @@ pub(super) async fn list_objects(
         name: Some(input.bucket),
         next_marker: page.last().filter(|_| is_truncated).map(|it| query.encode(&it.name)),
         // Amazon's SDKs do not decode this one.
-        prefix: Some(query.prefix),
+        prefix: Some(query.prefix.replace(is_forbidden, "\u{FFFD}")),
         ..Default::default()
     })
 }

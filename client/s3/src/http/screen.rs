@@ -52,6 +52,9 @@ const SIGNATURE_PARAMETERS: [&str; 8] = [
     "X-Amz-SignedHeaders",
 ];
 
+/// Parameters that only the listings of a bucket have.
+const BUCKET_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
+
 pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
 /// A V2 signature in `s3s` omits a repeated parameter, although it still selects the call.
@@ -271,6 +274,14 @@ pub(super) fn check_call(
             takes_parameter(call, method, name),
             NotImplemented,
             "The query parameter {name} is not implemented for {call}."
+        );
+    }
+    if call == "ListBuckets" {
+        // Clients would take the list of buckets for an empty bucket.
+        require!(
+            !BUCKET_PARAMETERS.iter().any(|name| query.contains_key(*name)),
+            InvalidRequest,
+            "This request names no bucket. If the bucket is in the host name, start the gateway with --domain, or use path-style addresses."
         );
     }
     if !method.is_safe() {
