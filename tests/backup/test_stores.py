@@ -22,7 +22,7 @@ class Store(http.server.BaseHTTPRequestHandler):
         return is_valid
 
     def do_PUT(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         answer = self.server.fault(self.command, self.path)
         if not answer:
             self.server.files[self.path] = body
@@ -153,6 +153,24 @@ def test_a_store_may_answer_403_for_a_missing_file(site, store):
     for _ in range(2):
         site.kv("backup", "create", "s3://backups/kv")
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 2]
+
+    del store.files["/backups/kv/manifests/2"]
+    site.kv("backup", "verify", "s3://backups/kv", exits=7)
+    site.kv("backup", "create", "s3://backups/kv", "--full", "--no-reuse")
+
+
+def test_a_file_that_may_not_be_read_is_not_called_missing(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    store.fault = lambda _, path: (403, b"") if "/data-" in path else None
+    site.kv("backup", "verify", "s3://backups/kv", exits=5)
+
+
+def test_a_source_of_credentials_that_fails_is_named(site, store, monkeypatch):
+    for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.delitem(site.environment, variable)
+    monkeypatch.setitem(site.environment, "AWS_METADATA_ENDPOINT", site.environment["AWS_ENDPOINT_URL"])
+    store.fault = lambda *_: (404, b"")
+    assert b"AWS_METADATA_ENDPOINT" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=3).stderr
 
 
 @pytest.mark.parametrize("answer", [(507, b""), (403, b"<Error><Code>QuotaExceeded</Code></Error>")])

@@ -166,9 +166,18 @@ impl Repository {
 
     /// Fails unless the store answers a listing, or reports a failure of its own.
     pub(super) async fn check_answers(&self) -> Outcome<()> {
-        match self.probe().await {
+        self.check_first_answer("list", self.probe().await)
+    }
+
+    /// Fails with an error that waiting is unlikely to end, such as that of a mistyped address.
+    pub(super) fn check_first_answer<T>(
+        &self,
+        doing: &str,
+        answer: Result<T, Error>,
+    ) -> Outcome<()> {
+        match answer {
             Err(error) if !matches!(status_of(&error), Some(500..)) => {
-                Err(self.failure("list", "", &error))
+                Err(self.failure(doing, "", &error))
             }
             _ => Ok(()),
         }
@@ -318,7 +327,9 @@ impl Repository {
     async fn read_once(&self, file: &str) -> Outcome<Option<Vec<u8>>> {
         let get = || async { self.store.get(&file.into()).await?.bytes().await };
         let packed = match self.request(get).await {
-            Err(error) if is_missing(&error) => return Err(self.damaged(file, "is missing")),
+            Err(error) if self.is_absent(file, &error).await => {
+                return Err(self.damaged(file, "is missing"));
+            }
             Err(error) if self.directory.is_some() && is_bad_sector(&error) => {
                 return Err(self.damaged(file, &format!("is unreadable: {}", root_cause(&error))));
             }
@@ -327,12 +338,21 @@ impl Repository {
         Ok(spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic"))
     }
 
+    /// Whether a read has failed because the file does not exist.
+    async fn is_absent(&self, file: &str, error: &Error) -> bool {
+        // With the right to list only a prefix, some stores answer 403 for a missing file.
+        if self.directory.is_none() && matches!(error, Error::PermissionDenied { .. }) {
+            let folder = file.rsplit_once('/').map_or("", |(folder, _)| folder);
+            return self.list(folder).await.is_ok_and(|files| !files.contains_key(file));
+        }
+        is_missing(error)
+    }
+
     /// Whether an intact manifest has appeared. None is expected, so any answer with the status 404 means no.
     pub(super) async fn has_manifest(&self, number: u64) -> Outcome<bool> {
         let file = format!("manifests/{number}");
         match self.is_intact(&file).await {
-            // With the right to list only a prefix, some stores answer 403 for a missing file.
-            Err(Error::PermissionDenied { .. }) => Ok(self.highest("manifests").await? >= number),
+            Err(error) if self.is_absent(&file, &error).await => Ok(false),
             found => found.map_err(|error| self.failure("read", &file, &error)),
         }
     }

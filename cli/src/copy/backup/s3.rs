@@ -4,7 +4,7 @@ use std::env;
 use std::sync::Arc;
 use std::time::Duration;
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, AwsCredentialProvider};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
@@ -130,24 +130,50 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
         builder =
             builder.with_proxy_url("http://unused.invalid").with_proxy_excludes("*,0.0.0.0/0,::/0");
     }
-    let build = |builder: AmazonS3Builder| -> Result<Repository, Error> {
-        Ok(Repository::new(
-            Arc::new(PrefixStore::new(builder.build()?, Path::parse(path)?)),
-            name,
-            None,
-        ))
-    };
     let unusable =
         |error: Error| Failure::usage(format!("cannot open {name}: {}", root_cause(&error)));
-    // A mistyped endpoint fails within seconds. A store that answers with an error of its own is waited for.
-    let quick = build(builder.clone()).map_err(unusable)?;
-    let answered = timeout(FIRST_ANSWER, quick.check_answers()).await;
-    answered.map_err(|_| {
-        Failure::unavailable(format!("cannot open {name}: {endpoint} does not answer"))
-    })??;
+    let path = Path::parse(path).map_err(|error| unusable(error.into()))?;
+    let repository_in = |store: AmazonS3| {
+        Repository::new(Arc::new(PrefixStore::new(store, path.clone())), name, None)
+    };
+    let store = builder.clone().build().map_err(unusable)?;
+    let credentials = Arc::clone(store.credentials());
+    check_services(&repository_in(store), &credentials, endpoint).await?;
     // The repository repeats requests itself. The library would send the same signature again, which stores refuse after 15 minutes.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-    build(builder.with_retry(no_retries)).map_err(unusable)
+    Ok(repository_in(builder.with_retry(no_retries).build().map_err(unusable)?))
+}
+
+/// Lets a mistyped address of the store or of the credentials' source fail within seconds. A service that answers with an error of its
+/// own is waited for.
+async fn check_services(
+    repository: &Repository,
+    credentials: &AwsCredentialProvider,
+    endpoint: &str,
+) -> Outcome<()> {
+    let silent = |service: &str| {
+        Failure::unavailable(format!("cannot open {}: {service} does not answer", repository.name))
+    };
+    let fetched = match timeout(FIRST_ANSWER, credentials.get_credential()).await {
+        Ok(answer) => repository.check_first_answer("get credentials for", answer),
+        Err(_) => Err(silent("the source of the credentials")),
+    };
+    fetched.map_err(|failure| failure.advise(credentials_advice()))?;
+    timeout(FIRST_ANSWER, repository.check_answers()).await.map_err(|_| silent(endpoint))?
+}
+
+/// The variables from which the library takes the credentials.
+fn chosen_credentials() -> Option<&'static [&'static str]> {
+    CREDENTIALS.into_iter().find(|set| set.iter().all(is_set))
+}
+
+fn credentials_advice() -> String {
+    let variables = chosen_credentials().unwrap_or_default();
+    let advice = format!("Check {}.", variables.join(" and "));
+    if variables.contains(&"AWS_ROLE_ARN") {
+        return format!("{advice} AWS_ENDPOINT_URL_STS must be an HTTPS address, if it is set.");
+    }
+    advice
 }
 
 fn excludes_all_proxies() -> bool {
@@ -188,7 +214,7 @@ fn check_credentials(name: &str) -> Outcome<()> {
             Failure::usage(format!("the token in {file} contains a line end")).advise("Remove it.")
         );
     }
-    if CREDENTIALS.iter().any(|set| set.iter().all(is_set)) {
+    if chosen_credentials().is_some() {
         return Ok(());
     }
     let set = CREDENTIALS.into_iter().find(|set| is_set(&set[0])).unwrap_or(CREDENTIALS[0]);
