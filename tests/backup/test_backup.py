@@ -115,6 +115,16 @@ def test_a_repository_refuses_another_cluster_and_a_narrower_token(cluster):
     other.kv(*create)
 
 
+def test_a_prune_keeps_the_backup_of_a_lost_cluster_that_was_not_restored(cluster):
+    lost, new = cluster(1), cluster(1)
+    repo = lost.dir / "repo"
+    lost.kv("put", "order", "paid")
+    lost.kv("backup", "create", repo)
+    assert new.doc("backup", "create", repo, "--full", "--no-reuse")["follows_loss"]
+    assert new.doc("backup", "prune", repo, "--keep-full", 1)["kept"] == [1, 2]
+    assert new.doc("backup", "prune", repo, "--keep-full", 1, "--accept-loss")["kept"] == [2]
+
+
 def test_a_lost_value_keeps_its_previous_state(cluster):
     site, film = cluster(1), os.urandom(2 * MIB)
     site.kv("put", "film", stdin=film)

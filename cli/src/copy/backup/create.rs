@@ -303,12 +303,13 @@ async fn check_source(
     previous: &Manifest,
     output: Output,
 ) -> Outcome<()> {
-    let refuse = |what| {
-        Err(Failure::new(ExitCode::Refused, format!("backup {} {what}", previous.number))
-            .advise("If that is intended, continue with --full --no-reuse."))
+    let refusal = |what: &str| {
+        Failure::new(ExitCode::Refused, format!("backup {} {what}", previous.number))
+            .advise("If that is intended, continue with --full --no-reuse.")
     };
     if previous.members.is_disjoint(&members(client)) {
-        return refuse("is of a cluster with other nodes".to_owned());
+        return Err(refusal("is of a cluster with other nodes")
+            .advise("If this cluster replaces a lost one, run kv restore first."));
     }
     for saved in &previous.buckets {
         let name = &saved.bucket.name;
@@ -317,7 +318,8 @@ async fn check_source(
         }
         match client.show_bucket(name.clone()).await {
             Err(error) if error.class() == ErrorClass::Refused => {
-                return refuse(format!("has bucket {name}, which this access token cannot read"));
+                let what = format!("has bucket {name}, which this access token cannot read");
+                return Err(refusal(&what));
             }
             _ => output.warn(&format!(
                 "bucket {name} no longer exists. Backup {} is the last that has it.",
@@ -456,6 +458,7 @@ impl Backup {
     ) -> Outcome<()> {
         let is_new_cluster = options.no_reuse && previous.members.is_disjoint(&members(client));
         if is_new_cluster {
+            self.check_is_restored(previous);
             return Ok(());
         }
         let number = previous.number;
@@ -479,6 +482,21 @@ impl Backup {
             ));
         }
         Ok(())
+    }
+
+    /// Records a loss if a new cluster has fewer keys than the one that it replaces. The `previous` backup may have their only copy.
+    fn check_is_restored(&mut self, previous: &Manifest) {
+        if self.counts.keys >= previous.counts.keys {
+            return;
+        }
+        self.follows_loss = true;
+        let (number, repository) = (previous.number, &self.chain.repository.name);
+        self.output.warn(&format!(
+            "this cluster has {}, and backup {number} of the earlier one has {}. If they were not deleted, run \
+             kv restore {repository} --backup {number} --existing keep. kv backup prune keeps that backup until you give --accept-loss.",
+            units::plural(self.counts.keys, "key"),
+            units::count(previous.counts.keys)
+        ));
     }
 
     /// Refuses the backup of a cluster that has lost its data. It would become the default for a restore, and a prune would prefer it.
