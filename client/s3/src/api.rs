@@ -67,6 +67,7 @@ calls! {
     bucket::head_bucket(HeadBucketInput) -> HeadBucketOutput;
     bucket::list_buckets(ListBucketsInput) -> ListBucketsOutput;
     bucket::get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput;
+    bucket::get_bucket_request_payment(GetBucketRequestPaymentInput) -> GetBucketRequestPaymentOutput;
     bucket::get_bucket_versioning(GetBucketVersioningInput) -> GetBucketVersioningOutput;
     bucket::put_bucket_versioning(PutBucketVersioningInput) -> PutBucketVersioningOutput;
     copy::copy_object(CopyObjectInput) -> CopyObjectOutput;
@@ -100,6 +101,7 @@ calls! {
     write::put_object(PutObjectInput) -> PutObjectOutput;
     ---
     get_bucket_policy(GetBucketPolicyInput) -> GetBucketPolicyOutput = Some("NoSuchBucketPolicy");
+    get_bucket_policy_status(GetBucketPolicyStatusInput) -> GetBucketPolicyStatusOutput = Some("NoSuchBucketPolicy");
     get_bucket_encryption(GetBucketEncryptionInput) -> GetBucketEncryptionOutput = Some("ServerSideEncryptionConfigurationNotFoundError");
     get_bucket_website(GetBucketWebsiteInput) -> GetBucketWebsiteOutput = Some("NoSuchWebsiteConfiguration");
     get_bucket_replication(GetBucketReplicationInput) -> GetBucketReplicationOutput = Some("ReplicationConfigurationNotFoundError");

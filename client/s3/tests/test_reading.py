@@ -227,6 +227,18 @@ def test_a_download_reads_dates_in_utc_and_ignores_the_parameters_of_trackers(si
         assert refused.value.code == status
 
 
+def test_a_range_of_an_empty_object_is_refused_with_its_size(s3, at):
+    s3.put_object(**at)
+    with pytest.raises(s3.exceptions.ClientError) as refused:
+        s3.get_object(**at, Range="bytes=0-8388607")
+    assert refused.value.response["Error"]["ActualObjectSize"] == "0"
+
+
+def test_a_bucket_has_no_policy_and_its_owner_pays(s3, bucket):
+    assert code(s3.get_bucket_policy_status, Bucket=bucket) == "NoSuchBucketPolicy"
+    assert s3.get_bucket_request_payment(Bucket=bucket)["Payer"] == "BucketOwner"
+
+
 def test_a_host_name_is_read_in_any_case(site, s3, bucket):
     virtual = client(site.gateway("--domain", "s3.test")["endpoint"], site.key)
     hosts = {"days/0": f"{bucket.upper()}.S3.test", "days/1": f"{bucket}.s3.test."}

@@ -151,6 +151,16 @@ pub(super) async fn get_bucket_location(
     Ok(dto::GetBucketLocationOutput { location_constraint })
 }
 
+/// Requester Pays is never enabled.
+pub(super) async fn get_bucket_request_payment(
+    call: Call,
+    input: dto::GetBucketRequestPaymentInput,
+) -> S3Result<dto::GetBucketRequestPaymentOutput> {
+    call.bucket(&input.bucket, Need::See).await?;
+    let payer = dto::Payer::from_static(dto::Payer::BUCKET_OWNER);
+    Ok(dto::GetBucketRequestPaymentOutput { payer: Some(payer) })
+}
+
 pub(super) async fn get_bucket_versioning(
     call: Call,
     input: dto::GetBucketVersioningInput,

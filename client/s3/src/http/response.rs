@@ -166,10 +166,19 @@ fn correct_xml(
         if let Some(condition) = progress.failed_condition {
             further += &format!("<Condition>{condition}</Condition>");
         }
+        // The AWS Common Runtime asks for a range first, and recognises an empty object by this element.
+        if let Some(size) = size_of_unsatisfied_range(progress) {
+            further += &format!("<ActualObjectSize>{size}</ActualObjectSize>");
+        }
         xml = xml.replace("</Error>", &format!("{further}<RequestId>{id}</RequestId></Error>"));
     }
     *response.body_mut() = xml.into();
     code
+}
+
+/// The object's size, if the request's range begins beyond it.
+fn size_of_unsatisfied_range(progress: &Progress) -> Option<&str> {
+    super::header(&progress.headers, "content-range")?.strip_prefix("bytes */")
 }
 
 /// For the errors that `s3s` reports without a message.
