@@ -35,6 +35,20 @@ fn members(client: &Client) -> BTreeSet<String> {
     client.topology().nodes.iter().map(|node| disks::name_of(node.id)).collect()
 }
 
+/// Whether a cluster is the one that had the `earlier` members. All of them may have been replaced since.
+async fn is_same_cluster(client: &Client, earlier: &BTreeSet<String>) -> bool {
+    if earlier.is_empty() {
+        return false;
+    }
+    if !earlier.is_disjoint(&members(client)) {
+        return true;
+    }
+    let answers = statuses(client, STATUS_PATIENCE).await;
+    let mut departed =
+        answers.iter().flat_map(|(_, status)| status).flat_map(|status| &status.departed);
+    departed.any(|departed| earlier.contains(&disks::name_of(departed.node)))
+}
+
 /// An export has only the values that it can read.
 async fn warn_of_missed_writes(source: &Client, output: Output) {
     for node in nodes_with_unseen_writes(source, &statuses(source, STATUS_PATIENCE).await) {

@@ -402,6 +402,23 @@ def test_nodes_that_leave_between_two_runs_are_no_loss(cluster):
     assert west.values() == {"page": ["new"]}
 
 
+def test_a_mirror_recognises_a_source_whose_earlier_nodes_have_all_left(cluster):
+    east, west = cluster(4), cluster(1)
+    to = west.as_target()
+    east.kv("put", "page", "old")
+    east.kv("mirror", *to, "--once")
+    east.kv("cluster", "leave", "n4", "--yes", "--wait")
+    # The state is made to know only n4, as if the others had joined since.
+    state = east.dir / "mirror-state/members.json"
+    earlier, target = json.loads(state.read_text())
+    east.kv("mirror", *to, "--once")
+    departed = sorted(set(earlier) - set(json.loads(state.read_text())[0]))
+    state.write_text(json.dumps([departed, target]))
+    east.kv("mirror", *to, "--once")
+    state.write_text(json.dumps([target, target]))
+    east.kv("mirror", *to, "--once", exits=5)
+
+
 def test_a_lost_file_of_the_log_counts_as_a_lost_disk(cluster):
     east, west = cluster(1), cluster(1)
     to = west.as_target()

@@ -102,7 +102,7 @@ pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<Ex
 async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
     let patience = deadline(&options.connection);
     let (source, target) = connect_both(options, output).await?;
-    let state = State::open(&options.state, [&source, &target], options.overwrite, output)?;
+    let state = State::open(&options.state, [&source, &target], options.overwrite, output).await?;
     let status = Arc::new(Status::new(output));
     let admin = match options.admin {
         Some(address) => Some(metrics::serve(status.clone(), address).await?),

@@ -27,7 +27,7 @@ use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
 use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
 use crate::copy::write::target::{drop_expired, needs_versioning};
-use crate::copy::{GUARDED_DELETES, buckets, export, members};
+use crate::copy::{GUARDED_DELETES, buckets, export, is_same_cluster, members};
 use crate::keys::in_flight::InFlight;
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
@@ -307,9 +307,9 @@ async fn check_source(
         Failure::new(ExitCode::Refused, format!("backup {} {what}", previous.number))
             .advise("If that is intended, continue with --full --no-reuse.")
     };
-    if previous.members.is_disjoint(&members(client)) {
+    if !is_same_cluster(client, &previous.members).await {
         return Err(refusal("is of a cluster with other nodes")
-            .advise("If this cluster replaces a lost one, run kv restore first."));
+            .advise("If those nodes were lost with their data, run kv restore first."));
     }
     for saved in &previous.buckets {
         let name = &saved.bucket.name;
@@ -456,7 +456,7 @@ impl Backup {
         previous: &Manifest,
         options: &CreateArguments,
     ) -> Outcome<()> {
-        let is_new_cluster = options.no_reuse && previous.members.is_disjoint(&members(client));
+        let is_new_cluster = options.no_reuse && !is_same_cluster(client, &previous.members).await;
         if is_new_cluster {
             self.check_is_restored(previous);
             return Ok(());

@@ -17,7 +17,7 @@ use kvorum_protocol::{BucketName, Key};
 use serde::de::DeserializeOwned;
 
 use crate::copy::directory::{create_private, warn_of_other_owner};
-use crate::copy::members;
+use crate::copy::{is_same_cluster, members};
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::{read_state, write_state};
@@ -32,14 +32,14 @@ pub(super) struct State {
 
 impl State {
     /// Refuses a directory that belongs to other clusters, or to the opposite direction.
-    pub(super) fn open(
+    pub(super) async fn open(
         directory: &Path,
         clients: [&Client; 2],
         overwrite: bool,
         output: Output,
     ) -> Outcome<State> {
-        let [source, target] = clients.map(members);
-        if !source.is_disjoint(&target) {
+        let [source, target] = clients;
+        if !members(source).is_disjoint(&members(target)) {
             return Err(Failure::usage("source and target are the same cluster")
                 .advise("--to names the target, and --config or --endpoint the source."));
         }
@@ -57,7 +57,7 @@ impl State {
         let saved = read_state(&directory.join(MEMBERS))?;
         let [from, to]: [BTreeSet<String>; 2] =
             saved.as_ref().and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
-        if from.is_disjoint(&source) || to.is_disjoint(&target) {
+        if !is_same_cluster(source, &from).await || !is_same_cluster(target, &to).await {
             if saved.is_some() && !overwrite {
                 return Err(Failure::new(ExitCode::Refused, format!("{} belongs to a mirror with another source or target", directory.display()))
                     .advise("Check that source and target are not swapped. For a new mirror, give --state a new directory."));
