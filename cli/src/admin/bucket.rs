@@ -6,7 +6,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use kvorum_client::{Client, ErrorKind, OperationError, Topology, pinned_names};
 use kvorum_protocol::message::{Bucket, BucketSettings};
-use kvorum_protocol::{BucketName, MergeRule, RequestError, Versioning, limits};
+use kvorum_protocol::{BucketName, MergeRule, RequestError, S3_STATE_BUCKETS, Versioning, limits};
 use serde_json::{Value, json};
 
 use crate::admin::stale::current_or_local;
@@ -236,11 +236,13 @@ fn check_not_s3_state(client: &Client, options: &DeleteArguments) -> Outcome<()>
     if options.s3_state || !name.is_s3_state() || !client.topology().is_consensus(name) {
         return Ok(());
     }
-    let message = format!(
-        "bucket {name} holds the configurations and multipart uploads of S3 buckets; nothing was deleted"
-    );
-    Err(Failure::new(ExitCode::Refused, message)
-        .advise("If no S3 gateway is in use any more, add --s3-state."))
+    let (contents, condition) = if name.as_str() == S3_STATE_BUCKETS[0] {
+        ("configurations and multipart uploads of S3 buckets", "no S3 gateway is in use any more")
+    } else {
+        ("multipart uploads of S3 buckets with N = 5", "no such bucket has an open upload")
+    };
+    let message = format!("bucket {name} holds the {contents}; nothing was deleted");
+    Err(Failure::new(ExitCode::Refused, message).advise(format!("If {condition}, add --s3-state.")))
 }
 
 /// Scripts are not asked: for them, `--force` is the confirmation.

@@ -191,6 +191,7 @@ impl From<io::Error> for Failure {
             Failure::closed_pipe()
         } else {
             Failure::usage(format!("cannot write the output: {error}"))
+                .advise("The command may have done its work.")
         }
     }
 }
