@@ -154,7 +154,7 @@ def test_a_store_may_answer_403_for_a_missing_file(site, store):
         site.kv("backup", "create", "s3://backups/kv")
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 2]
 
-    del store.files["/backups/kv/manifests/2"]
+    del store.files[next(path for path in store.files if path.endswith("manifests/2"))]
     site.kv("backup", "verify", "s3://backups/kv", exits=7)
     site.kv("backup", "create", "s3://backups/kv", "--full", "--no-reuse")
 
