@@ -111,7 +111,7 @@ impl Engine {
     }
 
     /// Checks that this node may use its buckets and tokens. It may not if at least half of the members have another catalog, and this
-    /// node is evidently the one that has started anew. It then keeps them in gossip, as after an earlier release has run in a new
+    /// node is evidently the one that has lost its state. Either it keeps them in gossip, as after an earlier release has run in a new
     /// directory. Or it has the first layout, in which those members own nothing, so that its quorums would not need them.
     ///
     /// # Errors
