@@ -235,6 +235,7 @@ fn nodes_with_new_disks_deny_nothing_and_a_second_catalog_destroys_nothing() {
     let on_n3 = format!("auth ls --endpoint {}", site.endpoint("n3"));
     assert!(run(&site, &on_n3).expect(0).text().contains("reader"));
     run(&site, "put dark on --bucket flags -w 3").expect(0);
+    run(&site, "put precious v --strict -w 3").expect(0);
     site.stop("n3");
     replace_two_disks(&mut site);
 
@@ -242,6 +243,11 @@ fn nodes_with_new_disks_deny_nothing_and_a_second_catalog_destroys_nothing() {
     site.patiently(&["put", "greeting", "hello"]);
     is_unavailable(&site, "get dark --bucket flags");
     run_with(&site, &reader, "get dark --bucket flags --timeout 1s").expect(UNAVAILABLE);
+
+    // Two owners are a strict quorum, but these two may both have lost the key.
+    let missed = run(&site, "get precious --strict").expect(1);
+    assert!(missed.stderr.contains("did not answer"), "{missed:?}");
+    is_unavailable(&site, "delete precious --strict");
 
     let refused = run(&site, "cluster upgrade finish").expect(UNAVAILABLE);
     assert!(refused.stderr.contains("Every member is needed"), "{refused:?}");

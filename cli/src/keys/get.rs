@@ -497,7 +497,7 @@ pub(super) fn not_found(key: &str, complete: bool) -> Failure {
         ExitCode::NotFound,
         format!("{key} was not found, but some nodes that might have it did not answer"),
     )
-    .advise("It may exist. kv status shows which nodes are down or have corrupt records; --strict asks the owners only.")
+    .advise("It may exist. kv status shows which nodes are down or have corrupt records. Without --strict, fallbacks must answer too.")
     .detail("complete", false)
 }
 

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use kvorum_node::engine::Input;
+use kvorum_node::catalog::Gossiped;
+use kvorum_node::engine::{ClusterView, Input};
 use kvorum_node::peer_message::PeerMessage;
 use kvorum_protocol::Replaces;
 use kvorum_protocol::message::{ArgumentKind, OwnerCause, Request, RequestError};
@@ -355,6 +356,17 @@ fn a_get_with_one_good_answer_of_two_speaks_of_too_few_and_not_of_damage() {
         }
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn without_a_catalog_a_strict_not_found_is_complete_only_with_all_owners() {
+    let mut cluster = Cluster::new(3);
+    let view = ClusterView { gossiped: Gossiped::No, ..view_of(3, 8) };
+    cluster.tell(0, Input::View(Arc::new(view)));
+    assert!(cluster.strict_get(0, &key("k")).complete);
+    cluster.kill(2);
+    assert!(!cluster.strict_get(0, &key("k")).complete, "the other two may have new disks");
+    assert!(cluster.strict_get(1, &key("k")).complete, "this one knows the cluster's buckets");
 }
 
 #[test]

@@ -159,9 +159,15 @@ impl ClusterView {
         self.epoch.catalog == CatalogPhase::Absent && self.gossiped != Gossiped::No
     }
 
+    /// Whether this node has neither a catalog nor buckets from gossip. Either the cluster is new, or this node and the peers that it
+    /// reaches have lost their disks.
+    pub(crate) fn may_be_new(&self) -> bool {
+        self.epoch.catalog == CatalogPhase::Absent && !self.uses_gossip()
+    }
+
     /// Whether this node has no catalog and knows no other member. Its empty view then counts as current.
     pub(crate) fn is_new_and_alone(&self) -> bool {
-        self.epoch.catalog == CatalogPhase::Absent && !self.uses_gossip() && self.members.len() == 1
+        self.may_be_new() && self.members.len() == 1
     }
 
     /// Gives a client's request the name under which its bucket's records are stored, and returns the bucket's settings. From then on the

@@ -292,12 +292,15 @@ impl Get {
 
     /// Whether "not found" is certain.
     fn is_complete(&self, turn: &Turn<'_>) -> bool {
-        match self.read.strict {
-            false => self.all_have_answered(turn) && self.handover == Handover::None,
-            true => self
-                .owners
-                .would_reach((self.read.place.n() + 1).saturating_sub(self.read.bucket_w)),
+        if !self.read.strict {
+            return self.all_have_answered(turn) && self.handover == Handover::None;
         }
+        let n = self.read.place.n();
+        if turn.view.may_be_new() {
+            // The owners that have replied may all have new disks, without knowing it.
+            return self.owners.would_reach(n);
+        }
+        self.owners.would_reach((n + 1).saturating_sub(self.read.bucket_w))
     }
 
     /// Stops waiting for a node.
