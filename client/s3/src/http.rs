@@ -108,6 +108,26 @@ impl Gateway {
         let bucket = subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')?;
         Some(bucket.to_ascii_lowercase())
     }
+
+    /// Refuses a request to `BUCKET.s3.NAME` if no domain covers that name. The first folder of its key would be taken for the bucket.
+    ///
+    /// Any other name may belong to the gateway itself, even if it begins with a bucket's name, as `backups.example.com` may.
+    fn check_is_path_style(&self, host: &str, bucket_in_path: &str) -> S3Result<()> {
+        let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        let name = name.trim_end_matches('.');
+        let Some((bucket, _)) = name.split_once(".s3.") else { return Ok(()) };
+        let is_declared = self.options.domains.iter().any(|it| it.eq_ignore_ascii_case(name));
+        if is_declared || bucket == bucket_in_path {
+            return Ok(());
+        }
+        let domain = &name[bucket.len() + 1..];
+        require!(
+            !self.catalog.known()?.buckets.contains_key(bucket),
+            InvalidRequest,
+            "The host name addresses the bucket {bucket}, but the gateway lacks --domain {domain}. If it is the gateway's own name, give --domain {name}."
+        );
+        Ok(())
+    }
 }
 
 impl S3Host for Hooks {
@@ -313,6 +333,11 @@ impl Router {
             tracked.set_header("vary", "Origin");
         }
         screen::check_request(&mut request)?;
+        let host = header(request.headers(), "host").unwrap_or_default();
+        let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
+        if bucket_in_path.is_some() {
+            self.gateway.check_is_path_style(host, bucket)?;
+        }
         body::guard(&self.gateway, &mut request, tracked);
         if request.method() == Method::POST {
             tracked.lock().url = self.url_of(&request);
@@ -322,8 +347,6 @@ impl Router {
             request.extensions_mut().insert(tracked.clone());
             return form::correct(pass(&self.forms, request).await?, tracked);
         }
-        let host = header(request.headers(), "host").unwrap_or_default();
-        let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
         let checked = signature::check(&self.signatures, request, bucket_in_path, tracked).await?;
         let mut request = match checked {
             signature::Checked::Valid(request) => request,

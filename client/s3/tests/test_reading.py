@@ -252,6 +252,15 @@ def test_a_listing_under_an_unknown_domain_does_not_look_empty(site, s3, bucket,
     assert raw(site, s3, "GET", f"/?{query}", "", {"Host": f"{bucket}.unknown.test"}).status == 400
 
 
+def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"kept")
+    for method in "GET", "PUT", "DELETE":
+        refused = raw(site, s3, method, f"/{bucket}/key", "", {"Host": "default.s3.unknown.test"})
+        assert refused.status == 400 and "--domain s3.unknown.test" in refused.text
+    for own_name in "default.unknown.test", "no-bucket.s3.unknown.test", f"{bucket}.s3.unknown.test":
+        assert raw(site, s3, "GET", f"/{bucket}/key", "", {"Host": own_name}).text == "kept"
+
+
 def test_a_call_that_has_lost_a_parameter_does_not_become_another(site, s3, bucket, at):
     s3.put_object(**at, Body=b"kept")
     for method, query, headers in [
@@ -301,6 +310,10 @@ def test_a_call_with_a_parameter_that_would_be_ignored_changes_nothing(site, s3,
         ("DELETE", "key?tagging&versionid=null", {}, 501),
         ("GET", "key?annotation", {}, 501),
         ("GET", "key?v=2", {}, 200),
+        ("DELETE", "key?v=2", {}, 501),
+        ("PUT", f"key?PartNumber=1&upload_id={upload}", {}, 501),
+        ("PUT", "key?amp%3Btagging=1", {}, 501),
+        ("PUT", "key?unknown", {}, 501),
         ("PUT", f"key?partNumber=1&uploadId={upload}&x-id=UploadPartCopy", {}, 400),
         ("PUT", "copy", source | {"x-amz-copy-source-if-none-match": "a, b"}, 400),
     ]:
@@ -308,6 +321,11 @@ def test_a_call_with_a_parameter_that_would_be_ignored_changes_nothing(site, s3,
     assert s3.get_object_tagging(**at)["TagSet"]
     assert "Parts" not in s3.list_parts(**at, UploadId=upload)
     assert keys(s3, bucket) == ["key"]
+
+
+def test_an_upload_takes_its_applications_parameter_and_a_listing_a_capital_flag(site, s3, bucket):
+    assert raw(site, s3, "PUT", f"/{bucket}/key?order=17", "x").status == 200
+    assert "<Owner>" in raw(site, s3, "GET", f"/{bucket}?fetch-owner=True&list-type=2").text
 
 
 def test_the_habits_of_s3fs_bun_and_fog_are_accepted(site, s3, bucket, at):

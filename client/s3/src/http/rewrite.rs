@@ -5,7 +5,7 @@ use hyper::header::{CONTENT_LENGTH, HeaderValue, RANGE};
 use hyper::{HeaderMap, Method};
 use percent_encoding::{CONTROLS, percent_decode_str, percent_encode};
 use s3s::dto::Range;
-use s3s::{HttpRequest, S3Result, TrailingHeaders};
+use s3s::{HttpRequest, S3Result, TrailingHeaders, s3_error};
 
 use super::{Tracked, check_document_length, header, screen};
 use crate::checksum::Verifier;
@@ -39,6 +39,7 @@ pub(super) async fn request(
     {
         Box::pin(rewrite_document(gateway, request, root, tracked)).await?;
     }
+    lower_fetch_owner(request)?;
     let headers = request.headers_mut();
     for name in CONDITIONS.into_iter().chain(object::CONTENT_HEADERS).chain(["content-type"]) {
         headers.remove(name);
@@ -56,6 +57,21 @@ pub(super) async fn request(
     {
         *source = copy_source(source);
     }
+    Ok(())
+}
+
+/// Older releases of boto3 write this flag as `True` or `False`.
+fn lower_fetch_owner(request: &mut HttpRequest) -> S3Result<()> {
+    let is_flag = |parameter: &str| parameter.starts_with("fetch-owner=");
+    let uri = request.uri();
+    let parameters = uri.query().unwrap_or_default().split('&');
+    if !parameters.clone().any(is_flag) {
+        return Ok(());
+    }
+    let lower = |it: &str| if is_flag(it) { it.to_ascii_lowercase() } else { it.to_owned() };
+    let query = Vec::from_iter(parameters.map(lower)).join("&");
+    let lowered = format!("{}?{query}", uri.path());
+    *request.uri_mut() = lowered.parse().map_err(|_| s3_error!(InvalidURI))?;
     Ok(())
 }
 

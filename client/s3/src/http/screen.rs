@@ -52,6 +52,21 @@ const SIGNATURE_PARAMETERS: [&str; 8] = [
     "X-Amz-SignedHeaders",
 ];
 
+/// How the parameters of S3's writes to an object begin. Ignoring a mistyped one would put a part, tags or an ACL in the object's place.
+const WRITE_PARAMETERS: [&str; 11] = [
+    "acl",
+    "annotation",
+    "encryption",
+    "legal",
+    "part",
+    "rename",
+    "restore",
+    "retention",
+    "tag",
+    "upload",
+    "version",
+];
+
 /// Parameters that only the listings of a bucket have.
 const BUCKET_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
 
@@ -269,9 +284,9 @@ pub(super) fn check_call(
 ) -> S3Result<()> {
     let is_write = matches!(call, "PutObject" | "CopyObject" | "DeleteObject");
     let query = query(uri)?;
-    for name in query.keys() {
+    for (name, value) in &query {
         require!(
-            takes_parameter(call, method, name),
+            takes_parameter(call, method, name) || is_parameter_of_application(call, name, value),
             NotImplemented,
             "The query parameter {name} is not implemented for {call}."
         );
@@ -320,6 +335,19 @@ fn takes_parameter(call: &str, method: &Method, name: &str) -> bool {
         _ => &["acl", "cors", "lifecycle", "tagging", "versioning"],
     };
     is_neutral(name) || known.contains(&name)
+}
+
+/// Whether an application has added this parameter to an upload for its own use, as in `?order=17`. A subresource has no value.
+fn is_parameter_of_application(call: &str, name: &str, value: &str) -> bool {
+    let is_upload = matches!(
+        call,
+        "PutObject" | "CreateMultipartUpload" | "UploadPart" | "CompleteMultipartUpload"
+    );
+    let name = name.to_ascii_lowercase();
+    // A mistake in building the URL may leave a `?` or `amp;` before a name.
+    let is_plain = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
+    let resembles_known = WRITE_PARAMETERS.iter().any(|start| name.starts_with(start));
+    is_upload && is_plain && !resembles_known && !value.is_empty()
 }
 
 /// Refuses another call that has lost a parameter. Without its source a copy is an empty put, and without its id an abort is a delete.
