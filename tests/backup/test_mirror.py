@@ -3,8 +3,11 @@
 import contextlib
 import json
 import os
+import pty
 import signal
 import subprocess
+import termios
+import time
 
 import botocore
 from harness import KV, MIB, client, code, metrics, until
@@ -31,6 +34,21 @@ def test_every_kind_of_value_is_mirrored(cluster):
     counts = source.doc("mirror", *to, "--once")
     assert (counts["written"], counts["deleted"]) == (3, 1)
     assert target.export() == source.export()
+
+
+def test_a_mirror_copies_while_its_terminal_takes_no_output(cluster):
+    source, target = cluster(1), cluster(1)
+    keyboard, screen = pty.openpty()
+    termios.tcsetwinsize(screen, (24, 100))
+    command, environment = [KV, "mirror", *target.as_target()], source.environment | {"TERM": "xterm"}
+    mirror = source.enter_context(subprocess.Popen(command, env=environment, cwd=source.dir, stderr=screen))
+    source.callback(mirror.kill)
+    until(lambda: b"lag" in os.read(keyboard, 65536))
+    termios.tcflow(screen, termios.TCOOFF)
+    # The bar is drawn ten times a second, so one of those writes now waits.
+    time.sleep(1)
+    source.kv("put", "during", "x")
+    target.eventually("get", "during")
 
 
 def test_a_bucket_that_was_created_again_loses_its_configuration_in_the_target(cluster):

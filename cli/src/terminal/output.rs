@@ -7,11 +7,13 @@
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
+use std::fmt;
 use std::io::{self, IsTerminal, Write};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use serde::Serialize;
 
 use crate::terminal::encoding::inert;
@@ -341,13 +343,15 @@ const PLAIN: &str = "  {msg:<28} {bar:30} {pos:>6}/{len:<6} {elapsed}";
 const COLOURED: &str = "  {msg:<28} {bar:30.cyan/dim} {pos:>6}/{len:<6} {elapsed:.dim}";
 
 /// The template of a progress bar with a status text.
-const PLAIN_SAID: &str = "  {msg:<28} {bar:30} {prefix}";
-const COLOURED_SAID: &str = "  {msg:<28} {bar:30.cyan/dim} {prefix}";
+const PLAIN_SAID: &str = "  {msg:<28} {bar:30} {status}";
+const COLOURED_SAID: &str = "  {msg:<28} {bar:30.cyan/dim} {status}";
 
 /// The progress of a step: a bar on a terminal, and a line at the end.
 pub(crate) struct Step {
     title: String,
     bar: Option<ProgressBar>,
+    /// The bar's status text. The bar's own texts are locked while it is drawn, so a terminal that takes no output would stop the work.
+    status: Arc<Mutex<String>>,
     begun: Instant,
     output: Output,
 }
@@ -364,17 +368,22 @@ impl Step {
     }
 
     fn with([plain, coloured]: [&str; 2], output: Output, title: &str, parts: u64) -> Step {
+        let status = Arc::new(Mutex::new(String::new()));
+        let shown = Arc::clone(&status);
+        let write_status = move |_: &ProgressState, line: &mut dyn fmt::Write| {
+            let _ = line.write_str(&shown.lock().unwrap_or_else(PoisonError::into_inner));
+        };
         let bar = output.is_watched().then(|| {
             let bar = ProgressBar::new(parts);
             let template = if output.remark_style().is_on() { coloured } else { plain };
             if let Ok(style) = ProgressStyle::with_template(template) {
-                bar.set_style(style.progress_chars("█▉▊▋▌▍▎▏ "));
+                bar.set_style(style.progress_chars("█▉▊▋▌▍▎▏ ").with_key("status", write_status));
             }
             bar.set_message(inert(title).into_owned());
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
-        Step { title: title.to_owned(), bar, begun: Instant::now(), output }
+        Step { title: title.to_owned(), bar, status, begun: Instant::now(), output }
     }
 
     /// Advances the bar by `parts`.
@@ -388,7 +397,7 @@ impl Step {
     pub(crate) fn reach_saying(&self, parts: u64, said: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(parts);
-            bar.set_prefix(said);
+            *self.status.lock().unwrap_or_else(PoisonError::into_inner) = said;
         }
     }
 
