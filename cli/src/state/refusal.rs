@@ -1,6 +1,6 @@
 //! The reasons for refusing a membership change, with advice for the operator. A refusal leaves the cluster unchanged.
 
-use kvorum_protocol::BucketName;
+use kvorum_protocol::{BucketName, S3_STATE_BUCKETS};
 use kvorum_ring::limits::MAX_ZONE_AND_MACHINE_BYTES;
 use kvorum_ring::{LayoutError, NodeId};
 
@@ -124,6 +124,13 @@ impl Refusal {
             }
             Refusal::NoRoom { .. } => {
                 one("Give it a larger disk or a lower weight, or add more nodes.")
+            }
+            Refusal::TooFew { bucket, setting: "n", .. }
+                if bucket.as_str() == S3_STATE_BUCKETS[1] =>
+            {
+                vec![format!(
+                    "S3 gateways use it for the uploads to other buckets with N = 5. Once those are deleted: kv bucket delete {bucket} --force --s3-state"
+                )]
             }
             Refusal::TooFew { setting: "n", .. } => {
                 one("Let another node join in the same change: kv cluster plan.")
