@@ -190,7 +190,8 @@ impl From<io::Error> for Failure {
         if error.kind() == io::ErrorKind::BrokenPipe {
             Failure::closed_pipe()
         } else {
-            Failure::usage(format!("cannot write the output: {error}"))
+            // Other exit codes would promise that nothing was changed.
+            Failure::new(ExitCode::Unknown, format!("cannot write the output: {error}"))
                 .advise("The command may have done its work.")
         }
     }
