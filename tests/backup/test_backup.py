@@ -120,9 +120,35 @@ def test_a_prune_keeps_the_backup_of_a_lost_cluster_that_was_not_restored(cluste
     repo = lost.dir / "repo"
     lost.kv("put", "order", "paid")
     lost.kv("backup", "create", repo)
+    new.kv("put", "other", "key")
     assert new.doc("backup", "create", repo, "--full", "--no-reuse")["follows_loss"]
     assert new.doc("backup", "prune", repo, "--keep-full", 1)["kept"] == [1, 2]
     assert new.doc("backup", "prune", repo, "--keep-full", 1, "--accept-loss")["kept"] == [2]
+
+
+def test_a_restore_keeps_the_order_around_a_version_that_the_backup_has_left_out(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    site.kv("put", "report", "one", "-b", "docs")
+    two, _, lose = site.put_losable("report", "-b", "docs")
+    site.kv("put", "report", "three", "-b", "docs")
+    site.kv("backup", "create", "good")
+    site.kv("restore", "good", "-b", "docs", "--into", "copy")
+    lose()
+    site.kv("backup", "create", "later", exits=7)
+    oldest = min(it["revision"] for it in site.doc("versions", "ls", "-b", "copy")["keys"][0]["versions"])
+    site.kv("versions", "delete", "report", "-b", "copy", "--revision", oldest)
+    for _ in range(2):
+        site.kv("restore", "later", "-b", "docs", "--into", "copy", "--existing", "replace", exits=7)
+        assert site.history("report", "copy") == [b"one", two, b"three"]
+
+
+def test_a_command_whose_output_fails_does_not_claim_that_it_changed_nothing(cluster):
+    site = cluster(1)
+    with open("/dev/full", "wb") as full:
+        for words in ["put", "order", "paid"], ["backup", "create", site.dir / "repo"]:
+            assert subprocess.run([KV, *words, "--json"], env=site.environment, stdout=full).returncode == 6
+    site.kv("backup", "verify", "repo")
 
 
 def test_a_lost_value_keeps_its_previous_state(cluster):

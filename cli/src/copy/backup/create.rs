@@ -484,18 +484,19 @@ impl Backup {
         Ok(())
     }
 
-    /// Records a loss if a new cluster has fewer keys than the one that it replaces. The `previous` backup may have their only copy.
+    /// Records a loss if a new cluster lacks keys of the one that it replaces. The `previous` backup may have their only copy.
     fn check_is_restored(&mut self, previous: &Manifest) {
-        if self.counts.keys >= previous.counts.keys {
+        let missing = previous.counts.keys.saturating_sub(self.surviving_keys);
+        if missing == 0 {
             return;
         }
         self.follows_loss = true;
         let (number, repository) = (previous.number, &self.chain.repository.name);
         self.output.warn(&format!(
-            "this cluster has {}, and backup {number} of the earlier one has {}. If they were not deleted, run \
+            "this cluster lacks {} of the {} in backup {number} of the earlier one. If they were not deleted, run \
              kv restore {repository} --backup {number} --existing keep. kv backup prune keeps that backup until you give --accept-loss.",
-            units::plural(self.counts.keys, "key"),
-            units::count(previous.counts.keys)
+            units::count(missing),
+            units::plural(previous.counts.keys, "key")
         ));
     }
 

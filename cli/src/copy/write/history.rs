@@ -29,6 +29,8 @@ struct Plan<'v> {
     /// The target's newest version, if it stays above the insertions.
     kept_newest: Option<&'v Value>,
     removals: Vec<&'v Value>,
+    /// Versions that the source may have lost, and that are added again above older ones. They are removed only after that.
+    moved: Vec<&'v Value>,
 }
 
 impl<'v> Plan<'v> {
@@ -42,7 +44,18 @@ impl<'v> Plan<'v> {
     fn changes_existing(&self, wanted_newest: &Value) -> bool {
         let moves_original = self.kept_newest.is_some_and(|it| it.dot == wanted_newest.dot);
         let removes_intact = self.removals.iter().any(|it| !it.is_known_lost());
-        moves_original || removes_intact || !self.retags.is_empty()
+        moves_original || removes_intact || !self.retags.is_empty() || !self.moved.is_empty()
+    }
+
+    /// Adds a version of the target to the appends, if it was written between two of them. The older one would otherwise end above it.
+    fn move_into_place(&mut self, there: &'v Value) {
+        let is_newer = |it: &&Value| it.about.written_ms > there.about.written_ms;
+        let place = self.appends.iter().position(is_newer);
+        // Adding a null version would replace another one.
+        if let Some(place) = place.filter(|place| *place > 0 && !there.is_null) {
+            self.appends.insert(place, there);
+            self.moved.push(there);
+        }
     }
 
     /// Keeps a version of the target for a wanted one.
@@ -177,6 +190,7 @@ impl KeyWrite<'_> {
         is_null_lost: bool,
     ) -> Outcome<Plan<'v>> {
         let mut plan = Plan::default();
+        let mut spared = Vec::new();
         for there in found.iter().rev() {
             let is_next = match wanted.last() {
                 Some(oldest) => {
@@ -186,12 +200,18 @@ impl KeyWrite<'_> {
             };
             if let Some(oldest) = wanted.pop_if(|_| is_next) {
                 plan.keep(there, oldest);
-            } else if !(is_null_lost && there.is_null || self.is_spared(there, &wanted).await?) {
+            } else if is_null_lost && there.is_null || self.is_spared(there, &wanted).await? {
+                spared.push(there);
+            } else {
                 plan.removals.push(there);
             }
         }
         wanted.reverse();
-        Ok(Plan { appends: wanted, ..plan })
+        plan.appends = wanted;
+        for there in spared {
+            plan.move_into_place(there);
+        }
+        Ok(plan)
     }
 
     /// Turns all appends but the last into insertions. The last is not needed if the target's newest version is equal to it.
@@ -250,7 +270,7 @@ impl KeyWrite<'_> {
 
     /// Returns false if it has stopped at a lost version. `current` is the revision of the target's current value, or 0.
     async fn apply(&mut self, plan: Plan<'_>, mut current: u64) -> Outcome<bool> {
-        let Plan { retags, appends, insertions, kept_newest, mut removals } = plan;
+        let Plan { retags, appends, insertions, kept_newest, mut removals, moved } = plan;
         for (there, wanted) in retags {
             self.edit(
                 there,
@@ -279,7 +299,7 @@ impl KeyWrite<'_> {
             }
         }
         // The newest goes last, so that no older value becomes current meanwhile.
-        for there in removals {
+        for there in moved.into_iter().chain(removals) {
             self.edit(there, VersionEdit::Remove).await?;
         }
         Ok(true)
