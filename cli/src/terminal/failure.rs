@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(closed.code(), ExitCode::Success);
         let full = Failure::from(io::Error::from(io::ErrorKind::StorageFull));
         assert!(!full.is_quiet());
-        assert_eq!(full.code(), ExitCode::Usage);
+        assert_eq!(full.code(), ExitCode::Unknown);
     }
 
     #[test]
