@@ -11,6 +11,7 @@ import signal
 import struct
 import subprocess
 import time
+from pathlib import Path
 
 import pytest
 from harness import KV, MIB, code, until
@@ -145,9 +146,9 @@ def test_a_restore_keeps_the_order_around_a_version_that_the_backup_has_left_out
 
 def test_a_command_whose_output_fails_does_not_claim_that_it_changed_nothing(cluster):
     site = cluster(1)
-    with open("/dev/full", "wb") as full:
+    with Path("/dev/full").open("wb") as full:
         for words in ["put", "order", "paid"], ["backup", "create", site.dir / "repo"]:
-            assert subprocess.run([KV, *words, "--json"], env=site.environment, stdout=full).returncode == 6
+            assert subprocess.call([KV, *words, "--json"], env=site.environment, stdout=full) == 6
     site.kv("backup", "verify", "repo")
 
 

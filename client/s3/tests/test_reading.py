@@ -256,7 +256,8 @@ def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(si
     s3.put_object(**at, Body=b"kept")
     for method in "GET", "PUT", "DELETE":
         refused = raw(site, s3, method, f"/{bucket}/key", "", {"Host": "default.s3.unknown.test"})
-        assert refused.status == 400 and "--domain s3.unknown.test" in refused.text
+        assert refused.status == 400
+        assert "--domain s3.unknown.test" in refused.text
     for own_name in "default.unknown.test", "no-bucket.s3.unknown.test", f"{bucket}.s3.unknown.test":
         assert raw(site, s3, "GET", f"/{bucket}/key", "", {"Host": own_name}).text == "kept"
 
