@@ -881,8 +881,8 @@ impl Bulk {
         if let Some(request) = to_engine {
             self.effects.push_back(BulkEffect::Ask { task: number, request });
         }
-        if let Some(Question { key, upload, thoroughly, work }) = look_up {
-            let query = UploadQuery { number, key, upload, thoroughly, work };
+        if let Some(Question { key, upload, thoroughly, needs_majority, work }) = look_up {
+            let query = UploadQuery { number, key, upload, thoroughly, needs_majority, work };
             self.effects.push_back(BulkEffect::LookUpUpload(query));
         }
         for (node, question, message) in questions {

@@ -77,6 +77,7 @@ pub(crate) struct Question {
     pub(crate) key: RecordKey,
     pub(crate) upload: Actor,
     pub(crate) thoroughly: bool,
+    pub(crate) needs_majority: bool,
     pub(crate) work: Option<(TaskKind, usize)>,
 }
 
@@ -113,9 +114,11 @@ impl Turn<'_> {
         self.questions.push_back((node, number, question));
     }
 
-    /// Asks the engine for the state of an upload. A client is waiting, so the query is not rate-limited.
+    /// Asks the engine for the state of an upload. A client is waiting, so the query is not rate-limited. It may act on "open", so that
+    /// needs a majority.
     pub(crate) fn look_up_upload(&mut self, key: RecordKey, upload: Actor) -> Progress {
-        self.look_up = Some(Question { key, upload, thoroughly: false, work: None });
+        self.look_up =
+            Some(Question { key, upload, thoroughly: false, needs_majority: true, work: None });
         Progress::Waiting
     }
 

@@ -76,7 +76,14 @@ pub(crate) fn unknown_upload(planted: Option<Planted>) -> [Verdict; 2] {
     cluster.restart(0);
     [1, 2].map(|number| {
         let (key, work) = (cluster.record(&keys[1]), Some((TaskKind::Collections, 0)));
-        let query = UploadQuery { number, key, upload: Actor(9), thoroughly: false, work };
+        let query = UploadQuery {
+            number,
+            key,
+            upload: Actor(9),
+            thoroughly: false,
+            needs_majority: false,
+            work,
+        };
         assert_eq!(is_rebuilding(&cluster), number == 1);
         cluster.tell(1, Input::LookUpUpload(query));
         pass(&mut cluster, 12_000);

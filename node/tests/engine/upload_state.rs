@@ -22,7 +22,17 @@ fn look_up_with(
 ) -> Verdict {
     let number = cluster.verdicts.len() as u64;
     let (key, work) = (cluster.record(key), Some((TaskKind::Collections, 0)));
-    cluster.tell(at, Input::LookUpUpload(UploadQuery { number, key, upload, thoroughly, work }));
+    cluster.tell(
+        at,
+        Input::LookUpUpload(UploadQuery {
+            number,
+            key,
+            upload,
+            thoroughly,
+            needs_majority: false,
+            work,
+        }),
+    );
     cluster.settle();
     cluster.pass_ms(10_000);
     cluster.verdicts[&number].clone()
@@ -30,6 +40,32 @@ fn look_up_with(
 
 pub(crate) fn look_up(cluster: &mut Cluster, at: usize, key: &Key, upload: Actor) -> Verdict {
     look_up_with(cluster, at, key, upload, false)
+}
+
+#[test]
+fn one_stale_owner_does_not_let_a_client_take_a_value_for_an_open_upload() {
+    let (mut cluster, key) = (Cluster::new(3), key("k"));
+    let owners = cluster.owners(&key);
+    let ask_last_owner = |cluster: &mut Cluster, upload| {
+        let (number, key) = (cluster.verdicts.len() as u64, cluster.record(&key));
+        let query = UploadQuery {
+            number,
+            key,
+            upload,
+            thoroughly: false,
+            needs_majority: true,
+            work: None,
+        };
+        cluster.tell(owners[2], Input::LookUpUpload(query));
+        cluster.settle();
+        cluster.verdicts[&number].clone()
+    };
+    let upload = begin(&mut cluster, owners[0], &key);
+    cluster.kill(owners[1]);
+    assert_eq!(ask_last_owner(&mut cluster, upload), Verdict::Open);
+    // The two others might have acknowledged the value.
+    cluster.kill(owners[0]);
+    assert_eq!(ask_last_owner(&mut cluster, upload), Verdict::Unsure);
 }
 
 #[test]
@@ -205,7 +241,14 @@ fn nothing_rests_on_what_everybody_says_while_the_layout_changes() {
 fn a_later_epoch_voids_the_replies_that_have_come() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
     let (key, work) = (cluster.record(&key), Some((TaskKind::Collections, 0)));
-    let query = UploadQuery { number: 0, key, upload: Actor(9), thoroughly: false, work };
+    let query = UploadQuery {
+        number: 0,
+        key,
+        upload: Actor(9),
+        thoroughly: false,
+        needs_majority: false,
+        work,
+    };
     cluster.tell(0, Input::LookUpUpload(query));
     (0..4).for_each(|_| cluster.deliver(0));
     let epoch = Epoch::clone(&cluster.view.epoch);
@@ -241,7 +284,14 @@ fn a_move_that_is_paused_is_told_so_after_a_while() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     cluster.tell(0, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
     let (key, work) = (cluster.record(&key), Some((TaskKind::Moves, 0)));
-    let query = UploadQuery { number: 0, key, upload: Actor(9), thoroughly: false, work };
+    let query = UploadQuery {
+        number: 0,
+        key,
+        upload: Actor(9),
+        thoroughly: false,
+        needs_majority: false,
+        work,
+    };
     cluster.tell(0, Input::LookUpUpload(query));
     cluster.pass_ms(1_000);
     assert!(cluster.verdicts.is_empty());

@@ -203,7 +203,8 @@ impl VisitUpload {
         // Readiness waits for checks, so they are neither paced nor paused. A node makes one at a time.
         let is_check = turn.holder.unsettled().is_unchecked(self.visit.upload);
         let work = (!is_check).then_some((TaskKind::Collections, 0));
-        turn.look_up = Some(Question { key, upload: self.visit.upload.upload, thoroughly, work });
+        let upload = self.visit.upload.upload;
+        turn.look_up = Some(Question { key, upload, thoroughly, needs_majority: false, work });
         turn.wait_long();
         Progress::Waiting
     }

@@ -61,6 +61,8 @@ pub struct UploadQuery {
     pub upload: Actor,
     /// If the upload is a live value, also check whether all replicas agree on it.
     pub thoroughly: bool,
+    /// Call the upload open only if a majority has replied. A single owner may have missed its completion.
+    pub needs_majority: bool,
     /// The kind and size in bytes of the background work that depends on the result. With `None`, the query is not throttled.
     pub work: Option<(TaskKind, usize)>,
 }
@@ -402,7 +404,8 @@ impl UploadLookup {
             return (!may_agree).then_some(Verdict::Value { manifest, is_agreed: false });
         }
         if self.states.values().any(|state| *state == ReplicaState::Open) {
-            return Some(Verdict::Open);
+            let is_certain = !self.query.needs_majority || self.has_heard_majority(turn);
+            return Some(if is_certain { Verdict::Open } else { Verdict::Unsure });
         }
         if self.has_corrupt_record {
             return Some(Verdict::Corrupt);
@@ -415,15 +418,30 @@ impl UploadLookup {
     fn is_replaced(&self, turn: &Turn<'_>) -> bool {
         let replicas = turn.view.replica_sets(self.query.key.class, self.query.key.partition);
         let agrees = |list: &Owners| {
-            let say =
-                list.iter().filter(|node| self.states.get(node) == Some(&ReplicaState::Replaced));
-            let left = list.iter().filter(|node| !replicas.gone.contains(node));
-            say.count() >= left.count().min(list.len() / 2 + 1)
+            self.majority_says(list, &replicas.gone, |state| *state == ReplicaState::Replaced)
         };
         let is_enough = agrees(&replicas.serving)
             && (agrees(&replicas.next) || Planted::OldRowDrops.is_armed(turn.planted));
         self.states.values().any(|state| *state == ReplicaState::Replaced)
             && (is_enough || Planted::OneWordDrops.is_armed(turn.planted))
+    }
+
+    /// Whether a majority of each replica set has replied.
+    fn has_heard_majority(&self, turn: &Turn<'_>) -> bool {
+        let replicas = turn.view.replica_sets(self.query.key.class, self.query.key.partition);
+        let has_replied = |list: &Owners| self.majority_says(list, &replicas.gone, |_| true);
+        has_replied(&replicas.serving) && has_replied(&replicas.next)
+    }
+
+    fn majority_says(
+        &self,
+        owners: &[NodeId],
+        gone: &[NodeId],
+        what: impl Fn(&ReplicaState) -> bool,
+    ) -> bool {
+        let saying = owners.iter().filter(|node| self.states.get(node).is_some_and(&what));
+        let left = owners.iter().filter(|node| !gone.contains(node));
+        saying.count() >= left.count().min(owners.len() / 2 + 1)
     }
 
     fn agree_on(&self, manifest: &Manifest) -> bool {

@@ -228,6 +228,7 @@ impl World {
                     key,
                     upload,
                     thoroughly: false,
+                    needs_majority: false,
                     work: None,
                 }),
             );
