@@ -87,6 +87,7 @@ class Site(contextlib.ExitStack):
         self.dir = Path(self.enter_context(tempfile.TemporaryDirectory()))
         self.log = self.enter_context((self.dir / "log").open("a"))
         self.environment = dict(os.environ)
+        self.binary = KV
 
     def cluster(self, nodes=3, *options, directory="cluster"):
         self.ready = self.start("dev", "--nodes", nodes, "--port-base", 0, "--dir", directory, *options)
@@ -105,7 +106,7 @@ class Site(contextlib.ExitStack):
 
     def start(self, *words):
         """Starts a server, and returns the document that it prints when it is ready."""
-        process = self.spawn(KV, *words, "--json", stdout=subprocess.PIPE)
+        process = self.spawn(self.binary, *words, "--json", stdout=subprocess.PIPE)
         line = process.stdout.readline()
         assert line, (self.dir / "log").read_text()[-2000:]
         return json.loads(line) | {"process": process}
@@ -118,7 +119,14 @@ class Site(contextlib.ExitStack):
 
     def start_by_hand(self, name):
         """Starts a node without waiting for it. Returns its process, which reads faults from its input."""
-        words = [KV, "node", "start", self.dir / "cluster" / name, "--until-stdin-closes", "--plaintext-loopback"]
+        words = [
+            self.binary,
+            "node",
+            "start",
+            self.dir / "cluster" / name,
+            "--until-stdin-closes",
+            "--plaintext-loopback",
+        ]
         return self.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stderr=self.log, text=True))
 
     def impair_only_node(self, sync_ms=0, clock_s=0):
@@ -128,7 +136,7 @@ class Site(contextlib.ExitStack):
         node = self.start_by_hand("n1")
         faults = {"sync_us": sync_ms * 1_000, "is_full": False, "clock_ms": clock_s * 1_000}
         print(json.dumps(faults), file=node.stdin, flush=True)
-        until(lambda: self.run(KV, "ls", exits=None).returncode == 0)
+        until(lambda: self.run(self.binary, "ls", exits=None).returncode == 0)
         return node
 
     def run(self, *words, exits=0, stdin=b"", **variables):
@@ -144,7 +152,7 @@ class Site(contextlib.ExitStack):
         return done
 
     def kv(self, *words, **options):
-        return self.run(KV, *words, **options).stdout
+        return self.run(self.binary, *words, **options).stdout
 
     def new_key(self, *grants):
         return json.loads(

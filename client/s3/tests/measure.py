@@ -1,6 +1,6 @@
 """Measures the gateway on Linux. docs/reference/performance.md has the method and the results of `compare`.
 
-Usage: KV=target/dist/kv python client/s3/tests/measure.py compare [SECONDS] | memory | scale [OBJECTS]
+Usage: KV=target/dist/kv python client/s3/tests/measure.py compare [SECONDS] | memory
 
 `compare` needs SeaweedFS's `weed` in the PATH.
 """
@@ -11,25 +11,18 @@ import json
 import os
 import random
 import re
-import signal
 import socket
 import statistics
 import sys
 import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from harness import MIB, Site, client, code, peak_mib, until
+from deployment import Deployment, cpu_s, free_ports
+from harness import MIB, client, code, peak_mib, until
 
 BLOCK = memoryview(random.randbytes(4 * MIB))
-
-
-def cpu_s(pids):
-    return sum(sum(map(int, Path(f"/proc/{pid}/stat").read_text().split()[13:15])) for pid in pids) / os.sysconf(
-        "SC_CLK_TCK"
-    )
 
 
 def heads(s3, method, keys, size):
@@ -73,14 +66,7 @@ def load(s3, requests, size, connections, seconds=None):
         return sum(pool.map(work, range(connections)))
 
 
-def kvorum(site):
-    """Three nodes and a gateway. Returns a client and the process ids, the gateway's first."""
-    gateway = site.cluster().gateway("--log-level", "warn")
-    (s3 := client(gateway["endpoint"], site.key)).create_bucket(Bucket="bench")
-    return s3, [gateway["process"].pid, *(node["pid"] for node in site.nodes.values())]
-
-
-def seaweedfs(site, base=18330):
+def seaweedfs(site):
     """A master, three volume servers that each keep a copy, and a filer with S3. The bucket has the option `fsync`."""
     identity = {
         "name": "bench",
@@ -88,6 +74,8 @@ def seaweedfs(site, base=18330):
         "actions": ["Admin"],
     }
     (site.dir / "weed.json").write_text(json.dumps({"identities": [identity]}))
+    # Each server also listens 10,000 ports above its own.
+    base = free_ports(6)
     master, pids = f"-master=127.0.0.1:{base}", []
     for port, command in enumerate(
         [
@@ -122,7 +110,7 @@ def seaweedfs(site, base=18330):
 
 
 def compare(site, seconds=3):
-    ours, theirs = kvorum(site), seaweedfs(site)
+    ours, theirs = (site.s3(), site.pids()), seaweedfs(site)
     sides = {"Kvorum": ours, "SeaweedFS": theirs}
     for size, connections, keys in [(4096, 32, 256), (2 * MIB, 8, 32), (64 * MIB, 4, 4)]:
         for method in ["PUT", "GET"]:
@@ -159,46 +147,17 @@ def against_native(site, s3, size=256 * MIB):
 
 def memory(site, puts=16, size=1 << 30):
     """64 transfers at once. Half of the gets read a native value, whose pieces are larger."""
-    s3, pids = kvorum(site)
+    s3, gateway = site.s3(), site.processes["gateway"].pid
     load(s3, heads(s3, "PUT", ["s3"], size), size, 1)
     site.kv("put", "native", "-", "-b", "bench", stdin=bytes(size))
     gets = heads(s3, "GET", ["s3", "native"] * 32, size)[puts:]
     load(s3, gets + heads(s3, "PUT", map(str, range(puts)), size), size, 64)
     print(
-        f"{puts} puts and {len(gets)} gets of {size >> 20} MiB at once: the gateway's peak is {peak_mib(pids[0]):.0f} MiB"
+        f"{puts} puts and {len(gets)} gets of {size >> 20} MiB at once: the gateway's peak is {peak_mib(gateway):.0f} MiB"
     )
-    assert peak_mib(pids[0]) < 512
-
-
-def scale(site, objects=20_000):
-    s3, _ = kvorum(site)
-    for first, count in itertools.pairwise([0, objects // 10, objects]):
-        load(s3, heads(s3, "PUT", [f"{n:07}" for n in range(first, count)], MIB + 1), MIB + 1, 16)
-        pids = [node["pid"] for node in site.nodes.values()]
-        before = cpu_s(pids)
-        time.sleep(120)
-        idle, before = (cpu_s(pids) - before) / 120 / 3, cpu_s(pids)
-        for _ in range(20):
-            assert s3.list_objects_v2(Bucket="bench", StartAfter=f"{count // 3:07}")["KeyCount"] == 1000
-        page_ms = (cpu_s(pids) - before) / 20 * 1000
-        os.kill(pids[0], signal.SIGTERM)
-        until(lambda: not Path(f"/proc/{site.nodes['n1']['pid']}").exists())
-        began = time.monotonic()
-        site.restart("n1")
-        serves_s = time.monotonic() - began
-        until(lambda: is_ready(site.nodes["n1"]), 900)
-        print(
-            f"{count} objects: {page_ms:.0f} ms of CPU per page, an idle node uses {idle:.1%} of a core,",
-            f"it serves after {serves_s:.1f} s and is ready after {time.monotonic() - began:.1f} s",
-            flush=True,
-        )
-
-
-def is_ready(node):
-    with contextlib.suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{node['admin_port']}/readyz"):
-        return True
+    assert peak_mib(gateway) < 512
 
 
 if __name__ == "__main__":
-    with Site() as temporary:
-        {"compare": compare, "memory": memory, "scale": scale}[sys.argv[1]](temporary, *map(int, sys.argv[2:]))
+    with Deployment() as temporary:
+        {"compare": compare, "memory": memory}[sys.argv[1]](temporary.deploy(), *map(int, sys.argv[2:]))

@@ -1,0 +1,151 @@
+"""The costs of keeping erasure-coded values redundant."""
+
+import itertools
+import math
+import random
+import signal
+import time
+from unittest import mock
+
+from deployment import cpu_s
+from harness import MIB
+from measure import heads, load
+from section import Section, busy_cpu_s, for_each_key
+
+from kvorum import upload
+
+CHANGES = 1_000
+IDLE_S = 120
+GETS = 100
+
+
+class Values:
+    """A cluster with erasure-coded values of one size. Small ones cost as much upkeep as large ones, and fit on a disk."""
+
+    def __init__(self, setup, value_bytes):
+        self.setup = setup
+        self.value = random.randbytes(value_bytes)
+        self.cluster = setup.deploy()
+        self.changes = setup.shrunk(CHANGES)
+        self.numbers = itertools.count()
+        self.put(setup.size)
+        setup.settle(self.cluster)
+
+    def put(self, count):
+        """Adds values, and returns their keys."""
+        keys = [f"{next(self.numbers):08}" for _ in range(count)]
+        with mock.patch.object(upload, "INLINE_BYTES", 0):
+            for_each_key(self.cluster, keys, lambda bucket, key: bucket.put(key, self.value))
+        return keys
+
+    def delete(self, keys):
+        for_each_key(self.cluster, keys, lambda bucket, key: bucket.delete(key))
+
+    def start_n1(self):
+        """Returns the seconds until `kv status` exits with 0."""
+        self.cluster.start_node("n1")
+        return self.setup.seconds_until(self.cluster.is_healthy)
+
+    def idle(self):
+        cluster, seconds = self.cluster, self.setup.shrunk(IDLE_S)
+        cpu, sent = cpu_s(cluster.pids()), cluster.metric("kvorum_peer_sent_bytes_total")
+        time.sleep(seconds)
+        return {
+            "idle: CPU ms per second": (cpu_s(cluster.pids()) - cpu) / seconds * 1_000,
+            "idle: bytes sent per second": (cluster.metric("kvorum_peer_sent_bytes_total") - sent) / seconds,
+        }
+
+    def restart(self):
+        self.cluster.stop_node("n1")
+        return {"restart: s until healthy": self.start_n1()}
+
+    def kill(self):
+        self.cluster.stop_node("n1", signal.SIGKILL)
+        return {"kill -9: s until healthy": self.start_n1()}
+
+    def put_and_delete(self):
+        """The CPU time includes the checks that follow the puts."""
+        keys = []
+
+        def put_and_settle():
+            keys.extend(self.put(self.changes))
+            self.setup.settle(self.cluster)
+
+        cpu = busy_cpu_s(self.cluster, put_and_settle)
+        # Each of these values has one part, whose coding gives every node two fragments.
+        left = self.cluster.metric("kvorum_fragments") - 6 * len(keys)
+        self.delete(keys)
+        freed_s = self.setup.seconds_until(lambda: self.cluster.metric("kvorum_fragments") <= left)
+        return {"a put: CPU ms": cpu / len(keys) * 1_000, f"{len(keys):,} deletes: s until the space returns": freed_s}
+
+    def remove_file(self):
+        self.setup.settle(self.cluster)
+        nodes = [self.cluster.dir / "cluster" / name for name in self.cluster.ports]
+        removed = next((nodes[0] / "log/fragments").rglob("*-*-*-??"))
+        removed.unlink()
+        places = [node / removed.relative_to(nodes[0]) for node in nodes]
+        seconds = self.setup.seconds_until(lambda: any(place.exists() for place in places))
+        return {"a removed file: s until it is rebuilt": seconds}
+
+    def outage(self):
+        old_keys = self.put(self.changes)
+        self.cluster.stop_node("n1")
+        self.put(self.changes)
+        self.delete(old_keys)
+        return {f"outage with {self.changes:,} puts and deletes: s until healthy": self.start_n1()}
+
+    def replace_disk(self):
+        self.setup.settle(self.cluster)
+        self.cluster.stop_node("n1")
+        self.cluster.replace_disk("n1")
+        seconds = self.start_n1()
+        if seconds < math.inf:
+            assert self.cluster.metric("kvorum_fragments") >= 6 * self.setup.size, "it was healthy too early"
+        return {"a new disk: s until healthy": seconds}
+
+
+def upkeep(setup):
+    values = Values(setup, 4096)
+    # The deletes come late, so that no earlier measurement meets their fragments.
+    return [
+        values.idle,
+        values.restart,
+        values.kill,
+        values.remove_file,
+        values.put_and_delete,
+        values.outage,
+        values.replace_disk,
+    ]
+
+
+def rebuild(setup):
+    return [Values(setup, MIB + 1).replace_disk]
+
+
+def many_nodes(setup):
+    cluster, size = setup.deploy(nodes=setup.size), 2 * MIB
+    s3, numbers = cluster.s3(), itertools.count()
+
+    def get_once():
+        # Nodes remember where the fragments of a value are, so each object is read only once.
+        keys = [str(next(numbers)) for _ in range(setup.shrunk(GETS))]
+        load(s3, heads(s3, "PUT", keys, size), size, 1)
+        setup.settle(cluster)
+        requests = heads(s3, "GET", keys, size)
+        cpu = busy_cpu_s(cluster, lambda: load(s3, requests, size, 1))
+        return {"a first get of 2 MiB: CPU ms": cpu / len(keys) * 1_000}
+
+    return [get_once]
+
+
+SECTIONS = [
+    Section(
+        "upkeep",
+        "restarts, repairs and deletes among erasure-coded values of 4 KiB",
+        "values",
+        (20_000, 200_000),
+        upkeep,
+    ),
+    Section("rebuild", "a new disk among erasure-coded values of 1 MiB", "values", (500, 5_000), rebuild),
+    Section("nodes", "S3 gets in a larger cluster", "nodes", (3, 24), many_nodes, can_shrink=False),
+]
