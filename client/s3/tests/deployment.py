@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import socket
+import subprocess
 import time
 from pathlib import Path
 
@@ -49,7 +50,6 @@ class Deployment(Site):
         members = [f"--node={name}=127.0.0.1:{port}" for name, port in self.ports.items()]
         self.kv("cluster", "init", "--out", "cluster", *members)
         self.environment["XDG_CONFIG_HOME"] = str(self.dir)
-        shutil.copytree(self.dir / "cluster/client", self.dir / "kvorum")
         for name in self.ports:
             path = self.dir / "cluster" / name / "kvorum.toml"
             settings = path.read_text().replace('"0.0.0.0:', '"127.0.0.1:')
@@ -60,6 +60,8 @@ class Deployment(Site):
             self.start_node(name)
         if self.plaintext:
             self.environment["KVORUM_ENDPOINTS"] = ",".join(f"plain://127.0.0.1:{it + 1}" for it in self.ports.values())
+        else:
+            shutil.copytree(self.dir / "cluster/client", self.dir / "kvorum")
         until(self.is_healthy, 300)
         # New nodes prepare their logs for a few seconds.
         until(self.is_quiet, 300)
@@ -75,7 +77,11 @@ class Deployment(Site):
         return s3
 
     def start_node(self, name):
-        self.processes[name] = self.spawn(self.binary, "node", "start", f"cluster/{name}")
+        # A node accepts plaintext only with the options that `kv dev` gives it.
+        options = ["--plaintext-loopback", "--until-stdin-closes"] if self.plaintext else []
+        self.processes[name] = self.spawn(
+            self.binary, "node", "start", f"cluster/{name}", *options, stdin=subprocess.PIPE
+        )
 
     def stop_node(self, name, by=signal.SIGTERM):
         process = self.processes.pop(name)

@@ -96,9 +96,14 @@ class Site(contextlib.ExitStack):
         self.key = self.new_key(EVERYTHING)
         return self
 
-    def spawn(self, *words, stdout=None):
+    def spawn(self, *words, stdin=None, stdout=None):
         process = subprocess.Popen(
-            list(map(str, words)), cwd=self.dir, env=self.environment, stdout=stdout or self.log, stderr=self.log
+            list(map(str, words)),
+            cwd=self.dir,
+            env=self.environment,
+            stdin=stdin,
+            stdout=stdout or self.log,
+            stderr=self.log,
         )
         self.enter_context(process)
         self.callback(process.terminate)

@@ -19,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from deployment import Deployment, cpu_s, free_ports
-from harness import MIB, client, code, peak_mib, until
+from deployment import cpu_s, free_ports
+from harness import MIB, Site, client, code, peak_mib, until
 
 BLOCK = memoryview(random.randbytes(4 * MIB))
 
@@ -64,6 +64,13 @@ def load(s3, requests, size, connections, seconds=None):
 
     with ThreadPoolExecutor(connections) as pool:
         return sum(pool.map(work, range(connections)))
+
+
+def kvorum(site):
+    """Three nodes and a gateway. Returns a client and the process ids, the gateway's first."""
+    gateway = site.cluster().gateway("--log-level", "warn")
+    (s3 := client(gateway["endpoint"], site.key)).create_bucket(Bucket="bench")
+    return s3, [gateway["process"].pid, *(node["pid"] for node in site.nodes.values())]
 
 
 def seaweedfs(site):
@@ -110,7 +117,7 @@ def seaweedfs(site):
 
 
 def compare(site, seconds=3):
-    ours, theirs = (site.s3(), site.pids()), seaweedfs(site)
+    ours, theirs = kvorum(site), seaweedfs(site)
     sides = {"Kvorum": ours, "SeaweedFS": theirs}
     for size, connections, keys in [(4096, 32, 256), (2 * MIB, 8, 32), (64 * MIB, 4, 4)]:
         for method in ["PUT", "GET"]:
@@ -147,17 +154,17 @@ def against_native(site, s3, size=256 * MIB):
 
 def memory(site, puts=16, size=1 << 30):
     """64 transfers at once. Half of the gets read a native value, whose pieces are larger."""
-    s3, gateway = site.s3(), site.processes["gateway"].pid
+    s3, pids = kvorum(site)
     load(s3, heads(s3, "PUT", ["s3"], size), size, 1)
     site.kv("put", "native", "-", "-b", "bench", stdin=bytes(size))
     gets = heads(s3, "GET", ["s3", "native"] * 32, size)[puts:]
     load(s3, gets + heads(s3, "PUT", map(str, range(puts)), size), size, 64)
     print(
-        f"{puts} puts and {len(gets)} gets of {size >> 20} MiB at once: the gateway's peak is {peak_mib(gateway):.0f} MiB"
+        f"{puts} puts and {len(gets)} gets of {size >> 20} MiB at once: the gateway's peak is {peak_mib(pids[0]):.0f} MiB"
     )
-    assert peak_mib(gateway) < 512
+    assert peak_mib(pids[0]) < 512
 
 
 if __name__ == "__main__":
-    with Deployment() as temporary:
-        {"compare": compare, "memory": memory}[sys.argv[1]](temporary.deploy(), *map(int, sys.argv[2:]))
+    with Site() as temporary:
+        {"compare": compare, "memory": memory}[sys.argv[1]](temporary, *map(int, sys.argv[2:]))
