@@ -80,6 +80,10 @@ impl Engine {
             {
                 return Some(frame);
             }
+            // This node may have asked the wrong owners. It must not answer with the report, unless it cannot adopt the newer epoch.
+            PeerMessage::Explained { .. } if is_ahead && !is_stalled => {
+                return self.park(from, frame);
+            }
             _ => {}
         }
         if is_ahead && frame.message.awaits_epoch() {

@@ -144,10 +144,10 @@ impl RequestContext<'_> {
                 return Ok(Box::new(Batch::of_gets(batch, deadline_ns)));
             }
             Request::Repair(repair) => return self.repair(repair, hops, deadline_ns),
-            Request::Why(why) => {
+            Request::Why(ref why) => {
                 let place = self.view.place(&why.bucket, &why.key)?;
                 let holders = self.view.holders(place.key.class, place.key.partition);
-                return Ok(Box::new(Why::new(place, holders, deadline_ns)));
+                return Ok(Box::new(Why::new(request, place, holders, deadline_ns)));
             }
             Request::Cluster(ask) => {
                 self.check_can_adopt_epoch()?;

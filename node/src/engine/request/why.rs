@@ -3,12 +3,14 @@
 //! The coordinator ([`Why`]) asks each of them, including itself. Each node reads its store, its Merkle tree and its event log
 //! ([`LocalReport`]), and replies ([`Explain`]). A node that does not reply in time is listed as silent.
 //!
+//! The coordinator's epoch decides whom it asks. If that epoch turns out to be outdated, the request starts again in the newer one.
+//!
 //! The request changes nothing and transfers no values. The client interprets the reports with `kvorum_protocol::explain`.
 
 use kvorum_antientropy::leaf_of;
 use kvorum_protocol::message::{
     KeptBallots, KeptCopy, KeptDeletion, KeptRecord, KeptVersion, LayoutHash, LayoutLabel, LeafSum,
-    LogPlace, OwnerCause, OwnerFailure, Response, Testimony, WhyDone,
+    LogPlace, OwnerCause, OwnerFailure, Request, Response, Testimony, WhyDone,
 };
 use kvorum_protocol::{Record, RecordKey, RequestError, Space, limits};
 use kvorum_ring::{KeyHash, NodeId};
@@ -27,6 +29,7 @@ use crate::peer_message::PeerMessage;
 /// The coordinator, which collects the reports.
 #[derive(Clone)]
 pub(crate) struct Why {
+    request: Request,
     key: RecordKey,
     owners: Owners,
     fallbacks: Owners,
@@ -42,9 +45,10 @@ pub(crate) struct Why {
 }
 
 impl Why {
-    pub(crate) fn new(place: Place, fallbacks: Owners, deadline_ns: u64) -> Why {
+    pub(crate) fn new(request: Request, place: Place, fallbacks: Owners, deadline_ns: u64) -> Why {
         let Place { key, hash, owners, .. } = place;
         Why {
+            request,
             own: LocalReport::new(key.clone(), hash),
             key,
             owners,
@@ -145,7 +149,7 @@ impl Machine for Why {
     }
 
     fn on_epoch(&mut self, turn: &mut Turn<'_>) -> Progress {
-        turn.enter_current_epoch()
+        turn.restart(self.request.clone(), self.deadline_ns)
     }
 
     fn on_deadline(&mut self, turn: &mut Turn<'_>) -> Progress {
