@@ -81,6 +81,17 @@ pub(crate) struct Question {
     pub(crate) work: Option<(TaskKind, usize)>,
 }
 
+impl Question {
+    /// A query of background maintenance. It needs no majority, because maintenance removes nothing of an open upload.
+    pub(crate) fn for_maintenance(
+        key: RecordKey,
+        upload: Actor,
+        work: Option<(TaskKind, usize)>,
+    ) -> Question {
+        Question { key, upload, thoroughly: false, needs_majority: false, work }
+    }
+}
+
 /// What a task sees and can do during one call.
 pub(crate) struct Turn<'a> {
     pub(crate) now: Now,

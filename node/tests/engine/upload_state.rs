@@ -13,6 +13,18 @@ use kvorum_ring::{Layout, LayoutInput, Member};
 use crate::cluster::{Cluster, Settings, key, node_id};
 use crate::uploads::{abort, begin, finish, finish_request};
 
+/// The next query of fragment GC.
+fn gc_query(cluster: &Cluster, key: &Key, upload: Actor) -> UploadQuery {
+    UploadQuery {
+        number: cluster.verdicts.len() as u64,
+        key: cluster.record(key),
+        upload,
+        thoroughly: false,
+        needs_majority: false,
+        work: Some((TaskKind::Collections, 0)),
+    }
+}
+
 fn look_up_with(
     cluster: &mut Cluster,
     at: usize,
@@ -20,19 +32,9 @@ fn look_up_with(
     upload: Actor,
     thoroughly: bool,
 ) -> Verdict {
-    let number = cluster.verdicts.len() as u64;
-    let (key, work) = (cluster.record(key), Some((TaskKind::Collections, 0)));
-    cluster.tell(
-        at,
-        Input::LookUpUpload(UploadQuery {
-            number,
-            key,
-            upload,
-            thoroughly,
-            needs_majority: false,
-            work,
-        }),
-    );
+    let query = UploadQuery { thoroughly, ..gc_query(cluster, key, upload) };
+    let number = query.number;
+    cluster.tell(at, Input::LookUpUpload(query));
     cluster.settle();
     cluster.pass_ms(10_000);
     cluster.verdicts[&number].clone()
@@ -47,15 +49,9 @@ fn one_stale_owner_does_not_let_a_client_take_a_value_for_an_open_upload() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     let owners = cluster.owners(&key);
     let ask_last_owner = |cluster: &mut Cluster, upload| {
-        let (number, key) = (cluster.verdicts.len() as u64, cluster.record(&key));
-        let query = UploadQuery {
-            number,
-            key,
-            upload,
-            thoroughly: false,
-            needs_majority: true,
-            work: None,
-        };
+        let query =
+            UploadQuery { needs_majority: true, work: None, ..gc_query(cluster, &key, upload) };
+        let number = query.number;
         cluster.tell(owners[2], Input::LookUpUpload(query));
         cluster.settle();
         cluster.verdicts[&number].clone()
@@ -240,15 +236,7 @@ fn nothing_rests_on_what_everybody_says_while_the_layout_changes() {
 #[test]
 fn a_later_epoch_voids_the_replies_that_have_come() {
     let (mut cluster, key) = (Cluster::new(6), key("k"));
-    let (key, work) = (cluster.record(&key), Some((TaskKind::Collections, 0)));
-    let query = UploadQuery {
-        number: 0,
-        key,
-        upload: Actor(9),
-        thoroughly: false,
-        needs_majority: false,
-        work,
-    };
+    let query = gc_query(&cluster, &key, Actor(9));
     cluster.tell(0, Input::LookUpUpload(query));
     (0..4).for_each(|_| cluster.deliver(0));
     let epoch = Epoch::clone(&cluster.view.epoch);
@@ -283,15 +271,8 @@ fn owners_that_are_gone_are_not_waited_for() {
 fn a_move_that_is_paused_is_told_so_after_a_while() {
     let (mut cluster, key) = (Cluster::new(3), key("k"));
     cluster.tell(0, Input::TaskPaused { kind: TaskKind::Moves, paused: true });
-    let (key, work) = (cluster.record(&key), Some((TaskKind::Moves, 0)));
-    let query = UploadQuery {
-        number: 0,
-        key,
-        upload: Actor(9),
-        thoroughly: false,
-        needs_majority: false,
-        work,
-    };
+    let query =
+        UploadQuery { work: Some((TaskKind::Moves, 0)), ..gc_query(&cluster, &key, Actor(9)) };
     cluster.tell(0, Input::LookUpUpload(query));
     cluster.pass_ms(1_000);
     assert!(cluster.verdicts.is_empty());

@@ -163,8 +163,7 @@ impl Task for Migrate {
         let work =
             Some((TaskKind::Moves, files * length as usize / usize::from(coding.data.max(1))));
         let (key, upload) = (self.key.clone(), self.upload.upload);
-        turn.look_up =
-            Some(Question { key, upload, thoroughly: false, needs_majority: false, work });
+        turn.look_up = Some(Question::for_maintenance(key, upload, work));
         turn.wait_long();
         Progress::Waiting
     }

@@ -121,8 +121,7 @@ impl Task for Reconstruct {
         }
         let (key, upload) = (self.key.clone(), self.upload);
         let work = Some((TaskKind::Mendings, self.part.length as usize));
-        turn.look_up =
-            Some(Question { key, upload, thoroughly: false, needs_majority: false, work });
+        turn.look_up = Some(Question::for_maintenance(key, upload, work));
         turn.wait_long();
         Progress::Waiting
     }

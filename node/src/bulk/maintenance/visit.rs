@@ -204,7 +204,8 @@ impl VisitUpload {
         let is_check = turn.holder.unsettled().is_unchecked(self.visit.upload);
         let work = (!is_check).then_some((TaskKind::Collections, 0));
         let upload = self.visit.upload.upload;
-        turn.look_up = Some(Question { key, upload, thoroughly, needs_majority: false, work });
+        turn.look_up =
+            Some(Question { thoroughly, ..Question::for_maintenance(key, upload, work) });
         turn.wait_long();
         Progress::Waiting
     }
