@@ -93,30 +93,30 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 /// The gateway as `s3s` calls it.
 pub(crate) struct Hooks(pub(crate) Arc<Gateway>);
 
+/// A host name or domain in lower case, without its port and its final dot.
+fn plain_name(host: &str) -> String {
+    let (name, _port) = host.split_once(':').unwrap_or((host, ""));
+    name.trim_end_matches('.').to_ascii_lowercase()
+}
+
 impl Gateway {
     /// The bucket that a host name addresses. Any other host name means a path-style request.
     fn bucket_in(&self, host: &str) -> Option<String> {
-        let name = host.split(':').next()?.trim_end_matches('.');
-        let before = |domain: &String| {
-            let domain = domain.trim_end_matches('.');
-            let (rest, end) = name.split_at_checked(name.len().checked_sub(domain.len())?)?;
-            end.eq_ignore_ascii_case(domain).then_some(rest)
-        };
-        let rests = self.options.domains.iter().filter_map(before);
+        let name = plain_name(host);
+        let rests = self.options.domains.iter().filter_map(|it| name.strip_suffix(&plain_name(it)));
         let subdomains = rests.filter(|rest| rest.is_empty() || rest.ends_with('.'));
         // The longest matching domain counts. A domain alone names no bucket.
         let bucket = subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')?;
-        Some(bucket.to_ascii_lowercase())
+        Some(bucket.to_owned())
     }
 
     /// Refuses a request to `BUCKET.s3.NAME` if no domain covers that name. The first folder of its key would be taken for the bucket.
     ///
     /// Any other name may belong to the gateway itself, even if it begins with a bucket's name, as `backups.example.com` may.
     fn check_is_path_style(&self, host: &str, bucket_in_path: &str) -> S3Result<()> {
-        let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
-        let name = name.trim_end_matches('.');
+        let name = plain_name(host);
         let Some((bucket, _)) = name.split_once(".s3.") else { return Ok(()) };
-        let is_declared = self.options.domains.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let is_declared = self.options.domains.iter().any(|it| plain_name(it) == name);
         if is_declared || bucket == bucket_in_path {
             return Ok(());
         }
