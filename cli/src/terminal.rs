@@ -9,6 +9,7 @@ pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod question;
 pub(crate) mod signals;
+pub(crate) mod warning_queue;
 
 use futures_util::future::LocalBoxFuture;
 

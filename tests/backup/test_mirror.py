@@ -5,6 +5,7 @@ import json
 import os
 import pty
 import signal
+import socket
 import subprocess
 import termios
 import time
@@ -40,7 +41,10 @@ def test_a_mirror_copies_while_its_terminal_takes_no_output(cluster):
     source, target = cluster(1), cluster(1)
     keyboard, screen = pty.openpty()
     termios.tcsetwinsize(screen, (24, 100))
-    command, environment = [KV, "mirror", *target.as_target()], source.environment | {"TERM": "xterm"}
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        admin = f"127.0.0.1:{free.getsockname()[1]}"
+    command = [KV, "mirror", *target.as_target(), "--admin", admin]
+    environment = source.environment | {"TERM": "xterm"}
     mirror = source.enter_context(subprocess.Popen(command, env=environment, cwd=source.dir, stderr=screen))
     source.callback(mirror.kill)
     until(lambda: b"lag" in os.read(keyboard, 65536))
@@ -49,6 +53,16 @@ def test_a_mirror_copies_while_its_terminal_takes_no_output(cluster):
     time.sleep(1)
     source.kv("put", "during", "x")
     target.eventually("get", "during")
+
+    # A value that is lost before the mirror can copy it causes a warning.
+    mirror.send_signal(signal.SIGSTOP)
+    source.put_losable("lost")[2]()
+    mirror.send_signal(signal.SIGCONT)
+    until(lambda: metrics(f"http://{admin}")["kvorum_mirror_incomplete_keys"] == 1)
+    source.kv("put", "after", "x")
+    target.eventually("get", "after")
+    termios.tcflow(screen, termios.TCOON)
+    until(lambda: b"it is lost in the source" in os.read(keyboard, 65536))
 
 
 def test_a_bucket_that_was_created_again_loses_its_configuration_in_the_target(cluster):

@@ -93,17 +93,23 @@ const TEMPORARY: [ExitCode; 3] = [ExitCode::Unavailable, ExitCode::Unknown, Exit
 const REPEATED_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
-    run_until_stopped(options, output).await.map_err(|failure| {
+    let status = Arc::new(Status::new(output));
+    let ended = run_until_stopped(options, &status, output).await;
+    status.flush_warnings();
+    ended.map_err(|failure| {
         // A service is not restarted after a usage error, but the disk of `--state` may recover.
         if failure.is_of_disk() { Failure::unavailable(failure.message()) } else { failure }
     })
 }
 
-async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
+async fn run_until_stopped(
+    options: &MirrorArguments,
+    status: &Arc<Status>,
+    output: Output,
+) -> Outcome<ExitCode> {
     let patience = deadline(&options.connection);
     let (source, target) = connect_both(options, output).await?;
     let state = State::open(&options.state, [&source, &target], options.overwrite, output).await?;
-    let status = Arc::new(Status::new(output));
     let admin = match options.admin {
         Some(address) => Some(metrics::serve(status.clone(), address).await?),
         None => None,
@@ -126,6 +132,7 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
     mirror.warn_of_target(output).await;
     let left_out = mirror.start_buckets(patience).await?;
+    status.flush_warnings();
     mirror.warn_of_extra_buckets(output).await;
     let mut signals = Signals::watch()?;
     let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
@@ -142,6 +149,7 @@ async fn run_until_stopped(options: &MirrorArguments, output: Output) -> Outcome
         ended = mirror.follow(&step, &mut signals) => ended?,
         Some(failure) = stopped.recv() => return Err(failure),
     }
+    status.flush_warnings();
     step.end(&status.summary());
     if output.is_json() {
         output.report(&status.counts())?;

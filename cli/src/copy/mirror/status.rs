@@ -12,6 +12,7 @@ use serde::Serialize;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
+use crate::terminal::warning_queue::WarningQueue;
 
 /// At most one failure is printed in this time.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -33,7 +34,7 @@ pub(super) struct Counts {
 }
 
 pub(super) struct Status {
-    output: Output,
+    warnings: WarningQueue,
     progress: Mutex<Progress>,
 }
 
@@ -101,7 +102,12 @@ impl Status {
             lost: BTreeMap::new(),
             unchecked: None,
         };
-        Status { output, progress: Mutex::new(progress) }
+        Status { warnings: WarningQueue::start(output), progress: Mutex::new(progress) }
+    }
+
+    /// Waits until all warnings are printed.
+    pub(super) fn flush_warnings(&self) {
+        self.warnings.flush();
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -122,7 +128,7 @@ impl Status {
         progress.buckets.remove(bucket);
         let losses = progress.lost.entry(bucket.clone()).or_default();
         if !std::mem::replace(&mut losses.has_corrupt_configuration, true) {
-            self.output.warn(&format!(
+            self.warn(&format!(
                 "bucket {bucket} is not copied: its S3 configuration is corrupt in one of the clusters. Run kv repair ls in both."
             ));
         }
@@ -141,7 +147,7 @@ impl Status {
         };
         let losses = progress.lost.entry(bucket.clone()).or_default();
         if !std::mem::replace(&mut losses.is_stopped, true) {
-            self.output.warn(&format!(
+            self.warn(&format!(
                 "the target keeps bucket {bucket} as it is: {difference}, and the source may have lost writes with its replaced disks"
             ));
         }
@@ -157,13 +163,13 @@ impl Status {
     pub(super) fn remove(&self, bucket: &BucketName) {
         self.progress().buckets.remove(bucket);
         self.progress().lost.remove(bucket);
-        self.output.warn(&format!(
+        self.warn(&format!(
             "the source no longer has bucket {bucket}. The target's bucket stays, but lacks the keys whose deletes were copied before."
         ));
     }
 
     pub(super) fn warn(&self, warning: &str) {
-        self.output.warn(warning);
+        self.warnings.warn(warning);
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
@@ -187,7 +193,7 @@ impl Status {
             progress.warned_at = Some(now);
             let message = failure.message().trim_end_matches('.');
             // The first line of advice names a cause, such as a refused certificate.
-            self.output.warn(&match failure.advice().first() {
+            self.warn(&match failure.advice().first() {
                 Some(cause) => format!("{message} ({}). Retrying.", cause.trim_end_matches('.')),
                 None => format!("{message}. Retrying."),
             });
@@ -221,7 +227,7 @@ impl Status {
         if known.as_ref() != Some(&lost) {
             match losses.keys.len().cmp(&WARNED_KEYS) {
                 Ordering::Less => self.warn_of(&lost),
-                Ordering::Equal => self.output.warn(&format!(
+                Ordering::Equal => self.warn(&format!(
                     "further keys of bucket {} cannot be copied. With --once --json, the field error.lost names up to {}.",
                     bucket.plain(),
                     units::count(INCOMPLETE_KEYS as u64)
@@ -240,13 +246,13 @@ impl Status {
         match lost {
             Lost::Values(names) => {
                 for name in names {
-                    self.output.warn(&format!("cannot copy {name}: it is lost in the source"));
+                    self.warn(&format!("cannot copy {name}: it is lost in the source"));
                 }
             }
-            Lost::Unwritable(name) => self.output.warn(&format!(
+            Lost::Unwritable(name) => self.warn(&format!(
                 "cannot copy {name}: it is corrupt in the target. kv repair ls, run against the target, says how to recover."
             )),
-            Lost::Key(name) => self.output.warn(&format!(
+            Lost::Key(name) => self.warn(&format!(
                 "the target keeps its state of {name}: the source may have lost writes with its replaced disks"
             )),
         }
@@ -271,7 +277,7 @@ impl Status {
     pub(super) fn note_unchecked(&self, failure: Option<Failure>) {
         let before = std::mem::replace(&mut self.progress().unchecked, failure.clone());
         if let (None, Some(failure)) = (before, failure) {
-            self.output.warn(&format!("the target has lost values, but the mirror {failure}"));
+            self.warn(&format!("the target has lost values, but the mirror {failure}"));
         }
     }
 
