@@ -23,7 +23,7 @@ fn saved_plans() -> Vec<(String, Plan)> {
     plans.sort_by(|left, right| left.0.cmp(&right.0));
     // Raise these counts when you add a plan, so that none can vanish unnoticed.
     let planted = plans.iter().filter(|(_, plan)| plan.planted.is_some()).count();
-    assert!(planted >= 50 && plans.len() - planted >= 189, "saved plans are missing");
+    assert!(planted >= 50 && plans.len() - planted >= 190, "saved plans are missing");
     plans
 }
 

@@ -192,7 +192,7 @@ impl World {
                     self.count_mint(node);
                 }
             }
-            StoreEvent::Collecting { .. } => self.check_collected(node, step.key),
+            StoreEvent::Collecting { .. } => self.check_collected(node, step),
             StoreEvent::Refused { .. } => drop(steps.remove(place)),
             StoreEvent::Durable { .. } => {
                 steps.remove(place);
@@ -243,14 +243,15 @@ impl World {
         }
     }
 
-    fn check_collected(&mut self, node: u16, key: u16) {
+    /// Checks a removal against the owners of the epoch in which it was requested. A node cannot withdraw a request from its store.
+    fn check_collected(&mut self, node: u16, Step { key, epoch, .. }: Step) {
         self.ballots.acceptor(node, key).reset();
         for step in self.acceptors.steps.entry(node).or_default() {
             step.is_collected |= step.key == key && step.applied.is_some();
         }
         let Some(at) = self.acceptors.records.remove(&(node, key)) else { return };
         self.log(Some(node), Some(key), || format!("removes the tombstone {at:x?}"));
-        let owners = self.owners_in(self.epoch_of(node), key);
+        let owners = self.owners_in(&self.epochs.chosen[&epoch], key);
         let checked = self.acceptors.votes.entry(key).or_default().remove(at, &owners);
         self.report(checked, Some(node), Some(key));
         let kept = self.nodes[usize::from(node)].kept.as_ref();
