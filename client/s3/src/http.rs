@@ -112,12 +112,12 @@ impl Gateway {
 
     /// Refuses a request to `BUCKET.s3.NAME` if no domain covers that name. The first folder of its key would be taken for the bucket.
     ///
-    /// Any other name may belong to the gateway itself, even if it begins with a bucket's name, as `backups.example.com` may.
-    fn check_is_path_style(&self, host: &str, bucket_in_path: &str) -> S3Result<()> {
+    /// Any other name may belong to the gateway itself: `eu.s3.example.com` without such a bucket, or `backups.example.com` even with one.
+    fn check_is_path_style(&self, host: &str) -> S3Result<()> {
         let name = plain_name(host);
         let Some((bucket, _)) = name.split_once(".s3.") else { return Ok(()) };
         let is_declared = self.options.domains.iter().any(|it| plain_name(it) == name);
-        if is_declared || bucket == bucket_in_path {
+        if is_declared {
             return Ok(());
         }
         let domain = &name[bucket.len() + 1..];
@@ -336,7 +336,7 @@ impl Router {
         let host = header(request.headers(), "host").unwrap_or_default();
         let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
         if bucket_in_path.is_some() {
-            self.gateway.check_is_path_style(host, bucket)?;
+            self.gateway.check_is_path_style(host)?;
         }
         body::guard(&self.gateway, &mut request, tracked);
         if request.method() == Method::POST {

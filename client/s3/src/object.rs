@@ -92,6 +92,19 @@ pub(crate) fn etag(value: &GetValue) -> ETag {
     ETag::Strong(stored.map_or_else(|| dot_id(value.dot) + "-1", str::to_owned))
 }
 
+/// Parses an `If-Match` or `If-None-Match` header. The SDK for Java lists ETags without quotes, which `s3s` does not accept.
+pub(crate) fn parse_condition(header: &str) -> Option<ETagCondition> {
+    if header.contains('"') || !header.contains(',') {
+        return header.parse().ok();
+    }
+    let mut quoted = Vec::new();
+    for entry in header.split(',') {
+        let etag: ETag = entry.trim().parse().ok()?;
+        quoted.push(format!("\"{}\"", etag.value()));
+    }
+    quoted.join(", ").parse().ok()
+}
+
 /// Whether an `If-Match` or `If-None-Match` header names this value. `s3s` parses a list as one ETag with quotes in it.
 pub(crate) fn matches(condition: &ETagCondition, value: &GetValue) -> bool {
     condition.as_etag().is_none_or(|it| it.value().split('"').any(|it| it == etag(value).value()))

@@ -90,6 +90,7 @@ def test_public_acls_count_only_where_the_operator_allows_them(site, s3, other, 
     public_grants = {"Grants": s3.get_object_acl(**at)["Grants"]}
     assert code(s3.put_object_acl, **at, ACL="private", AccessControlPolicy=public_grants) == "InvalidRequest"
     assert code(s3.put_object_acl, **at) == code(s3.put_bucket_acl, Bucket=bucket) == "MissingSecurityHeader"
+    assert code(s3.put_object_acl, **at, AccessControlPolicy={"Owner": {"ID": "kvorum"}}) == "MalformedACLError"
     s3.put_object_acl(**at, ACL="private")
     s3.put_bucket_acl(Bucket=bucket, ACL="public-read-write")
     anyone = unsigned(site, s3)

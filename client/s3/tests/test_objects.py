@@ -81,6 +81,16 @@ def test_conditions_are_checked_or_refused(s3, at):
     assert code(s3.put_object, Bucket="default", Key="key", IfNoneMatch="*") == "NotImplemented"
 
 
+def test_a_condition_may_list_etags_without_quotes(s3, at):
+    etags = "0123, " + s3.put_object(**at, Body=b"1")["ETag"].strip('"')
+    assert code(s3.get_object, **at, IfMatch=etags) is None
+    assert code(s3.get_object, **at, IfMatch="0123, 4567") == "PreconditionFailed"
+    assert code(s3.get_object, **at, IfNoneMatch=etags) == "304"
+    target = at | {"Key": "copy"}
+    assert code(s3.copy_object, **target, CopySource=at, CopySourceIfNoneMatch=etags) == "PreconditionFailed"
+    assert code(s3.put_object, **at, IfMatch=etags) is None
+
+
 def test_other_gateways_report_version_ids_at_once(s3, other, bucket, at):
     assert "VersionId" not in other.put_object(**at)
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})

@@ -7,7 +7,7 @@ import signal
 import socket
 import urllib.error
 import urllib.request
-from urllib.parse import urlsplit
+from urllib.parse import quote, unquote_plus, urlsplit
 
 import pytest
 import urllib3
@@ -42,6 +42,12 @@ def test_answers_that_repeat_a_control_character_are_readable(s3, bucket):
     answer = s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a\x1bb"}]})
     assert answer["Deleted"] == [{"Key": "a\ufffdb"}]
     assert keys(s3, bucket) == []
+
+
+@pytest.mark.parametrize("prefix", ["c++/", "hour=10%3A00/", "100%/", "a b\x1b"])
+def test_the_prefix_of_an_encoded_listing_can_be_decoded(site, s3, bucket, prefix):
+    listing = raw(site, s3, "GET", f"/{bucket}?encoding-type=url&prefix={quote(prefix, safe='')}").text
+    assert unquote_plus(re.search("<Prefix>(.*)</Prefix>", listing)[1]) == prefix
 
 
 def test_a_lifecycle_rule_is_stored_as_it_is_written_or_refused(site, s3, bucket):
@@ -258,7 +264,8 @@ def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(si
         refused = raw(site, s3, method, f"/{bucket}/key", "", {"Host": "default.s3.unknown.test"})
         assert refused.status == 400
         assert "--domain s3.unknown.test" in refused.text
-    for own_name in "default.unknown.test", "no-bucket.s3.unknown.test", f"{bucket}.s3.unknown.test":
+    assert raw(site, s3, "DELETE", f"/{bucket}/key", "", {"Host": f"{bucket}.s3.unknown.test"}).status == 400
+    for own_name in "default.unknown.test", "no-bucket.s3.unknown.test":
         assert raw(site, s3, "GET", f"/{bucket}/key", "", {"Host": own_name}).text == "kept"
 
 

@@ -60,6 +60,11 @@ fn replacement(call: &Call, policy: Option<AccessControlPolicy>) -> S3Result<Rig
         MissingSecurityHeader,
         "Name the ACL in the header x-amz-acl, or in the body."
     );
+    require!(
+        has_canned_acl || policy.as_ref().is_some_and(|it| it.grants.is_some()),
+        MalformedACLError,
+        "The document lacks its AccessControlList."
+    );
     requested(call, policy)
 }
 

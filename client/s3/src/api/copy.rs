@@ -39,7 +39,7 @@ async fn open(
         );
     }
     let name = read::SOURCE_CONDITIONS.not_matching;
-    let is_etag = |it: &str| it.is_empty() || it.parse::<dto::ETagCondition>().is_ok();
+    let is_etag = |it: &str| it.is_empty() || object::parse_condition(it).is_some();
     require!(call.header(name).is_none_or(is_etag), InvalidArgument, "{name} must be an ETag.");
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) = read::readable(call, source, true).await?;

@@ -166,6 +166,23 @@ impl Query {
         }
     }
 
+    /// The prefix as ListObjects repeats it. The SDK for Java decodes it for its next request, but boto3 does not decode it. So only the
+    /// characters that need it are encoded.
+    fn prefix_for_v1(&self) -> String {
+        if !self.is_encoded {
+            return self.prefix.replace(is_forbidden, "\u{FFFD}");
+        }
+        let mut prefix = String::new();
+        for character in self.prefix.chars() {
+            if matches!(character, '%' | '+') || is_forbidden(character) {
+                prefix += &object::url_encoded(&character.to_string());
+            } else {
+                prefix.push(character);
+            }
+        }
+        prefix
+    }
+
     /// The common prefix into which a key is rolled up.
     fn prefix_of<'a>(&self, key: &'a str) -> Option<&'a str> {
         let delimiter = self.delimiter.as_deref()?;
@@ -277,8 +294,7 @@ pub(super) async fn list_objects(
         max_keys: input.max_keys.or(Some(query.most as i32)),
         name: Some(input.bucket),
         next_marker: page.last().filter(|_| is_truncated).map(|it| query.encode(&it.name)),
-        // Amazon's SDKs do not decode this one.
-        prefix: Some(query.prefix.replace(is_forbidden, "\u{FFFD}")),
+        prefix: Some(query.prefix_for_v1()),
         ..Default::default()
     })
 }

@@ -10,7 +10,7 @@ use hyper::header::HeaderName;
 use kvorum_client::{OperationError, Reader};
 use kvorum_protocol::message::{GetValue, KeyVersion};
 use kvorum_protocol::{Versioning, limits::INLINE_VALUE_BYTES};
-use s3s::dto::{self, ETagCondition, StreamingBlob};
+use s3s::dto::{self, StreamingBlob};
 use s3s::{S3Result, s3_error};
 
 use super::{lifecycle, list, tagging};
@@ -154,8 +154,8 @@ pub(super) fn check_conditions(
     let header = |name| call.header(name).filter(|it| !it.is_empty());
     // Each returns the header and its result, unless the header is absent or is no date.
     let matches = |name| {
-        let condition = header(name)?.parse::<ETagCondition>();
-        Some((name, condition.is_ok_and(|it| object::matches(&it, value))))
+        let condition = object::parse_condition(header(name)?);
+        Some((name, condition.is_some_and(|it| object::matches(&it, value))))
     };
     let is_as_old = |name| {
         let date = object::parse_date(header(name)?)?;

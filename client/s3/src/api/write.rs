@@ -29,9 +29,9 @@ impl Condition {
             call.header(name)
                 // No ETag is a star, so one in quotes means any.
                 .map(|it| if it == "\"*\"" { "*" } else { it })
-                .map(str::parse)
+                .map(object::parse_condition)
+                .map(|it| it.ok_or_else(|| s3_error!(InvalidArgument, "{name} must be an ETag or *.")))
                 .transpose()
-                .map_err(|_| s3_error!(InvalidArgument, "{name} must be an ETag or *."))
         };
         Ok(Condition { matching: parse("if-match")?, not_matching: parse("if-none-match")? })
     }
