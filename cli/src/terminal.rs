@@ -8,8 +8,8 @@ pub(crate) mod files;
 pub(crate) mod output;
 pub(crate) mod progress;
 pub(crate) mod question;
+pub(crate) mod remark_queue;
 pub(crate) mod signals;
-pub(crate) mod warning_queue;
 
 use futures_util::future::LocalBoxFuture;
 

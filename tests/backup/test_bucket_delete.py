@@ -22,7 +22,7 @@ def test_a_forced_delete_asks_unless_it_is_told_yes(cluster):
     for typed, options in (b"y\n", []), (b"n\n", ["--yes"]):
         site.kv("bucket", "create", "shop")
         site.kv("put", "order", "paid", "-b", "shop")
-        assert delete(b"n\n") == 5
+        assert delete(b"n\n") == delete(b"n\n", "--json") == 5
         assert site.kv("get", "order", "-b", "shop") == b"paid"
         assert delete(typed, *options) == 0
         site.kv("bucket", "show", "shop", exits=1)

@@ -1,6 +1,7 @@
 """The mirror on real processes."""
 
 import contextlib
+import fcntl
 import json
 import os
 import pty
@@ -63,6 +64,17 @@ def test_a_mirror_copies_while_its_terminal_takes_no_output(cluster):
     target.eventually("get", "after")
     termios.tcflow(screen, termios.TCOON)
     until(lambda: b"it is lost in the source" in os.read(keyboard, 65536))
+
+
+def test_a_mirror_starts_while_its_log_takes_no_output(cluster):
+    source, target = cluster(1), cluster(1)
+    source.kv("put", "before", "x")
+    _, log = os.pipe()
+    os.write(log, bytes(fcntl.fcntl(log, fcntl.F_GETPIPE_SZ)))
+    command = [KV, "mirror", *target.as_target()]
+    mirror = source.enter_context(subprocess.Popen(command, env=source.environment, cwd=source.dir, stderr=log))
+    source.callback(mirror.kill)
+    target.eventually("get", "before")
 
 
 def test_a_bucket_that_was_created_again_loses_its_configuration_in_the_target(cluster):

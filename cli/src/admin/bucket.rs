@@ -246,10 +246,10 @@ fn check_not_s3_state(client: &Client, options: &DeleteArguments) -> Outcome<()>
 }
 
 /// Scripts are not asked: for them, `--force` is the confirmation.
-fn confirm_delete(options: &DeleteArguments, output: Output) -> Outcome<()> {
+fn confirm_delete(options: &DeleteArguments) -> Outcome<()> {
     let text =
         format!("Permanently delete bucket {} with all its keys and versions?", options.name);
-    if options.yes || !question::can_ask(output) || question::ask(&text)? {
+    if options.yes || !question::is_on_terminal() || question::ask(&text)? {
         return Ok(());
     }
     Err(Failure::new(ExitCode::Refused, "nothing was deleted"))
@@ -284,7 +284,7 @@ async fn delete(options: &DeleteArguments, output: Output) -> Outcome<ExitCode> 
     // The first try shows that the caller may delete this bucket, before any key is deleted.
     match client.delete_bucket(exact.clone()).await {
         Err(error) if force && error.refusal() == Some(&RequestError::BucketNotEmpty) => {
-            confirm_delete(options, output)?;
+            confirm_delete(options)?;
             let mut progress = KeyProgress::begin(output, "Deleting", None);
             let cleared = client
                 .bucket_named(exact.clone())

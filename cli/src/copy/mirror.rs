@@ -95,7 +95,7 @@ const REPEATED_SIGNAL_WITHIN: Duration = Duration::from_millis(100);
 pub(crate) async fn run(options: &MirrorArguments, output: Output) -> Outcome<ExitCode> {
     let status = Arc::new(Status::new(output));
     let ended = run_until_stopped(options, &status, output).await;
-    status.flush_warnings();
+    status.remarks.flush();
     ended.map_err(|failure| {
         // A service is not restarted after a usage error, but the disk of `--state` may recover.
         if failure.is_of_disk() { Failure::unavailable(failure.message()) } else { failure }
@@ -130,16 +130,15 @@ async fn run_until_stopped(
     // Dropping the set ends its task.
     let _following = JoinSet::from_iter([mirror.nodes.clone().follow_source()]);
     let handoff = if options.once { mirror.await_handoff(patience).await } else { Ok(()) };
-    mirror.warn_of_target(output).await;
+    mirror.warn_of_target().await;
     let left_out = mirror.start_buckets(patience).await?;
-    status.flush_warnings();
-    mirror.warn_of_extra_buckets(output).await;
+    mirror.warn_of_extra_buckets().await;
     let mut signals = Signals::watch()?;
     let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
     match output.is_json() {
         true if options.once => {}
         true => output.report(&json!({ "source": from, "target": to, "admin": admin }))?,
-        false => output.remark(&format!(
+        false => status.remarks.remark(&format!(
             "Mirroring cluster {from} to cluster {to} of {}.",
             options.to.display()
         )),
@@ -149,7 +148,7 @@ async fn run_until_stopped(
         ended = mirror.follow(&step, &mut signals) => ended?,
         Some(failure) = stopped.recv() => return Err(failure),
     }
-    status.flush_warnings();
+    status.remarks.flush();
     step.end(&status.summary());
     if output.is_json() {
         output.report(&status.counts())?;
@@ -265,9 +264,10 @@ impl Mirror<'_> {
         }
     }
 
-    async fn warn_of_target(&self, output: Output) {
+    async fn warn_of_target(&self) {
         if let Some(obstacle) = self.target_obstacle(Purpose::Drain).await {
-            output.warn(&format!("{obstacle}, so writes of the target may escape --overwrite."));
+            self.status
+                .warn(&format!("{obstacle}, so writes of the target may escape --overwrite."));
         }
     }
 
@@ -355,14 +355,14 @@ impl Mirror<'_> {
     }
 
     /// With `--overwrite`, the target is expected to become equal to the source. But a bucket that the source lacks is never deleted.
-    async fn warn_of_extra_buckets(&self, output: Output) {
+    async fn warn_of_extra_buckets(&self) {
         if !self.options.overwrite || !self.options.buckets.is_empty() {
             return;
         }
         let Ok(found) = buckets::remaining(&self.target, &[]).await else { return };
         for Bucket { name, .. } in found {
             if !self.tasks.borrow().contains_key(&name) {
-                output.warn(&format!(
+                self.status.warn(&format!(
                     "the source has no bucket {name}, or its access token hides it, so the target's stays as it is. If the source has lost it, that may be the last copy. \
                      If it was deleted on purpose, delete it in the target too, or a mirror in the other direction copies it back."
                 ));

@@ -6,8 +6,13 @@ use crate::terminal::failure::Outcome;
 use crate::terminal::output::Output;
 
 /// Whether a person can see a question and answer it.
+pub(crate) fn is_on_terminal() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// The same for a command that refuses to act unasked. With `--json`, it needs `--yes` instead.
 pub(crate) fn can_ask(output: Output) -> bool {
-    io::stdin().is_terminal() && output.is_watched()
+    is_on_terminal() && !output.is_json()
 }
 
 /// Whether the answer is yes.

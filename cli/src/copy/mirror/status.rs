@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, units};
-use crate::terminal::warning_queue::WarningQueue;
+use crate::terminal::remark_queue::RemarkQueue;
 
 /// At most one failure is printed in this time.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -34,7 +34,7 @@ pub(super) struct Counts {
 }
 
 pub(super) struct Status {
-    warnings: WarningQueue,
+    pub(super) remarks: RemarkQueue,
     progress: Mutex<Progress>,
 }
 
@@ -102,12 +102,7 @@ impl Status {
             lost: BTreeMap::new(),
             unchecked: None,
         };
-        Status { warnings: WarningQueue::start(output), progress: Mutex::new(progress) }
-    }
-
-    /// Waits until all warnings are printed.
-    pub(super) fn flush_warnings(&self) {
-        self.warnings.flush();
+        Status { remarks: RemarkQueue::start(output), progress: Mutex::new(progress) }
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -169,7 +164,7 @@ impl Status {
     }
 
     pub(super) fn warn(&self, warning: &str) {
-        self.warnings.warn(warning);
+        self.remarks.warn(warning);
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
