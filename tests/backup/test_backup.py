@@ -127,6 +127,21 @@ def test_a_prune_keeps_the_backup_of_a_lost_cluster_that_was_not_restored(cluste
     assert new.doc("backup", "prune", repo, "--keep-full", 1, "--accept-loss")["kept"] == [2]
 
 
+def test_the_advice_for_a_cluster_that_was_restored_from_an_older_backup_works(cluster):
+    lost, new = cluster(1), cluster(1)
+    repo = lost.dir / "repo"
+    for state in "open", "paid":
+        lost.kv("put", "order", state)
+        lost.kv("backup", "create", repo)
+    new.kv("restore", repo, "--backup", 1)
+    warning = new.run(KV, "backup", "create", repo, "--full", "--no-reuse").stderr
+    assert b"--backup 2" in warning
+    assert b"--existing replace" in warning
+    assert 2 in new.doc("backup", "prune", repo, "--keep-full", 1)["kept"]
+    new.kv("restore", repo, "--backup", 2, "--existing", "replace")
+    assert new.kv("get", "order") == b"paid"
+
+
 def test_a_restore_keeps_the_order_around_a_version_that_the_backup_has_left_out(cluster):
     site = cluster(1)
     site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")

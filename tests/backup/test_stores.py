@@ -148,8 +148,9 @@ def test_a_proxy_that_answers_for_the_store_is_waited_for(site, store, answer, f
     site.kv("backup", "ls", "s3://backups/kv", exits=3)
 
 
-def test_a_store_may_answer_403_for_a_missing_file(site, store):
-    store.fault = lambda method, path: (403, b"") if method == "GET" and path not in store.files else None
+@pytest.mark.parametrize("answer", [(403, b""), (404, b"<h1>Not Found</h1>", "text/html")])
+def test_a_store_or_its_proxy_may_answer_otherwise_for_a_missing_file(site, store, answer):
+    store.fault = lambda method, path: answer if method == "GET" and path not in store.files else None
     for _ in range(2):
         site.kv("backup", "create", "s3://backups/kv")
     assert site.doc("backup", "verify", "s3://backups/kv")["intact"] == [1, 2]
@@ -159,17 +160,24 @@ def test_a_store_may_answer_403_for_a_missing_file(site, store):
     site.kv("backup", "create", "s3://backups/kv", "--full", "--no-reuse")
 
 
+def test_a_file_that_the_store_has_lost_is_damaged(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    store.fault = lambda _, path: (500, b"<Error><Code>InternalError</Code></Error>") if "/data-" in path else None
+    assert b"is unreadable" in site.run(KV, "backup", "verify", "s3://backups/kv", exits=7).stderr
+
+
 def test_a_file_that_may_not_be_read_is_not_called_missing(site, store):
     site.kv("backup", "create", "s3://backups/kv")
     store.fault = lambda _, path: (403, b"") if "/data-" in path else None
     site.kv("backup", "verify", "s3://backups/kv", exits=5)
 
 
-def test_a_source_of_credentials_that_fails_is_named(site, store, monkeypatch):
+@pytest.mark.parametrize("answer", [(404, b""), (200, b"ok\n"), (200, b"two\nlines")])
+def test_a_source_of_credentials_that_fails_is_named(site, store, monkeypatch, answer):
     for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
         monkeypatch.delitem(site.environment, variable)
     monkeypatch.setitem(site.environment, "AWS_METADATA_ENDPOINT", site.environment["AWS_ENDPOINT_URL"])
-    store.fault = lambda *_: (404, b"")
+    store.fault = lambda *_: answer
     assert b"AWS_METADATA_ENDPOINT" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=3).stderr
 
 

@@ -458,7 +458,7 @@ impl Backup {
     ) -> Outcome<()> {
         let is_new_cluster = options.no_reuse && !is_same_cluster(client, &previous.members).await;
         if is_new_cluster {
-            self.check_is_restored(previous);
+            self.note_new_cluster(previous);
             return Ok(());
         }
         let number = previous.number;
@@ -484,19 +484,17 @@ impl Backup {
         Ok(())
     }
 
-    /// Records a loss if a new cluster lacks keys of the one that it replaces. The `previous` backup may have their only copy.
-    fn check_is_restored(&mut self, previous: &Manifest) {
-        let missing = previous.counts.keys.saturating_sub(self.surviving_keys);
-        if missing == 0 {
+    /// Records a possible loss. A restore gives every value a new digest, so the keys of the `previous` backup cannot be compared.
+    fn note_new_cluster(&mut self, previous: &Manifest) {
+        if previous.counts.keys == 0 {
             return;
         }
         self.follows_loss = true;
         let (number, repository) = (previous.number, &self.chain.repository.name);
         self.output.warn(&format!(
-            "this cluster lacks {} of the {} in backup {number} of the earlier one. If they were not deleted, run \
-             kv restore {repository} --backup {number} --existing keep. kv backup prune keeps that backup until you give --accept-loss.",
-            units::count(missing),
-            units::plural(previous.counts.keys, "key")
+            "backup {number} is of an earlier cluster, so kv backup prune keeps it until you give --accept-loss. Unless you have restored it, \
+             it may have the only copy of some values. kv restore {repository} --backup {number} --existing keep adds the missing keys, \
+             and --existing replace also overwrites the others."
         ));
     }
 

@@ -20,6 +20,10 @@ const HEAD_BYTES: usize = 1_024;
 )]
 struct ProxyPage;
 
+#[derive(Debug, thiserror::Error)]
+#[error("the answer is not a metadata service's. Check AWS_METADATA_ENDPOINT")]
+struct NoMetadataService;
+
 /// Makes the library's usual HTTP clients, with this check.
 #[derive(Debug)]
 pub(super) struct CheckingConnector;
@@ -42,7 +46,13 @@ impl HttpService for CheckingClient {
         let is_read =
             request.method() == Method::GET && request.headers().contains_key("x-amz-date");
         let is_delete = request.method() == Method::DELETE;
+        let path = request.uri().path();
+        let asks_for_word = !request.headers().contains_key("x-amz-date")
+            && (path.ends_with("/latest/api/token") || path.ends_with("/security-credentials/"));
         let response = self.0.execute(request).await?;
+        if asks_for_word && response.status().is_success() {
+            return with_one_word(response).await;
+        }
         let content_type = response.headers().get(CONTENT_TYPE);
         let may_be_html = content_type.is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
         let lacks_etag = is_read && !response.headers().contains_key(ETAG);
@@ -71,6 +81,18 @@ impl HttpService for CheckingClient {
         parts.headers.insert(CONTENT_LENGTH, body.len().into());
         Ok(HttpResponse::from_parts(parts, body.into()))
     }
+}
+
+/// Checks a metadata service's token or role name. The library puts it into a header or a URL, and panics if it does not fit there.
+async fn with_one_word(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (mut parts, body) = response.into_parts();
+    let word = body.bytes().await?.trim_ascii().to_vec();
+    let fits = |byte: &u8| byte.is_ascii_alphanumeric() || b"+=,.@_-/".contains(byte);
+    if !word.iter().all(fits) {
+        return Err(HttpError::new(HttpErrorKind::Decode, NoMetadataService));
+    }
+    parts.headers.insert(CONTENT_LENGTH, word.len().into());
+    Ok(HttpResponse::from_parts(parts, word.into()))
 }
 
 /// A backup's file may contain HTML, but does not begin with it.

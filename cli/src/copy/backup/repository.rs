@@ -14,9 +14,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
+use std::future::ready;
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -29,7 +31,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::backup::store_error::{
-    is_bad_sector, is_damage, is_empty_404, is_full, is_missing, may_pass, root_cause, status_of,
+    is_bad_sector, is_damage, is_empty_404, is_full, is_missing, is_page_of_proxy, may_pass,
+    root_cause, status_of,
 };
 use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
@@ -49,12 +52,23 @@ const REPEATS_FOR: Duration = Duration::from_secs(360);
 /// A request that stalls until its timeout is tried this often.
 const LEAST_ATTEMPTS: u32 = 3;
 
+/// A file is unreadable if a store that answers listings fails to read it this many times in a row, which takes about 16 seconds.
+const FAILED_READS: u32 = 7;
+
 /// The pause between two attempts doubles within this range.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
 /// How long the first conditional put may fail. Some stores refuse it with a status that would be repeated for minutes.
 const PROBE_PATIENCE: Duration = Duration::from_secs(45);
+
+/// The result of a read that need not be repeated.
+enum Fetched {
+    Packed(Bytes),
+    Missing,
+    /// With the cause.
+    Unreadable(String),
+}
 
 #[derive(Clone)]
 pub(super) struct Repository {
@@ -325,25 +339,55 @@ impl Repository {
 
     /// `None` if the checksum is wrong.
     async fn read_once(&self, file: &str) -> Outcome<Option<Vec<u8>>> {
-        let get = || async { self.store.get(&file.into()).await?.bytes().await };
-        let packed = match self.request(get).await {
-            Err(error) if self.is_absent(file, &error).await => {
-                return Err(self.damaged(file, "is missing"));
+        let failed_reads = AtomicU32::new(0);
+        let fetched = match self.request(|| self.fetch(file, &failed_reads)).await {
+            Err(error) if self.is_absent(file, &error).await => Fetched::Missing,
+            fetched => fetched.map_err(|error| self.failure("read", file, &error))?,
+        };
+        let packed = match fetched {
+            Fetched::Packed(packed) => packed,
+            Fetched::Missing => return Err(self.damaged(file, "is missing")),
+            Fetched::Unreadable(cause) => {
+                return Err(self.damaged(file, &format!("is unreadable: {cause}")));
             }
-            Err(error) if self.directory.is_some() && is_bad_sector(&error) => {
-                return Err(self.damaged(file, &format!("is unreadable: {}", root_cause(&error))));
-            }
-            read => read.map_err(|error| self.failure("read", file, &error))?,
         };
         Ok(spawn_blocking(move || unpack(&packed)).await.expect("decompressing does not panic"))
+    }
+
+    /// One attempt to read a file. A listing tells the damage of this file from an outage of the store.
+    async fn fetch(&self, file: &str, failed_reads: &AtomicU32) -> Result<Fetched, Error> {
+        let get = async { self.store.get(&file.into()).await?.bytes().await };
+        let error = match get.await {
+            Ok(packed) => return Ok(Fetched::Packed(packed)),
+            Err(error) => error,
+        };
+        if self.directory.is_some() && is_bad_sector(&error) {
+            return Ok(Fetched::Unreadable(root_cause(&error)));
+        }
+        if is_page_of_proxy(&error) && self.is_unlisted(file).await {
+            return Ok(Fetched::Missing);
+        }
+        // A store answers 500 for a file whose bytes it has lost.
+        if status_of(&error) != Some(500) || self.probe().await.is_err() {
+            failed_reads.store(0, Ordering::Relaxed);
+        } else if failed_reads.fetch_add(1, Ordering::Relaxed) + 1 >= FAILED_READS {
+            return Ok(Fetched::Unreadable(root_cause(&error)));
+        }
+        Err(error)
+    }
+
+    /// Whether one listing of the file's folder succeeds, and lacks the file.
+    async fn is_unlisted(&self, file: &str) -> bool {
+        let listed = self.store.list(Some(&folder_of(file).into()));
+        let has_file = listed.try_any(|it| ready(it.location.as_ref() == file)).await;
+        matches!(has_file, Ok(false))
     }
 
     /// Whether a read has failed because the file does not exist.
     async fn is_absent(&self, file: &str, error: &Error) -> bool {
         // With the right to list only a prefix, some stores answer 403 for a missing file.
         if self.directory.is_none() && matches!(error, Error::PermissionDenied { .. }) {
-            let folder = file.rsplit_once('/').map_or("", |(folder, _)| folder);
-            return self.list(folder).await.is_ok_and(|files| !files.contains_key(file));
+            return self.list(folder_of(file)).await.is_ok_and(|files| !files.contains_key(file));
         }
         is_missing(error)
     }
@@ -547,6 +591,10 @@ impl Repository {
             clean(root, &number.to_string());
         }
     }
+}
+
+fn folder_of(file: &str) -> &str {
+    file.rsplit_once('/').map_or("", |(folder, _)| folder)
 }
 
 fn identity_of(directory: &Path) -> Option<(u64, u64)> {

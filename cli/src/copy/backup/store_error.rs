@@ -67,8 +67,8 @@ pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error, Error::NotFound { .. }) && !is_page_of_proxy(error)
 }
 
-/// Whether a 404 has a body that is no S3 error. A proxy answers so while it has no route to the store.
-fn is_page_of_proxy(error: &Error) -> bool {
+/// Whether a 404 has a body that is no S3 error. A proxy answers so while it has no route to the store, or if it has its own error pages.
+pub(super) fn is_page_of_proxy(error: &Error) -> bool {
     body_of_404(error).is_some_and(|body| !body.is_empty() && !body.contains("<Code>"))
 }
 
