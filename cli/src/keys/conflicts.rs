@@ -276,6 +276,9 @@ async fn look(client: &Client, key: &KeyArguments, access: Access) -> Outcome<Sh
     let read = bucket.get(key.key.to_bytes()).any_size().send().await;
     let read =
         read.map_err(|error| explain::read(&format!("read {name}"), &error, &client.topology()))?;
+    if read.values.is_empty() && !read.complete {
+        return Err(super::get::not_found(&name, false));
+    }
     if read.values.is_empty() {
         return Err(Failure::new(ExitCode::NotFound, format!("{name} has no value")));
     }

@@ -40,9 +40,8 @@ async fn delete(
     for _ in 0..limits::CONFLICTS {
         let request = bucket.keys.delete(key.clone());
         let outcome = if !bucket.is_consensus() {
-            let read =
-                bucket.keys.stat(key.clone()).strict_majority().send().await.map_err(translate)?;
-            let context = read.answer.context.unwrap_or(Context::EMPTY);
+            let read = read::read_siblings(&bucket, bucket.keys.stat(key.clone())).await?;
+            let context = read.context.unwrap_or(Context::EMPTY);
             delete_current(&bucket, request.strict().context(context)).await
         } else if let Some(id) = id {
             let found = read::find(&bucket, &wanted.key, Some(id), false).await?;

@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::stream;
 use hyper::header::HeaderName;
+use kvorum_client::bucket::GetRequest;
 use kvorum_client::{OperationError, Reader};
-use kvorum_protocol::message::{GetValue, KeyVersion};
+use kvorum_protocol::message::{GetDone, GetValue, KeyVersion};
 use kvorum_protocol::{Versioning, limits::INLINE_VALUE_BYTES};
 use s3s::dto::{self, StreamingBlob};
 use s3s::{S3Result, s3_error};
@@ -28,6 +29,19 @@ fn has_id(version: &KeyVersion, id: Option<&str>) -> bool {
     id.is_none_or(|id| id == object::version_id(version) || id == object::dot_id(version.value.dot))
 }
 
+/// Reads a key of a bucket without consensus. S3 has no answer for "not found, but it may exist", so that fails.
+///
+/// With W = 1 it counts as not found. Otherwise such a bucket could not report a missing key while any node is down.
+pub(super) async fn read_siblings(bucket: &S3Bucket, get: GetRequest) -> S3Result<GetDone> {
+    let done = get.strict_majority().send().await.map_err(translate)?.answer;
+    require!(
+        done.complete || bucket.settings.w == Some(1),
+        ServiceUnavailable,
+        "The object was not found, but some nodes that might have it did not answer."
+    );
+    Ok(done)
+}
+
 /// The version with this id, or the newest one. It may be a delete marker.
 pub(super) async fn find(
     bucket: &S3Bucket,
@@ -44,8 +58,7 @@ pub(super) async fn find(
     let is_wanted = |it: &KeyVersion| has_id(it, id);
     if !bucket.is_consensus() {
         let get = if with_bytes { bucket.keys.get(key).any_size() } else { bucket.keys.stat(key) };
-        let read = get.strict_majority().send().await.map_err(translate)?;
-        return Ok(object::newest(read.answer.values).filter(is_wanted));
+        return Ok(object::newest(read_siblings(bucket, get).await?.values).filter(is_wanted));
     }
     for _ in 0..limits::CONFLICTS {
         let bytes_of = if with_bytes { revision } else { None };
