@@ -250,8 +250,9 @@ impl Verifier {
         let md5 = self.md5.finalize();
         let checksum = Checksum { algorithm: self.algorithm, value: self.hasher.finish() };
         let trailer = Checksum::announced(&trailers.unwrap_or_default())?;
+        // The SDK for Java announces a trailer even if it sends the checksum as a header.
         require!(
-            trailer.is_some() || !self.has_trailer,
+            trailer.is_some() || !self.has_trailer || self.expected.is_some(),
             IncompleteBody,
             "The announced trailer is missing."
         );

@@ -39,7 +39,7 @@ pub(crate) fn normalise(bytes: &[u8], root: &Element) -> S3Result<String> {
     let options = ParsingOptions { nodes_limit: limits::XML_NODES, ..ParsingOptions::default() };
     let document = Document::parse_with_options(&text, options).map_err(malformed)?;
     let name = document.root_element().tag_name().name();
-    if name != root.name {
+    if name != root.name && !schema::ROOT_ALIASES.contains(&(name, root.name)) {
         return Err(malformed(format!(
             "the root element is <{name}>, but must be <{}>",
             root.name

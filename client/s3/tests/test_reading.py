@@ -50,6 +50,25 @@ def test_the_prefix_of_an_encoded_listing_can_be_decoded(site, s3, bucket, prefi
     assert unquote_plus(re.search("<Prefix>(.*)</Prefix>", listing)[1]) == prefix
 
 
+@pytest.mark.parametrize("root", ["CompletedMultipartUpload", "MultipartUpload"])
+def test_an_upload_is_completed_under_the_root_names_of_other_sdks(site, s3, bucket, at, root):
+    upload = s3.create_multipart_upload(**at)["UploadId"]
+    etag = s3.upload_part(**at, UploadId=upload, PartNumber=1, Body=b"part")["ETag"]
+    body = f"<{root}><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></{root}>"
+    assert raw(site, s3, "POST", f"/{bucket}/key?uploadId={quote(upload, safe='')}", body).status == 200
+    assert s3.get_object(**at)["Body"].read() == b"part"
+
+
+def test_a_checksum_header_may_take_the_place_of_the_announced_trailer(site, s3, bucket):
+    headers = {"x-amz-trailer": "x-amz-checksum-crc32", "x-amz-checksum-crc32": "NhCmhg=="}
+    assert raw(site, s3, "PUT", f"/{bucket}/key", "hello", headers).status == 200
+    assert "BadDigest" in raw(site, s3, "PUT", f"/{bucket}/key", "other", headers).text
+
+
+def test_a_put_may_decline_a_bucket_key(s3, at):
+    assert [code(s3.put_object, **at, BucketKeyEnabled=it) for it in (False, True)] == [None, "NotImplemented"]
+
+
 def test_a_lifecycle_rule_is_stored_as_it_is_written_or_refused(site, s3, bucket):
     def put(selection, days, **headers):
         rule = f"<Status>Enabled</Status><Filter>{selection}</Filter><Expiration><Days>{days}</Days></Expiration>"

@@ -12,8 +12,9 @@ use super::header;
 use crate::error::require;
 use crate::{limits, local_ms, object};
 
-/// Headers by the beginning of their names after `x-amz-`, each with the values that ask for nothing.
-const NOT_IMPLEMENTED: [(&str, &[&str]); 13] = [
+/// Headers by the beginning of their names after `x-amz-`, each with the values that ask for nothing. The first match counts.
+const NOT_IMPLEMENTED: [(&str, &[&str]); 14] = [
+    ("server-side-encryption-bucket-key-enabled", &["false"]),
     ("server-side-encryption", &[]),
     ("copy-source-server-side-encryption", &[]),
     ("object-lock-", &[]),
@@ -411,9 +412,8 @@ pub(super) fn check_features(headers: &HeaderMap) -> S3Result<()> {
         let is_other = |harmless: &[&str]| {
             !harmless.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(value.as_bytes()))
         };
-        let is_refused = NOT_IMPLEMENTED
-            .iter()
-            .any(|(start, harmless)| rest.starts_with(start) && is_other(harmless));
+        let feature = NOT_IMPLEMENTED.iter().find(|(start, _)| rest.starts_with(start));
+        let is_refused = feature.is_some_and(|(_, harmless)| is_other(harmless));
         require!(!is_refused, NotImplemented, "{name} asks for a feature that is not implemented.");
         let names_owner = matches!(rest, "expected-bucket-owner" | "source-expected-bucket-owner");
         require!(

@@ -184,5 +184,12 @@ const PART: Content = Elements(&[
     (Optional, element("ChecksumSHA256", Word)),
 ]);
 
+/// Names that some SDKs give a root element, each with the usual name.
+pub(super) const ROOT_ALIASES: [(&str, &str); 3] = [
+    ("CompletedMultipartUpload", COMPLETE.name),
+    ("MultipartUpload", COMPLETE.name),
+    ("BucketLifecycleConfiguration", LIFECYCLE.name),
+];
+
 pub(crate) const COMPLETE: Element =
     element("CompleteMultipartUpload", Elements(&[(Any, element("Part", PART))]));
