@@ -221,9 +221,9 @@ def test_damage_is_named_before_anything_is_restored(cluster):
     site.kv("bucket", "show", "copy", exits=1)
 
     next(site.dir.glob("repo/1/parts/*/*")).write_bytes(b"")
-    site.kv("backup", "create", "repo", "-b", "default", "--full", exits=7)
+    site.kv("backup", "create", "repo", "-b", "default", exits=7)
     shutil.rmtree(site.dir / "repo/1/parts")
-    site.kv("backup", "create", "repo", "-b", "default", "--full", exits=7)
+    site.kv("backup", "create", "repo", "-b", "default", exits=7)
     site.kv("backup", "create", "repo", "-b", "default", "--full", "--no-reuse")
     data = next(site.dir.glob("repo/3/*/data-*"))
     data.write_bytes(data.read_bytes()[::-1])
@@ -748,6 +748,11 @@ def test_a_full_backup_stores_a_damaged_part_again(cluster):
     part.write_bytes(intact[:-100])
     assert site.doc("backup", "create", "repo", "--full", "--no-verify")["bytes"] > MIB
     site.kv("backup", "verify", "repo", "--backup", 4)
+
+    for number, damage in (4, lambda part: part.write_bytes(b"")), (5, Path.unlink):
+        damage(*site.dir.glob(f"repo/{number}/parts/default/*"))
+        assert site.doc("backup", "create", "repo", "--full")["bytes"] > MIB
+        site.kv("backup", "verify", "repo", "--backup", number + 1)
 
 
 def test_a_restore_into_a_full_cluster_deletes_nothing():

@@ -166,6 +166,15 @@ def test_a_file_that_the_store_has_lost_is_damaged(site, store):
     assert b"is unreadable" in site.run(KV, "backup", "verify", "s3://backups/kv", exits=7).stderr
 
 
+def test_backups_continue_beside_archived_files(site, store):
+    site.kv("backup", "create", "s3://backups/kv")
+    archived, answer = set(store.files), (403, b"<Error><Code>InvalidObjectState</Code></Error>")
+    store.fault = lambda method, path: answer if method == "GET" and path in archived else None
+    assert b"has archived it" in site.run(KV, "backup", "verify", "s3://backups/kv", exits=7).stderr
+    site.kv("backup", "create", "s3://backups/kv", "--full", "--no-reuse")
+    site.kv("backup", "verify", "s3://backups/kv", "--backup", 2)
+
+
 def test_a_file_that_may_not_be_read_is_not_called_missing(site, store):
     site.kv("backup", "create", "s3://backups/kv")
     store.fault = lambda _, path: (403, b"") if "/data-" in path else None

@@ -271,11 +271,15 @@ async fn previous(
     output: Output,
 ) -> Outcome<(Chain, bool)> {
     let chain = Chain::read(repository, if options.no_reuse { 0 } else { newest }).await?;
-    let bytes = chain.stored_bytes().await?;
-    let is_shortened = chain.manifests.first().is_some_and(|it| bytes < it.chain_bytes);
+    let is_shortened = match chain.stored_bytes().await {
+        Ok(bytes) => chain.manifests.first().is_some_and(|it| bytes < it.chain_bytes),
+        // A full backup stores a missing or empty part again.
+        Err(failure) if failure.code() == ExitCode::Damaged && options.full => true,
+        Err(failure) => return Err(failure),
+    };
     if is_shortened {
         output.warn(&format!(
-            "the files that backup {newest} needs are shorter than they were, so this backup is a full one. Run kv backup verify."
+            "the files that backup {newest} needs are missing or shorter than they were, so this backup is a full one. Run kv backup verify."
         ));
     }
     Ok((chain, is_shortened))

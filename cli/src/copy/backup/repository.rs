@@ -31,8 +31,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::copy::backup::store_error::{
-    is_bad_sector, is_damage, is_empty_404, is_full, is_missing, is_page_of_proxy, may_pass,
-    root_cause, status_of,
+    is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing, is_page_of_proxy,
+    may_pass, root_cause, status_of,
 };
 use crate::copy::directory::warn_of_other_owner;
 use crate::terminal::exit_code::ExitCode;
@@ -363,6 +363,10 @@ impl Repository {
         };
         if self.directory.is_some() && is_bad_sector(&error) {
             return Ok(Fetched::Unreadable(root_cause(&error)));
+        }
+        if is_archived(&error) {
+            let cause = "the store has archived it. Retrieve it, and exempt the repository from the store's lifecycle rules";
+            return Ok(Fetched::Unreadable(cause.to_owned()));
         }
         if is_page_of_proxy(&error) && self.is_unlisted(file).await {
             return Ok(Fetched::Missing);

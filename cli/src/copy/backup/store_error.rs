@@ -62,6 +62,11 @@ pub(super) fn is_full(error: &Error) -> bool {
         || has_code(error, &QUOTA_CODES)
 }
 
+/// Whether the store has moved a file to an archive, from which it must be retrieved before a read.
+pub(super) fn is_archived(error: &Error) -> bool {
+    has_code(error, &["InvalidObjectState"])
+}
+
 /// Whether the store itself says that a file does not exist.
 pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error, Error::NotFound { .. }) && !is_page_of_proxy(error)
