@@ -77,6 +77,16 @@ def test_a_mirror_starts_while_its_log_takes_no_output(cluster):
     target.eventually("get", "before")
 
 
+def test_ctrl_c_ends_a_single_run_at_once(cluster):
+    source, target = cluster(1), cluster(1)
+    source.load("default", [f"k{number}" for number in range(2_000)])
+    command = [KV, "mirror", *target.as_target(), "--once"]
+    with subprocess.Popen(command, env=source.environment, cwd=source.dir, stderr=subprocess.PIPE) as mirror:
+        until(lambda: b"Mirroring cluster" in mirror.stderr.readline())
+        mirror.send_signal(signal.SIGINT)
+        assert mirror.wait() == -signal.SIGINT
+
+
 def test_a_bucket_that_was_created_again_loses_its_configuration_in_the_target(cluster):
     source, target = cluster(1), cluster(1)
     to, s3, copy = target.as_target(), source.s3(), target.s3()

@@ -133,7 +133,9 @@ async fn run_until_stopped(
     mirror.warn_of_target().await;
     let left_out = mirror.start_buckets(patience).await?;
     mirror.warn_of_extra_buckets().await;
-    let mut signals = Signals::watch()?;
+    // After a signal the mirror completes the copy. For a single run, Ctrl-C must mean the opposite.
+    let mut signals =
+        if options.once { Signals::watch_all_but_interrupt()? } else { Signals::watch()? };
     let [from, to] = [&mirror.source, &mirror.target].map(|it| it.topology().cluster.clone());
     match output.is_json() {
         true if options.once => {}
@@ -217,6 +219,11 @@ impl Mirror<'_> {
             failure = self.follow_buckets() => return Err(failure),
             never = self.follow_target() => match never {},
             () = signals.first() => {}
+        }
+        if step.is_shown() {
+            self.status
+                .remarks
+                .remark("Copying the remaining changes. Press Ctrl-C to stop at once.");
         }
         let mut asked = Instant::now();
         let mut obstacle = None;

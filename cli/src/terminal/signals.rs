@@ -9,7 +9,8 @@ use crate::terminal::failure::{Failure, Outcome};
 /// Waits for any of SIGINT, SIGTERM, SIGQUIT and SIGHUP.
 #[derive(Debug)]
 pub(crate) struct Signals {
-    interrupt: Signal,
+    /// `None` if Ctrl-C ends the process.
+    interrupt: Option<Signal>,
     terminate: Signal,
     quit: Signal,
     /// `None` under `nohup`, where the process outlives the terminal.
@@ -22,8 +23,17 @@ impl Signals {
     /// # Errors
     /// A handler cannot be installed.
     pub(crate) fn watch() -> Outcome<Signals> {
+        let interrupt = Some(watch(SignalKind::interrupt())?);
+        Ok(Signals { interrupt, ..Signals::watch_all_but_interrupt()? })
+    }
+
+    /// The same, but Ctrl-C still ends the process at once, and a calling script with it.
+    ///
+    /// # Errors
+    /// A handler cannot be installed.
+    pub(crate) fn watch_all_but_interrupt() -> Outcome<Signals> {
         Ok(Signals {
-            interrupt: watch(SignalKind::interrupt())?,
+            interrupt: None,
             terminate: watch(SignalKind::terminate())?,
             quit: watch(SignalKind::quit())?,
             hang_up: match is_ignored(SignalKind::hangup()) {
@@ -35,18 +45,20 @@ impl Signals {
 
     /// Waits until any of the signals arrives.
     pub(crate) async fn first(&mut self) {
-        let hung_up = async {
-            match &mut self.hang_up {
-                Some(signal) => signal.recv().await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
-            _ = self.interrupt.recv() => {}
+            () = receive(self.interrupt.as_mut()) => {}
             _ = self.terminate.recv() => {}
             _ = self.quit.recv() => {}
-            _ = hung_up => {}
+            () = receive(self.hang_up.as_mut()) => {}
         }
+    }
+}
+
+/// Waits for a signal, and forever for one that is not watched.
+async fn receive(signal: Option<&mut Signal>) {
+    match signal {
+        Some(signal) => signal.recv().await.unwrap_or_default(),
+        None => std::future::pending().await,
     }
 }
 
