@@ -117,7 +117,7 @@ async fn verify(
         verdict.map_err(|failure| {
             failure
                 .advise_only(format!("Nothing was removed: only a backup before {number} may have an intact copy of what the cluster has lost."))
-                .advise("kv backup verify names the intact ones. Restore what was lost, make a backup, and prune again.")
+                .advise("kv backup verify names the intact ones. Restore what was lost, make a backup, and prune again. After a possible loss, add --accept-loss.")
         })?;
     }
     Ok(())
