@@ -1,9 +1,10 @@
 """What the gateway answers while the only owner that has an object is down."""
 
 import os
+import shutil
 import signal
 
-from harness import code, until
+from harness import code, raw, until
 
 
 def test_two_new_disks_do_not_deny_an_object(cluster):
@@ -11,10 +12,18 @@ def test_two_new_disks_do_not_deny_an_object(cluster):
     s3, at = site.s3("--timeout", "2s"), {"Bucket": "default", "Key": "precious"}
     site.kv("put", "precious", "kept", "--strict", "-w", 3)
     assert s3.get_object(**at)["Body"].read() == b"kept"
-    os.kill(site.nodes["n3"]["pid"], signal.SIGKILL)
-    site.replace_disks(["n1", "n2"])
+    for name, node in site.nodes.items():
+        os.kill(node["pid"], signal.SIGKILL)
+        until(lambda name=name: site.has_ended(name))
+    for name in "n1", "n2":
+        directory = site.dir / "cluster" / name
+        for data in "log", "index":
+            shutil.rmtree(directory / data)
+        for metadata in *directory.glob("epoch*"), directory / "facts", directory / "STARTS":
+            metadata.unlink()
+        site.start_by_hand(name)
     site.eventually("get", "precious", "--strict", exits=1)
 
-    # At first the gateway may not have reconnected, which fails too.
-    until(lambda: code(s3.put_object, Bucket="default", Key="other") is None)
+    # Until the gateway has reconnected, it answers 503 for another reason.
+    until(lambda: "might have it" in raw(site, s3, "GET", "/default/precious").text, 30)
     assert code(s3.get_object, **at) == code(s3.delete_object, **at) == "ServiceUnavailable"

@@ -173,6 +173,7 @@ def test_a_new_bucket_of_the_same_name_inherits_nothing(site, s3, bucket, at):
 
 
 def test_lifecycle_rules_remove_exactly_what_they_select(s3, gateway, bucket):
+    expired_before = metrics(gateway["admin"])["kvorum_s3_expired_total"]
     enable_versioning(s3, bucket)
     for key in ["kept", "logs/a", "tagged"] + ["trimmed"] * 4:
         s3.put_object(Bucket=bucket, Key=key)
@@ -195,7 +196,7 @@ def test_lifecycle_rules_remove_exactly_what_they_select(s3, gateway, bucket):
     s3.put_bucket_lifecycle_configuration(
         Bucket=bucket, LifecycleConfiguration={"Rules": [{"Status": "Enabled"} | it for it in rules]}
     )
-    until(lambda: metrics(gateway["admin"])["kvorum_s3_expired_total"] >= 7)
+    until(lambda: metrics(gateway["admin"])["kvorum_s3_expired_total"] >= expired_before + 7)
     left = s3.list_object_versions(Bucket=bucket) | s3.list_multipart_uploads(Bucket=bucket)
     names = [[item["Key"] for item in left[kind]] for kind in ("Versions", "DeleteMarkers", "Uploads")]
     assert names == [["kept", "tagged", "trimmed", "trimmed"], ["tagged"], ["kept"]]

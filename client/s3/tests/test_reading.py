@@ -342,7 +342,7 @@ def test_a_call_with_a_parameter_that_would_be_ignored_changes_nothing(site, s3,
         ("PUT", "key?amp%3Btagging=1", {}, 501),
         ("PUT", "key?unknown", {}, 501),
         ("PUT", f"key?partNumber=1&uploadId={upload}&x-id=UploadPartCopy", {}, 400),
-        ("PUT", "copy", source | {"x-amz-copy-source-if-none-match": "a, b"}, 400),
+        ("PUT", "copy", source | {"x-amz-copy-source-if-none-match": "Thu, 31 Jan"}, 400),
     ]:
         assert raw(site, s3, method, f"/{bucket}/{path}", "", headers).status == status, path
     assert s3.get_object_tagging(**at)["TagSet"]
