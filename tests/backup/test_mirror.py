@@ -80,7 +80,8 @@ def test_a_mirror_starts_while_its_log_takes_no_output(cluster):
 def test_ctrl_c_ends_a_single_run_at_once(cluster):
     source, target = cluster(1), cluster(1)
     source.load("default", [f"k{number}" for number in range(2_000)])
-    command = [KV, "mirror", *target.as_target(), "--once"]
+    # A test that runs in the background inherits that SIGINT is ignored.
+    command = ["env", "--default-signal=INT", KV, "mirror", *target.as_target(), "--once"]
     with subprocess.Popen(command, env=source.environment, cwd=source.dir, stderr=subprocess.PIPE) as mirror:
         until(lambda: b"Mirroring cluster" in mirror.stderr.readline())
         mirror.send_signal(signal.SIGINT)
