@@ -25,5 +25,5 @@ def test_two_new_disks_do_not_deny_an_object(cluster):
     site.eventually("get", "precious", "--strict", exits=1)
 
     # Until the gateway has reconnected, it answers 503 for another reason.
-    until(lambda: "might have it" in raw(site, s3, "GET", "/default/precious").text, 30)
+    until(lambda: "might have it" in raw(site, s3, "GET", "/{Bucket}/{Key}".format_map(at)).text, 30)
     assert code(s3.get_object, **at) == code(s3.delete_object, **at) == "ServiceUnavailable"

@@ -22,7 +22,7 @@ struct ProxyPage;
 
 #[derive(Debug, thiserror::Error)]
 #[error("the answer is not a metadata service's. Check AWS_METADATA_ENDPOINT")]
-struct NoMetadataService;
+struct UnexpectedMetadata;
 
 /// Makes the library's usual HTTP clients, with this check.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl HttpService for CheckingClient {
         let is_delete = request.method() == Method::DELETE;
         let path = request.uri().path();
         let asks_for_word = !request.headers().contains_key("x-amz-date")
-            && (path.ends_with("/latest/api/token") || path.ends_with("/security-credentials/"));
+            && (path.ends_with("api/token") || path.ends_with("security-credentials/"));
         let response = self.0.execute(request).await?;
         if asks_for_word && response.status().is_success() {
             return with_one_word(response).await;
@@ -89,7 +89,7 @@ async fn with_one_word(response: HttpResponse) -> Result<HttpResponse, HttpError
     let word = body.bytes().await?.trim_ascii().to_vec();
     let fits = |byte: &u8| byte.is_ascii_alphanumeric() || b"+=,.@_-/".contains(byte);
     if !word.iter().all(fits) {
-        return Err(HttpError::new(HttpErrorKind::Decode, NoMetadataService));
+        return Err(HttpError::new(HttpErrorKind::Decode, UnexpectedMetadata));
     }
     parts.headers.insert(CONTENT_LENGTH, word.len().into());
     Ok(HttpResponse::from_parts(parts, word.into()))
