@@ -159,6 +159,30 @@ def test_a_restore_keeps_the_order_around_a_version_that_the_backup_has_left_out
         assert site.history("report", "copy") == [b"one", two, b"three"]
 
 
+def test_a_restore_of_a_full_key_removes_no_version_that_it_must_write_again(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    docs, wanted = site.connect().bucket("docs", text=True), list(map(str, range(1000)))
+    revisions = [docs.put("log", value, tags={"is": value}).revision for value in wanted]
+    site.kv("backup", "create", "repo")
+    docs.delete_version("log", revisions[900])
+    docs.delete_version("log", revisions[999])
+    for value in "older", "newer":
+        docs.put("log", value, tags={"is": value})
+
+    def history():
+        return [it.version.tags["is"] for it in docs.versions("log")]
+
+    kept = set(history()) & set(wanted)
+    restore = site.spawn(KV, "restore", "repo", "--existing", "replace")
+    while restore.poll() is None:
+        found = history()
+        assert kept <= set(found)
+        assert found[0] in ("newer", "999")
+    assert restore.returncode == 0
+    assert history() == wanted[::-1]
+
+
 def test_a_command_whose_output_fails_does_not_claim_that_it_changed_nothing(cluster):
     site = cluster(1)
     with Path("/dev/full").open("wb") as full:
@@ -323,7 +347,9 @@ def test_a_prune_keeps_an_older_copy_of_a_lost_value_if_the_last_one_is_damaged(
     part = next(site.dir.glob("repo/2/parts/*/*"))
     part.write_bytes(part.read_bytes()[::-1])
     site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
-    site.kv("backup", "prune", "repo", "--keep-full", 1, exits=7)
+    refused = site.run(KV, "backup", "prune", "repo", "--keep-full", 1, exits=7).stderr.decode()
+    assert "Restore what was lost" in refused
+    assert "--accept-loss" in refused
     site.kv("restore", "repo", "--backup", 1, "--existing", "replace")
     assert site.kv("get", "film") == film
     site.kv("backup", "create", "repo", "--full", "--no-reuse")

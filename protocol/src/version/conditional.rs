@@ -30,6 +30,8 @@ pub struct ConditionalWrite {
     pub condition: Option<u64>,
     /// The revision that the newest version must have, if the write adds its version beneath that one.
     pub beneath: Option<u64>,
+    /// It copies a version of another history, and may exceed the key's limits by one version.
+    pub is_copy: bool,
     /// The client's operation id.
     pub operation: OperationId,
     /// The value's metadata.

@@ -159,7 +159,8 @@ impl VersionSet {
 
     /// Refuses a write for which the record has no room. A value can always be deleted.
     ///
-    /// A history that fits if it is written from the oldest version on also fits if the newest comes first.
+    /// A history that fits if it is written from the oldest version on also fits if the newest comes first. A copy has room for one
+    /// further version, so that it can store a version of a full key again before it removes the old one.
     pub(super) fn lacks_room(&self, write: &ConditionalWrite) -> Option<Decision> {
         let new_bytes = match &write.change {
             Change::Value { bytes, .. } => bytes.len(),
@@ -168,10 +169,21 @@ impl VersionSet {
             _ => return None,
         };
         let kept = || self.written().filter(|it| !self.is_overwritten(it, write.versioning));
-        let older = || kept().filter(|(dot, _)| Some(dot.counter) != write.beneath);
-        let bytes: usize = older().map(|(_, it)| it.record_bytes() + it.about.bytes()).sum();
+        let older = kept().filter(|(dot, _)| Some(dot.counter) != write.beneath);
+        let sizes = older.map(|(_, it)| it.record_bytes() + it.about.bytes());
         let is_beneath_value = write.beneath.is_some() && self.current().is_some();
-        let count = older().count() + usize::from(is_beneath_value);
+        let mut count = usize::from(is_beneath_value);
+        let mut bytes = 0;
+        let mut largest = 0;
+        for size in sizes {
+            count += 1;
+            bytes += size;
+            largest = largest.max(size);
+        }
+        if write.is_copy {
+            count = count.saturating_sub(1);
+            bytes -= largest;
+        }
         if count >= limits::VERSIONS || bytes >= limits::SIBLING_BYTES {
             return Some(Decision::TooManyVersions);
         }

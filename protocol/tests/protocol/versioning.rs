@@ -131,6 +131,24 @@ fn a_full_record_refuses_puts_and_drops_no_version() {
 }
 
 #[test]
+fn a_full_record_has_room_for_one_copied_version() {
+    let mut set = leading(Floor::default());
+    for _ in 0..VERSIONS {
+        apply(&mut set, Versioning::Enabled, value("v"));
+    }
+    for beneath in [None, Some(VERSIONS as u64)] {
+        let mut set = set.clone();
+        let mut copy = |beneath| {
+            let put = write(set.rank().1 + 1, value("copy"), None);
+            let versioning = Versioning::Enabled;
+            decide(&mut set, ConditionalWrite { versioning, beneath, is_copy: true, ..put })
+        };
+        assert!(matches!(copy(beneath), Applied(_)));
+        assert_eq!(copy(None), Decision::TooManyVersions);
+    }
+}
+
+#[test]
 fn new_tags_keep_the_revision_and_are_seen_by_anti_entropy() {
     let mut set = leading(Floor::default());
     apply(&mut set, Versioning::Off, value("v"));

@@ -48,6 +48,7 @@ fn remove_version(store: &mut Store, name: &str) -> Token {
         change: Change::Edit(1, VersionEdit::Remove.into()),
         condition: None,
         beneath: None,
+        is_copy: false,
         operation: OperationId(1),
         about: Default::default(),
         versioning: Versioning::Enabled,

@@ -2,17 +2,18 @@
 //!
 //! The oldest wanted versions stay as far as the target has them in order. Of the others, the newest is added first, and the rest go
 //! beneath it. Only then are the other versions removed. So readers of the target see either its earlier current value or the wanted one,
-//! even if the copy is interrupted.
+//! even if the copy is interrupted. A full key has room for one copied version, and loses the unneeded ones in between.
 //!
 //! A cluster of an earlier release can add a version only as the newest. It gets the oldest first, and each is current for a moment.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kvorum_client::{OperationError, PutError};
-use kvorum_protocol::{RequestError, VersionEdit};
+use kvorum_protocol::{Dot, RequestError, VersionEdit};
 
-use crate::copy::write::compare::{Comparison, Metadata};
+use crate::copy::write::compare::{Comparison, Difference, Metadata};
 use crate::copy::write::value::Value;
 use crate::copy::write::{Done, Existing, KeyWrite, Put};
 use crate::terminal::failure::Outcome;
@@ -75,6 +76,14 @@ enum Place {
     Beneath(u64),
 }
 
+/// The versions that a plan has yet to add and to remove.
+struct Remaining<'v> {
+    additions: VecDeque<&'v Value>,
+    removals: Vec<&'v Value>,
+    /// The target's newest version, until another one is added above it.
+    newest: Option<Dot>,
+}
+
 fn revision_of(found: &Value) -> u64 {
     found.dot.expect("it was read from the target").counter
 }
@@ -125,7 +134,7 @@ impl KeyWrite<'_> {
                     return Ok(Done::Kept);
                 }
             }
-            let applied = self.apply(plan, current.map_or(0, revision_of)).await;
+            let applied = self.apply(plan, found.first()).await;
             // The cause of a failure may be a node that has gone back to an earlier release.
             if applied.inspect_err(|_| self.target.can_insert.store(false, Ordering::Relaxed))? {
                 return Ok(self.done());
@@ -268,9 +277,9 @@ impl KeyWrite<'_> {
         Ok(true)
     }
 
-    /// Returns false if it has stopped at a lost version. `current` is the revision of the target's current value, or 0.
-    async fn apply(&mut self, plan: Plan<'_>, mut current: u64) -> Outcome<bool> {
-        let Plan { retags, appends, insertions, kept_newest, mut removals, moved } = plan;
+    /// Returns false if it has stopped at a lost version.
+    async fn apply(&mut self, plan: Plan<'_>, found_newest: Option<&Value>) -> Outcome<bool> {
+        let Plan { retags, appends, insertions, kept_newest, removals, moved } = plan;
         for (there, wanted) in retags {
             self.edit(
                 there,
@@ -278,12 +287,19 @@ impl KeyWrite<'_> {
             )
             .await?;
         }
+        let mut remaining = Remaining {
+            additions: appends.iter().chain(&insertions).copied().collect(),
+            removals,
+            newest: found_newest.and_then(|it| it.dot),
+        };
+        let mut current = found_newest.filter(|it| !it.is_marker).map_or(0, revision_of);
         let mut newest = kept_newest.map(revision_of);
         for version in appends {
-            match self.add(version, Place::Above(current), &mut removals).await? {
+            match self.add(version, Place::Above(current), &mut remaining).await? {
                 Put::Stored(dot) => {
                     newest = Some(dot.counter);
                     current = if version.is_marker { 0 } else { dot.counter };
+                    remaining.newest = None;
                 }
                 Put::Lost => return Ok(false),
                 _ => {}
@@ -292,30 +308,28 @@ impl KeyWrite<'_> {
         for version in insertions {
             // The newest version has just expired. The next attempt finds a delete marker in its place.
             let Some(beneath) = newest else { return Err(self.contended()) };
-            match self.add(version, Place::Beneath(beneath), &mut removals).await? {
+            match self.add(version, Place::Beneath(beneath), &mut remaining).await? {
                 Put::Stored(dot) => newest = Some(dot.counter + 1),
                 Put::Lost => return Ok(false),
                 _ => {}
             }
         }
         // The newest goes last, so that no older value becomes current meanwhile.
-        for there in moved.into_iter().chain(removals) {
+        for there in moved.into_iter().chain(remaining.removals) {
             self.edit(there, VersionEdit::Remove).await?;
         }
         Ok(true)
     }
 
-    /// Adds a version as the newest, or beneath the newest one. Only if the key is full does one of the `removals` come first. The version is
-    /// then stored, expired or lost.
+    /// Adds the first of the remaining versions as the newest, or beneath the newest one. It is then stored, expired or lost.
     async fn add(
         &mut self,
         version: &Value,
         place: Place,
-        removals: &mut Vec<&Value>,
+        remaining: &mut Remaining<'_>,
     ) -> Outcome<Put> {
-        let index =
-            self.comparison().find(version, removals).await.map_err(|it| self.unread(it))?;
-        let copy = index.map(|index| removals[index]);
+        let index = self.comparison().find(version, &remaining.removals).await;
+        let copy = index.map_err(|it| self.unread(it))?.map(|index| remaining.removals[index]);
         let is_null = version.is_null;
         let is_marker = version.is_marker;
         let is_conditional = self.target.needs_condition(is_null, is_marker);
@@ -329,22 +343,31 @@ impl KeyWrite<'_> {
                 // A node accepts a value that has just expired only in a retry. It then expires there as it did in the source.
                 if version.expires_at_ms.is_some() { put.retry() } else { put }
             });
-            let failure = match put.await? {
-                put @ (Put::Stored(_) | Put::Expired | Put::Lost) => return Ok(put),
+            match put.await? {
                 Put::Overtaken => return Err(self.contended()),
-                Put::NoRoom(failure) => failure,
-            };
-            // A large version may be the last copy, unlike a small one, which is in memory.
-            let is_other = |it: &&Value| copy.is_none_or(|copy| !std::ptr::eq(*it, copy));
-            let first = removals
-                .iter()
-                .position(|it| !it.is_large())
-                .or_else(|| removals.iter().position(is_other));
-            let Some(index) = first.or((!removals.is_empty()).then_some(0)) else {
-                return Err(failure);
-            };
-            self.edit(removals.remove(index), VersionEdit::Remove).await?;
+                Put::NoRoom(failure) => {
+                    let unneeded = self.take_unneeded(remaining).await?.ok_or(failure)?;
+                    self.edit(unneeded, VersionEdit::Remove).await?;
+                }
+                put @ (Put::Stored(_) | Put::Expired | Put::Lost) => {
+                    remaining.additions.pop_front();
+                    return Ok(put);
+                }
+            }
         }
+    }
+
+    /// Takes the oldest removal that need not wait: the source lacks that version, or it has been added again.
+    async fn take_unneeded<'v>(&self, remaining: &mut Remaining<'v>) -> Outcome<Option<&'v Value>> {
+        let additions = Vec::from_iter(remaining.additions.iter().copied());
+        let comparisons = [self.comparison()];
+        let difference = Difference::between(additions, remaining.removals.clone(), &comparisons);
+        let extra = difference.await.map_err(|it| self.unread(it))?.extra;
+        let Some(unneeded) = extra.into_iter().find(|it| it.dot != remaining.newest) else {
+            return Ok(None);
+        };
+        remaining.removals.retain(|it| it.dot != unneeded.dot);
+        Ok(Some(unneeded))
     }
 
     async fn edit(&mut self, version: &Value, edit: VersionEdit) -> Outcome<()> {

@@ -86,6 +86,7 @@ impl Consensus {
             Replaces::OldVersion { beneath, .. } => Some(beneath),
             _ => None,
         };
+        let is_copy = matches!(replaces, Replaces::Version { .. } | Replaces::OldVersion { .. });
         let condition = match replaces {
             _ if matches!(change, Change::Begin { .. } | Change::Abort { .. }) => None,
             Replaces::Latest | Replaces::Version { .. } | Replaces::OldVersion { .. } => None,
@@ -103,6 +104,7 @@ impl Consensus {
             change,
             condition,
             beneath,
+            is_copy,
             operation,
             about,
             versioning,

@@ -32,6 +32,7 @@ pub(crate) fn write(number: u64, change: Change, condition: Option<u64>) -> Cond
         change,
         condition,
         beneath: None,
+        is_copy: false,
         operation,
         about,
         versioning: Default::default(),
