@@ -23,7 +23,7 @@ use crate::terminal::wait_on;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   kv s3                              plain HTTP at 127.0.0.1:7390
-  kv s3 --listen 0.0.0.0:443 --tls-cert s3.pem --tls-key s3.key --domain s3.example.com
+  kv s3 --listen 0.0.0.0:443 --tls-cert s3.pem --tls-key s3.key --domain s3.example.com --only-domains
   kv s3 --config gateway/config.toml --admin 127.0.0.1:7391
 
 A gateway stores nothing, so any number of them can serve one cluster. See docs/use/s3.md.
@@ -48,6 +48,9 @@ pub(crate) struct S3Arguments {
     /// A host name under which BUCKET.NAME addresses a bucket; may be repeated
     #[arg(long = "domain", value_name = "NAME", default_value = "localhost", value_parser = dns_name)]
     domains: Vec<String>,
+    /// Refuse host names that no --domain covers, in case they contain a bucket; IP addresses still work
+    #[arg(long)]
+    only_domains: bool,
     /// The region that buckets report. Clients must write it in lower case
     #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = dns_name)]
     region: String,
@@ -97,6 +100,7 @@ impl S3Arguments {
             listen,
             admin,
             domains,
+            only_domains,
             region,
             public_acls,
             idle_timeout,
@@ -111,6 +115,7 @@ impl S3Arguments {
             admin,
             tls: tls_cert.zip(tls_key),
             domains,
+            only_domains,
             region,
             public_acls,
             idle_timeout,

@@ -3,6 +3,7 @@
 //! `screen` checks headers and the query. `body` bounds a body's time, and `chunks` its memory. Then `signature` authenticates the request,
 //! `rewrite` puts it into a form that `s3s` reads correctly, and `s3s` routes it. POST forms carry their signature in the body, so `form`
 //! prepares them for a single pass. `response` completes the answer, which also gets a line in the access log.
+//! `spelling` changes the case of its header names for some clients.
 
 mod body;
 mod chunks;
@@ -11,6 +12,7 @@ mod response;
 mod rewrite;
 mod screen;
 mod signature;
+mod spelling;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,6 +20,7 @@ use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderValue};
+use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
 use s3s::access::{S3Access, S3AccessContext};
 use s3s::config::{S3Config, StaticConfigProvider};
@@ -93,43 +96,6 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 /// The gateway as `s3s` calls it.
 pub(crate) struct Hooks(pub(crate) Arc<Gateway>);
 
-/// A host name or domain in lower case, without its port and its final dot.
-fn plain_name(host: &str) -> String {
-    let (name, _port) = host.split_once(':').unwrap_or((host, ""));
-    name.trim_end_matches('.').to_ascii_lowercase()
-}
-
-impl Gateway {
-    /// The bucket that a host name addresses. Any other host name means a path-style request.
-    fn bucket_in(&self, host: &str) -> Option<String> {
-        let name = plain_name(host);
-        let rests = self.options.domains.iter().filter_map(|it| name.strip_suffix(&plain_name(it)));
-        let subdomains = rests.filter(|rest| rest.is_empty() || rest.ends_with('.'));
-        // The longest matching domain counts. A domain alone names no bucket.
-        let bucket = subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')?;
-        Some(bucket.to_owned())
-    }
-
-    /// Refuses a request to `BUCKET.s3.NAME` if no domain covers that name. The first folder of its key would be taken for the bucket.
-    ///
-    /// Any other name may belong to the gateway itself: `eu.s3.example.com` without such a bucket, or `backups.example.com` even with one.
-    fn check_is_path_style(&self, host: &str) -> S3Result<()> {
-        let name = plain_name(host);
-        let Some((bucket, _)) = name.split_once(".s3.") else { return Ok(()) };
-        let is_declared = self.options.domains.iter().any(|it| plain_name(it) == name);
-        if is_declared {
-            return Ok(());
-        }
-        let domain = &name[bucket.len() + 1..];
-        require!(
-            !self.catalog.known()?.buckets.contains_key(bucket),
-            InvalidRequest,
-            "The host name addresses the bucket {bucket}, but the gateway lacks --domain {domain}. If it is the gateway's own name, give --domain {name}."
-        );
-        Ok(())
-    }
-}
-
 impl S3Host for Hooks {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         Ok(match self.0.bucket_in(host) {
@@ -190,6 +156,7 @@ pub(crate) struct Router {
     calls: service::S3Service,
     /// `s3s` limits the age of a form like a clock's skew, so forms need other settings.
     forms: service::S3Service,
+    amazon_spelling: Extensions,
 }
 
 /// What the access log says about a request.
@@ -208,7 +175,8 @@ async fn pass(service: &service::S3Service, request: HttpRequest) -> S3Result<Ht
 }
 
 impl Router {
-    pub(crate) fn new(gateway: &Arc<Gateway>) -> Router {
+    pub(crate) async fn new(gateway: &Arc<Gateway>) -> Router {
+        let amazon_spelling = spelling::of_amazon().await;
         let hooks = || Hooks(Arc::clone(gateway));
         let builder = |skew_s| {
             let mut config = S3Config::default();
@@ -230,10 +198,25 @@ impl Router {
             signatures: signatures.build(),
             calls: builder(limits::SKEW_S).build(),
             forms: builder(limits::PRESIGNED_S).build(),
+            amazon_spelling,
         }
     }
 
     pub(crate) async fn answer(
+        self: &Arc<Self>,
+        request: Request<Incoming>,
+        peer: SocketAddr,
+    ) -> HttpResponse {
+        let needs_spelling = spelling::is_needed(request.headers());
+        let mut response = self.respond_in_time(request, peer).await;
+        if needs_spelling {
+            response.extensions_mut().extend(self.amazon_spelling.clone());
+        }
+        response
+    }
+
+    /// Begins the response to a long copy before its result is known.
+    async fn respond_in_time(
         self: &Arc<Self>,
         request: Request<Incoming>,
         peer: SocketAddr,

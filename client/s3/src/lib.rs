@@ -15,9 +15,11 @@ mod catalog;
 mod checksum;
 mod encoded_words;
 mod error;
+mod etags;
 #[cfg(test)]
 #[path = "../../../tests/fuzz/mod.rs"]
 mod fuzz;
+mod host;
 mod http;
 mod limits;
 mod memory;
@@ -53,6 +55,8 @@ pub struct Options {
     pub tls: Option<(PathBuf, PathBuf)>,
     /// The host names under which `BUCKET.NAME` addresses a bucket.
     pub domains: Vec<String>,
+    /// Whether a request is refused if its host name may contain a bucket, and is not under one of the `domains`.
+    pub only_domains: bool,
     /// The region that buckets report. Signatures may name any.
     pub region: String,
     /// Whether the canned ACLs `public-read` and `public-read-write` are accepted and honoured.

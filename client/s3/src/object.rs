@@ -16,7 +16,7 @@ use hyper::header::HeaderValue;
 use kvorum_protocol::message::{GetValue, KeyVersion};
 use kvorum_protocol::{About, Dot, Key, Tag};
 use s3s::crypto::{Checksum as _, Md5};
-use s3s::dto::{ETag, ETagCondition, Owner, Timestamp, TimestampFormat};
+use s3s::dto::{ETag, Owner, Timestamp, TimestampFormat};
 use s3s::{S3Result, s3_error};
 use time::OffsetDateTime;
 use time::format_description::well_known::{Rfc2822, Rfc3339};
@@ -90,24 +90,6 @@ pub(crate) fn etag(value: &GetValue) -> ETag {
         .tag(ETAG)
         .filter(|it| it.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-'));
     ETag::Strong(stored.map_or_else(|| dot_id(value.dot) + "-1", str::to_owned))
-}
-
-/// Parses an `If-Match` or `If-None-Match` header. The SDK for Java lists ETags without quotes, which `s3s` does not accept.
-pub(crate) fn parse_condition(header: &str) -> Option<ETagCondition> {
-    if header.contains('"') || !header.contains(',') {
-        return header.parse().ok();
-    }
-    let mut quoted = Vec::new();
-    for entry in header.split(',') {
-        let etag: ETag = entry.trim().parse().ok()?;
-        quoted.push(format!("\"{}\"", etag.value()));
-    }
-    quoted.join(", ").parse().ok()
-}
-
-/// Whether an `If-Match` or `If-None-Match` header names this value. `s3s` parses a list as one ETag with quotes in it.
-pub(crate) fn matches(condition: &ETagCondition, value: &GetValue) -> bool {
-    condition.as_etag().is_none_or(|it| it.value().split('"').any(|it| it == etag(value).value()))
 }
 
 pub(crate) fn checksum(value: &GetValue) -> Option<Checksum> {

@@ -25,7 +25,7 @@ use crate::http::Router;
 use crate::memory::Memory;
 use crate::metrics::{self, Metrics};
 use crate::tls::Tls;
-use crate::{Gateway, Options, StartError, admin, limits, sweep};
+use crate::{Gateway, Options, StartError, admin, host, limits, sweep};
 
 /// A gateway that has reached its cluster and opened its ports.
 pub struct Server {
@@ -41,6 +41,9 @@ impl Server {
     /// # Errors
     /// [`StartError`].
     pub async fn start(client: Client, mut options: Options) -> Result<Server, StartError> {
+        for domain in &mut options.domains {
+            *domain = host::plain_name(domain);
+        }
         let mut tls = Tls::default();
         tls.load(options.tls.as_ref())?;
         let listener = bind(&mut options.listen).await?;
@@ -67,7 +70,7 @@ impl Server {
     /// Serves until `stop` completes. Then it closes the ports, and gives the requests in flight 25 seconds to end.
     pub async fn run(self, stop: impl Future<Output = ()>) {
         let Server { gateway, listener, admin, mut tls } = self;
-        let router = Arc::new(Router::new(&gateway));
+        let router = Arc::new(Router::new(&gateway).await);
         let mut background = JoinSet::new();
         let shared = Arc::clone(&gateway);
         background.spawn(async move { shared.catalog.follow().await });

@@ -288,6 +288,27 @@ def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(si
         assert raw(site, s3, "GET", f"/{bucket}/key", "", {"Host": own_name}).text == "kept"
 
 
+def test_a_gateway_can_refuse_all_host_names_that_may_contain_an_unknown_bucket(site, s3, bucket, at):
+    s3.put_object(**at, Body=b"kept")
+    strict = client(site.gateway("--domain", "s3.test", "--only-domains")["endpoint"], site.key)
+    for host in "no-bucket.s3.unknown.test", "default.unknown.test", "default.localhost:80":
+        refused = raw(site, strict, "DELETE", f"/{bucket}/key", "", {"Host": host})
+        assert (refused.status, "--domain" in refused.text) == (400, True)
+    for host in "s3.test", "127.0.0.1:80", "[::1]:80", "gateway":
+        assert raw(site, strict, "GET", f"/{bucket}/key", "", {"Host": host}).text == "kept"
+    assert raw(site, strict, "GET", "/key", "", {"Host": f"{bucket}.s3.test"}).text == "kept"
+
+
+@pytest.mark.parametrize("agent", ["JetS3t/0.9.4 (Linux)", "htslib/1.16", "Hadoop 3.3, aws-sdk-java/1.12.262", "curl/8"])
+def test_header_names_have_amazons_spelling_for_the_clients_that_need_it(site, s3, bucket, at, agent):
+    s3.put_object(**at, Body=b"x", Metadata={"year": "2030"})
+    names = {"Content-Length", "Content-Type", "Date", "ETag", "Last-Modified", "x-amz-meta-year"}
+    if agent == "curl/8":
+        names = set(map(str.lower, names))
+    for method in "GET", "HEAD":
+        assert names <= set(raw(site, s3, method, f"/{bucket}/key", "", {"User-Agent": agent}).headers)
+
+
 def test_a_call_that_has_lost_a_parameter_does_not_become_another(site, s3, bucket, at):
     s3.put_object(**at, Body=b"kept")
     for method, query, headers in [

@@ -12,6 +12,7 @@ use super::{lifecycle, read, tagging};
 use crate::access::Call;
 use crate::checksum::{Algorithm, with_checksum};
 use crate::error::{precondition_failed, require};
+use crate::etags::ETags;
 use crate::{limits, object};
 
 fn address(source: &CopySource) -> S3Result<read::Address<'_>> {
@@ -39,7 +40,7 @@ async fn open(
         );
     }
     let name = read::SOURCE_CONDITIONS.not_matching;
-    let is_etag = |it: &str| it.is_empty() || object::parse_condition(it).is_some();
+    let is_etag = |it: &str| it.is_empty() || ETags::parse(it).is_some();
     require!(call.header(name).is_none_or(is_etag), InvalidArgument, "{name} must be an ETag.");
     for _ in 0..limits::CONFLICTS {
         let (bucket, version) = read::readable(call, source, true).await?;

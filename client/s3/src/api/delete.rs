@@ -6,13 +6,14 @@ use kvorum_client::bucket::DeleteRequest;
 use kvorum_protocol::message::{ArgumentKind, KeyVersion};
 use kvorum_protocol::{Context, RequestError, VersionEdit, Versioning};
 use s3s::S3Result;
-use s3s::dto::{self, DeletedObject, ETagCondition, ObjectIdentifier};
+use s3s::dto::{self, DeletedObject, ObjectIdentifier};
 
 use super::read;
 use super::write::Condition;
 use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::error::{conflict, require, translate};
+use crate::etags::ETags;
 use crate::{limits, object};
 
 async fn delete(
@@ -131,8 +132,8 @@ pub(super) async fn delete_objects(
     require!((1..=limits::PAGE).contains(&objects.len()), MalformedXML, "Name 1 to 1,000 objects.");
     let deletes = stream::iter(objects).map(|mut wanted| async move {
         let matching = match wanted.e_tag.take() {
-            Some(etag) if etag.value() == "*" => Some(ETagCondition::Any),
-            Some(etag) => Some(ETagCondition::ETag(etag)),
+            Some(etag) if etag.value() == "*" => Some(ETags::Any),
+            Some(etag) => Some(ETags::Listed(vec![etag])),
             None => None,
         };
         let condition = Condition { matching, not_matching: None };

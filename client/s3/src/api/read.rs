@@ -19,6 +19,7 @@ use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::{Checksum, with_checksum};
 use crate::error::{precondition_failed, require, translate};
+use crate::etags::ETags;
 use crate::memory::{self, Reservation};
 use crate::{Gateway, limits, object};
 
@@ -167,8 +168,8 @@ pub(super) fn check_conditions(
     let header = |name| call.header(name).filter(|it| !it.is_empty());
     // Each returns the header and its result, unless the header is absent or is no date.
     let matches = |name| {
-        let condition = object::parse_condition(header(name)?);
-        Some((name, condition.is_some_and(|it| object::matches(&it, value))))
+        let condition = ETags::parse(header(name)?);
+        Some((name, condition.is_some_and(|it| it.contains(value))))
     };
     let is_as_old = |name| {
         let date = object::parse_date(header(name)?)?;

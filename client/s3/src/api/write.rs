@@ -5,7 +5,7 @@ use kvorum_client::Bucket;
 use kvorum_protocol::limits::INLINE_VALUE_BYTES;
 use kvorum_protocol::message::GetValue;
 use kvorum_protocol::{About, Actor, Context, Dot, Key, Part, Versioning};
-use s3s::dto::{self, ETagCondition};
+use s3s::dto;
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
 use super::content::{Content, Verified};
@@ -14,13 +14,14 @@ use crate::access::{Call, Need};
 use crate::catalog::S3Bucket;
 use crate::checksum::with_checksum;
 use crate::error::{conflict, precondition_failed, require, translate};
+use crate::etags::ETags;
 use crate::{Gateway, limits, object, xml};
 
 /// A write's `If-Match` and `If-None-Match`.
 #[derive(Default, PartialEq)]
 pub(super) struct Condition {
-    pub(super) matching: Option<ETagCondition>,
-    pub(super) not_matching: Option<ETagCondition>,
+    pub(super) matching: Option<ETags>,
+    pub(super) not_matching: Option<ETags>,
 }
 
 impl Condition {
@@ -29,7 +30,7 @@ impl Condition {
             call.header(name)
                 // No ETag is a star, so one in quotes means any.
                 .map(|it| if it == "\"*\"" { "*" } else { it })
-                .map(object::parse_condition)
+                .map(ETags::parse)
                 .map(|it| it.ok_or_else(|| s3_error!(InvalidArgument, "{name} must be an ETag or *.")))
                 .transpose()
         };
@@ -43,10 +44,10 @@ impl Condition {
             "The specified key does not exist."
         );
         let Some(current) = current else { return Ok(()) };
-        if self.matching.as_ref().is_some_and(|it| !object::matches(it, current)) {
+        if self.matching.as_ref().is_some_and(|it| !it.contains(current)) {
             return Err(precondition_failed("If-Match"));
         }
-        if self.not_matching.as_ref().is_some_and(|it| object::matches(it, current)) {
+        if self.not_matching.as_ref().is_some_and(|it| it.contains(current)) {
             return Err(precondition_failed("If-None-Match"));
         }
         Ok(())
@@ -181,7 +182,7 @@ impl Target {
     ) -> S3Result<Stored> {
         let bytes = if let Payload::Inline(bytes) = payload { bytes.clone() } else { Bytes::new() };
         let is_create =
-            self.condition == Condition { matching: None, not_matching: Some(ETagCondition::Any) };
+            self.condition == Condition { matching: None, not_matching: Some(ETags::Any) };
         for _ in 0..limits::CONFLICTS {
             let mut put = self.bucket.keys.put(self.key.to_bytes(), bytes.clone());
             if !self.bucket.is_consensus() {

@@ -1,0 +1,53 @@
+//! Decides by a request's host name whether its bucket is in that name or in its path.
+
+use std::net::Ipv4Addr;
+
+use s3s::S3Result;
+
+use crate::Gateway;
+use crate::error::require;
+
+/// A host name or domain in lower case, without its port and its final dot.
+pub(crate) fn plain_name(host: &str) -> String {
+    let (name, _port) = host.split_once(':').unwrap_or((host, ""));
+    name.trim_end_matches('.').to_ascii_lowercase()
+}
+
+/// Whether a plain name cannot contain a bucket: an IP address, or a name of one label. An IPv6 address begins with a bracket.
+fn has_no_subdomain(name: &str) -> bool {
+    name.parse::<Ipv4Addr>().is_ok() || name.starts_with('[') || !name.contains('.')
+}
+
+impl Gateway {
+    /// The bucket that a host name addresses. Any other host name means a path-style request.
+    pub(crate) fn bucket_in(&self, host: &str) -> Option<String> {
+        let name = plain_name(host);
+        let rests = self.options.domains.iter().filter_map(|it| name.strip_suffix(it));
+        let subdomains = rests.filter(|rest| rest.is_empty() || rest.ends_with('.'));
+        // The longest matching domain counts. A domain alone names no bucket.
+        let bucket = subdomains.min_by_key(|rest| rest.len())?.strip_suffix('.')?;
+        Some(bucket.to_owned())
+    }
+
+    /// Refuses a host name that no domain covers, if it may contain a bucket. The first folder of the key would be taken for the bucket.
+    ///
+    /// Without `only_domains`, that is only `BUCKET.s3.NAME` of an existing bucket. Any other name may belong to the gateway itself, like
+    /// `eu.s3.example.com` or `backups.example.com`.
+    pub(crate) fn check_is_path_style(&self, host: &str) -> S3Result<()> {
+        let name = plain_name(host);
+        if has_no_subdomain(&name) || self.options.domains.contains(&name) {
+            return Ok(());
+        }
+        let (bucket, domain) = match name.find(".s3.") {
+            Some(dot) => (&name[..dot], &name[dot + 1..]),
+            None if self.options.only_domains => name.split_once('.').unwrap_or_default(),
+            None => return Ok(()),
+        };
+        require!(
+            !self.options.only_domains && !self.catalog.known()?.buckets.contains_key(bucket),
+            InvalidRequest,
+            "The host name may address the bucket {bucket}, but the gateway lacks --domain {domain}. If it is the gateway's own name, give --domain {name}."
+        );
+        Ok(())
+    }
+}
