@@ -88,13 +88,23 @@ class Cluster(Site):
             return False
         return True
 
-    def replace_disks(self, names):
+    def kill(self, names):
         for name in names:
             os.kill(self.nodes[name]["pid"], signal.SIGKILL)
+        until(lambda: all(map(self.has_ended, names)))
+
+    def wipe(self, name, metadata=False):
+        directory = self.dir / "cluster" / name
+        for data in "log", "index":
+            shutil.rmtree(directory / data)
+        if metadata:
+            for file in *directory.glob("epoch*"), directory / "facts", directory / "STARTS":
+                file.unlink()
+
+    def replace_disks(self, names):
+        self.kill(names)
         for name in names:
-            until(lambda name=name: self.has_ended(name))
-            for data in "log", "index":
-                shutil.rmtree(self.dir / "cluster" / name / data)
+            self.wipe(name)
         for name in names:
             self.start_node(name)
 

@@ -1,10 +1,6 @@
 """What the gateway answers while the only owner that has an object is down."""
 
-import os
-import shutil
-import signal
-
-from harness import code, raw, until
+from harness import KV, code, raw, until
 
 
 def test_two_new_disks_do_not_deny_an_object(cluster):
@@ -12,17 +8,12 @@ def test_two_new_disks_do_not_deny_an_object(cluster):
     s3, at = site.s3("--timeout", "2s"), {"Bucket": "default", "Key": "precious"}
     site.kv("put", "precious", "kept", "--strict", "-w", 3)
     assert s3.get_object(**at)["Body"].read() == b"kept"
-    for name, node in site.nodes.items():
-        os.kill(node["pid"], signal.SIGKILL)
-        until(lambda name=name: site.has_ended(name))
+    site.kill(site.nodes)
     for name in "n1", "n2":
-        directory = site.dir / "cluster" / name
-        for data in "log", "index":
-            shutil.rmtree(directory / data)
-        for metadata in *directory.glob("epoch*"), directory / "facts", directory / "STARTS":
-            metadata.unlink()
+        site.wipe(name, metadata=True)
         site.start_by_hand(name)
     site.eventually("get", "precious", "--strict", exits=1)
+    until(lambda: b"might have it" in site.run(KV, "conflicts", "show", "precious", exits=None).stderr, 30)
 
     # Until the gateway has reconnected, it answers 503 for another reason.
     until(lambda: "might have it" in raw(site, s3, "GET", "/{Bucket}/{Key}".format_map(at)).text, 30)

@@ -368,7 +368,7 @@ impl Repository {
             let cause = "the store has archived it. Retrieve it, and exempt the repository from the store's lifecycle rules";
             return Ok(Fetched::Unreadable(cause.to_owned()));
         }
-        if is_page_of_proxy(&error) && self.is_unlisted(file).await {
+        if is_page_of_proxy(&error) && matches!(self.is_listed(file).await, Ok(false)) {
             return Ok(Fetched::Missing);
         }
         // A store answers 500 for a file whose bytes it has lost.
@@ -380,18 +380,17 @@ impl Repository {
         Err(error)
     }
 
-    /// Whether one listing of the file's folder succeeds, and lacks the file.
-    async fn is_unlisted(&self, file: &str) -> bool {
+    /// One attempt to find a file in the listing of its folder.
+    async fn is_listed(&self, file: &str) -> Result<bool, Error> {
         let listed = self.store.list(Some(&folder_of(file).into()));
-        let has_file = listed.try_any(|it| ready(it.location.as_ref() == file)).await;
-        matches!(has_file, Ok(false))
+        listed.try_any(|it| ready(it.location.as_ref() == file)).await
     }
 
     /// Whether a read has failed because the file does not exist.
     async fn is_absent(&self, file: &str, error: &Error) -> bool {
         // With the right to list only a prefix, some stores answer 403 for a missing file.
         if self.directory.is_none() && matches!(error, Error::PermissionDenied { .. }) {
-            return self.list(folder_of(file)).await.is_ok_and(|files| !files.contains_key(file));
+            return matches!(self.request(|| self.is_listed(file)).await, Ok(false));
         }
         is_missing(error)
     }
