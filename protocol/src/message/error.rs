@@ -174,7 +174,7 @@ crate::wire_enum! {
         29 = Replaced,
         /// A member runs a release that does not support the request, or has never run. Nothing was applied. Upgrade or start it.
         #[error(
-            "node {node} runs a release that does not support this request, or has never been started: update or start it"
+            "node {node} runs a release that does not support this request, or the other nodes have not heard from it yet: update or start it"
         )]
         30 = OldNode {
             /// The node's name.

@@ -542,7 +542,7 @@ class OldNode(RequestError):
     """A member runs a release that does not support the request, or has never run. Nothing was applied. Upgrade or start it."""
 
     code = 30
-    _text = "the node {node} runs a release that does not support this request, or has never been started"
+    _text = "the node {node} runs a release that does not support this request, or the others have not heard from it"
     node: str
 
 
