@@ -847,6 +847,23 @@ def test_the_gateways_own_bucket_is_neither_mirrored_nor_restored(cluster):
     west.kv("restore", east.dir / "repository", exits=2)
 
 
+def test_a_url_does_not_become_the_directory_of_the_state(cluster):
+    east, west = cluster(1), cluster(1)
+    to = [word if word != "mirror-state" else "s3://states/east" for word in west.as_target()]
+    east.kv("mirror", *to, "--once", exits=2)
+    assert not (east.dir / "s3:").exists()
+
+
+def test_a_mirror_warns_if_a_token_hides_the_s3_configurations(cluster):
+    east, west = cluster(1), cluster(1)
+    east.s3().create_bucket(Bucket="photos")
+    (east.dir / "narrow.token").write_bytes(east.kv("auth", "create", "narrow", "--bucket", "photos:read"))
+    east.await_token("narrow.token")
+    mirror = KV, "mirror", *west.as_target(), "--once"
+    assert b"source's access token does not cover s3_state" in east.run(*mirror, "--token-file", "narrow.token").stderr
+    assert b"s3_state" not in east.run(*mirror).stderr
+
+
 def test_nodes_that_are_declared_lost_between_two_looks_of_the_mirror_are_a_loss(cluster):
     east, west = cluster(5), cluster(1)
     east.kv("bucket", "create", "pairs", "--n", 2)

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use kvorum_client::{Client, Config};
-use kvorum_protocol::BucketName;
 use kvorum_protocol::message::Bucket;
+use kvorum_protocol::{BucketName, MergeRule};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -21,8 +21,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::connect::find::Environment;
 use crate::connect::{connect_in, connect_with};
-use crate::copy::buckets;
 use crate::copy::scan::retry_after;
+use crate::copy::{buckets, directory};
 use crate::keys::transfer::deadline;
 use crate::terminal::args::ConnectionArguments;
 use crate::terminal::exit_code::ExitCode;
@@ -108,6 +108,10 @@ async fn run_until_stopped(
     output: Output,
 ) -> Outcome<ExitCode> {
     let patience = deadline(&options.connection);
+    // A released mirror may have created a directory of such a name.
+    if !options.state.is_dir() {
+        directory::check_is_local(&options.state, "--state must be a directory of this machine.")?;
+    }
     let (source, target) = connect_both(options, output).await?;
     let state = State::open(&options.state, [&source, &target], options.overwrite, output).await?;
     let admin = match options.admin {
@@ -133,6 +137,7 @@ async fn run_until_stopped(
     mirror.warn_of_target().await;
     let left_out = mirror.start_buckets(patience).await?;
     mirror.warn_of_extra_buckets().await;
+    mirror.warn_of_hidden_configurations().await;
     // After a signal the mirror completes the copy. For a single run, Ctrl-C must mean the opposite.
     let mut signals =
         if options.once { Signals::watch_all_but_interrupt()? } else { Signals::watch()? };
@@ -147,7 +152,7 @@ async fn run_until_stopped(
     }
     let step = Step::measured(output, "Mirroring", 0);
     tokio::select! {
-        ended = mirror.follow(&step, &mut signals) => ended?,
+        ended = mirror.follow(&step, &mut signals, output) => ended?,
         Some(failure) = stopped.recv() => return Err(failure),
     }
     status.remarks.flush();
@@ -213,14 +218,14 @@ struct Mirror<'a> {
 
 impl Mirror<'_> {
     /// Mirrors until `--once` is satisfied, or until a signal. After a signal, it first copies the changes that were made before it.
-    async fn follow(&self, step: &Step, signals: &mut Signals) -> Outcome<()> {
+    async fn follow(&self, step: &Step, signals: &mut Signals, output: Output) -> Outcome<()> {
         tokio::select! {
             copied = self.watch_progress(step) => return copied,
             failure = self.follow_buckets() => return Err(failure),
             never = self.follow_target() => match never {},
             () = signals.first() => {}
         }
-        if step.is_shown() {
+        if output.is_watched() {
             self.status
                 .remarks
                 .remark("Copying the remaining changes. Press Ctrl-C to stop at once.");
@@ -274,6 +279,7 @@ impl Mirror<'_> {
     async fn warn_of_target(&self) {
         if let Some(obstacle) = self.target_obstacle(Purpose::Drain).await {
             self.status
+                .remarks
                 .warn(&format!("{obstacle}, so writes of the target may escape --overwrite."));
         }
     }
@@ -369,9 +375,26 @@ impl Mirror<'_> {
         let Ok(found) = buckets::remaining(&self.target, &[]).await else { return };
         for Bucket { name, .. } in found {
             if !self.tasks.borrow().contains_key(&name) {
-                self.status.warn(&format!(
+                self.status.remarks.warn(&format!(
                     "the source has no bucket {name}, or its access token hides it, so the target's stays as it is. If the source has lost it, that may be the last copy. \
                      If it was deleted on purpose, delete it in the target too, or a mirror in the other direction copies it back."
+                ));
+            }
+        }
+    }
+
+    /// Without the S3 configurations, a bucket could stay public in the target, or keep lifecycle rules.
+    async fn warn_of_hidden_configurations(&self) {
+        let Ok(chosen) = buckets::remaining(&self.source, &self.options.buckets).await else {
+            return;
+        };
+        let Some(bucket) = chosen.iter().find(|it| it.settings.rule == MergeRule::Consensus) else {
+            return;
+        };
+        for (side, client) in [("source", &self.source), ("target", &self.target)] {
+            if buckets::s3_configuration(client, bucket).await == Ok(None) {
+                self.status.remarks.warn(&format!(
+                    "the {side}'s access token does not cover s3_state, so ACLs, lifecycle rules, CORS rules and tags of buckets are not copied."
                 ));
             }
         }

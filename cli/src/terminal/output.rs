@@ -386,11 +386,6 @@ impl Step {
         Step { title: title.to_owned(), bar, status, begun: Instant::now(), output }
     }
 
-    /// Whether a person sees the bar.
-    pub(crate) fn is_shown(&self) -> bool {
-        self.bar.is_some()
-    }
-
     /// Advances the bar by `parts`.
     pub(crate) fn advance(&self, parts: u64) {
         if let Some(bar) = &self.bar {

@@ -1,8 +1,6 @@
 //! Where a backup repository is: a directory, or a path in an S3 store.
 
 use std::fs::{self, File};
-use std::net::Ipv4Addr;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,6 +14,9 @@ use crate::copy::backup::s3;
 use crate::copy::directory;
 use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::files::is_unsupported;
+
+const REMOTE_ADVICE: &str =
+    "kv writes only to a directory or to s3://BUCKET/PATH. Mount the other machine's directory.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Location {
@@ -52,7 +53,7 @@ impl Location {
     pub(super) async fn create(&self) -> Outcome<Repository> {
         let path = &self.repository;
         if self.url().is_none() {
-            check_is_local(path)?;
+            directory::check_is_local(path, REMOTE_ADVICE)?;
             directory::create_private(path)
                 .map_err(|error| Failure::file("create", path, &error))?;
             check_syncs(path)?;
@@ -66,7 +67,7 @@ impl Location {
         match self.url() {
             None => {
                 if let Err(error) = fs::read_dir(path) {
-                    check_is_local(path)?;
+                    directory::check_is_local(path, REMOTE_ADVICE)?;
                     return Err(Failure::file("open", path, &error));
                 }
                 let files = LocalFileSystem::new_with_prefix(path);
@@ -89,42 +90,6 @@ fn bucket_and_path(rest: &str) -> (&str, &str) {
     rest.split_once('/').unwrap_or((rest, ""))
 }
 
-/// Refuses a name that was meant for another machine, or for a shell to expand. Its backups would be on the machine that they protect.
-fn check_is_local(path: &Path) -> Outcome<()> {
-    let first = path.as_os_str().as_bytes().split(|byte| *byte == b'/').next().unwrap_or_default();
-    let advice = match first.iter().position(|byte| *byte == b':') {
-        Some(at) if !is_in_time_of_day(first, at) => {
-            "kv writes only to a directory or to s3://BUCKET/PATH. Mount the other machine's directory."
-        }
-        _ if first.starts_with(br"\\") => "Mount that share, and name its directory.",
-        _ if matches!(first.first(), Some(b'~' | b'$')) => {
-            "No shell has expanded it. Write the whole path."
-        }
-        _ if matches!(first.first(), Some(b'"' | b'\'')) => {
-            "No shell has removed its quotes. Leave them out."
-        }
-        _ if path.as_os_str().as_bytes().starts_with(b"s3//") => "Write s3://BUCKET/PATH.",
-        _ => return Ok(()),
-    };
-    let name = path.display();
-    Err(Failure::usage(format!("{name} does not look like a local directory"))
-        .advise(advice)
-        .advise(format!("If it is one, write ./{name}")))
-}
-
-/// Whether a colon stands between hours and minutes, as in `kv-2030-01-31T10:00`, and not between a host and a port.
-fn is_in_time_of_day(name: &[u8], colon: usize) -> bool {
-    let (before, after) = (&name[..colon], &name[colon + 1..]);
-    let digits_before = before.iter().rev().take_while(|it| it.is_ascii_digit()).count();
-    let digits_after = after.iter().take_while(|it| it.is_ascii_digit()).count();
-    let is_minute = digits_after == 2 && after[0] < b'6';
-    let is_address = str::from_utf8(before).is_ok_and(|it| it.parse::<Ipv4Addr>().is_ok());
-    // The digits in `nas01:22` continue a word.
-    let continues_word = before[..colon - digits_before].last().is_some_and(u8::is_ascii_lowercase);
-    let is_hour = digits_before > 0 && !continues_word;
-    is_hour && is_minute && !is_address && !before.contains(&b'@')
-}
-
 /// Without a sync of its directory, a power cut could undo a backup after a prune has removed the older ones.
 fn check_syncs(path: &Path) -> Outcome<()> {
     match File::open(path).map(|directory| directory.sync_all()) {
@@ -135,41 +100,5 @@ fn check_syncs(path: &Path) -> Outcome<()> {
         .advise("Back up to a local disk, and copy the repository with a sync tool.")),
         // The first write reports any other error.
         _ => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::check_is_local;
-
-    #[test]
-    fn a_name_for_another_machine_or_for_a_shell_is_no_directory() {
-        for name in [
-            "sftp:me@nas:/backups",
-            "me@nas:/backups",
-            "10.0.0.1:/kv",
-            "10.0.0.1:9000/backups",
-            "10.0.0.10:22/kv",
-            "minio1:9000/kv",
-            "nas01:22/kv",
-            "s3//files",
-            "\"/srv/kv\"",
-            "b2:bucket:kv",
-            "~/kv",
-            "$HOME/kv",
-            r"\\nas\kv",
-        ] {
-            assert!(check_is_local(name.as_ref()).is_err(), "{name}");
-        }
-        for name in [
-            "backups",
-            "/srv/a:b",
-            "./me@nas:/backups",
-            "kv-2030-01-31T10:00",
-            "kv-9:30",
-            "old/~kv",
-        ] {
-            assert!(check_is_local(name.as_ref()).is_ok(), "{name}");
-        }
     }
 }

@@ -426,7 +426,7 @@ impl Mirror<'_> {
             |task: &Task| task.settings == settings && task.bucket.only_compares == only_compares;
         if !tasks.get(&source.name).is_some_and(fits) {
             if keeps_history && !only_compares {
-                self.status.warn(&format!(
+                self.status.remarks.warn(&format!(
                     "the target's bucket {} keeps its versioning and its old versions, which the source's lacks. To drop them, delete it there.",
                     source.name
                 ));

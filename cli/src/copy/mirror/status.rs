@@ -123,7 +123,7 @@ impl Status {
         progress.buckets.remove(bucket);
         let losses = progress.lost.entry(bucket.clone()).or_default();
         if !std::mem::replace(&mut losses.has_corrupt_configuration, true) {
-            self.warn(&format!(
+            self.remarks.warn(&format!(
                 "bucket {bucket} is not copied: its S3 configuration is corrupt in one of the clusters. Run kv repair ls in both."
             ));
         }
@@ -142,7 +142,7 @@ impl Status {
         };
         let losses = progress.lost.entry(bucket.clone()).or_default();
         if !std::mem::replace(&mut losses.is_stopped, true) {
-            self.warn(&format!(
+            self.remarks.warn(&format!(
                 "the target keeps bucket {bucket} as it is: {difference}, and the source may have lost writes with its replaced disks"
             ));
         }
@@ -158,13 +158,9 @@ impl Status {
     pub(super) fn remove(&self, bucket: &BucketName) {
         self.progress().buckets.remove(bucket);
         self.progress().lost.remove(bucket);
-        self.warn(&format!(
+        self.remarks.warn(&format!(
             "the source no longer has bucket {bucket}. The target's bucket stays, but lacks the keys whose deletes were copied before."
         ));
-    }
-
-    pub(super) fn warn(&self, warning: &str) {
-        self.remarks.warn(warning);
     }
 
     pub(super) fn note_buckets(&self, compared_at: Instant) {
@@ -188,7 +184,7 @@ impl Status {
             progress.warned_at = Some(now);
             let message = failure.message().trim_end_matches('.');
             // The first line of advice names a cause, such as a refused certificate.
-            self.warn(&match failure.advice().first() {
+            self.remarks.warn(&match failure.advice().first() {
                 Some(cause) => format!("{message} ({}). Retrying.", cause.trim_end_matches('.')),
                 None => format!("{message}. Retrying."),
             });
@@ -222,7 +218,7 @@ impl Status {
         if known.as_ref() != Some(&lost) {
             match losses.keys.len().cmp(&WARNED_KEYS) {
                 Ordering::Less => self.warn_of(&lost),
-                Ordering::Equal => self.warn(&format!(
+                Ordering::Equal => self.remarks.warn(&format!(
                     "further keys of bucket {} cannot be copied. With --once --json, the field error.lost names up to {}.",
                     bucket.plain(),
                     units::count(INCOMPLETE_KEYS as u64)
@@ -241,13 +237,13 @@ impl Status {
         match lost {
             Lost::Values(names) => {
                 for name in names {
-                    self.warn(&format!("cannot copy {name}: it is lost in the source"));
+                    self.remarks.warn(&format!("cannot copy {name}: it is lost in the source"));
                 }
             }
-            Lost::Unwritable(name) => self.warn(&format!(
+            Lost::Unwritable(name) => self.remarks.warn(&format!(
                 "cannot copy {name}: it is corrupt in the target. kv repair ls, run against the target, says how to recover."
             )),
-            Lost::Key(name) => self.warn(&format!(
+            Lost::Key(name) => self.remarks.warn(&format!(
                 "the target keeps its state of {name}: the source may have lost writes with its replaced disks"
             )),
         }
@@ -272,7 +268,7 @@ impl Status {
     pub(super) fn note_unchecked(&self, failure: Option<Failure>) {
         let before = std::mem::replace(&mut self.progress().unchecked, failure.clone());
         if let (None, Some(failure)) = (before, failure) {
-            self.warn(&format!("the target has lost values, but the mirror {failure}"));
+            self.remarks.warn(&format!("the target has lost values, but the mirror {failure}"));
         }
     }
 
