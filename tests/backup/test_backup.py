@@ -338,6 +338,22 @@ def test_a_prune_keeps_the_last_copy_of_a_lost_value(cluster):
     assert site.doc("backup", "prune", "repo", "--keep-full", 1)["kept"] == [3]
 
 
+def test_a_prune_advises_on_an_incomplete_backup_that_must_stay(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "other")
+    site.kv("put", "key", "value", "-b", "other")
+    _, _, lose = site.put_losable("film")
+    site.kv("backup", "create", "repo")
+    lose()
+    site.kv("backup", "create", "repo", "--full", "--no-reuse", exits=7)
+    max(site.dir.glob("repo/1/*/data-*")).unlink()
+    refused = site.run(KV, "backup", "prune", "repo", "--keep-full", 1, exits=7).stderr
+    assert b"delete what kv repair ls names" in refused
+    site.kv("delete", "film")
+    site.kv("backup", "create", "repo")
+    assert site.doc("backup", "prune", "repo", "--keep-full", 1)["pruned"] == [1]
+
+
 def test_a_prune_keeps_an_older_copy_of_a_lost_value_if_the_last_one_is_damaged(cluster):
     site = cluster(1)
     film, _, lose = site.put_losable("film")
@@ -481,6 +497,94 @@ def test_a_restore_that_keeps_adds_newer_versions_and_leaves_the_revision_of_an_
     site.kv("restore", "repo", "--existing", "keep")
     assert site.history("behind", "docs") == [b"2", b"3"]
     assert site.doc("get", "trimmed", "-b", "docs")["revision"] == revisions["trimmed"][2]
+
+
+def test_a_restore_that_keeps_completes_an_interrupted_history(cluster):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    oldest = int(site.kv("put", "plan", "1", "-b", "docs"))
+    site.kv("put", "plan", "2", "-b", "docs")
+    restore = "restore", "repo", "-b", "docs", "--into", "copy", "--existing", "keep"
+    site.kv("backup", "create", "repo")
+    site.kv(*restore)
+    site.kv("versions", "delete", "plan", "-b", "docs", "--revision", oldest)
+    for added in "3456", "7":
+        for value in added:
+            site.kv("put", "plan", value, "-b", "docs")
+        site.kv("backup", "create", "repo")
+        site.kv(*restore)
+        complete = site.history("plan", "copy")
+        # An interruption leaves the newest version, and lacks those beneath it.
+        for version in site.doc("versions", "ls", "-b", "copy")["keys"][0]["versions"][1:3]:
+            site.kv("versions", "delete", "plan", "-b", "copy", "--revision", version["revision"])
+    site.kv(*restore)
+    assert site.history("plan", "copy") == complete == [str(number).encode() for number in range(1, 8)]
+
+
+def test_a_restore_that_keeps_removes_nothing_if_its_values_expire_meanwhile(cluster):
+    site, keys = cluster(1), [f"k{number}" for number in range(200)]
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "enabled")
+    docs, first_ms = site.connect().bucket("docs", text=True), int(time.time() * 1000) + 3000
+    for number, key in enumerate(keys):
+        docs.put(key, "draft", expires_at_ms=max(first_ms + 10 * number, int(time.time() * 1000) + 2000))
+    site.kv("backup", "create", "repo")
+    site.load("docs", keys, "final")
+    while time.time() * 1000 < first_ms + 10 * len(keys):
+        site.kv("restore", "repo", "--existing", "keep")
+    assert site.values("-b", "docs") == {key: ["final"] for key in keys}
+
+
+@pytest.mark.parametrize("options", [(), ("--full",)])
+def test_a_bucket_with_only_delete_markers_counts_as_emptied(cluster, options):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "suspended")
+    site.load("docs", [f"doc/{number}" for number in range(30)])
+    site.kv("delete", "--prefix", "doc/1", "--yes", "-b", "docs")
+    site.kv("backup", "create", "repo")
+    site.kv("backup", "create", "repo", *options)
+    site.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    assert b"19 of the 19 keys" in site.run(KV, "backup", "create", "repo", *options, exits=5).stderr
+
+
+@pytest.mark.parametrize("value", ["", "kept"])
+def test_empty_values_and_old_versions_are_no_loss(cluster, value):
+    site = cluster(1)
+    site.kv("bucket", "create", "docs", "--rule", "consensus")
+    docs = site.connect().bucket("docs", text=True)
+    for number in range(12):
+        docs.put(f"doc/{number}", value)
+    site.kv("backup", "create", "repo")
+    site.kv("bucket", "set", "docs", "--versioning", "enabled")
+    site.kv("backup", "create", "repo")
+    site.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    for options in (), (), ("--full",), ():
+        site.kv("backup", "create", "repo", *options)
+
+
+def test_the_advice_on_damaged_backups_works(cluster):
+    site = cluster(1)
+    for value in "123":
+        site.kv("put", "key", value)
+        site.kv("backup", "create", "repo", "--full")
+    (site.dir / "repo/manifests/2").unlink()
+    assert b"--keep-full 1" in site.run(KV, "backup", "prune", "repo", "--keep-full", 3, exits=7).stderr
+    next(site.dir.glob("repo/3/*/data-*")).write_bytes(b"damaged")
+    assert b"Intact" not in site.run(KV, "backup", "verify", "repo", "--backup", "latest", exits=7).stderr
+    assert b"Intact: 1." in site.run(KV, "backup", "verify", "repo", exits=7).stderr
+
+
+def test_a_copy_keeps_its_old_backups_if_it_gets_the_marks_of_prunes_only_once(cluster):
+    site = cluster(1)
+    for left_out in (), ("pruned",), ("pruned",):
+        for value in "12":
+            site.kv("put", "key", value)
+            site.kv("backup", "create", "repo", "--full")
+        if not left_out:
+            site.kv("backup", "prune", "repo", "--keep-full", 1)
+        ignore = shutil.ignore_patterns(*left_out)
+        shutil.copytree(site.dir / "repo", site.dir / "copy", ignore=ignore, dirs_exist_ok=True)
+        site.kv("backup", "prune", "repo", "--keep-full", 1)
+    assert site.doc("backup", "verify", "copy")["intact"] == [2, 3, 4, 5, 6]
 
 
 def test_an_incremental_backup_notices_the_base_of_another_repository(cluster):

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvorum_client::{Client, OperationError};
-use kvorum_protocol::message::{DigestPage, KeyDigest, KeyState, KeyVersion};
-use kvorum_protocol::{BucketName, Key};
+use kvorum_protocol::message::{Bucket, DigestPage, KeyDigest, KeyState, KeyVersion};
+use kvorum_protocol::{BucketName, Key, Versioning};
 
 use crate::connect::explain;
 use crate::keys::in_flight::BYTES_IN_FLIGHT;
@@ -192,6 +192,16 @@ impl Scan {
         }
         self.items.pop_front()
     }
+}
+
+/// Whether a key has more than delete markers. While versioning is suspended, a delete destroys the value and leaves only its marker.
+pub(crate) fn has_value(versions: &[KeyVersion]) -> bool {
+    versions.iter().any(|version| !version.is_marker)
+}
+
+/// Whether a key may have no [value](has_value), if its versions have this size. A listing cannot tell markers from empty values.
+pub(crate) fn may_be_only_markers(bucket: &Bucket, value_bytes: u64) -> bool {
+    value_bytes == 0 && bucket.settings.versioning() != Versioning::Off
 }
 
 /// The lower of two next keys, for merging two sorted lists.

@@ -25,7 +25,7 @@ use crate::copy::backup::repository::Repository;
 use crate::copy::backup::source::{Read, Reuse, Source, Stored};
 use crate::copy::disks::{Copies, Disks, Loss};
 use crate::copy::planted::Planted;
-use crate::copy::scan::{ABSENT, Batch, KeyRange, lower, retry};
+use crate::copy::scan::{ABSENT, Batch, KeyRange, has_value, lower, may_be_only_markers, retry};
 use crate::copy::write::target::{drop_expired, needs_versioning};
 use crate::copy::{GUARDED_DELETES, buckets, export, is_same_cluster, members};
 use crate::keys::in_flight::InFlight;
@@ -130,7 +130,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
             return Err(failure);
         }
     };
-    let Backup { chain, is_full, follows_loss, counts, progress, worst, .. } = backup;
+    let Backup { chain, is_full, follows_loss, counts, marker_keys, progress, worst, .. } = backup;
     let base = if is_full { None } else { chain.manifests.first() };
     let manifest = Manifest {
         format: FORMAT,
@@ -144,6 +144,7 @@ pub(super) async fn run(options: &CreateArguments, output: Output) -> Outcome<()
         disks,
         follows_loss,
         counts,
+        marker_keys,
         chain_bytes: 0,
         buckets: saved,
     };
@@ -363,7 +364,9 @@ struct Backup {
     folder: String,
     files: u64,
     counts: Counts,
-    /// The keys that the previous backup has too, without those that were written again with a time to live, such as locks.
+    /// See [`Manifest::marker_keys`].
+    marker_keys: u64,
+    /// The other keys that the previous backup has too, without those that were written again with a time to live, such as locks.
     surviving_keys: u64,
     /// The exit code for the keys that were left out.
     worst: Option<ExitCode>,
@@ -409,6 +412,7 @@ impl Backup {
             follows_loss: false,
             files: 0,
             counts: Counts::default(),
+            marker_keys: 0,
             surviving_keys: 0,
             worst: None,
             progress: KeyProgress::begin(output, &format!("Backup {number}"), keys),
@@ -428,7 +432,7 @@ impl Backup {
         // A name with its generation never reaches a later bucket of that name.
         for (pinned, bucket) in pinned_names(&buckets).into_iter().zip(buckets) {
             let name = bucket.name.clone();
-            let before = (self.counts, self.surviving_keys, self.worst);
+            let before = (self.counts, self.marker_keys, self.surviving_keys, self.worst);
             let patience = deadline(&options.connection);
             let range = KeyRange {
                 client: client.clone(),
@@ -442,7 +446,7 @@ impl Backup {
                     if pinned_names(&export::listed(client).await?).contains(&pinned) {
                         return Err(failure);
                     }
-                    (self.counts, self.surviving_keys, self.worst) = before;
+                    (self.counts, self.marker_keys, self.surviving_keys, self.worst) = before;
                     self.output.warn(&format!(
                         "bucket {name} was deleted during the backup, which does not contain it."
                     ));
@@ -508,7 +512,7 @@ impl Backup {
         if Planted::EmptiedClusterBackedUp.is_armed() {
             return Ok(());
         }
-        let mut before = previous.counts.keys;
+        let mut before = previous.counts.keys.saturating_sub(previous.marker_keys);
         let number = previous.number;
         // This reads the whole previous backup, so it is done only where it can decide.
         if self.surviving_keys * 2 < before {
@@ -518,7 +522,7 @@ impl Backup {
         // A queue replaces all its keys too, but has about as many new ones.
         let is_emptied = self.surviving_keys == 0
             && before >= GUARDED_DELETES as u64
-            && self.counts.keys * 10 <= before;
+            && (self.counts.keys - self.marker_keys) * 10 <= before;
         let mut what = format!(
             "the cluster lacks {} of the {} in backup {number}",
             units::count(missing),
@@ -540,7 +544,7 @@ impl Backup {
         Ok(())
     }
 
-    /// The keys of the previous backup that have not ended by their time to live.
+    /// The keys of the previous backup that have not ended by their time to live, and that a listing can tell from delete markers.
     async fn count_unexpired(&self, previous: &Manifest, now_ms: u64) -> Outcome<u64> {
         let mut count = 0;
         for saved in &previous.buckets {
@@ -548,7 +552,8 @@ impl Backup {
             while let Some(key) = cursor.peek().await? {
                 let (_, mut entry) = cursor.take_entry(key).await?;
                 drop_expired(&mut entry.versions, now_ms);
-                if !entry.versions.is_empty() {
+                let bytes = entry.versions.iter().map(|it| it.value.size()).sum();
+                if !entry.versions.is_empty() && !may_be_only_markers(&saved.bucket, bytes) {
                     count += 1;
                 }
             }
@@ -602,6 +607,8 @@ impl Backup {
     async fn save(&mut self, bucket: Bucket, range: KeyRange) -> Outcome<SavedBucket> {
         let mut before = self.chain.cursor(&bucket.name, &range.prefix);
         let previous = self.chain.cursor(&bucket.name, &range.prefix);
+        let earlier_bucket =
+            self.chain.same_bucket(&bucket).map_or(&bucket, |it| &it.bucket).clone();
         let saved = self.save_settings(bucket, &range).await?;
         let mut draft =
             Draft { saved, keys: Vec::new(), data: Vec::new(), parts: BTreeSet::new(), previous };
@@ -615,13 +622,18 @@ impl Backup {
             {
                 let listed = scan.take(&key);
                 let digest = before.take(&key);
-                if !self.is_full && listed.as_ref().is_some_and(|it| it.digest == Some(digest)) {
+                let bytes = listed.as_ref().map_or(0, |it| it.value_bytes);
+                if !self.is_full && listed.is_some_and(|it| it.digest == Some(digest)) {
                     self.counts.keys += 1;
-                    self.surviving_keys += 1;
+                    if may_be_only_markers(&earlier_bucket, bytes) {
+                        self.marker_keys += 1;
+                    } else {
+                        self.surviving_keys += 1;
+                    }
                     self.progress.advance();
                 } else {
                     // A copy, so that the key does not keep its page in memory.
-                    batch.push((key.detached(), digest), listed.map_or(0, |it| it.value_bytes));
+                    batch.push((key.detached(), digest), bytes);
                 }
             }
             if batch.items.is_empty() {
@@ -667,7 +679,9 @@ impl Backup {
             }
             let lasts = entry.versions.iter().any(|it| it.value.expires_at_ms.is_none());
             let survives = digest != ABSENT && before != ABSENT && (lasts || digest == before);
-            if survives {
+            if digest != ABSENT && !has_value(&entry.versions) {
+                self.marker_keys += 1;
+            } else if survives {
                 self.surviving_keys += 1;
             }
             self.progress.advance();

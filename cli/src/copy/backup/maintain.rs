@@ -145,13 +145,18 @@ pub(super) async fn check(
     if damaged.is_empty() {
         return Ok((document, Ok(())));
     }
-    let failure = Failure::new(
-        ExitCode::Damaged,
-        format!("Damaged backups: {}. Intact: {}.", listed(&damaged), listed(&intact)),
-    );
-    let failure = failure
-        .advise_all(check.faults)
-        .advise("kv backup create --full --no-reuse makes a new backup that needs no old file.");
+    let others = match only {
+        Some(_) => {
+            "The others were not all read; kv backup verify without --backup does that.".to_owned()
+        }
+        None => format!("Intact: {}.", listed(&intact)),
+    };
+    let failure =
+        Failure::new(ExitCode::Damaged, format!("Damaged backups: {}. {others}", listed(&damaged)))
+            .advise_all(check.faults)
+            .advise(
+                "kv backup create --full --no-reuse makes a new backup that needs no old file.",
+            );
     Ok((document, Err(failure)))
 }
 

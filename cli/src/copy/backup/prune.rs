@@ -16,11 +16,13 @@ use crate::copy::backup::repository::{Repository, backup_of};
 use crate::copy::planted::Planted;
 use crate::terminal::encoding::key_text;
 use crate::terminal::exit_code::ExitCode;
-use crate::terminal::failure::Outcome;
+use crate::terminal::failure::{Failure, Outcome};
 use crate::terminal::output::{Output, Step, units};
 
 /// The files that are removed at the same time.
 const REMOVALS: usize = 16;
+
+const AFTER_LOSS_ADVICE: &str = "kv backup verify names the intact backups. Restore what was lost, or delete what kv repair ls names. Then make a backup, and prune again. After a possible loss, add --accept-loss.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PruneArguments {
@@ -61,17 +63,18 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
         && (chains < keep_full || last_copies.iter().any(|number| *number <= last))
     {
         // Nothing is removed unless the backups that stay have all their files.
-        let chain = Chain::read(repository, last).await?;
-        let checked = repository.unless_pruned(last, chain.check_files(&files).await).await;
-        match checked {
-            Ok(files) => needed.extend(files),
-            Err(failure) if chains == 0 => return Err(failure),
+        let checked = async {
+            let chain = Chain::read(repository, last).await?;
+            needed.extend(chain.check_files(&files).await?);
+            Ok(chain)
+        };
+        let chain = match repository.unless_pruned(last, checked.await).await {
+            Ok(chain) => chain,
             Err(failure) => {
-                return Err(failure.advise_only(format!(
-                    "Nothing was removed. --keep-full {chains} keeps only the newer, complete backups."
-                )));
+                let stays_for_loss = last_copies.iter().any(|number| *number <= last);
+                return Err(advise_on_kept(failure, chains, stays_for_loss));
             }
-        }
+        };
         let of_chain = pruned.split_off(pruned.len().saturating_sub(chain.manifests.len()));
         kept = [of_chain, kept].concat();
         chains += 1;
@@ -103,6 +106,23 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     Ok(())
 }
 
+/// Advises on the failure to check a backup that would stay, after this number of newer chains.
+fn advise_on_kept(failure: Failure, newer_chains: u32, stays_for_loss: bool) -> Failure {
+    if newer_chains == 0 || failure.code() != ExitCode::Damaged {
+        failure
+    } else if stays_for_loss {
+        failure
+            .advise_only(
+                "Nothing was removed: that backup must stay because of what the cluster has lost.",
+            )
+            .advise(AFTER_LOSS_ADVICE)
+    } else {
+        failure.advise_only(format!(
+            "Nothing was removed. --keep-full {newer_chains} keeps only the newer, complete backups."
+        ))
+    }
+}
+
 /// Reads the backups that replace the pruned ones: the newest, and those that have what it lacks.
 async fn verify(
     repository: &Repository,
@@ -117,7 +137,7 @@ async fn verify(
         verdict.map_err(|failure| {
             failure
                 .advise_only(format!("Nothing was removed: only a backup before {number} may have an intact copy of what the cluster has lost."))
-                .advise("kv backup verify names the intact ones. Restore what was lost, make a backup, and prune again. After a possible loss, add --accept-loss.")
+                .advise(AFTER_LOSS_ADVICE)
         })?;
     }
     Ok(())

@@ -33,7 +33,20 @@ fn causes(error: &Error) -> impl Iterator<Item = &(dyn std::error::Error + 'stat
 }
 
 pub(super) fn root_cause(error: &Error) -> String {
-    causes(error).last().map(|it| it.to_string().replace('\n', " ")).unwrap_or_default()
+    let cause = causes(error).last().map(|it| it.to_string().replace('\n', " "));
+    without_token(&cause.unwrap_or_default())
+}
+
+/// The library sends a web identity token in a URL, which an error page may repeat.
+fn without_token(text: &str) -> String {
+    const PARAMETER: &str = "WebIdentityToken=";
+    let mut pieces = text.split(PARAMETER);
+    let mut masked = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let end = piece.find(['&', ' ', '<', '"', ')']).unwrap_or(piece.len());
+        masked += &format!("{PARAMETER}...{}", &piece[end..]);
+    }
+    masked
 }
 
 /// The HTTP status of the store's answer. The library has it only in the error's text.
@@ -105,6 +118,14 @@ pub(super) fn is_damage(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_cause_has_no_web_identity_token() {
+        let page = "/?WebIdentityToken=a.b-c&amp;Version=1 is not found: WebIdentityToken=a.b-c";
+        let error = Error::Generic { store: "S3", source: page.into() };
+        let expected = "/?WebIdentityToken=...&amp;Version=1 is not found: WebIdentityToken=...";
+        assert_eq!(root_cause(&error), expected);
+    }
 
     #[test]
     fn only_an_error_of_the_medium_is_damage() {

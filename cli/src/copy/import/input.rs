@@ -37,7 +37,7 @@ fn as_utf8(input: Input) -> io::Result<Input> {
         [0xff, 0xfe, ..] => return skip(2).map(|()| utf16(input, u16::from_le_bytes)),
         [0xfe, 0xff, ..] => return skip(2).map(|()| utf16(input, u16::from_be_bytes)),
         [b'P', b'K', 3, 4, ..] => {
-            "this is a ZIP archive or a workbook (xlsx, ods). Unpack an archive with: unzip -p FILE | kv import. Save a workbook as CSV"
+            "this is a ZIP archive or a workbook (xlsx, ods). For an archive, repeat your options in: unzip -p FILE | kv import OPTIONS. Save a workbook as CSV"
         }
         [0xd0, 0xcf, 0x11, 0xe0, ..] => "this is an Office document (xls). Save it as CSV",
         [1..=255, 0, 1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, 0, 1..=255, ..] => {
@@ -93,7 +93,7 @@ impl<R: Read> Read for Decoded<R> {
             let advice = match format {
                 "UTF-16" => String::new(),
                 tool => {
-                    format!(". If `{tool} -t FILE` accepts it, run: {tool} -dc FILE | kv import")
+                    format!(". If `{tool} -t FILE` accepts it, repeat your options in: {tool} -dc FILE | kv import OPTIONS")
                 }
             };
             io::Error::new(error.kind(), format!("{cause}: {error}{advice}"))

@@ -91,7 +91,8 @@ fn revision_of(found: &Value) -> u64 {
 impl KeyWrite<'_> {
     /// `wanted` has the newest version first.
     pub(super) async fn write_history(&mut self, wanted: &[Value]) -> Outcome<Done> {
-        // Each round but the last finds a version that the source has lost.
+        let mut may_fill_gap = true;
+        // Each round but the last finds a version that the source has lost, or fills a gap.
         loop {
             let is_lost = |value: &&Value| value.dot.is_some_and(|dot| self.lost.contains(&dot));
             let (lost, intact): (Vec<&Value>, Vec<&Value>) = wanted.iter().partition(is_lost);
@@ -121,13 +122,16 @@ impl KeyWrite<'_> {
             if self.policy().existing != Existing::Replace && !wanted.is_empty() {
                 if plan.changes_existing(&wanted[0]) {
                     self.keeps_lost_version = found.iter().any(Value::is_known_lost);
+                    if std::mem::take(&mut may_fill_gap) && self.fill_gap(&intact, &found).await? {
+                        continue;
+                    }
                     plan = match current {
                         Some(current) => self.plan_newer(&intact, current).await?,
                         None if wanted[0].is_marker => return Ok(Done::Kept),
                         None => return self.undelete(&wanted[0]).await,
                     };
                     if plan.appends.is_empty() {
-                        return Ok(Done::Kept);
+                        return Ok(if self.has_written { Done::Written } else { Done::Kept });
                     }
                 }
                 if current.is_some() && plan.appends.last().is_some_and(|it| it.is_marker) {
@@ -142,22 +146,51 @@ impl KeyWrite<'_> {
         }
     }
 
-    /// Only adds the versions that are newer than the target's current one. A null version is not added, because it would replace another.
+    /// Only adds the versions that are newer than the target's current one.
     async fn plan_newer<'v>(&self, wanted: &[&'v Value], current: &Value) -> Outcome<Plan<'v>> {
+        let appends = self.newer_than(wanted, current).await?.unwrap_or_default();
+        let mut plan = Plan { appends, ..Plan::default() };
+        self.put_newest_first(&mut plan, None).await?;
+        Ok(plan)
+    }
+
+    /// Completes a [`KeyWrite::plan_newer`] that was interrupted after its newest version. Returns whether versions were missing beneath it.
+    async fn fill_gap(&mut self, wanted: &[&Value], found: &[Value]) -> Outcome<bool> {
+        let [newest, beneath, ..] = found else { return Ok(false) };
+        let Some(newer) = self.newer_than(wanted, newest).await? else { return Ok(false) };
+        let (same, older) = (wanted[newer.len()], &wanted[newer.len() + 1..]);
+        // An insertion changes the newest version's revision, which applications may know if that is the original.
+        if same.dot == newest.dot || newest.is_marker || newest.is_null {
+            return Ok(false);
+        }
+        let insertions = self.newer_than(older, beneath).await?.unwrap_or_default();
+        if insertions.is_empty() || !self.can_insert().await? {
+            return Ok(false);
+        }
+        let plan = Plan { insertions, kept_newest: Some(newest), ..Plan::default() };
+        self.apply(plan, Some(newest)).await?;
+        Ok(true)
+    }
+
+    /// The wanted versions above one of the target, the oldest first. `None` if that one is not wanted, or if a null version is among them,
+    /// which would replace another.
+    async fn newer_than<'v>(
+        &self,
+        wanted: &[&'v Value],
+        there: &Value,
+    ) -> Outcome<Option<Vec<&'v Value>>> {
         let mut newer = Vec::new();
         for version in wanted {
-            if self.comparison().holds(version, current).await.map_err(|it| self.unread(it))? {
+            if self.comparison().holds(version, there).await.map_err(|it| self.unread(it))? {
                 newer.reverse();
-                let mut plan = Plan { appends: newer, ..Plan::default() };
-                self.put_newest_first(&mut plan, None).await?;
-                return Ok(plan);
+                return Ok(Some(newer));
             }
             if version.is_null {
                 break;
             }
             newer.push(*version);
         }
-        Ok(Plan::default())
+        Ok(None)
     }
 
     /// Keeps the target's newest version, which the source has removed. Its successor is lost, and the intact versions are older.
@@ -363,9 +396,13 @@ impl KeyWrite<'_> {
         let comparisons = [self.comparison()];
         let difference = Difference::between(additions, remaining.removals.clone(), &comparisons);
         let extra = difference.await.map_err(|it| self.unread(it))?.extra;
-        let Some(unneeded) = extra.into_iter().find(|it| it.dot != remaining.newest) else {
+        let Some(&unneeded) = extra.first() else { return Ok(None) };
+        // An earlier release has no room for a further version. The newest must then go first, unless its successor is lost.
+        if unneeded.dot == remaining.newest
+            && remaining.additions[0].is_lost().await.map_err(|it| self.unread(it))?
+        {
             return Ok(None);
-        };
+        }
         remaining.removals.retain(|it| it.dot != unneeded.dot);
         Ok(Some(unneeded))
     }

@@ -226,9 +226,15 @@ impl Copier {
         let mut write = KeyWrite::new(&self.target, &entry.key, doing, *doubts);
         let mut done = match self.copies_history(entry) {
             true => {
-                let mut entry = entry.clone();
-                drop_expired(&mut entry.versions, self.target.range.client.time_ms());
-                write.write_history(&self.values(&entry)).await?
+                let mut live = entry.clone();
+                drop_expired(&mut live.versions, self.target.range.client.time_ms());
+                let has_expired = live.versions.is_empty() && !entry.versions.is_empty();
+                // An empty history deletes the key.
+                if has_expired && self.target.policy.existing != Existing::Replace {
+                    Done::Expired
+                } else {
+                    write.write_history(&self.values(&live)).await?
+                }
             }
             false => write.write_values(&self.values(entry)).await?,
         };
