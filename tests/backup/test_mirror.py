@@ -847,6 +847,38 @@ def test_the_gateways_own_bucket_is_neither_mirrored_nor_restored(cluster):
     west.kv("restore", east.dir / "repository", exits=2)
 
 
+def test_a_source_with_only_delete_markers_counts_as_emptied(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once"
+    east.kv("bucket", "create", "docs", "--rule", "consensus", "--versioning", "suspended")
+    east.load("docs", [f"doc/{number}" for number in range(30)])
+    east.kv(*mirror)
+    east.kv("delete", "--prefix", "doc/1", "--yes", "-b", "docs")
+    east.kv(*mirror)
+    east.kv("delete", "--prefix", "doc/", "--yes", "-b", "docs")
+    assert b"19 of the 19 keys" in east.run(KV, *mirror, exits=5).stderr
+    assert len(west.values("-b", "docs")) == 19
+    east.kv(*mirror, "--overwrite")
+    assert west.values("-b", "docs") == {}
+
+
+def test_a_refused_run_does_not_leave_a_new_bucket_under_the_old_acl(cluster):
+    east, west = cluster(1), cluster(1)
+    mirror = "mirror", *west.as_target(), "--once", "-b", "site"
+    east.s3("--public-acls").create_bucket(Bucket="site", ACL="public-read")
+    east.kv(*mirror)
+    east.kv("bucket", "delete", "site", "--force", "--yes")
+    east.kv("bucket", "create", "site", "--rule", "consensus")
+    east.kv("put", "salaries", "secret", "-b", "site")
+    for name, more in ("reads", ["--bucket=s3_state:read"]), ("narrow", []):
+        (west.dir / name).write_bytes(west.kv("auth", "create", name, "--bucket=site:read,write,admin", *more))
+        west.await_token(name)
+    east.kv(*mirror, "--overwrite", "--to-token-file", west.dir / "reads", exits=5)
+    east.kv(*mirror, "--to-token-file", west.dir / "narrow")
+    assert west.kv("get", "salaries", "-b", "site") == b"secret"
+    assert len(west.s3("--public-acls").get_bucket_acl(Bucket="site")["Grants"]) == 1
+
+
 def test_a_url_does_not_become_the_directory_of_the_state(cluster):
     east, west = cluster(1), cluster(1)
     to = [word if word != "mirror-state" else "s3://states/east" for word in west.as_target()]

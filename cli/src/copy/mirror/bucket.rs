@@ -60,7 +60,7 @@ pub(super) struct BucketMirror {
     /// Remembers the target's disks that have all that was copied.
     pub(super) target_guard: LossGuard,
     pub(super) configuration: Arc<TargetConfiguration>,
-    source_bucket: Bucket,
+    pub(super) source_bucket: Bucket,
     large_copies: Semaphore,
     marks: Mutex<Marks>,
     /// When a scan was last repeated, by the clock of `changes`.

@@ -234,7 +234,11 @@ impl Mirror<'_> {
                 self.create_bucket(source).await?
             }
         };
-        self.state.save_generations(pinned, &pinned_name(&target))?;
+        // An earlier bucket's copy counts as this one's only once it has lost that bucket's ACL and lifecycle rules.
+        let is_reused = may_have_keys && self.state.is_replaced(pinned)?;
+        if !is_reused {
+            self.state.save_generations(pinned, &pinned_name(&target))?;
+        }
         let configuration =
             buckets::compare_s3_configurations((&self.source, source), (&self.target, &target));
         let (stored, configuration) = match configuration.await {
@@ -262,6 +266,9 @@ impl Mirror<'_> {
             }
             Some(wanted) => self.extend_configuration(&target, wanted).await?,
             None => {}
+        }
+        if is_reused {
+            self.state.save_generations(pinned, &pinned_name(&target))?;
         }
         let guard = self.settings_guard(&source.name)?;
         guard.observe(disks)?;

@@ -13,14 +13,16 @@ use std::time::Instant;
 
 use futures_util::future::{join, join_all};
 use kvorum_protocol::Key;
-use kvorum_protocol::message::KeyVersion;
+use kvorum_protocol::message::{KeyDigest, KeyVersion};
 use tokio::time::sleep;
 
 use crate::copy::GUARDED_DELETES;
 use crate::copy::disks::Loss;
 use crate::copy::mirror::bucket::{BucketMirror, Copied};
 use crate::copy::mirror::state::{Pair, read_pair, write_pair};
-use crate::copy::scan::{ABSENT, BATCH_KEYS, Batch, RETRY_PAUSE, Scan, lower};
+use crate::copy::scan::{
+    BATCH_KEYS, Batch, RETRY_PAUSE, Scan, has_value, lower, may_be_only_markers,
+};
 use crate::keys::in_flight::InFlight;
 use crate::terminal::exit_code::ExitCode;
 use crate::terminal::failure::{Failure, Outcome};
@@ -33,7 +35,7 @@ const SKIPPED_KEYS: usize = 10_000;
 /// A key that expires this soon, such as a lock's lease, is not worth stopping the mirror for.
 const EXPIRES_SOON_MS: u64 = 10 * 60 * 1_000;
 
-/// The keys that a scan found only in the target, in a temporary file.
+/// The keys that may have a value only in the target, in a temporary file.
 struct Extra {
     file: File,
     deletes: Deletes,
@@ -144,9 +146,10 @@ impl BucketMirror {
                 && let Some(key) = lower(self.peek(&mut ours).await, self.peek(&mut theirs).await)
             {
                 while saved.next_if(|(saved, _)| *saved < key).is_some() {}
-                let source = ours.take(&key);
                 let target = theirs.take(&key);
-                if target.is_some() {
+                let has_target_value = target.as_ref().is_some_and(|it| self.shows_value(it));
+                let source = ours.take(&key).filter(|it| self.shows_value(it) || !has_target_value);
+                if has_target_value || source.is_none() {
                     of += 1;
                 }
                 let Some(source) = source else {
@@ -184,6 +187,11 @@ impl BucketMirror {
         out.into_inner()?;
         fs::rename(new, &self.pairs)?;
         Ok(Extra { file: extra.into_inner()?, deletes: Deletes { keys, of } })
+    }
+
+    /// Whether a listed key certainly has more than delete markers.
+    fn shows_value(&self, listed: &KeyDigest) -> bool {
+        !may_be_only_markers(&self.source_bucket, listed.value_bytes)
     }
 
     /// The next key of a listing, however long its cluster is unavailable. It waits while many keys have failed.
@@ -240,11 +248,11 @@ impl BucketMirror {
             let (ours, theirs) =
                 join(self.source.read(&keys), self.copier.target.range.read(&keys)).await;
             for (ours, theirs) in ours.into_iter().zip(theirs) {
-                if ours.is_ok_and(|it| it.digest != ABSENT) {
+                if ours.is_ok_and(|it| has_value(&it.versions)) {
                     continue;
                 }
                 match theirs {
-                    Ok(state) if state.digest == ABSENT => {}
+                    Ok(state) if !has_value(&state.versions) => {}
                     Ok(state) if state.versions.iter().all(expires_soon) => deletes.of -= 1,
                     // A key that cannot be read counts too, so that the guard errs towards stopping.
                     _ => deletes.keys += 1,
