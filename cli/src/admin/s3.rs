@@ -51,6 +51,9 @@ pub(crate) struct S3Arguments {
     /// Refuse host names that no --domain covers, in case they contain a bucket; IP addresses still work
     #[arg(long)]
     only_domains: bool,
+    /// Write header names as Amazon does, such as ETag, and not in lower case
+    #[arg(long)]
+    amazon_header_case: bool,
     /// The region that buckets report. Clients must write it in lower case
     #[arg(long, value_name = "NAME", default_value = "us-east-1", value_parser = dns_name)]
     region: String,
@@ -77,8 +80,9 @@ pub(crate) struct S3Arguments {
 }
 
 fn dns_name(text: &str) -> Result<String, &'static str> {
-    let is_label =
-        |it: &str| !it.is_empty() && it.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
+    // Docker Compose puts underscores into host names.
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_label = |label: &str| !label.is_empty() && label.bytes().all(is_allowed);
     text.split('.')
         .all(is_label)
         .then(|| text.to_ascii_lowercase())
@@ -101,6 +105,7 @@ impl S3Arguments {
             admin,
             domains,
             only_domains,
+            amazon_header_case,
             region,
             public_acls,
             idle_timeout,
@@ -116,6 +121,7 @@ impl S3Arguments {
             tls: tls_cert.zip(tls_key),
             domains,
             only_domains,
+            amazon_header_case,
             region,
             public_acls,
             idle_timeout,

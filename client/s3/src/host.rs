@@ -2,10 +2,20 @@
 
 use std::net::Ipv4Addr;
 
+use hyper::Uri;
 use s3s::S3Result;
 
 use crate::Gateway;
 use crate::error::require;
+
+/// Parameters of calls to a bucket. With the path `/` they would get the list of buckets, which clients take for an empty bucket.
+const BUCKET_PARAMETERS: [&str; 7] =
+    ["acl", "delimiter", "location", "marker", "max-keys", "prefix", "versioning"];
+
+fn is_meant_for_bucket(uri: &Uri) -> bool {
+    let mut parameters = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    uri.path() == "/" && parameters.any(|(name, _)| BUCKET_PARAMETERS.contains(&&*name))
+}
 
 /// A host name or domain in lower case, without its port and its final dot.
 pub(crate) fn plain_name(host: &str) -> String {
@@ -31,16 +41,18 @@ impl Gateway {
 
     /// Refuses a host name that no domain covers, if it may contain a bucket. The first folder of the key would be taken for the bucket.
     ///
-    /// Without `only_domains`, that is only `BUCKET.s3.NAME` of an existing bucket. Any other name may belong to the gateway itself, like
-    /// `eu.s3.example.com` or `backups.example.com`.
-    pub(crate) fn check_is_path_style(&self, host: &str) -> S3Result<()> {
+    /// Without `only_domains`, the bucket must exist, and either `.s3.` follows it, or the request makes no sense without it. Any other
+    /// name may belong to the gateway itself, like `eu.s3.example.com` or `backups.example.com`.
+    pub(crate) fn check_is_path_style(&self, host: &str, uri: &Uri) -> S3Result<()> {
         let name = plain_name(host);
         if has_no_subdomain(&name) || self.options.domains.contains(&name) {
             return Ok(());
         }
         let (bucket, domain) = match name.find(".s3.") {
             Some(dot) => (&name[..dot], &name[dot + 1..]),
-            None if self.options.only_domains => name.split_once('.').unwrap_or_default(),
+            None if self.options.only_domains || is_meant_for_bucket(uri) => {
+                name.split_once('.').unwrap_or_default()
+            }
             None => return Ok(()),
         };
         require!(

@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONNECTION, EXPECT, HeaderValue};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
 use s3s::access::{S3Access, S3AccessContext};
@@ -207,7 +207,8 @@ impl Router {
         request: Request<Incoming>,
         peer: SocketAddr,
     ) -> HttpResponse {
-        let needs_spelling = spelling::is_needed(request.headers());
+        let needs_spelling =
+            self.gateway.options.amazon_header_case || spelling::is_needed(request.headers());
         let mut response = self.respond_in_time(request, peer).await;
         if needs_spelling {
             response.extensions_mut().extend(self.amazon_spelling.clone());
@@ -266,8 +267,6 @@ impl Router {
             is_from_minio_js: header(request.headers(), "user-agent")
                 .is_some_and(|it| it.contains("minio-js/")),
         };
-        // `hyper` sends no `100 Continue` for an empty body. boto3 would then take the next one on this connection for a response.
-        let misses_continue = length == Some(0) && request.headers().contains_key(EXPECT);
         tracked.lock().length = length;
         tracked.set_header("x-amz-request-id", &arrival.id);
         let result = self.route(request.map(Body::from), &arrival.bucket, tracked).await;
@@ -280,7 +279,7 @@ impl Router {
         let (mut response, error) =
             response::complete(&self.gateway, result, &mut progress, &arrival);
         let has_unread_body = !progress.is_read && length != Some(progress.received);
-        if misses_continue || has_unread_body {
+        if has_unread_body {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let Arrival { began, id, peer, method, uri, bucket, .. } = arrival;
@@ -301,6 +300,11 @@ impl Router {
         bucket: &str,
         tracked: &Tracked,
     ) -> S3Result<HttpResponse> {
+        let host = header(request.headers(), "host").unwrap_or_default();
+        let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
+        if bucket_in_path.is_some() {
+            self.gateway.check_is_path_style(host, request.uri())?;
+        }
         if request.method() == Method::OPTIONS {
             tracked.lock().call = Some("Preflight".into());
             cors::preflight(&self.gateway, bucket, request.headers(), tracked).await?;
@@ -316,11 +320,6 @@ impl Router {
             tracked.set_header("vary", "Origin");
         }
         screen::check_request(&mut request)?;
-        let host = header(request.headers(), "host").unwrap_or_default();
-        let bucket_in_path = self.gateway.bucket_in(host).is_none().then_some(bucket);
-        if bucket_in_path.is_some() {
-            self.gateway.check_is_path_style(host)?;
-        }
         body::guard(&self.gateway, &mut request, tracked);
         if request.method() == Method::POST {
             tracked.lock().url = self.url_of(&request);

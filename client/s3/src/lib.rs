@@ -21,6 +21,7 @@ mod etags;
 mod fuzz;
 mod host;
 mod http;
+mod interim;
 mod limits;
 mod memory;
 mod metrics;
@@ -57,6 +58,8 @@ pub struct Options {
     pub domains: Vec<String>,
     /// Whether a request is refused if its host name may contain a bucket, and is not under one of the `domains`.
     pub only_domains: bool,
+    /// Whether all clients get Amazon's spelling of header names, and not only those that are known to need it.
+    pub amazon_header_case: bool,
     /// The region that buckets report. Signatures may name any.
     pub region: String,
     /// Whether the canned ACLs `public-read` and `public-read-write` are accepted and honoured.

@@ -22,6 +22,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::catalog::{Catalog, lock};
 use crate::http::Router;
+use crate::interim::{Interim, WithInterim};
 use crate::memory::Memory;
 use crate::metrics::{self, Metrics};
 use crate::tls::Tls;
@@ -177,16 +178,17 @@ impl Connection {
     async fn serve(&mut self, io: impl AsyncRead + AsyncWrite + Unpin) {
         let router = &self.router;
         let peer = self.peer;
-        let service =
-            service_fn(
-                |request| async move { Ok::<_, Infallible>(router.answer(request, peer).await) },
-            );
+        let interim = &Interim::default();
+        let service = service_fn(|request| async move {
+            interim.send_if_expected(&request).await;
+            Ok::<_, Infallible>(router.answer(request, peer).await)
+        });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(router.gateway.options.idle_timeout);
         builder.max_buf_size(limits::BUFFER_BYTES).max_headers(limits::HEADERS);
         // Otherwise a call would be cancelled between two of its writes when its client disconnects.
         builder.half_close(true);
-        let mut io = TokioIo::new(io);
+        let mut io = TokioIo::new(WithInterim { io, interim });
         {
             let mut serving = pin!(builder.serve_connection(&mut io, service));
             tokio::select! {

@@ -126,8 +126,25 @@ def test_a_failed_condition_is_named(site, s3, bucket, at, method, name, value):
     assert f"<Condition>{name}</Condition>" in raw(site, s3, method, f"/{bucket}/key", "", {name: value}).text
 
 
-def test_an_empty_put_that_expects_continue_ends_its_connection(site, s3, bucket):
-    assert raw(site, s3, "PUT", f"/{bucket}/key", "", {"expect": "100-continue"}).headers["connection"] == "close"
+def test_a_request_without_a_body_gets_the_continue_that_it_expects(s3, bucket):
+    address = urlsplit(s3.meta.endpoint_url)
+    head = f"PUT /{bucket}/key HTTP/1.1\r\nHost: {address.netloc}\r\nContent-Length: 0\r\nExpect: 100-continue\r\n"
+    with socket.create_connection((address.hostname, address.port), timeout=60) as connection:
+        connection.sendall(f"{head}\r\n{head}Connection: close\r\n\r\n".encode())
+        with connection.makefile("rb") as answers:
+            assert re.findall(rb"HTTP/1.1 (\d+)", answers.read()) == [b"100", b"403"] * 2
+
+
+def test_owners_are_written_in_amazons_order(site, s3, bucket, at):
+    s3.put_object(**at)
+    owner = "<Owner><ID>kvorum</ID><DisplayName>kvorum</DisplayName></Owner>"
+    for path, following in [
+        ("/", "<Buckets>"),
+        (f"/{bucket}?acl", "<AccessControlList>"),
+        (f"/{bucket}/key?acl", "<AccessControlList>"),
+        (f"/{bucket}?versions", ""),
+    ]:
+        assert owner + following in raw(site, s3, "GET", path).text
 
 
 def test_a_v2_signature_takes_a_body(site, s3, bucket, at):
@@ -272,7 +289,9 @@ def test_a_host_name_is_read_in_any_case(site, s3, bucket):
     assert keys(s3, bucket) == list(hosts)
 
 
-@pytest.mark.parametrize("query", ["list-type=2", "encoding-type=url", "versions", "uploads"])
+@pytest.mark.parametrize(
+    "query", ["list-type=2", "encoding-type=url", "versions", "uploads", "delimiter=%2F", "prefix=a"]
+)
 def test_a_listing_under_an_unknown_domain_does_not_look_empty(site, s3, bucket, query):
     assert raw(site, s3, "GET", f"/?{query}", "", {"Host": f"{bucket}.unknown.test"}).status == 400
 
@@ -290,16 +309,19 @@ def test_a_virtual_host_under_an_unknown_domain_does_not_reach_another_bucket(si
 
 def test_a_gateway_can_refuse_all_host_names_that_may_contain_an_unknown_bucket(site, s3, bucket, at):
     s3.put_object(**at, Body=b"kept")
-    strict = client(site.gateway("--domain", "s3.test", "--only-domains")["endpoint"], site.key)
+    strict = client(site.gateway("--domain", "s3.test", "--domain", "s3.a_b", "--only-domains")["endpoint"], site.key)
     for host in "no-bucket.s3.unknown.test", "default.unknown.test", "default.localhost:80":
         refused = raw(site, strict, "DELETE", f"/{bucket}/key", "", {"Host": host})
         assert (refused.status, "--domain" in refused.text) == (400, True)
-    for host in "s3.test", "127.0.0.1:80", "[::1]:80", "gateway":
+        assert "--domain" in raw(site, strict, "OPTIONS", f"/{bucket}/key", "", {"Host": host}).text
+    for host in "s3.test", "s3.a_b", "127.0.0.1:80", "[::1]:80", "gateway":
         assert raw(site, strict, "GET", f"/{bucket}/key", "", {"Host": host}).text == "kept"
     assert raw(site, strict, "GET", "/key", "", {"Host": f"{bucket}.s3.test"}).text == "kept"
 
 
-@pytest.mark.parametrize("agent", ["JetS3t/0.9.4 (Linux)", "htslib/1.16", "Hadoop 3.3, aws-sdk-java/1.12.262", "curl/8"])
+@pytest.mark.parametrize(
+    "agent", ["JetS3t/0.9.4 (Linux)", "htslib/1.16", "Hadoop 3.3, aws-sdk-java/1.12.262", "curl/8"]
+)
 def test_header_names_have_amazons_spelling_for_the_clients_that_need_it(site, s3, bucket, at, agent):
     s3.put_object(**at, Body=b"x", Metadata={"year": "2030"})
     names = {"Content-Length", "Content-Type", "Date", "ETag", "Last-Modified", "x-amz-meta-year"}
@@ -307,6 +329,11 @@ def test_header_names_have_amazons_spelling_for_the_clients_that_need_it(site, s
         names = set(map(str.lower, names))
     for method in "GET", "HEAD":
         assert names <= set(raw(site, s3, method, f"/{bucket}/key", "", {"User-Agent": agent}).headers)
+
+
+def test_a_gateway_can_give_all_clients_amazons_spelling(site):
+    spelling = client(site.gateway("--amazon-header-case")["endpoint"], site.key)
+    assert "Content-Length" in raw(site, spelling, "GET", "/").headers
 
 
 def test_a_call_that_has_lost_a_parameter_does_not_become_another(site, s3, bucket, at):

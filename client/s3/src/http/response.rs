@@ -13,6 +13,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::{Arrival, Progress};
 use crate::memory::{attach, too_busy};
+use crate::object::OWNER;
 use crate::xml::is_forbidden;
 use crate::{Gateway, limits};
 
@@ -40,6 +41,9 @@ pub(super) fn complete(
             None => {}
         }
         if let Some(xml) = interleaved(&response, &progress.listed_markers) {
+            *response.body_mut() = xml.into();
+        }
+        if let Some(xml) = with_owner_first(&response, progress.call.as_deref()) {
             *response.body_mut() = xml.into();
         }
         code = correct_xml(&mut response, progress, &arrival.id, &gateway.options.region);
@@ -83,6 +87,24 @@ fn interleaved(response: &HttpResponse, listed_markers: &[bool]) -> Option<Strin
         xml += if *is_marker { markers.next()? } else { versions.next()? };
     }
     Some(xml + tail)
+}
+
+/// A document with its owners in Amazon's order, which JetS3t needs. `s3s` writes elements in alphabetical order.
+fn with_owner_first(response: &HttpResponse, call: Option<&str>) -> Option<String> {
+    let following = match call? {
+        "GetBucketAcl" | "GetObjectAcl" => Some("<AccessControlList>"),
+        "ListBuckets" => Some("<Buckets>"),
+        call if call.starts_with("List") => None,
+        _ => return None,
+    };
+    let bytes = response.body().bytes()?;
+    let name = format!("<DisplayName>{OWNER}</DisplayName>");
+    let id = format!("<ID>{OWNER}</ID>");
+    let xml = str::from_utf8(&bytes).ok()?.replace(&format!("{name}{id}"), &format!("{id}{name}"));
+    let Some(following) = following else { return Some(xml) };
+    let (head, owner, tail) = split_at_elements(&xml, "Owner")?;
+    let (start, middle) = head.split_at(head.find(following)?);
+    Some([start, owner, middle, tail].concat())
 }
 
 /// What precedes a run of elements with this name, the run, and what follows it.

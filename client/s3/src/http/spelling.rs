@@ -1,6 +1,6 @@
 //! Spells the names of response headers as Amazon does, for the clients that would otherwise miss them.
 //!
-//! HTTP ignores their case, and `hyper` writes them in lower case. All other clients keep that, because scripts may rely on it.
+//! HTTP ignores their case, and `hyper` writes them in lower case. By default all other clients keep that, because scripts may rely on it.
 
 use std::convert::Infallible;
 use std::future::ready;
