@@ -6,11 +6,15 @@
 //!
 //! Implementations: [`crate::memory_index`] for simulations, and [`crate::sled_index`]. Both pass the suite `conformance`.
 
+pub(crate) mod key_order;
+
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use kvorum_protocol::{Record, SetDigest, Version, VersionSet};
+use kvorum_ring::PartitionId;
 
+pub use self::key_order::OrderedRange;
 use crate::log::{Location, SegmentId};
 use crate::random::mix;
 
@@ -203,6 +207,16 @@ pub trait Index: Send + Sync + 'static {
         &self,
         start: &[u8],
         visit: &mut dyn FnMut(&[u8], &IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError>;
+
+    /// Visits the ordered keys of a range with their partitions, ascending, until the visitor breaks. The visitor may read the index.
+    ///
+    /// # Errors
+    /// The index's error.
+    fn scan_ordered(
+        &self,
+        range: OrderedRange<'_>,
+        visit: &mut dyn FnMut(&[u8], PartitionId) -> ControlFlow<()>,
     ) -> Result<(), IndexError>;
 
     /// The sentinel of the last batch; `None` when the index is empty.

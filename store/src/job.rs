@@ -73,6 +73,7 @@ pub(crate) enum Reading {
         token: Token,
         range: ScanRange,
         overlay: Vec<Overlay>,
+        examined_keys: usize,
         wall_ms: u64,
     },
     Contents {

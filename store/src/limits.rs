@@ -202,11 +202,8 @@ pub const CONTENTS_KEYS: u32 = 4_096;
 /// Keys of one page of a scan.
 pub const SCAN_KEYS: u32 = 10_000;
 
-/// Maximum keys examined per page of a filtered scan (live keys, siblings, uploads or prefixes), over all partitions: 0.1 s on a reader thread.
-pub const RARE_KEYS_LOOKED_FOR: usize = 128 * 1024;
-
-/// The minimum share of [`RARE_KEYS_LOOKED_FOR`] for each partition, so that every page makes progress.
-pub const RARE_KEYS_LOOKED_FOR_LEAST: usize = 16;
+/// Maximum keys examined per page of a scan, however few of them match: about 0.1 s on a reader thread.
+pub const SCAN_EXAMINED_KEYS: usize = 128 * 1024;
 
 /// Bytes of records that one page of a scan reads to see which siblings have expired.
 pub const SCAN_READ_BYTES: usize = 16 * 1024 * 1024;
@@ -255,6 +252,9 @@ pub const SEQUENCE_JUMP: u64 = 1 << 20;
 
 /// The size at which an index page is split: about 70 keys. A lookup scans half a page on average, and sled stores whole pages.
 pub const PAGE_BYTES: usize = 4 * 1024;
+
+/// The size at which a page of the index's second order is split. Smaller pages are quicker to change, but each has a fixed overhead.
+pub const ORDERED_PAGE_BYTES: usize = 2 * 1024;
 
 /// Estimated index memory of a typical key. A longer key is estimated at its length.
 pub const KEY_BYTES: u64 = 64;

@@ -7,7 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::index::{Index, IndexBatch, IndexEntry, IndexError, IndexKey, IndexOpener, Sentinel};
+use kvorum_ring::PartitionId;
+
+use crate::index::key_order::{Listed, write_ordered_key};
+use crate::index::{
+    Index, IndexBatch, IndexEntry, IndexError, IndexKey, IndexOpener, OrderedRange, Sentinel,
+};
 use crate::log::Location;
 use crate::random::Stream;
 
@@ -315,6 +320,29 @@ impl Index for MemoryIndex {
                 break;
             }
         }
+        Ok(())
+    }
+
+    /// Sorts the entries on every call. A simulated node has few.
+    fn scan_ordered(
+        &self,
+        range: OrderedRange<'_>,
+        visit: &mut dyn FnMut(&[u8], PartitionId) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        let mut found = Vec::new();
+        let mut ordered = Vec::new();
+        self.scan(&[], &mut |key, entry| {
+            let listed = Listed::of(key, entry).filter(|it| range.tombstones || !it.is_tombstone);
+            if let Some(listed) = listed {
+                write_ordered_key(key, &mut ordered);
+                if ordered.starts_with(range.prefix) && ordered[..] >= *range.start {
+                    found.push((ordered.clone(), listed.partition));
+                }
+            }
+            ControlFlow::Continue(())
+        })?;
+        found.sort_unstable();
+        let _ = found.iter().try_for_each(|(key, partition)| visit(key, *partition));
         Ok(())
     }
 

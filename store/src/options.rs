@@ -48,6 +48,8 @@ pub struct ShardOptions {
     pub queued_operations: usize,
     /// The memory for recently changed keys.
     pub recent_bytes: usize,
+    /// Maximum keys that one page of a scan examines.
+    pub scan_examined_keys: usize,
     /// Entries of one index job.
     pub index_batch: usize,
     /// The number of one-off keys (written once) at which they are indexed without waiting for a sweep.
@@ -101,6 +103,7 @@ impl Default for ShardOptions {
             leaf_key: LeafKey::new([0; 32]),
             queued_operations: limits::QUEUED_OPERATIONS,
             recent_bytes: limits::RECENT_BYTES,
+            scan_examined_keys: limits::SCAN_EXAMINED_KEYS,
             index_batch: limits::INDEX_BATCH,
             fed_early: limits::FED_EARLY,
             checkpoint_bytes: limits::CHECKPOINT_BYTES,
@@ -200,6 +203,7 @@ impl ShardOptions {
             ("pending_bytes", self.pending_bytes),
             ("unindexed_records", self.unindexed_records),
             ("queued_operations", self.queued_operations),
+            ("scan_examined_keys", self.scan_examined_keys),
             ("index_batch", self.index_batch),
             ("compact_step_bytes", self.compact_step_bytes),
         ];

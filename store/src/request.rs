@@ -399,7 +399,7 @@ pub struct ScanRange {
     pub space: Space,
     /// The bucket's replication class.
     pub class: ClassId,
-    /// The partitions to look at. At most [`crate::limits::SCAN_PARTITIONS`].
+    /// The partitions to look at, ascending. At most [`crate::limits::SCAN_PARTITIONS`].
     pub partitions: Vec<PartitionId>,
     /// The bucket.
     pub bucket: BucketName,
@@ -414,15 +414,14 @@ pub struct ScanRange {
     /// Only siblings that have not expired count. Their records are read, because the index knows only the last expiry.
     pub unexpired_only: bool,
     /// If not empty, the scan returns only live keys, and only representative keys for each common prefix: see [`kvorum_protocol::rollup`].
-    /// A page then examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys.
     pub delimiter: Bytes,
     /// Whether keys come with their digests.
     pub digests: bool,
-    /// Whether tombstones and expired keys are left out. A page then examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys.
+    /// Whether tombstones and expired keys are left out.
     pub live_only: bool,
 }
 
-/// The filter of a scan. A filtered page examines at most [`crate::limits::RARE_KEYS_LOOKED_FOR`] keys, however few match.
+/// The filter of a scan. A page examines at most [`crate::ShardOptions::scan_examined_keys`] keys, however few match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wanted {
     /// All, and tombstones too unless [`ScanRange::live_only`] is set.

@@ -1,9 +1,10 @@
 //! The production index: held entirely in memory and persisted in sled.
 //!
 //! One sled lookup or insert costs as much as the rest of a request. So sled is read only at startup, and each write to it covers many
-//! keys. A key takes about 55 bytes of memory, plus the suffix that it does not share with the previous key.
+//! keys. A key takes about 60 bytes of memory. Each of the two orders adds the suffix that it does not share with the previous key.
 //!
-//! - `page.rs`, `pages.rs`: the keys in memory. `encoding.rs`: the format of their entries.
+//! - `memory.rs`: the entries in `pages.rs`, and the second order in `ordered_keys.rs`. Both consist of `page.rs`.
+//! - `encoding.rs`: the format of the entries.
 //! - `journal.rs`: persistence and recovery of the pages.
 //! - `database.rs`: the wrapper around sled.
 //!
@@ -12,6 +13,8 @@
 mod database;
 mod encoding;
 mod journal;
+mod memory;
+mod ordered_keys;
 mod page;
 mod pages;
 #[cfg(test)]
@@ -25,10 +28,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 use database::{Database, Home};
 pub use encoding::{decode_entry, decode_sentinel, encode_entry, encode_sentinel};
 use journal::Journal;
+use kvorum_ring::PartitionId;
+use memory::Memory;
 use page::Page;
 use pages::{Bound, Pages};
 
-use crate::index::{Index, IndexBatch, IndexEntry, IndexError, IndexOpener, Sentinel};
+use crate::index::{
+    Index, IndexBatch, IndexEntry, IndexError, IndexOpener, OrderedRange, Sentinel,
+};
 
 /// Keys that are looked up together: few enough for their pages to fit in the CPU's first-level cache.
 const LOOKUPS_AT_ONCE: usize = 32;
@@ -51,9 +58,9 @@ impl IndexOpener for SledOpener {
     type Index = SledIndex;
 
     fn open(&mut self) -> Result<SledIndex, IndexError> {
-        let (disk, pages) = Disk::open(&self.0)?;
-        let (disk, pages) = (Mutex::new(disk), RwLock::new(pages));
-        Ok(SledIndex { home: self.0.clone(), disk, pages, is_behind: AtomicBool::new(false) })
+        let (disk, memory) = Disk::open(&self.0)?;
+        let (disk, memory) = (Mutex::new(disk), RwLock::new(memory));
+        Ok(SledIndex { home: self.0.clone(), disk, memory, is_behind: AtomicBool::new(false) })
     }
 
     fn size_on_disk(&self) -> Option<u64> {
@@ -76,13 +83,13 @@ struct Disk {
 }
 
 impl Disk {
-    fn open(home: &Home) -> Result<(Disk, Pages), IndexError> {
+    fn open(home: &Home) -> Result<(Disk, Memory), IndexError> {
         let database = home.open()?;
         // Read the sentinel first, because it distinguishes another release's index from a corrupt one.
         database.get(SENTINEL_KEY, decode_sentinel)?;
         let (mut journal, mut pages) = (Journal::default(), Pages::new());
         database.visit(SENTINEL_KEY, |key, value| journal.load(&mut pages, key, value))?;
-        Ok((Disk { database: Some(database), journal, is_stuck: false }, pages))
+        Ok((Disk { database: Some(database), journal, is_stuck: false }, Memory::new(pages)))
     }
 
     fn database(&self) -> Result<&Database, IndexError> {
@@ -95,7 +102,7 @@ impl Disk {
 pub struct SledIndex {
     home: Home,
     disk: Mutex<Disk>,
-    pages: RwLock<Pages>,
+    memory: RwLock<Memory>,
     /// sled was reopened, and the pages were reloaded from it.
     is_behind: AtomicBool,
 }
@@ -106,12 +113,12 @@ impl SledIndex {
         if self.is_behind.load(Ordering::Acquire) { Err(IndexError::Behind) } else { Ok(locked) }
     }
 
-    fn pages(&self) -> Result<RwLockReadGuard<'_, Pages>, IndexError> {
-        self.unless_behind(self.pages.read().unwrap_or_else(PoisonError::into_inner))
+    fn memory(&self) -> Result<RwLockReadGuard<'_, Memory>, IndexError> {
+        self.unless_behind(self.memory.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn pages_mut(&self) -> RwLockWriteGuard<'_, Pages> {
-        self.pages.write().unwrap_or_else(PoisonError::into_inner)
+    fn memory_mut(&self) -> RwLockWriteGuard<'_, Memory> {
+        self.memory.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn disk(&self) -> Result<MutexGuard<'_, Disk>, IndexError> {
@@ -139,10 +146,10 @@ impl SledIndex {
         }
         self.is_behind.store(true, Ordering::Release);
         // Drop the old database first: it holds the file lock, and two sets of pages may not fit in memory.
-        (disk.database, *self.pages_mut()) = (None, Pages::new());
+        (disk.database, *self.memory_mut()) = (None, Memory::new(Pages::new()));
         match Disk::open(&self.home) {
             Ok(opened) => {
-                (*disk, *self.pages_mut()) = opened;
+                (*disk, *self.memory_mut()) = opened;
                 IndexError::Behind
             }
             Err(error) => error,
@@ -156,13 +163,13 @@ fn entry_in(pages: &Pages, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>
 
 impl Index for SledIndex {
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
-        entry_in(&*self.pages()?, key)
+        entry_in(&self.memory()?.pages, key)
     }
 
     fn get_all(&self, keys: &[Vec<u8>]) -> Result<Vec<Option<IndexEntry>>, IndexError> {
         let mut entries = Vec::with_capacity(keys.len());
         for keys in keys.chunks(LOOKUPS_AT_ONCE) {
-            for value in self.pages()?.get_all(keys) {
+            for value in self.memory()?.pages.get_all(keys) {
                 entries.push(value.map(decode_entry).transpose()?);
             }
         }
@@ -170,8 +177,8 @@ impl Index for SledIndex {
     }
 
     fn get_at_once(&self, key: &[u8]) -> Option<Option<IndexEntry>> {
-        let pages = self.unless_behind(self.pages.try_read().ok()?).ok()?;
-        entry_in(&pages, key).ok()
+        let memory = self.unless_behind(self.memory.try_read().ok()?).ok()?;
+        entry_in(&memory.pages, key).ok()
     }
 
     fn apply(&self, batch: &IndexBatch) -> Result<(), IndexError> {
@@ -183,12 +190,12 @@ impl Index for SledIndex {
         self.write(|disk| {
             let mut writes = match batch.changes.is_empty() {
                 true => Vec::new(),
-                false => disk.journal.record(&mut self.pages_mut(), &changes),
+                false => disk.journal.record(&mut self.memory_mut().pages, &changes),
             };
             writes.push((SENTINEL_KEY.to_vec(), Some(encode_sentinel(&batch.sentinel))));
             disk.database()?.write(writes)?;
-            let mut pages = self.pages_mut();
-            changes.iter().for_each(|it| journal::play(it, &mut pages));
+            let mut memory = self.memory_mut();
+            changes.iter().for_each(|it| memory.apply(it));
             Ok(())
         })
     }
@@ -201,10 +208,10 @@ impl Index for SledIndex {
         let mut next = Some(Bound::from(start));
         while let Some(from) = next {
             // Copy the page, so that the visitor does not block batches.
-            let pages = self.pages()?;
-            let page = pages.page_of(&from).clone();
-            next = pages.bound_above(&from);
-            drop(pages);
+            let memory = self.memory()?;
+            let page = memory.pages.page_of(&from).clone();
+            next = memory.pages.bound_above(&from);
+            drop(memory);
             let visited = page.visit(&from, |key, value| match decode_entry(value) {
                 Ok(entry) => visit(key, &entry).map_break(Ok),
                 Err(error) => ControlFlow::Break(Err(error)),
@@ -212,6 +219,23 @@ impl Index for SledIndex {
             if let ControlFlow::Break(result) = visited {
                 return result;
             }
+        }
+        Ok(())
+    }
+
+    fn scan_ordered(
+        &self,
+        range: OrderedRange<'_>,
+        visit: &mut dyn FnMut(&[u8], PartitionId) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        let mut next = Some(range.start.to_vec());
+        while let Some(start) = next {
+            let rest = OrderedRange { start: &start, ..range };
+            let Some((page, after_page)) = self.memory()?.ordered.first_page(rest) else { break };
+            if ordered_keys::visit_page(&page, rest, visit).is_break() {
+                break;
+            }
+            next = after_page;
         }
         Ok(())
     }
@@ -229,7 +253,7 @@ impl Index for SledIndex {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.pages().map_or(0, |pages| pages.memory_bytes() as u64)
+        self.memory().map_or(0, |memory| memory.bytes() as u64)
     }
 
     fn catch_up(&self) {

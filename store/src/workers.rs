@@ -7,6 +7,7 @@ mod compactor;
 mod contents;
 pub(crate) mod indexer;
 mod reader;
+mod scan;
 mod scrubber;
 mod stream;
 

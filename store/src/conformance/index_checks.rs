@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use kvorum_protocol::SetDigest;
+use kvorum_ring::PartitionId;
 
 use crate::index::{
-    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexKey, IndexOpener, Sentinel, visit_all,
+    EntryState, EntrySum, Index, IndexBatch, IndexEntry, IndexKey, IndexOpener, OrderedRange,
+    Sentinel, visit_all,
 };
 use crate::log::{Location, SegmentId};
 use crate::random::Stream;
@@ -17,6 +19,7 @@ pub(crate) fn check_all<O: IndexOpener>(mut fresh: impl FnMut() -> O) {
     batches_act_whole_and_in_order(fresh());
     scans_ascend_from_their_start(fresh());
     random_batches_match_a_sorted_map(fresh());
+    the_second_order_follows_every_change_and_a_restart(fresh());
     a_flushed_index_reopens_as_it_was(fresh());
     a_destroyed_index_is_new_again(fresh());
 }
@@ -147,6 +150,68 @@ fn random_batches_match_a_sorted_map<O: IndexOpener>(mut opener: O) {
     visit_all(&index, visit).unwrap();
     assert_eq!(scanned, sum, "the sum follows every change");
     assert_eq!(found, model.into_iter().collect::<Vec<_>>());
+}
+
+/// Whether each ordered key's record in a partition is a tombstone.
+type OrderModel = BTreeMap<(Vec<u8>, PartitionId), bool>;
+
+/// A key of one of two buckets. The keys are long enough to fill many pages.
+fn ordered_key(stream: &mut Stream) -> Vec<u8> {
+    let bucket = ["a", "b"][stream.below(2) as usize];
+    format!("\0\0\x01{bucket}{:03}/{}", stream.below(400), "x".repeat(40)).into_bytes()
+}
+
+fn check_random_range(index: &impl Index, model: &OrderModel, stream: &mut Stream) {
+    let start = ordered_key(stream);
+    let prefix = &start[..3 + stream.below(4) as usize];
+    let range = OrderedRange { prefix, start: &start, tombstones: stream.one_in(2) };
+    let mut found = Vec::new();
+    let visit = &mut |key: &[u8], partition| {
+        found.push((key.to_vec(), partition));
+        ControlFlow::Continue(())
+    };
+    index.scan_ordered(range, visit).unwrap();
+    let expected = model.iter().filter(|((key, _), is_tombstone)| {
+        key.starts_with(prefix) && *key >= start && (range.tombstones || !**is_tombstone)
+    });
+    assert!(found.iter().eq(expected.map(|(record, _)| record)), "{range:?}");
+}
+
+fn the_second_order_follows_every_change_and_a_restart<O: IndexOpener>(mut opener: O) {
+    let mut index = opener.open().unwrap();
+    let mut stream = Stream::new(12, "second order");
+    let mut model = OrderModel::new();
+    for number in 1..=90 {
+        let mut changes = BTreeMap::<IndexKey, Option<IndexEntry>>::new();
+        for _ in 0..60 {
+            let ordered = ordered_key(&mut stream);
+            let partition = PartitionId([7, 40_000][stream.below(2) as usize]);
+            let key = [&ordered[..2], &partition.0.to_be_bytes(), &ordered[2..]].concat();
+            // The index first fills, then gets mostly tombstones, and then empties.
+            let kind = if stream.one_in(30) { stream.below(4) } else { (number - 1) / 30 };
+            let change = match kind {
+                0 => Some(entry(1)),
+                1 => Some(IndexEntry { values: 0, ..entry(1) }),
+                2 => None,
+                _ => Some(entry(3)),
+            };
+            match change.filter(|it| !it.is_removed()) {
+                Some(entry) => model.insert((ordered, partition), entry.values == 0),
+                None => model.remove(&(ordered, partition)),
+            };
+            changes.insert(key.into(), change);
+        }
+        let sentinel = Sentinel { store_id: 1, batch: number, sum: EntrySum::default() };
+        index.apply(&IndexBatch { changes: changes.into_iter().collect(), sentinel }).unwrap();
+        if number % 40 == 0 {
+            index.flush().unwrap();
+            drop(index);
+            index = opener.open().unwrap();
+        }
+        for _ in 0..5 {
+            check_random_range(&index, &model, &mut stream);
+        }
+    }
 }
 
 fn a_flushed_index_reopens_as_it_was<O: IndexOpener>(mut opener: O) {

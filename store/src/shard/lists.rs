@@ -105,7 +105,8 @@ impl Shard {
         Some(ReadJob(match listing {
             Listing::Scan(range) => {
                 let (overlay, wall_ms) = (self.overlays(&range), self.now.wall_ms);
-                Reading::Scan { token, range, overlay, wall_ms }
+                let examined_keys = self.options.scan_examined_keys;
+                Reading::Scan { token, range, overlay, examined_keys, wall_ms }
             }
             Listing::Contents(range) => {
                 let overlay = self.contents_overlays(range.class, range.partition);

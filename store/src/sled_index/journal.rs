@@ -152,7 +152,7 @@ impl Journal {
 /// Applies a journal entry's changes to the pages in memory.
 pub(super) fn play(changes: &Page, pages: &mut Pages) {
     let ControlFlow::<std::convert::Infallible>::Continue(()) = changes.visit(&[], |key, value| {
-        pages.set(key, value);
+        pages.set(key, value, |_| {});
         ControlFlow::Continue(())
     });
 }

@@ -23,6 +23,13 @@ pub(super) struct Page {
     values: Vec<u8>,
 }
 
+/// Buffers that [`Page::update`] reuses.
+#[derive(Debug, Default)]
+pub(super) struct Scratch {
+    items: Vec<u8>,
+    value: Vec<u8>,
+}
+
 #[derive(Clone, Copy)]
 struct Item<'a> {
     shared: usize,
@@ -191,15 +198,39 @@ impl Page {
         is_found.then(|| &self.values[value])
     }
 
-    /// Sets a key's value, or removes the key if the value is empty. `room` is a scratch buffer.
-    pub(super) fn set(&mut self, key: &[u8], value: &[u8], room: &mut Vec<u8>) {
-        let Place { mut bytes, item, is_found, value: old, shared } = self.find(key);
-        room.clear();
-        if !value.is_empty() {
-            Item { shared, rest: &key[shared..], length: value.len() }.write(room);
+    /// Gives a key the value that `change` writes, or removes the key if that is empty. `change` gets the old value, which is empty if the
+    /// key is absent.
+    pub(super) fn update(
+        &mut self,
+        key: &[u8],
+        Scratch { items, value }: &mut Scratch,
+        change: impl FnOnce(&[u8], &mut Vec<u8>),
+    ) {
+        let place = self.find(key);
+        value.clear();
+        change(&self.values[place.value.clone()], value);
+        if let Some((old_items, old_value)) = self.write_items(place, key, value.len(), items) {
+            replace(&mut self.items, old_items, items);
+            replace(&mut self.values, old_value, value);
         }
-        match (item, is_found, value.is_empty()) {
-            (_, false, true) => return,
+    }
+
+    /// Writes to `room` the items that give a key a value of this length. Returns the bytes of the items and of the value that are to be
+    /// replaced, unless nothing changes.
+    fn write_items(
+        &self,
+        place: Place<'_>,
+        key: &[u8],
+        length: usize,
+        room: &mut Vec<u8>,
+    ) -> Option<(Range<usize>, Range<usize>)> {
+        let Place { mut bytes, item, is_found, value: old, shared } = place;
+        room.clear();
+        if length > 0 {
+            Item { shared, rest: &key[shared..], length }.write(room);
+        }
+        match (item, is_found, length == 0) {
+            (_, false, true) => return None,
             (Some((next, alike)), false, false) => {
                 Item { shared: alike, rest: &next.rest[alike - next.shared..], ..next }.write(room);
             }
@@ -213,8 +244,7 @@ impl Page {
             }
             (_, _, false) => {}
         }
-        replace(&mut self.items, bytes, room);
-        replace(&mut self.values, old, value);
+        Some((bytes, old))
     }
 
     /// Visits the keys from `start` on, until the visitor breaks.

@@ -9,7 +9,7 @@ use std::hint::black_box;
 
 use smallvec::SmallVec;
 
-use super::page::Page;
+use super::page::{Page, Scratch};
 use crate::limits::PAGE_BYTES;
 
 /// Most bounds fit inline, so a search follows no pointer out of their group.
@@ -35,8 +35,7 @@ pub(super) struct Pages {
     groups: Vec<Vec<Entry>>,
     /// The memory of all pages.
     bytes: usize,
-    /// A buffer that [`Page::set`] reuses.
-    scratch: Vec<u8>,
+    scratch: Scratch,
 }
 
 /// The number of a key's group: its first eight bytes, padded with zeros. A higher key never has a lower number.
@@ -53,7 +52,7 @@ impl Pages {
             numbers: vec![0],
             groups: vec![vec![Entry::default()]],
             bytes: PAGE_OVERHEAD_BYTES,
-            scratch: Vec::new(),
+            scratch: Scratch::default(),
         }
     }
 
@@ -171,11 +170,14 @@ impl Pages {
         result
     }
 
-    /// Sets a key's value, or removes the key if the value is empty.
-    pub(super) fn set(&mut self, key: &[u8], value: &[u8]) {
+    /// Sets a key's value, or removes the key if the value is empty. `replaced` gets the old value, which is empty for a new key.
+    pub(super) fn set(&mut self, key: &[u8], value: &[u8], replaced: impl FnOnce(&[u8])) {
         let mut scratch = std::mem::take(&mut self.scratch);
         let upper_half = self.change(key, |entry| {
-            entry.page.set(key, value, &mut scratch);
+            entry.page.update(key, &mut scratch, |old, new| {
+                replaced(old);
+                new.extend_from_slice(value);
+            });
             entry.is_saved = false;
             if entry.page.len() > PAGE_BYTES { entry.page.split() } else { None }
         });

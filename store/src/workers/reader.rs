@@ -1,22 +1,20 @@
-//! Reads records and lists keys.
+//! Runs the jobs of a reader, and reads records.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvorum_protocol::{Key, RecordKey, Rollup, Upload};
-use kvorum_ring::PartitionId;
+use kvorum_protocol::RecordKey;
 
 use super::contents;
 use crate::clock::Now;
 use crate::event::ReadError;
 use crate::files::{File, Files};
-use crate::index::{EntryState, Index, IndexEntry, IndexError, summary_at};
-use crate::job::{Digested, Done, Finished, Loaded, Need, Overlay, ReadJob, Reading, Undigested};
+use crate::index::{EntryState, Index, IndexEntry};
+use crate::job::{Digested, Done, Finished, Loaded, Need, ReadJob, Reading, Undigested};
 use crate::limits;
 use crate::log::{Handle, Handles, Location, Logged, SegmentKind, parse_frame};
-use crate::request::{ScanPage, ScanRange, ScannedKey, StoreRequest, Wanted};
+use crate::request::StoreRequest;
 use crate::shard::Shard;
 
 /// A reader. There may be several; cloning makes another.
@@ -47,9 +45,9 @@ impl<F: Files, I: Index> Reader<F, I> {
                 }
                 Finished::Loaded { number, found }
             }
-            Reading::Scan { token, range, overlay, wall_ms } => {
-                let result =
-                    self.scan(&range, overlay, wall_ms).map_err(|_| ReadError::IndexDamaged);
+            Reading::Scan { token, range, overlay, examined_keys, wall_ms } => {
+                let result = self.scan(&range, &overlay, examined_keys, wall_ms);
+                let result = result.map_err(|_| ReadError::IndexDamaged);
                 Finished::Scanned { token, result }
             }
             Reading::Contents { token, range, by, overlay } => {
@@ -138,121 +136,6 @@ impl<F: Files, I: Index> Reader<F, I> {
         bytes.truncate(read.map_err(|_| Unread::File)?);
         named(&handle, bytes.into(), key, entry).ok_or(Unread::Frame)
     }
-
-    /// The lowest keys over all partitions. Each partition is read only as far as it can contribute.
-    fn scan(
-        &self,
-        range: &ScanRange,
-        overlay: Vec<Overlay>,
-        wall_ms: u64,
-    ) -> Result<ScanPage, IndexError> {
-        let mut page = Page::new(range, wall_ms);
-        for partition in &range.partitions {
-            self.scan_partition(range, *partition, &overlay, &mut page)?;
-        }
-        Ok(self.finish(range, page))
-    }
-
-    /// Builds the result page, reading the records whose index entries do not show their expired values or uploads.
-    fn finish(&self, range: &ScanRange, page: Page) -> ScanPage {
-        let (wall_ms, rollup) = (page.wall_ms, page.rollup.clone());
-        let Lowest { keys, mut more, mut through } = page.finish(range.limit as usize);
-        let (mut told, mut bytes, mut last) = (Vec::new(), 0, None);
-        for (key, mut counted) in keys {
-            if let Some((partition, entry)) = counted.in_doubt.take() {
-                if bytes > limits::SCAN_READ_BYTES {
-                    (more, through) = (true, None);
-                    break;
-                }
-                bytes += entry.location.length as usize;
-                let (space, class, bucket) = (range.space, range.class, range.bucket.clone());
-                let record = RecordKey { space, class, partition, bucket, key: key.clone() };
-                // For an unreadable record, keep the index's counts. A later read reports the corruption.
-                if let Ok(Logged::Record(record)) = self.read(&record, &entry) {
-                    counted.values = summary_at(&record.set, wall_ms);
-                    counted.uploads = record.set.uploads().collect();
-                }
-            }
-            last = Some(key.clone());
-            // Keys were skipped in favour of a representative key that has expired. The next page examines them.
-            if counted.values.0 == 0 && rollup.witnessed_by(&key).is_some() {
-                (more, through) = (true, None);
-                break;
-            }
-            if counted.is_wanted(range.wanted) {
-                let Counted { values: (values, value_bytes), uploads, digest, .. } = counted;
-                told.push(ScannedKey { key, values, value_bytes, uploads, digest });
-            }
-        }
-        let is_told = told.last().map(|told| &told.key) == last.as_ref();
-        if more && through.is_none() && !is_told {
-            through = last;
-        }
-        ScanPage { keys: told, more, through }
-    }
-
-    fn scan_partition(
-        &self,
-        range: &ScanRange,
-        partition: PartitionId,
-        overlay: &[Overlay],
-        page: &mut Page,
-    ) -> Result<(), IndexError> {
-        let bounds = Bounds::of(range, partition);
-        let mut taken = 0;
-        // The overlay is in index order, so the keys of a partition are adjacent.
-        let first = overlay.partition_point(|known| known.key[..] < bounds.start[..]);
-        for known in
-            overlay[first..].iter().take_while(|known| known.key.starts_with(&bounds.prefix))
-        {
-            if let (Some(values), Some(key)) = (known.values, bounds.key(&known.key)) {
-                let uploads = known.uploads.clone();
-                let digest = known.undigested.as_ref().map(|record| record.set.live_digest().0);
-                if page.add(key, Counted { values, uploads, digest, in_doubt: None }).is_break() {
-                    break;
-                }
-            }
-        }
-        let known = |key: &[u8]| overlay.binary_search_by(|known| (*known.key).cmp(key)).is_ok();
-        let (mut looked, mut next) = (0, Some(bounds.start.clone()));
-        while let Some(start) = next.take() {
-            self.index.scan(&start, &mut |bytes, entry| {
-                if !bytes.starts_with(&bounds.prefix) {
-                    return ControlFlow::Break(());
-                }
-                if bounds.is_passed(bytes) {
-                    return ControlFlow::Continue(());
-                }
-                looked += 1;
-                if page.looks_no_further(looked, || bounds.key(bytes)) {
-                    return ControlFlow::Break(());
-                }
-                if known(bytes) || entry.is_removed() {
-                    return ControlFlow::Continue(());
-                }
-                let Some(key) = bounds.key(bytes) else { return ControlFlow::Continue(()) };
-                let values = match entry.has_expired(page.wall_ms) {
-                    true => (0, 0),
-                    false => (entry.values, entry.value_bytes),
-                };
-                let is_in_doubt = entry.has_uploads || (range.unexpired_only && values.0 > 1);
-                let in_doubt = is_in_doubt.then(|| (partition, Box::new(*entry)));
-                let digest = range.digests.then_some(entry.digest);
-                let counted = Counted { values, uploads: Vec::new(), digest, in_doubt };
-                if let Some(quota) = page.quota {
-                    taken += usize::from(page.wants(&counted));
-                    if taken == quota {
-                        page.bound = page.bound.take().into_iter().chain([key.clone()]).min();
-                    }
-                    return page.add(key, counted);
-                }
-                page.add(key.clone(), counted)?;
-                next = page.rollup.skipped(&page.keys, &key).map(|rolled| bounds.behind(&rolled));
-                if next.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            })?;
-        }
-        Ok(())
-    }
 }
 
 /// The result of a load if the index entry suffices, or else the entry whose record must be read.
@@ -286,201 +169,4 @@ pub(super) enum Unread {
     File,
     /// The frame is invalid, or belongs to another key or sequence.
     Frame,
-}
-
-/// The live values of a key and their bytes, and its open uploads.
-struct Counted {
-    values: (u16, u64),
-    uploads: Vec<Upload>,
-    digest: Option<u128>,
-    /// Set if the record at this entry must be read, because values may have expired or uploads are open.
-    in_doubt: Option<(PartitionId, Box<IndexEntry>)>,
-}
-
-impl Counted {
-    /// Whether the key matches the scan's filter. Before its record is read, this may be a false positive.
-    fn is_wanted(&self, wanted: Wanted) -> bool {
-        match wanted {
-            Wanted::Keys => true,
-            Wanted::Siblings => self.values.0 > 1,
-            Wanted::Uploads => {
-                let has_uploads =
-                    self.in_doubt.as_ref().is_some_and(|(_, entry)| entry.has_uploads);
-                has_uploads || !self.uploads.is_empty()
-            }
-        }
-    }
-}
-
-/// The lowest keys, before their records are read.
-struct Lowest {
-    keys: Vec<(Key, Counted)>,
-    more: bool,
-    through: Option<Key>,
-}
-
-/// Collects the lowest matching keys across partitions, up to a limit.
-struct Page {
-    keys: BTreeMap<Key, Counted>,
-    wanted: Wanted,
-    rollup: Rollup,
-    /// Whether tombstones are left out.
-    live_only: bool,
-    /// The page limit plus one, which shows whether more keys follow.
-    most: usize,
-    /// Values that have expired by this time are not counted.
-    wall_ms: u64,
-    /// Maximum keys to examine per partition.
-    looks_at: usize,
-    /// Some partition was looked at only up to this key, so the page ends here.
-    bound: Option<Key>,
-    /// For a scan of digests: the most keys to take from one partition. Hashing spreads keys evenly, so that the lowest such limit usually
-    /// lies just beyond the page. Few keys are then collected in vain, and they go to `unsorted` instead of `keys`.
-    quota: Option<usize>,
-    unsorted: Vec<(Key, Counted)>,
-}
-
-impl Page {
-    fn new(range: &ScanRange, wall_ms: u64) -> Page {
-        let share = limits::RARE_KEYS_LOOKED_FOR / range.partitions.len().max(1);
-        let rollup = Rollup::new(&range.prefix, &range.delimiter, range.after.as_ref());
-        let live_only = range.live_only || !range.delimiter.is_empty();
-        let looks_at = match range.wanted {
-            Wanted::Keys if !live_only => usize::MAX,
-            _ => share.max(limits::RARE_KEYS_LOOKED_FOR_LEAST),
-        };
-        let (keys, most) = (BTreeMap::new(), range.limit as usize + 1);
-        let mean = most.div_ceil(range.partitions.len().max(1));
-        let is_dense = range.wanted == Wanted::Keys && range.delimiter.is_empty();
-        let quota = (range.digests && is_dense).then(|| mean + (16 * mean).isqrt() + 4);
-        Page {
-            keys,
-            wanted: range.wanted,
-            quota,
-            unsorted: Vec::new(),
-            rollup,
-            live_only,
-            most,
-            wall_ms,
-            looks_at,
-            bound: None,
-        }
-    }
-
-    /// Whether to stop at this key because it is past `bound`. Sets `bound` when `looked` reaches the partition's budget.
-    fn looks_no_further(&mut self, looked: usize, key: impl FnOnce() -> Option<Key>) -> bool {
-        if self.looks_at == usize::MAX {
-            return false;
-        }
-        let Some(key) = key() else { return false };
-        if self.bound.as_ref().is_some_and(|bound| key > *bound) {
-            return true;
-        }
-        if looked == self.looks_at {
-            self.bound = Some(key);
-        }
-        false
-    }
-
-    fn wants(&self, counted: &Counted) -> bool {
-        let is_dead = counted.values.0 == 0;
-        counted.is_wanted(self.wanted) && !(self.live_only && is_dead)
-    }
-
-    /// Whether the page is full of keys that are lower than this one.
-    fn ends_before(&self, key: &Key) -> bool {
-        self.keys.len() >= self.most
-            && self.keys.last_key_value().is_some_and(|(last, _)| last <= key)
-    }
-
-    /// Adds a key if it is wanted. Breaks when the page is full of lower ones.
-    fn add(&mut self, key: Key, counted: Counted) -> ControlFlow<()> {
-        if self.quota.is_some() {
-            if self.bound.as_ref().is_some_and(|bound| key > *bound) {
-                return ControlFlow::Break(());
-            }
-            if self.wants(&counted) {
-                self.unsorted.push((key, counted));
-            }
-            return ControlFlow::Continue(());
-        }
-        if !self.wants(&counted) {
-            return if self.ends_before(&key) {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            };
-        }
-        if !self.rollup.make_room(&mut self.keys, &key) {
-            return ControlFlow::Continue(());
-        }
-        if self.ends_before(&key) {
-            return ControlFlow::Break(());
-        }
-        if self.keys.len() >= self.most {
-            self.keys.pop_last();
-        }
-        self.keys.insert(key, counted);
-        ControlFlow::Continue(())
-    }
-
-    /// The lowest keys, at most `limit`.
-    fn finish(self, limit: usize) -> Lowest {
-        let mut keys = self.unsorted;
-        keys.extend(self.keys);
-        keys.retain(|(key, _)| self.bound.as_ref().is_none_or(|bound| key <= bound));
-        keys.sort_unstable_by(|one, other| one.0.cmp(&other.0));
-        let is_full = keys.len() > limit;
-        let more = is_full || self.bound.is_some();
-        keys.truncate(limit);
-        Lowest { keys, more, through: self.bound.filter(|_| !is_full) }
-    }
-}
-
-/// The bounds of a partition's keys in the index.
-struct Bounds {
-    /// The prefix of all matching index keys, and the offset at which the client's key begins.
-    prefix: Vec<u8>,
-    head: usize,
-    /// The first index key that is looked at.
-    start: Vec<u8>,
-    /// Whether `start` is the previous page's last key, which must be skipped.
-    starts_behind: bool,
-}
-
-impl Bounds {
-    fn of(range: &ScanRange, partition: PartitionId) -> Bounds {
-        // A placeholder of one byte, cut off below.
-        let any = Key::new(Bytes::from_static(&[0])).expect("one byte is a key");
-        let (space, class, bucket) = (range.space, range.class, range.bucket.clone());
-        let mut prefix = RecordKey { space, class, partition, bucket, key: any }.to_index_bytes();
-        prefix.pop();
-        let head = prefix.len();
-        let mut after = prefix.clone();
-        prefix.extend_from_slice(&range.prefix);
-        after.extend_from_slice(range.after.as_ref().map_or(&[][..], Key::as_bytes));
-        let starts_behind = range.after.is_some() && after >= prefix;
-        let start = if starts_behind { after } else { prefix.clone() };
-        Bounds { prefix, head, start, starts_behind }
-    }
-
-    /// Whether an index key is the last one of the page before.
-    fn is_passed(&self, key: &[u8]) -> bool {
-        self.starts_behind && key == self.start
-    }
-
-    /// The first index key after all keys that begin with `rolled`.
-    fn behind(&self, rolled: &Key) -> Vec<u8> {
-        let mut bytes = [&self.prefix[..self.head], rolled.as_bytes()].concat();
-        let last =
-            bytes.iter().rposition(|byte| *byte < u8::MAX).expect("a bucket's name is ASCII");
-        bytes.truncate(last + 1);
-        bytes[last] += 1;
-        bytes
-    }
-
-    /// The client's key.
-    fn key(&self, index_key: &[u8]) -> Option<Key> {
-        Key::new(Bytes::copy_from_slice(&index_key[self.head..])).ok()
-    }
 }

@@ -29,6 +29,12 @@ fn range(partitions: &[u32], prefix: &str, after: Option<Key>, limit: u32) -> Sc
     }
 }
 
+/// A store whose pages examine at most this many keys.
+fn examining(scan_examined_keys: usize) -> Store {
+    let options = ShardOptions { scan_examined_keys, ..ShardOptions::small() };
+    Store::open(&SimFiles::new(), &MemoryDisk::new(), options, 1).unwrap()
+}
+
 /// All keys with their numbers of live values, page by page.
 fn list(store: &mut Store, partitions: &[u32], prefix: &str, limit: u32) -> Vec<(String, u16)> {
     let (mut found, mut after) = (Vec::new(), None);
@@ -42,7 +48,7 @@ fn list(store: &mut Store, partitions: &[u32], prefix: &str, limit: u32) -> Vec<
         assert!(page.keys.len() <= limit as usize);
         let named = |key: &Key| String::from_utf8(key.as_bytes().to_vec()).unwrap();
         found.extend(page.keys.iter().map(|scanned| (named(&scanned.key), scanned.values)));
-        after = page.keys.last().map(|last| last.key.clone());
+        after = page.through.or_else(|| page.keys.last().map(|last| last.key.clone()));
         if !page.more {
             return found;
         }
@@ -62,7 +68,9 @@ fn name(rng: &mut Rng) -> String {
 fn a_listing_agrees_with_a_sorted_map_at_any_moment() {
     for seed in 1..=4 {
         let (files, disk, mut rng) = (SimFiles::new(), MemoryDisk::new(), Rng(seed));
-        let mut store = Store::open(&files, &disk, support::small_for(seed), seed).unwrap();
+        let scan_examined_keys = [1_000, 3][seed as usize % 2];
+        let options = ShardOptions { scan_examined_keys, ..support::small_for(seed) };
+        let mut store = Store::open(&files, &disk, options, seed).unwrap();
         let mut model: BTreeMap<String, u16> = BTreeMap::new();
         let mut refused = 0;
         for round in 0..250_u128 {
@@ -122,8 +130,7 @@ fn a_listing_agrees_with_a_sorted_map_at_any_moment() {
 
 #[test]
 fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() {
-    let mut store =
-        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+    let mut store = examining(16);
     let mut expected = Vec::new();
     for number in 0..240 {
         let name = format!("k{number:03}");
@@ -142,8 +149,7 @@ fn keys_with_siblings_are_found_page_by_page_however_few_keys_a_page_looks_at() 
     store.settle();
     let refused = store.outcomes.values().filter(|outcome| outcome.refused.is_some());
     assert_eq!(refused.count(), 0, "every write was taken");
-    // With this many partitions, a page examines only a few keys of each. Only four partitions have keys.
-    let partitions: Vec<u32> = (0..65_536).collect();
+    let partitions = [0, 1, 2, 3];
     let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
     loop {
         let range = ScanRange {
@@ -212,11 +218,10 @@ fn siblings_that_have_expired_are_none_any_more() {
 
 #[test]
 fn a_prefix_is_represented_by_its_lowest_live_key() {
-    let mut store =
-        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+    let mut store = examining(16);
     let representatives = |store: &mut Store| {
-        // With this many partitions, a page examines few keys of each, so it gets past a prefix only by skipping it.
-        let partitions: Vec<u32> = (0..8_192).collect();
+        // A page examines few keys, so it gets past a prefix only by skipping it.
+        let partitions = [0, 1, 2, 3];
         let range =
             ScanRange { delimiter: "/".into(), digests: true, ..range(&partitions, "", None, 9) };
         let token = store.submit(|token| StoreRequest::Scan { token, range });
@@ -269,67 +274,43 @@ fn a_page_ends_at_a_representative_key_whose_expiry_only_its_record_shows() {
 }
 
 #[test]
-fn pages_of_digests_are_complete_even_if_few_partitions_have_all_keys() {
-    let mut store =
-        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
-    for number in 0..400 {
-        store.put(&format!("k{number}"), "v");
+fn a_scan_of_one_partition_passes_over_the_keys_of_the_others_in_short_pages() {
+    let mut store = examining(10);
+    let names = Vec::from_iter((100..300).map(|number| format!("k{number}")));
+    for name in &names {
+        store.put(name, "v");
         store.settle();
     }
-    let partitions = Vec::from_iter(0..256);
-    let (mut found, mut after, mut short_pages) = (Vec::new(), None, 0);
-    loop {
-        let range = ScanRange { digests: true, ..range(&partitions, "", after, 200) };
-        let token = store.submit(|token| StoreRequest::Scan { token, range });
-        store.settle();
-        let page = store.outcome(token).scanned.unwrap().unwrap();
-        found.extend(page.keys.iter().map(|it| (it.key.to_string(), it.values)));
-        if !page.more {
-            break;
-        }
-        short_pages += usize::from(page.keys.len() < 200);
-        after = page.through.or(page.keys.last().map(|it| it.key.clone()));
-    }
-    assert!(short_pages > 0);
-    assert_eq!(found, list(&mut store, &partitions, "", 200));
+    store.pass_ms(60_000);
+    store.settle();
+    let range = range(&[2], "", None, 200);
+    let token = store.submit(|token| StoreRequest::Scan { token, range });
+    store.settle();
+    let page = store.outcome(token).scanned.unwrap().unwrap();
+    assert_eq!(page.through.unwrap().to_string(), "k109");
+
+    let expected = names.into_iter().filter(|name| support::key(name).partition == PartitionId(2));
+    assert_eq!(list(&mut store, &[2], "", 200), Vec::from_iter(expected.map(|name| (name, 1))));
 }
 
 #[test]
-fn tombstones_take_no_room_on_a_page_of_live_keys() {
-    let mut store =
-        Store::open(&SimFiles::new(), &MemoryDisk::new(), ShardOptions::small(), 1).unwrap();
+fn a_page_of_live_keys_examines_no_tombstones() {
+    let mut store = examining(16);
     for number in 100..300 {
         store.put(&format!("k{number}"), "v");
+        store.settle();
         if number < 290 {
-            store.apply(
-                &format!("k{number}"),
-                update(Replaces::Latest, Change::Delete, 9_000 + number),
-            );
-        }
-        store.settle();
-    }
-    // The keys and the number of pages until two are found.
-    let first_two = |store: &mut Store, partitions: u32, digests| {
-        let partitions = Vec::from_iter(0..partitions);
-        let (mut found, mut after, mut pages) = (Vec::new(), None, 0);
-        while found.len() < 2 {
-            let range = ScanRange { live_only: true, digests, ..range(&partitions, "", after, 2) };
-            let token = store.submit(|token| StoreRequest::Scan { token, range });
+            let delete = update(Replaces::Latest, Change::Delete, 9_000 + number);
+            store.apply(&format!("k{number}"), delete);
             store.settle();
-            let page = store.outcome(token).scanned.unwrap().unwrap();
-            assert!(page.more);
-            found.extend(page.keys.iter().map(|it| it.key.to_string()));
-            after = page.through.or(page.keys.last().map(|it| it.key.clone()));
-            pages += 1;
         }
-        assert_eq!(found[..2], ["k290", "k291"]);
-        pages
-    };
-    for digests in [false, true] {
-        assert_eq!(first_two(&mut store, 4, digests), 1);
-        store.pass_ms(60_000);
-        store.settle();
-        // With this many partitions, a page examines few keys of each.
-        assert!(first_two(&mut store, 8_192, digests) > 1);
     }
+    store.pass_ms(60_000);
+    store.settle();
+    let range = ScanRange { live_only: true, ..range(&[0, 1, 2, 3], "", None, 2) };
+    let token = store.submit(|token| StoreRequest::Scan { token, range });
+    store.settle();
+    let page = store.outcome(token).scanned.unwrap().unwrap();
+    assert_eq!(Vec::from_iter(page.keys.iter().map(|it| it.key.to_string())), ["k290", "k291"]);
+    assert!(page.more);
 }
