@@ -1,6 +1,7 @@
 """Backups to S3 stores that fail or misbehave."""
 
 import http.server
+import json
 import os
 import threading
 import time
@@ -188,6 +189,43 @@ def test_a_source_of_credentials_that_fails_is_named(site, store, monkeypatch, a
     monkeypatch.setitem(site.environment, "AWS_METADATA_ENDPOINT", site.environment["AWS_ENDPOINT_URL"])
     store.fault = lambda *_: answer
     assert b"AWS_METADATA_ENDPOINT" in site.run(KV, "backup", "ls", "s3://backups/kv", exits=3).stderr
+
+
+def use_credential_service(site, store, monkeypatch, tmp_path, answer):
+    """Has the store also serve credentials, as a container's service does. ``answer`` gives a status and a session token."""
+    for variable in "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY":
+        monkeypatch.delitem(site.environment, variable)
+    (tmp_path / "token").write_text("token")
+    monkeypatch.setitem(site.environment, "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(tmp_path / "token"))
+    url = site.environment["AWS_ENDPOINT_URL"] + "/credentials"
+    monkeypatch.setitem(site.environment, "AWS_CONTAINER_CREDENTIALS_FULL_URI", url)
+
+    def fault(_, path):
+        if path != "/credentials":
+            return None
+        status, token = answer()
+        # They have expired, so each request renews them.
+        fields = {"AccessKeyId": "id", "SecretAccessKey": "key", "Token": token, "Expiration": "2020-01-01T00:00:00Z"}
+        return status, json.dumps(fields).encode() if status == 200 else b""
+
+    store.fault = fault
+
+
+def test_a_session_token_may_end_with_a_line_end(site, store, monkeypatch, tmp_path):
+    use_credential_service(site, store, monkeypatch, tmp_path, lambda: (200, "token\n"))
+    site.kv("backup", "create", "s3://backups/kv")
+
+
+def test_a_session_token_of_two_lines_is_refused(site, store, monkeypatch, tmp_path):
+    use_credential_service(site, store, monkeypatch, tmp_path, lambda: (200, "two\nlines"))
+    assert b"cannot get credentials" in site.run(KV, "backup", "create", "s3://backups/kv", exits=3).stderr
+
+
+def test_a_refused_renewal_of_credentials_is_not_blamed_on_the_store(site, store, monkeypatch, tmp_path):
+    use_credential_service(site, store, monkeypatch, tmp_path, lambda: (401 if store.files else 200, "token"))
+    message = site.run(KV, "backup", "create", "s3://backups/kv", exits=5).stderr
+    assert b"cannot get credentials" in message
+    assert b"AWS_CONTAINER_CREDENTIALS_FULL_URI" in message
 
 
 @pytest.mark.parametrize("answer", [(507, b""), (403, b"<Error><Code>QuotaExceeded</Code></Error>")])

@@ -15,6 +15,7 @@ use crate::terminal::output::Output;
 mod chain;
 mod choice;
 mod create;
+mod credentials;
 mod location;
 mod maintain;
 mod proxy_pages;

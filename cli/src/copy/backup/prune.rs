@@ -59,22 +59,19 @@ pub(super) async fn run(options: &PruneArguments, output: Output) -> Outcome<()>
     let mut needed = BTreeSet::new();
     let mut kept = Vec::new();
     let mut chains = 0;
-    while let Some(&last) = pruned.last()
-        && (chains < keep_full || last_copies.iter().any(|number| *number <= last))
-    {
+    while let Some(&last) = pruned.last() {
+        let stays_for_loss = last_copies.iter().any(|number| *number <= last);
+        if chains >= keep_full && !stays_for_loss {
+            break;
+        }
         // Nothing is removed unless the backups that stay have all their files.
         let checked = async {
             let chain = Chain::read(repository, last).await?;
             needed.extend(chain.check_files(&files).await?);
             Ok(chain)
         };
-        let chain = match repository.unless_pruned(last, checked.await).await {
-            Ok(chain) => chain,
-            Err(failure) => {
-                let stays_for_loss = last_copies.iter().any(|number| *number <= last);
-                return Err(advise_on_kept(failure, chains, stays_for_loss));
-            }
-        };
+        let chain = repository.unless_pruned(last, checked.await).await;
+        let chain = chain.map_err(|failure| advise_on_kept(failure, chains, stays_for_loss))?;
         let of_chain = pruned.split_off(pruned.len().saturating_sub(chain.manifests.len()));
         kept = [of_chain, kept].concat();
         chains += 1;

@@ -30,6 +30,8 @@ use rustix::fs::getxattr;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::copy::backup::credentials::is_of_credentials;
+use crate::copy::backup::s3::credentials_advice;
 use crate::copy::backup::store_error::{
     is_archived, is_bad_sector, is_damage, is_empty_404, is_full, is_missing, is_page_of_proxy,
     may_pass, root_cause, status_of,
@@ -110,6 +112,10 @@ impl Repository {
             Some(code) => format!("{code} {}", element("<Message>").unwrap_or("")),
             None => cause.clone(),
         };
+        if is_of_credentials(error) {
+            let message = format!("cannot get credentials for {}: {}", self.name, cause.trim_end());
+            return Failure::new(code, message).advise(credentials_advice());
+        }
         let failure = Failure::new(
             code,
             format!("cannot {doing} {}/{file}: {}", self.name, cause.trim_end()),
@@ -180,18 +186,14 @@ impl Repository {
 
     /// Fails unless the store answers a listing, or reports a failure of its own.
     pub(super) async fn check_answers(&self) -> Outcome<()> {
-        self.check_first_answer("list", self.probe().await)
+        self.check_first_answer(self.probe().await)
     }
 
     /// Fails with an error that waiting is unlikely to end, such as that of a mistyped address.
-    pub(super) fn check_first_answer<T>(
-        &self,
-        doing: &str,
-        answer: Result<T, Error>,
-    ) -> Outcome<()> {
+    pub(super) fn check_first_answer<T>(&self, answer: Result<T, Error>) -> Outcome<()> {
         match answer {
             Err(error) if !matches!(status_of(&error), Some(500..)) => {
-                Err(self.failure(doing, "", &error))
+                Err(self.failure("list", "", &error))
             }
             _ => Ok(()),
         }

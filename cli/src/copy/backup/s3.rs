@@ -10,6 +10,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{ClientConfigKey, Error, RetryConfig};
 use tokio::time::timeout;
 
+use crate::copy::backup::credentials::CheckedCredentials;
 use crate::copy::backup::proxy_pages::CheckingConnector;
 use crate::copy::backup::repository::Repository;
 use crate::copy::backup::store_error::root_cause;
@@ -137,7 +138,10 @@ async fn open_at(endpoint: &str, name: &str, (bucket, path): (&str, &str)) -> Ou
         Repository::new(Arc::new(PrefixStore::new(store, path.clone())), name, None)
     };
     let store = builder.clone().build().map_err(unusable)?;
-    let credentials = Arc::clone(store.credentials());
+    let credentials: AwsCredentialProvider =
+        Arc::new(CheckedCredentials(Arc::clone(store.credentials())));
+    let builder = builder.with_credentials(Arc::clone(&credentials));
+    let store = builder.clone().build().map_err(unusable)?;
     check_services(&repository_in(store), &credentials, endpoint).await?;
     // The repository repeats requests itself. The library would send the same signature again, which stores refuse after 15 minutes.
     let no_retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
@@ -154,11 +158,10 @@ async fn check_services(
     let silent = |service: &str| {
         Failure::unavailable(format!("cannot open {}: {service} does not answer", repository.name))
     };
-    let fetched = match timeout(FIRST_ANSWER, credentials.get_credential()).await {
-        Ok(answer) => repository.check_first_answer("get credentials for", answer),
-        Err(_) => Err(silent("the source of the credentials")),
-    };
-    fetched.map_err(|failure| failure.advise(credentials_advice()))?;
+    let fetched = timeout(FIRST_ANSWER, credentials.get_credential()).await;
+    let answer = fetched
+        .map_err(|_| silent("the source of the credentials").advise(credentials_advice()))?;
+    repository.check_first_answer(answer)?;
     timeout(FIRST_ANSWER, repository.check_answers()).await.map_err(|_| silent(endpoint))?
 }
 
@@ -167,7 +170,7 @@ fn chosen_credentials() -> Option<&'static [&'static str]> {
     CREDENTIALS.into_iter().find(|set| set.iter().all(is_set))
 }
 
-fn credentials_advice() -> String {
+pub(super) fn credentials_advice() -> String {
     let variables = chosen_credentials().unwrap_or_default();
     let advice = format!("Check {}.", variables.join(" and "));
     if variables.contains(&"AWS_ROLE_ARN") {

@@ -328,7 +328,7 @@ impl KeyWrite<'_> {
         let mut current = found_newest.filter(|it| !it.is_marker).map_or(0, revision_of);
         let mut newest = kept_newest.map(revision_of);
         for version in appends {
-            match self.add(version, Place::Above(current), &mut remaining).await? {
+            match self.add_next(Place::Above(current), &mut remaining).await? {
                 Put::Stored(dot) => {
                     newest = Some(dot.counter);
                     current = if version.is_marker { 0 } else { dot.counter };
@@ -338,10 +338,10 @@ impl KeyWrite<'_> {
                 _ => {}
             }
         }
-        for version in insertions {
+        for _ in insertions {
             // The newest version has just expired. The next attempt finds a delete marker in its place.
             let Some(beneath) = newest else { return Err(self.contended()) };
-            match self.add(version, Place::Beneath(beneath), &mut remaining).await? {
+            match self.add_next(Place::Beneath(beneath), &mut remaining).await? {
                 Put::Stored(dot) => newest = Some(dot.counter + 1),
                 Put::Lost => return Ok(false),
                 _ => {}
@@ -355,12 +355,8 @@ impl KeyWrite<'_> {
     }
 
     /// Adds the first of the remaining versions as the newest, or beneath the newest one. It is then stored, expired or lost.
-    async fn add(
-        &mut self,
-        version: &Value,
-        place: Place,
-        remaining: &mut Remaining<'_>,
-    ) -> Outcome<Put> {
+    async fn add_next(&mut self, place: Place, remaining: &mut Remaining<'_>) -> Outcome<Put> {
+        let version = remaining.additions[0];
         let index = self.comparison().find(version, &remaining.removals).await;
         let copy = index.map_err(|it| self.unread(it))?.map(|index| remaining.removals[index]);
         let is_null = version.is_null;

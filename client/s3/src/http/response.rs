@@ -100,7 +100,8 @@ fn with_owner_first(response: &HttpResponse, call: Option<&str>) -> Option<Strin
     let bytes = response.body().bytes()?;
     let name = format!("<DisplayName>{OWNER}</DisplayName>");
     let id = format!("<ID>{OWNER}</ID>");
-    let xml = str::from_utf8(&bytes).ok()?.replace(&format!("{name}{id}"), &format!("{id}{name}"));
+    let xml = str::from_utf8(&bytes).ok().filter(|xml| xml.contains(&id))?;
+    let xml = xml.replace(&format!("{name}{id}"), &format!("{id}{name}"));
     let Some(following) = following else { return Some(xml) };
     let (head, owner, tail) = split_at_elements(&xml, "Owner")?;
     let (start, middle) = head.split_at(head.find(following)?);

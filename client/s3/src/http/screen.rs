@@ -69,7 +69,7 @@ const WRITE_PARAMETERS: [&str; 11] = [
 ];
 
 /// Parameters that only the listings of a bucket have.
-const BUCKET_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
+const LISTING_PARAMETERS: [&str; 4] = ["list-type", "encoding-type", "versions", "uploads"];
 
 pub(super) type Query<'a> = BTreeMap<Cow<'a, str>, Cow<'a, str>>;
 
@@ -295,7 +295,7 @@ pub(super) fn check_call(
     if call == "ListBuckets" {
         // Clients would take the list of buckets for an empty bucket.
         require!(
-            !BUCKET_PARAMETERS.iter().any(|name| query.contains_key(*name)),
+            !LISTING_PARAMETERS.iter().any(|name| query.contains_key(*name)),
             InvalidRequest,
             "This request names no bucket. If the bucket is in the host name, start the gateway with --domain, or use path-style addresses."
         );
